@@ -85,6 +85,10 @@ storage:
     # survive a power failure. `never`: they survive a crash of Sluice, but not a crash of the
     # operating system or a power failure.
     sync: "${STORAGE_EMBEDDED_SYNC:always}"
+    # [ms, 0 to 20, default 1] While messages arrive steadily, Sluice collects them for this long and
+    # syncs them together, which saves CPU time and disk operations. Acknowledgements still wait for
+    # the sync. 0 syncs as soon as possible.
+    group-commit-ms: "${STORAGE_EMBEDDED_GROUP_COMMIT_MS:1}"
     # [bytes, 1048576 to 4294967296, default 67108864] Size of one file of the message log. Disk
     # space is allocated and freed in this unit. A message that is larger gets a larger file.
     segment-bytes: "${STORAGE_EMBEDDED_SEGMENT_BYTES:67108864}"

@@ -150,6 +150,7 @@ async fn open_embedded(config: &Config) -> Result<(StorageEngine, Stores), BoxEr
     let mut settings = EmbeddedSettings::default();
     settings.wal.segment_bytes = embedded.segment_bytes;
     settings.wal.sync = embedded.sync;
+    settings.wal.group_commit = embedded.group_commit;
     settings.checkpoint_every = embedded.checkpoint_period;
     settings.queue_limit = config.storage.device_queue_messages as u64;
     settings.queue_ttl = config.storage.device_message_ttl;

@@ -53,6 +53,8 @@ pub struct EmbeddedConfig {
     /// The data folder. It is created if it does not exist. Only one process can use it.
     pub path: PathBuf,
     pub sync: SyncMode,
+    /// The interval between syncs while messages arrive steadily.
+    pub group_commit: Duration,
     /// Size of a log segment, which is allocated in advance.
     pub segment_bytes: u64,
     /// Interval between checkpoints. A restart replays the log from the last one.
@@ -78,6 +80,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
                 (!text.is_empty()).then(|| text.into())
             }),
             sync: r.choice("storage.embedded.sync", &sync),
+            group_commit: r.millis("storage.embedded.group-commit-ms", 0..=20),
             segment_bytes: r.number("storage.embedded.segment-bytes", "bytes", 1 << 20..=1 << 32),
             checkpoint_period: r.millis("storage.embedded.checkpoint-interval-ms", 10..=600_000),
             min_free_bytes: if checks_free_space { min_free_bytes } else { 0 },

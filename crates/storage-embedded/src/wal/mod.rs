@@ -9,6 +9,7 @@ mod format;
 mod frame_reader;
 mod lock;
 mod next_segment;
+mod pacing;
 mod real_disk;
 mod recover;
 mod segment_reader;
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{AppendSink, Durability, StorageError};
 
+use self::pacing::Pacing;
 use self::segments::Segments;
 use self::writer::{Reply, Submission, Writer};
 use self::writer_loop::{SubmissionQueue, WriterLoop, WriterSlot};
@@ -66,6 +68,7 @@ struct Inner {
     problem: Arc<Mutex<Option<String>>>,
     damage: Vec<SegmentDamage>,
     retry_after: Duration,
+    group_commit: Duration,
     /// `None` after `start`.
     writer: Mutex<Option<Writer>>,
     writer_slot: WriterSlot,
@@ -88,6 +91,10 @@ impl Wal {
         let problem = Arc::new(Mutex::new(None));
         let segments = recovered.segments;
         let retry_after = config.retry_after;
+        let group_commit = match config.sync {
+            SyncMode::Always => config.group_commit,
+            SyncMode::Never => Duration::ZERO,
+        };
         let writer = Writer::new(
             disk,
             config,
@@ -101,6 +108,7 @@ impl Wal {
             problem,
             damage: recovered.damage,
             retry_after,
+            group_commit,
             writer: Mutex::new(Some(writer)),
             writer_slot: WriterSlot::default(),
             writer_loop: Mutex::new(None),
@@ -122,7 +130,11 @@ impl Wal {
             writer.create_in_background();
         }
         let queue = Arc::clone(&inner.queue);
-        let writer = WriterLoop::new(writer, applier, Arc::clone(&queue), inner.retry_after);
+        // Waiting for more frames blocks the thread, which a task must not do.
+        let pacing =
+            Pacing::new(if driver == Driver::Thread { inner.group_commit } else { Duration::ZERO });
+        let writer =
+            WriterLoop::new(writer, applier, Arc::clone(&queue), inner.retry_after, pacing);
         *inner.writer_slot.lock() = Some(writer);
         let (slot, problem) = (Arc::clone(&inner.writer_slot), Arc::clone(&inner.problem));
         let running = driver.spawn("log", writer_loop::run(slot, queue, problem))?;

@@ -14,7 +14,10 @@ use super::lock::FolderLock;
 
 /// New files are filled in steps of this size. Small steps let the log's own syncs finish in
 /// between.
-const FILL_STEP: usize = 1 << 20;
+const FILL_STEP: u64 = 1 << 20;
+/// The size of each write within a step. Linux caches a file in pieces as large as the writes that
+/// created them, and every later write and sync walks through a whole piece.
+const FILL_WRITE: u64 = 64 << 10;
 
 /// A folder that is locked against other processes.
 #[derive(Debug)]
@@ -143,12 +146,15 @@ impl DiskFile for RealFile {
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
             Err(error) => return Err(error.into()),
         }
-        let zeros = vec![0; FILL_STEP];
+        let zeros = vec![0; FILL_WRITE as usize];
         while at < bytes {
-            let step = (bytes - at).min(FILL_STEP as u64);
-            self.file.write_all_at(&zeros[..step as usize], at)?;
+            let step_end = bytes.min(at + FILL_STEP);
+            while at < step_end {
+                let len = (step_end - at).min(FILL_WRITE);
+                self.file.write_all_at(&zeros[..len as usize], at)?;
+                at += len;
+            }
             self.file.sync_data()?;
-            at += step;
         }
         Ok(())
     }

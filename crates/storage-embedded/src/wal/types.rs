@@ -86,6 +86,8 @@ pub struct WalConfig {
     /// The size of a segment. A larger frame gets a segment of its own.
     pub segment_bytes: u64,
     pub sync: SyncMode,
+    /// The interval between syncs while messages arrive steadily. Zero: never wait for more.
+    pub group_commit: Duration,
     /// The incarnation of a new log. `None`: a random one. Existing logs keep theirs.
     pub incarnation: Option<u64>,
     /// How long to wait after an error before the next attempt to write.
@@ -97,6 +99,7 @@ impl Default for WalConfig {
         Self {
             segment_bytes: 64 << 20,
             sync: SyncMode::Always,
+            group_commit: Duration::from_millis(1),
             incarnation: None,
             retry_after: Duration::from_secs(1),
         }

@@ -4,26 +4,36 @@
 //! callers limit how many they have in flight.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
+use sluice_storage::Durability;
 use tokio::sync::Notify;
 
-use super::types::Applier;
+use super::pacing::Pacing;
+use super::types::{Applier, FrameKind};
 use super::writer::{Submission, Writer};
 
 /// The group's buffer keeps this capacity. A larger one is freed after the group.
 const KEPT_CAPACITY: usize = 4096;
+/// A group of this size is written without waiting for more messages.
+const FULL_GROUP_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct SubmissionQueue {
     waiting: Mutex<Waiting>,
     wake: Notify,
+    /// Ends the wait for more messages early.
+    became_urgent: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
     submissions: Vec<Submission>,
+    bytes: usize,
+    last_arrival: Option<Instant>,
+    /// The group is full, or contains a frame that a session or the dispatcher waits for.
+    urgent: bool,
     /// Whether the loop sleeps, or is about to, and must be woken.
     sleeping: bool,
     closed: bool,
@@ -37,6 +47,12 @@ impl SubmissionQueue {
             // The submission calls its sink when it is dropped.
             drop(waiting);
             return;
+        }
+        waiting.bytes += submission.frame.body.len();
+        waiting.last_arrival = Some(Instant::now());
+        if waiting.bytes >= FULL_GROUP_BYTES || submission.frame.kind != FrameKind::Publishes {
+            waiting.urgent = true;
+            self.became_urgent.notify_one();
         }
         waiting.submissions.push(submission);
         let wake = std::mem::take(&mut waiting.sleeping);
@@ -56,8 +72,23 @@ impl SubmissionQueue {
     fn take(&self, group: &mut Vec<Submission>) -> bool {
         let mut waiting = self.waiting.lock();
         std::mem::swap(&mut waiting.submissions, group);
+        (waiting.bytes, waiting.urgent) = (0, false);
         waiting.sleeping = group.is_empty() && !waiting.closed;
         !group.is_empty() || !waiting.closed
+    }
+
+    /// Blocks until the deadline, or until the submissions are urgent.
+    fn collect_until(&self, deadline: Instant, pacing: &mut Pacing) {
+        let mut waiting = self.waiting.lock();
+        self.became_urgent.wait_while_until(&mut waiting, |waiting| !waiting.urgent, deadline);
+        if !waiting.urgent
+            && let Some(last_arrival) = waiting.last_arrival
+        {
+            pacing.waited(
+                waiting.submissions.len(),
+                deadline.saturating_duration_since(last_arrival),
+            );
+        }
     }
 
     /// Drops all submissions, which settles them as not stored.
@@ -73,6 +104,7 @@ pub(super) struct WriterLoop {
     queue: Arc<SubmissionQueue>,
     group: Vec<Submission>,
     retry_after: Duration,
+    pacing: Pacing,
 }
 
 /// What the loop does next.
@@ -89,8 +121,9 @@ impl WriterLoop {
         applier: Box<dyn Applier>,
         queue: Arc<SubmissionQueue>,
         retry_after: Duration,
+        pacing: Pacing,
     ) -> Self {
-        Self { writer, applier, queue, group: Vec::new(), retry_after }
+        Self { writer, applier, queue, group: Vec::new(), retry_after, pacing }
     }
 
     fn step(&mut self) -> Step {
@@ -101,8 +134,14 @@ impl WriterLoop {
             self.writer.retry();
             return Step::Sleep(self.writer.needs_retry().then_some(self.retry_after));
         }
+        let started = Instant::now();
+        let syncs =
+            self.group.iter().any(|submission| submission.durability == Durability::Durable);
         self.writer.run_group(&mut self.group, &mut *self.applier);
         self.group.shrink_to(KEPT_CAPACITY);
+        if syncs && let Some(deadline) = self.pacing.deadline(started, Instant::now()) {
+            self.queue.collect_until(deadline, &mut self.pacing);
+        }
         Step::Continue
     }
 
