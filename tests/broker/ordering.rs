@@ -189,3 +189,28 @@ fn acknowledgements_and_deliveries_are_in_packet_order() {
         assert_eq!(sub.take().payload(), id.to_string());
     }
 }
+
+/// ORD-1: several threads send the copies of a message with this many subscribers.
+#[test]
+fn a_large_fan_out_keeps_the_order() {
+    const MESSAGES: usize = 20;
+    let broker = Broker::start();
+    let subscriber = |number: usize| {
+        let connect = Connect::v311(&format!("sub-{number}"));
+        let connect = if number < 150 { connect.persistent() } else { connect };
+        let mut client = Client::connect(&broker, &connect);
+        client.subscribe("fan-out", 1);
+        client
+    };
+    let subscribers: Vec<Client> = (0..300).map(subscriber).collect();
+    let mut publisher = Client::connect(&broker, &Connect::v311("pub"));
+    for number in 0..MESSAGES {
+        publisher.publish("fan-out", &number.to_string(), 1);
+    }
+    for mut client in subscribers {
+        for number in 0..MESSAGES {
+            assert_eq!(client.take().payload(), number.to_string());
+        }
+        client.ping();
+    }
+}

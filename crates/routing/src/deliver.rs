@@ -19,6 +19,7 @@ use super::direct_append::{Destination, DirectAppend, append_all};
 use super::direct_copies::{DirectCopies, NOT_DELIVERED, Removals};
 use super::dispatcher::{Dispatcher, RETRY, count_dropped, outgoing, publishes_at, source_of};
 use super::matched_copies::{BackloggedMessage, MatchedCopies, MessageCopy};
+use super::parallel;
 
 static QUEUES_UNAVAILABLE: Throttle = Throttle::per_minute();
 static QUEUES_LOST: Throttle = Throttle::per_minute();
@@ -42,6 +43,14 @@ impl QueueWrite {
     }
 }
 
+/// A connected recipient whose copies any thread may send.
+struct Offer {
+    /// Its index in the matched copies.
+    recipient: usize,
+    slot: Arc<Slot>,
+    view: SlotView,
+}
+
 impl Dispatcher {
     /// Delivers the matched copies and the direct copies of a range of the batch. A copy is stored
     /// in the session's queue before it is sent (DEV-1).
@@ -50,9 +59,9 @@ impl Dispatcher {
     /// `offer_unqueued`. The rest of this function is for rate limits and shared groups.
     pub(super) async fn deliver(
         &self,
-        batch: &LogBatch,
+        batch: &Arc<LogBatch>,
         range: Range<usize>,
-        matches: &MatchedCopies,
+        matches: &Arc<MatchedCopies>,
         decisions: &mut Decisions,
     ) {
         let started = Instant::now();
@@ -62,7 +71,11 @@ impl Dispatcher {
         let mut appends = self.backlog_appends(batch, &matches.backlogged);
         // Copies of shared groups whose recipient has disconnected, or whose session has ended.
         let mut undelivered = Vec::new();
-        for recipient in matches.iter() {
+        // The tokens of a throughput quota are spent on this thread.
+        let in_parallel = self.limits.throughput.is_none()
+            && parallel::is_large_fan_out(matches.iter().len(), matches.copies());
+        let mut parallel_offers = Vec::new();
+        for (index, recipient) in matches.iter().enumerate() {
             let Some(slot) = self.slots.by_id(recipient.slot) else {
                 undelivered.extend(recipient.copies.iter().filter(|copy| copy.needs_recipient()));
                 continue;
@@ -81,6 +94,13 @@ impl Dispatcher {
             {
                 self.backlogs.unqueued_members.add(view.incarnation, outbox);
             }
+            if view.persistent && recipient.copies.iter().all(MessageCopy::is_queued) {
+                continue;
+            }
+            if in_parallel && !recipient.is_member && view.outbox.is_some() {
+                parallel_offers.push(Offer { recipient: index, slot, view });
+                continue;
+            }
             undelivered.extend(self.offer_unqueued(
                 batch,
                 &slot,
@@ -90,6 +110,9 @@ impl Dispatcher {
             ));
         }
         self.release_tokens(tokens);
+        if !parallel_offers.is_empty() {
+            self.offer_unqueued_in_parallel(batch, matches, parallel_offers).await;
+        }
         let refusals = admission.refusals(batch, self);
         if !refusals.is_empty() {
             admission.remember_refusals(batch, decisions);
@@ -170,6 +193,29 @@ impl Dispatcher {
         returned.into_iter().filter_map(|at| unqueued.clone().nth(at)).collect()
     }
 
+    /// Like [`Self::offer_unqueued`], for many recipients without copies of shared groups.
+    async fn offer_unqueued_in_parallel(
+        &self,
+        batch: &Arc<LogBatch>,
+        matches: &Arc<MatchedCopies>,
+        offers: Vec<Offer>,
+    ) {
+        let job = |offers: Vec<Offer>| {
+            let (dispatcher, batch, matches) =
+                (self.clone(), Arc::clone(batch), Arc::clone(matches));
+            move || {
+                let mut tokens = TokenReservation::UNLIMITED;
+                for Offer { recipient, slot, view } in offers {
+                    let copies = &matches.recipient(recipient).copies;
+                    dispatcher.offer_unqueued(&batch, &slot, view, copies, &mut tokens);
+                }
+            }
+        };
+        let copies = |offer: &Offer| matches.recipient(offer.recipient).copies.len();
+        let jobs = parallel::split_recipients(offers, copies).into_iter().map(job).collect();
+        parallel::run_all(jobs).await;
+    }
+
     /// Sends copies to the backlogs of their groups.
     fn to_backlogs(&self, copies: Vec<&MessageCopy>) -> Vec<BackloggedMessage> {
         let message = |copy: &MessageCopy| {
@@ -222,7 +268,7 @@ impl Dispatcher {
         }
         loop {
             match self.append(&writes).await {
-                Ok(appended) => return self.offer_stored(&writes, appended),
+                Ok(appended) => return self.offer_stored(writes, appended).await,
                 Err(error) => {
                     if let Some(suppressed) = QUEUES_UNAVAILABLE.ready() {
                         tracing::warn!(
@@ -336,13 +382,30 @@ impl Dispatcher {
 
     /// Offers copies that were stored in their queues to the connections. Returns the copies of
     /// shared groups whose recipients' sessions have ended.
-    pub(super) fn offer_stored(
+    pub(super) async fn offer_stored(
         &self,
-        writes: &[QueueWrite],
+        writes: Vec<QueueWrite>,
         results: Vec<Appended>,
     ) -> Vec<DirectAppend> {
+        let copies = |write: &QueueWrite| write.append.entries.len();
+        let in_parallel = parallel::is_large_fan_out(writes.len(), writes.iter().map(copies).sum())
+            && has_distinct_sessions(&writes);
+        let stored = writes.into_iter().zip(results).collect();
+        if !in_parallel {
+            return self.offer_stored_in_order(stored);
+        }
+        let job = |stored| {
+            let dispatcher = self.clone();
+            move || dispatcher.offer_stored_in_order(stored)
+        };
+        let lists = parallel::split_recipients(stored, |(write, _)| copies(write));
+        let jobs = lists.into_iter().map(job).collect();
+        parallel::run_all(jobs).await.into_iter().flatten().collect()
+    }
+
+    fn offer_stored_in_order(&self, stored: Vec<(QueueWrite, Appended)>) -> Vec<DirectAppend> {
         let mut returned = Vec::new();
-        for (write, result) in writes.iter().zip(results) {
+        for (write, result) in stored {
             let append = &write.append;
             let Appended::Added { first_seq, skipped } = result else {
                 returned.extend(self.session_ended_before_append(append));
@@ -482,6 +545,12 @@ impl Dispatcher {
             })
             .collect()
     }
+}
+
+/// Two writes for the same session must be offered in order.
+fn has_distinct_sessions(writes: &[QueueWrite]) -> bool {
+    let mut seen = ahash::AHashSet::with_capacity(writes.len());
+    writes.iter().flat_map(|write| &write.slot).all(|slot| seen.insert(slot.id()))
 }
 
 fn queue_of(slot: &Slot, view: &SlotView) -> QueueKey {

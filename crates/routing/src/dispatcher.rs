@@ -34,6 +34,8 @@ pub(super) const RETRY: Duration = Duration::from_millis(500);
 /// messages, because acknowledgements change its state. After a crash, other members also receive
 /// the messages that were acknowledged since the last checkpoint.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
+/// If matching has taken longer than this, several threads match the next batch.
+const SLOW_MATCHING: Duration = Duration::from_millis(1);
 
 /// Everything that routing works with. Clones share the same state.
 #[derive(Clone)]
@@ -84,7 +86,9 @@ impl Dispatcher {
         mut consumer: Box<dyn LogConsumer>,
         decided: Vec<(Position, GroupDecision)>,
     ) {
-        let mut matches = MatchedCopies::default();
+        // Other threads share this only while `deliver` runs, so `make_mut` never has to copy it.
+        let mut matches = Arc::new(MatchedCopies::default());
+        let (mut match_buffers, mut match_time) = (Vec::new(), Duration::ZERO);
         let mut decisions = Decisions::recovered(decided, self.cluster.is_some());
         let mut commits = self.cluster.as_ref().map(|_| PendingCommits::default());
         let mut end = None;
@@ -103,7 +107,7 @@ impl Dispatcher {
                 },
             };
             let batch = match next {
-                Ok(batch) => batch,
+                Ok(batch) => Arc::new(batch),
                 Err(error) => {
                     tracing::error!(%error, "cannot read the publish log; will retry");
                     tokio::time::sleep(RETRY).await;
@@ -119,16 +123,23 @@ impl Dispatcher {
                 self.store_taken_over(taken_over.appends).await;
                 if !taken_over.picks.is_empty() {
                     let incarnation = batch.incarnation;
-                    let batch =
-                        self.pick_members(taken_over.picks, incarnation, &mut matches, &decisions);
+                    let found = Arc::make_mut(&mut matches);
+                    let batch = self.pick_members(taken_over.picks, incarnation, found, &decisions);
                     let all = 0..batch.items.len();
-                    self.deliver(&batch, all, &matches, &mut decisions).await;
+                    self.deliver(&Arc::new(batch), all, &matches, &mut decisions).await;
                 }
             }
             for range in ranges_by_kind(&batch) {
                 let match_started = Instant::now();
-                messages += self.match_messages(&batch, range.clone(), &mut matches, &decisions);
-                metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
+                let (items, found) = (range.clone(), Arc::make_mut(&mut matches));
+                messages += if match_time > SLOW_MATCHING {
+                    self.match_in_parallel(&batch, items, found, &decisions, &mut match_buffers)
+                        .await
+                } else {
+                    self.match_messages(&batch, items, found, &decisions)
+                };
+                match_time = match_started.elapsed();
+                metrics::SUBSCRIPTION_LOOKUP.observe(match_time);
                 self.deliver(&batch, range, &matches, &mut decisions).await;
             }
             fail_point::pass("batch.dispatched");
@@ -165,6 +176,17 @@ impl Dispatcher {
         decisions: &Decisions,
     ) -> u64 {
         matches.clear(self.slots.id_end());
+        self.add_matches(batch, range, matches, decisions)
+    }
+
+    /// Like [`Self::match_messages`], but keeps the copies of earlier messages.
+    pub(super) fn add_matches(
+        &self,
+        batch: &LogBatch,
+        range: Range<usize>,
+        matches: &mut MatchedCopies,
+        decisions: &Decisions,
+    ) -> u64 {
         let mut messages = 0;
         let observers = self.live_messages.observers();
         let mut subscriptions = self.subscriptions.read();

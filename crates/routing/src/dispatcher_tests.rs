@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use sluice_delivery::{self as delivery, Outbox, Owner, SlotView, Socket};
+use sluice_delivery::{self as delivery, Outbox, Owner, SlotId, SlotView, Socket};
 use sluice_mqtt::{
     ClientId, Delivery, PacketId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter,
 };
@@ -20,7 +20,7 @@ use tikv_jemalloc_ctl::thread;
 
 use super::decisions::Decisions;
 use super::dispatcher::ranges_by_kind;
-use super::matched_copies::MatchedCopies;
+use super::matched_copies::{MatchedCopies, MessageCopy};
 use super::{ClusterRouting, Dispatcher, RetainedTable, SubscriptionRow, Subscriptions};
 
 struct IgnoreOutcome;
@@ -194,9 +194,9 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     let (earlier, new) = (ClientId::new("earlier"), ClientId::new("new"));
     connected(&dispatcher, &earlier);
     subscribe(&dispatcher.subscriptions, &earlier, "t", QoS::AtMostOnce);
-    let (mut matches, mut decisions) = (MatchedCopies::default(), Decisions::default());
-    let log = log_batch("secret");
-    dispatcher.match_messages(&log, 0..1, &mut matches, &decisions);
+    let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
+    let log = Arc::new(log_batch("secret"));
+    dispatcher.match_messages(&log, 0..1, Arc::make_mut(&mut matches), &decisions);
     assert_eq!(matches.copies(), 1);
 
     let slot = dispatcher.slots.by_client("earlier").expect("the client is connected");
@@ -207,6 +207,51 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     assert_eq!(reused.id(), slot.id());
     dispatcher.deliver(&log, 0..1, &matches, &mut decisions).await;
     assert_eq!(sink.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
+}
+
+/// Each case lists the topics of a batch. A shared group subscribes to `shared`, and all messages
+/// to `once` are the same QoS 2 message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn several_threads_find_the_same_copies_as_one() {
+    let cases: [&[&str]; 3] = [
+        &["a", "b", "a", "c", "b", "a", "a", "c", "b"],
+        &["a", "shared", "a", "b", "shared", "shared", "c", "a"],
+        &["once", "a", "b", "a", "once", "c", "a", "once"],
+    ];
+    for topics in cases {
+        assert_eq!(copies_of(topics, true).await, copies_of(topics, false).await, "{topics:?}");
+    }
+}
+
+async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(SlotId, Vec<MessageCopy>)> {
+    let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
+    for (client, filter) in [("x", "#"), ("y", "a")] {
+        let client_id = ClientId::new(client);
+        connected(&dispatcher, &client_id);
+        for filter in [filter, "$share/group/shared"] {
+            subscribe(&dispatcher.subscriptions, &client_id, filter, QoS::AtMostOnce);
+        }
+    }
+    let template = batch("payload");
+    let item = |(offset, &topic)| {
+        let qos = if topic == "once" { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
+        let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
+        let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
+        builder.push(&MessageView { topic, qos, packet_id: PacketId::new(1), ..template.view(0) });
+        (Position { partition: 0, offset }, LogItem::Publishes(builder.finish()))
+    };
+    let log = Arc::new(LogBatch { items: (1..).zip(topics).map(item).collect(), ..log_batch("") });
+    let (mut matches, decisions, all) =
+        (MatchedCopies::default(), Decisions::default(), 0..topics.len());
+    let messages = match in_parallel {
+        true => {
+            dispatcher.match_in_parallel(&log, all, &mut matches, &decisions, &mut Vec::new()).await
+        }
+        false => dispatcher.match_messages(&log, all, &mut matches, &decisions),
+    };
+    assert_eq!(messages, topics.len() as u64);
+    assert_eq!(matches.iter().len(), 2);
+    matches.iter().map(|recipient| (recipient.slot, recipient.copies.clone())).collect()
 }
 
 /// After the first messages, routing a QoS 0 message to many subscribers allocates no memory.
@@ -221,8 +266,8 @@ async fn steady_qos0_delivery_allocates_nothing() {
         connect(&dispatcher, &client_id, &sink);
         subscribe(&dispatcher.subscriptions, &client_id, "t", QoS::AtMostOnce);
     }
-    let log = log_batch("payload");
-    let (mut matches, mut decisions) = (MatchedCopies::default(), Decisions::default());
+    let log = Arc::new(log_batch("payload"));
+    let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
     let allocated = thread::allocatedp::read().expect("jemalloc counts for every thread");
     let mut before = 0;
     for round in 0..110 {
@@ -230,7 +275,7 @@ async fn steady_qos0_delivery_allocates_nothing() {
             before = allocated.get();
         }
         for range in ranges_by_kind(&log) {
-            dispatcher.match_messages(&log, range.clone(), &mut matches, &decisions);
+            dispatcher.match_messages(&log, range.clone(), Arc::make_mut(&mut matches), &decisions);
             dispatcher.deliver(&log, range, &matches, &mut decisions).await;
         }
     }

@@ -31,6 +31,8 @@ mod label;
 mod live_messages;
 mod matched_copies;
 mod matching;
+mod parallel;
+mod parallel_matching;
 mod progress;
 mod queue_writer;
 mod rate_limits;

@@ -31,7 +31,7 @@ enum SubscriptionIds {
     Many(Vec<u32>),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RecipientCopies {
     pub(super) slot: SlotId,
     /// Some of the copies belong to shared groups.
@@ -40,7 +40,7 @@ pub(super) struct RecipientCopies {
 }
 
 /// Reused for all batches, so that routing does not allocate memory for each copy.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct MatchedCopies {
     /// For each slot number, the index of its entry in `recipients` plus 1, or 0 if there is none.
     positions: Vec<u32>,
@@ -58,7 +58,7 @@ pub(super) struct MatchedCopies {
 }
 
 /// A message that has to wait in the backlog of a shared group.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct BackloggedMessage {
     pub(super) backlog: QueueKey,
     pub(super) group: u64,
@@ -190,8 +190,22 @@ impl MatchedCopies {
         self.recipients[..self.used].iter()
     }
 
-    /// Copies of the same message must be added one after another, those for groups last.
-    pub(super) fn add(&mut self, slot: SlotId, copy: MessageCopy) {
+    /// The recipient at this index of [`Self::iter`].
+    pub(super) fn recipient(&self, index: usize) -> &RecipientCopies {
+        &self.recipients[index]
+    }
+
+    /// Takes over the copies of later messages, none of which belongs to a shared group.
+    pub(super) fn append(&mut self, later: &mut MatchedCopies) {
+        self.copies += std::mem::take(&mut later.copies);
+        for recipient in &mut later.recipients[..later.used] {
+            self.entry(recipient.slot).copies.append(&mut recipient.copies);
+        }
+    }
+
+    /// Returns the copies for a slot, and adds it to the recipients if necessary.
+    #[inline]
+    fn entry(&mut self, slot: SlotId) -> &mut RecipientCopies {
         let number = slot.0 as usize;
         if number >= self.positions.len() {
             self.positions.resize(number + 1, 0);
@@ -206,8 +220,13 @@ impl MatchedCopies {
             self.used += 1;
             self.positions[number] = self.used as u32;
         }
-        let recipient = &mut self.recipients[self.positions[number] as usize - 1];
+        &mut self.recipients[self.positions[number] as usize - 1]
+    }
+
+    /// Copies of the same message must be added one after another, those for groups last.
+    pub(super) fn add(&mut self, slot: SlotId, copy: MessageCopy) {
         self.copies += 1;
+        let recipient = self.entry(slot);
         recipient.is_member |= copy.group.is_some();
         if let Some(last) = recipient.copies.last_mut()
             && copy.group.is_none()

@@ -204,21 +204,20 @@ impl QueueWriter {
                 let seconds = since.elapsed().as_secs_f64();
                 tracing::info!(seconds, "queues are available again");
             }
-            let returned = dispatcher.offer_stored(&request.writes, stored);
+            let Request { writes, batches, .. } = request;
+            let queues = writes.iter().map(|write| write.append.queue.clone());
+            let written: Vec<_> = queues.zip(batches).collect();
+            let returned = dispatcher.offer_stored(writes, stored).await;
             dispatcher.return_to_groups(&returned).await;
-            self.done(dispatcher, &request, shard);
+            let mut state = self.state.lock();
+            for (queue, batches) in &written {
+                state.mark_stored(queue, batches, shard);
+            }
+            let routed = dispatcher.progress.routed_offset();
+            dispatcher.progress.set_stored(state.stored_below(routed));
+            drop(state);
+            self.space_available.notify_one();
         }
-    }
-
-    fn done(&self, dispatcher: &Dispatcher, request: &Request, shard: usize) {
-        let mut state = self.state.lock();
-        for (write, batches) in request.writes.iter().zip(&request.batches) {
-            state.mark_stored(&write.append.queue, batches, shard);
-        }
-        let routed = dispatcher.progress.routed_offset();
-        dispatcher.progress.set_stored(state.stored_below(routed));
-        drop(state);
-        self.space_available.notify_one();
     }
 }
 

@@ -1,0 +1,98 @@
+//! Shares the work for a large batch among all worker threads (docs/decisions/027).
+//!
+//! The dispatcher waits for all jobs before it continues, so batches never overtake each other.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sluice_telemetry::task;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+/// A write to a socket takes about as long as encoding this many copies.
+const WRITE_COST: usize = 40;
+/// The size of a job that sends copies: roughly 0.1 ms.
+const JOB_COST: usize = 32 * WRITE_COST;
+/// Fewer jobs are not worth waking another thread.
+const JOBS_MIN: usize = 4;
+
+pub(super) fn worker_threads() -> usize {
+    Handle::current().metrics().num_workers()
+}
+
+/// Whether several threads should send these copies.
+pub(super) fn is_large_fan_out(recipients: usize, copies: usize) -> bool {
+    recipients > 1
+        && recipients * WRITE_COST + copies >= JOBS_MIN * JOB_COST
+        && worker_threads() > 1
+}
+
+/// Splits recipients into lists that each make one job.
+pub(super) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
+    let (mut lists, mut list, mut cost) = (Vec::new(), Vec::new(), 0);
+    for recipient in recipients {
+        cost += WRITE_COST + copies(&recipient);
+        list.push(recipient);
+        if cost >= JOB_COST {
+            lists.push(std::mem::take(&mut list));
+            cost = 0;
+        }
+    }
+    lists.extend((!list.is_empty()).then_some(list));
+    lists
+}
+
+/// Runs all jobs, and returns their results in the same order.
+///
+/// The caller works through the jobs itself, and other threads join in as they become free. So it
+/// never waits for a thread that is busy with something else.
+pub(super) async fn run_all<J, T>(jobs: Vec<J>) -> Vec<T>
+where
+    J: FnOnce() -> T + Send + 'static,
+    T: Send + 'static,
+{
+    // One more than there are other threads: Tokio keeps the newest task for the current thread.
+    let helpers = if jobs.len() > 1 { worker_threads().min(jobs.len()) } else { 0 };
+    let (senders, receivers): (Vec<_>, Vec<_>) = jobs.iter().map(|_| oneshot::channel()).unzip();
+    let waiting = Arc::new(Mutex::new(jobs.into_iter().zip(senders)));
+    let run_next = move || {
+        let Some((job, result)) = waiting.lock().next() else { return false };
+        result.send(job()).is_ok()
+    };
+    for _ in 0..helpers {
+        let run_next = run_next.clone();
+        task::spawn("dispatcher helper", async move {
+            while run_next() {
+                // The connections on this thread must not wait for the whole batch.
+                tokio::task::yield_now().await;
+            }
+        });
+    }
+    while run_next() {}
+    let mut results = Vec::with_capacity(receivers.len());
+    for receiver in receivers {
+        results.push(receiver.await.expect("a job ends without a result only if it panics"));
+    }
+    results
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+    async fn all_worker_threads_take_part() {
+        let barrier = Arc::new(Barrier::new(8));
+        let job = |number| {
+            let barrier = Arc::clone(&barrier);
+            move || {
+                barrier.wait();
+                number
+            }
+        };
+        let results = task::spawn("dispatcher", run_all((0..8).map(job).collect())).await;
+        assert_eq!(results.unwrap(), [0, 1, 2, 3, 4, 5, 6, 7]);
+    }
+}
