@@ -27,7 +27,8 @@ const TIMED_EVERY: u32 = 8;
 thread_local! {
     /// The number of buffers that this thread has started.
     static STARTED_BUFFERS: Cell<u32> = const { Cell::new(0) };
-    static SPARE_BUFFERS: RefCell<Vec<VecDeque<Chunk>>> = const { RefCell::new(Vec::new()) };
+    #[allow(clippy::vec_box, reason = "connections take a buffer together with its box")]
+    static SPARE_BUFFERS: RefCell<Vec<Box<OutBuffer>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Slices in one vectored write.
@@ -61,12 +62,20 @@ impl Chunk {
 pub(super) struct OutBuffer {
     chunks: VecDeque<Chunk>,
     len: usize,
-    started: bool,
     /// When the first byte was added, if this buffer is timed.
     since: Option<Instant>,
 }
 
 impl OutBuffer {
+    /// Returns an empty buffer, if possible one that this thread has used before.
+    pub(super) fn begin() -> Box<Self> {
+        let mut buffer = SPARE_BUFFERS.with_borrow_mut(Vec::pop).unwrap_or_default();
+        let number = STARTED_BUFFERS.get();
+        STARTED_BUFFERS.set(number.wrapping_add(1));
+        buffer.since = number.is_multiple_of(TIMED_EVERY).then(Instant::now);
+        buffer
+    }
+
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -84,7 +93,8 @@ impl OutBuffer {
 
     /// Gives the memory to the next buffer that this thread begins. So an idle connection holds no
     /// buffer, and a busy one allocates none.
-    pub(super) fn recycle(mut self) {
+    pub(super) fn recycle(mut self: Box<Self>) {
+        debug_assert!(self.is_empty(), "everything was written");
         self.chunks.truncate(1);
         let Some(Chunk::Copied { bytes, sent }) = self.chunks.front_mut() else { return };
         if bytes.capacity() > 2 * CHUNK_BYTES {
@@ -94,26 +104,13 @@ impl OutBuffer {
         *sent = 0;
         SPARE_BUFFERS.with_borrow_mut(|spare| {
             if spare.len() < MAX_SPARE_BUFFERS {
-                spare.push(self.chunks);
+                spare.push(self);
             }
         });
     }
 
-    fn begin(&mut self) {
-        if !self.started {
-            self.started = true;
-            let number = STARTED_BUFFERS.get();
-            STARTED_BUFFERS.set(number.wrapping_add(1));
-            self.since = number.is_multiple_of(TIMED_EVERY).then(Instant::now);
-            if let Some(chunks) = SPARE_BUFFERS.with_borrow_mut(Vec::pop) {
-                self.chunks = chunks;
-            }
-        }
-    }
-
     /// Appends what `encode` writes. Returns its length and the closure's result.
     pub(super) fn push_with<T>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> T) -> (usize, T) {
-        self.begin();
         let open = match self.chunks.back() {
             Some(Chunk::Copied { bytes, .. }) => bytes.len() < CHUNK_BYTES,
             Some(Chunk::Shared { .. }) | None => false,
@@ -134,7 +131,6 @@ impl OutBuffer {
     /// Appends bytes without copying them. `memory` is what stays allocated because of them.
     /// Returns the memory that this takes in total.
     pub(super) fn push_shared(&mut self, bytes: Bytes, memory: usize) -> usize {
-        self.begin();
         let len = bytes.len();
         let overhead = SHARED_OVERHEAD_BYTES + memory.saturating_sub(len);
         self.len += len;

@@ -14,9 +14,7 @@ use super::lock::Lock;
 use super::queue_cursor::QueueCursor;
 use super::socket::DirectSocket;
 use super::write_state::WriteState;
-use super::{
-    Config, Outgoing, Owner, ReceivePermissions, ReturnedMessage, SendLimits, Settings, Socket,
-};
+use super::{Config, Outgoing, Owner, ReturnedMessage, SendLimits, Settings, Socket};
 
 /// An acknowledgement to the client, as a publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +51,6 @@ impl Drop for RetainedReplayGuard {
 /// hold the lock only for a short time.
 pub struct Outbox {
     pub(super) state: Lock<WriteState>,
-    /// A copy of the one in the settings, to be used without the lock.
-    permissions: Option<ReceivePermissions>,
     pub(super) config: Arc<Config>,
     pub(super) queues: Arc<dyn DurableQueues>,
     /// Wakes the writer task: there is something to write or to read, or the outbox was closed.
@@ -72,7 +68,6 @@ impl Outbox {
         queues: Arc<dyn DurableQueues>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
-            permissions: settings.permissions.clone(),
             state: Lock::new(WriteState::new(settings, &config)),
             config,
             queues,
@@ -322,7 +317,8 @@ impl Outbox {
 
     /// Whether the client is allowed to receive messages of this topic.
     pub fn may_receive(&self, topic: &str) -> bool {
-        match &self.permissions {
+        let permissions = self.state.lock().settings().permissions.clone();
+        match permissions {
             Some(permissions) => permissions(topic),
             // Client events need a rule, and anonymous clients have none.
             None => !is_client_event(topic),

@@ -18,7 +18,7 @@ use super::{Outbox, Outgoing};
 
 /// What the writer task should do next.
 pub(super) enum Work {
-    Write(OutBuffer),
+    Write(Box<OutBuffer>),
     /// Read the messages of the client's queue that are above `after`.
     ReadQueue {
         queue: QueueKey,
@@ -110,9 +110,10 @@ impl Outbox {
             state.send_delayed(&self.config);
             state.update_metrics();
         }
-        state.writing = !state.out.is_empty();
-        if state.writing {
-            return Work::Write(std::mem::take(&mut state.out));
+        let out = state.out.take().filter(|out| !out.is_empty());
+        state.writing = out.is_some();
+        if let Some(out) = out {
+            return Work::Write(out);
         }
         if state.closing {
             return Work::Close;

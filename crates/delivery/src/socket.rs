@@ -43,29 +43,32 @@ impl WriteState {
     /// Writes as much as the socket accepts at once. The rest, and any error, is left to the writer
     /// task. Returns `true` if tasks that wait for room should be woken.
     pub(super) fn write_now(&mut self) -> bool {
-        if self.out.is_empty() || self.writing || self.closing {
+        if self.writing || self.closing {
             return false;
         }
-        let Some(direct) = self.socket.take() else { return false };
+        let Some(mut out) = self.out.take() else { return false };
         let mut has_room = false;
-        while !self.out.is_empty() {
-            let written = if let Some(only) = self.out.only_slice() {
+        while !out.is_empty()
+            && let Some(direct) = &self.socket
+        {
+            let written = if let Some(only) = out.only_slice() {
                 direct.socket.try_write(&[IoSlice::new(only)])
             } else {
-                let (slices, count) = self.out.slices();
+                let (slices, count) = out.slices();
                 direct.socket.try_write(&slices[..count])
             };
             let Ok(written @ 1..) = written else { break };
             let (client, bytes) = (&self.settings().client_id, written);
             tracing::trace!(step = 11, %client, bytes, "writing at once");
-            let released = self.out.advance(written);
+            let released = out.advance(written);
             metrics::SENT_BYTES.add(released.sent as u64);
             has_room |= self.bytes_released(released.memory) || self.watermark.buffered() == 0;
         }
-        self.socket = Some(direct);
-        if self.out.is_empty() {
-            self.out.observe(&metrics::DELIVERY);
-            std::mem::take(&mut self.out).recycle();
+        if out.is_empty() {
+            out.observe(&metrics::DELIVERY);
+            out.recycle();
+        } else {
+            self.out = Some(out);
         }
         has_room
     }

@@ -31,7 +31,8 @@ use super::{Config, Outgoing, SendLimits, Settings};
 /// ```
 pub(super) struct WriteState {
     settings: Settings,
-    pub(super) out: OutBuffer,
+    /// `None` while there is nothing to write.
+    pub(super) out: Option<Box<OutBuffer>>,
     pub(super) watermark: Watermark,
     /// Counts this connection as non-writable while it is set.
     non_writable: Option<CountGuard>,
@@ -57,7 +58,7 @@ pub(super) struct WriteState {
     /// A task waits for a change of this state. Whoever changes it resets this and wakes the task.
     pub(super) has_waiters: bool,
     metrics: ConnectionMetrics,
-    drops: ConnectionDrops,
+    drops: Option<Box<ConnectionDrops>>,
 }
 
 /// A range of packet ids that must be stored before the first of them is used.
@@ -82,7 +83,7 @@ impl WriteState {
         let alias_max = settings.topic_alias_maximum.min(config.topic_alias_max);
         let high = config.write_buffer_high_bytes;
         Self {
-            out: OutBuffer::default(),
+            out: None,
             watermark: Watermark::new(high, config.write_buffer_low_bytes),
             non_writable: None,
             credit: Credit::new(settings.receive_maximum),
@@ -99,7 +100,7 @@ impl WriteState {
             closed: false,
             has_waiters: false,
             metrics: ConnectionMetrics::default(),
-            drops: ConnectionDrops::default(),
+            drops: None,
             settings,
         }
     }
@@ -114,6 +115,14 @@ impl WriteState {
             queue.pause.congested();
         }
         self.queue = Some(Box::new(queue));
+    }
+
+    fn buffer(&mut self) -> &mut OutBuffer {
+        self.out.get_or_insert_with(OutBuffer::begin)
+    }
+
+    pub(super) fn has_output(&self) -> bool {
+        self.out.as_ref().is_some_and(|out| !out.is_empty())
     }
 
     fn bytes_buffered(&mut self, bytes: usize) {
@@ -178,7 +187,7 @@ impl WriteState {
 
     /// Whether there is work for the writer task.
     pub(super) fn has_work(&self) -> bool {
-        !self.out.is_empty() || self.should_read_queue() || self.can_send_delayed()
+        self.has_output() || self.should_read_queue() || self.can_send_delayed()
     }
 
     /// Reserves another range of packet ids when few are left.
@@ -202,7 +211,7 @@ impl WriteState {
 
     /// Buffers a control packet, even if the connection is not writable (OUT-4).
     pub(super) fn control<T>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> T) -> T {
-        let (bytes, result) = self.out.push_with(encode);
+        let (bytes, result) = self.buffer().push_with(encode);
         self.bytes_buffered(bytes);
         result
     }
@@ -336,7 +345,7 @@ impl WriteState {
             return Sent::TooLarge;
         }
         let share_payload = view.payload.len() > SHARE_FROM_BYTES;
-        let (bytes, encoded) = self.out.push_with(|out| {
+        let (bytes, encoded) = self.buffer().push_with(|out| {
             let encoded = head.encode(out).is_ok();
             if encoded && !share_payload {
                 out.extend_from_slice(view.payload);
@@ -350,7 +359,7 @@ impl WriteState {
         self.bytes_buffered(bytes);
         if share_payload {
             let memory = copy.batch.payload_memory(copy.index);
-            let held = self.out.push_shared(copy.batch.payload(copy.index), memory);
+            let held = self.buffer().push_shared(copy.batch.payload(copy.index), memory);
             self.bytes_buffered(held);
         }
         if let (Aliased::First(alias), Some(aliases)) = (aliased, &mut self.aliases) {
@@ -396,7 +405,7 @@ impl WriteState {
     }
 
     fn count_dropped_topic(&mut self, reason: DropReason, topic: &str) {
-        self.drops.count(reason, self.settings.client_id.as_str(), topic);
+        self.drops.get_or_insert_default().count(reason, self.settings.client_id.as_str(), topic);
     }
 
     pub(super) fn count_unsent(&mut self, sent: Sent, copy: &Outgoing<'_>) {

@@ -106,7 +106,7 @@ async fn wait_for_work(outbox: &Outbox, until: Option<Instant>) {
 async fn write_all(
     outbox: &Arc<Outbox>,
     io: &mut (impl AsyncWrite + Unpin),
-    mut buffer: OutBuffer,
+    mut buffer: Box<OutBuffer>,
 ) -> io::Result<()> {
     let client = || outbox.settings().client_id;
     tracing::trace!(step = 11, client = %client(), bytes = buffer.len(), "writing");

@@ -13,7 +13,8 @@ use sluice_storage::{BoxFuture, EventLog, StorageError, StoredEvent};
 
 const FILES: u64 = 8;
 const OFFSET_BITS: u32 = 40;
-const PAGE_BYTES: u64 = 1 << 20;
+/// A read ends with the first event that exceeds this size.
+const PAGE_BYTES: u64 = 64 << 10;
 
 #[derive(Debug)]
 struct Files {
@@ -125,9 +126,12 @@ impl Files {
     fn read_file(&self, number: u64, start: u64) -> io::Result<Vec<StoredEvent>> {
         let mut file = File::open(self.path(number))?;
         file.seek(SeekFrom::Start(start))?;
-        let mut reader = BufReader::new(file.take(PAGE_BYTES));
+        let mut reader = BufReader::new(file);
         let (mut events, mut offset, mut line) = (Vec::new(), start, Vec::new());
-        while reader.read_until(b'\n', &mut line)? > 0 && line.ends_with(b"\n") {
+        while offset - start < PAGE_BYTES
+            && reader.read_until(b'\n', &mut line)? > 0
+            && line.ends_with(b"\n")
+        {
             offset += line.len() as u64;
             let text = String::from_utf8_lossy(&line[..line.len() - 1]).into_owned();
             events.push(((number << OFFSET_BITS) + offset, text));

@@ -14,6 +14,8 @@ use super::Config;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Events that are not stored yet. Further ones are not recorded.
 const PENDING_MAX: usize = 50_000;
+/// Limits the memory for JSON text when many clients connect at once.
+const EVENTS_PER_APPEND: usize = 500;
 
 pub trait Event: Serialize + DeserializeOwned + Clone + Send + Sync {
     fn time_ms(&self) -> u64;
@@ -84,16 +86,19 @@ impl<E: Event> EventList<E> {
     /// Stores the pending events. If that fails, they stay pending.
     pub(super) async fn store(&self, log: &dyn EventLog) {
         let mut events = std::mem::take(&mut *self.pending.lock());
-        if events.is_empty() {
-            return;
+        let mut stored = 0;
+        for part in events.chunks(EVENTS_PER_APPEND) {
+            let lines = part.iter().filter_map(|event| serde_json::to_string(event).ok()).collect();
+            if let Err(error) = log.append(lines).await {
+                tracing::debug!(%error, "cannot store events; will retry");
+                break;
+            }
+            stored += part.len();
         }
-        let lines = events.iter().filter_map(|event| serde_json::to_string(event).ok()).collect();
-        if let Err(error) = log.append(lines).await {
-            tracing::debug!(%error, "cannot store events; will retry");
+        if stored < events.len() {
             let mut pending = self.pending.lock();
-            events.append(&mut pending);
-            events.truncate(PENDING_MAX);
-            *pending = events;
+            pending.splice(..0, events.drain(stored..));
+            pending.truncate(PENDING_MAX);
         }
     }
 

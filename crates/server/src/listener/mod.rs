@@ -177,11 +177,11 @@ impl Listener {
             let sessions = sessions.clone();
             match accepted {
                 Accepted::Tcp(stream, _) if self.context.is_plain_tcp() => {
-                    task::spawn("session", pending::serve_tcp(stream, pending, permit, sessions));
+                    task::spawn("handshake", pending::serve_tcp(stream, pending, permit, sessions));
                 }
                 accepted => {
                     task::spawn(
-                        "session",
+                        "handshake",
                         pending::serve_other(accepted, pending, permit, sessions),
                     );
                 }

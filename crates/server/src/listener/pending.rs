@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_limits::NOTSENT_LOWAT_BYTES;
-use sluice_telemetry::{ListenerKind, RejectReason, Throttle, metrics};
+use sluice_telemetry::{ListenerKind, RejectReason, Throttle, metrics, task};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -138,8 +138,8 @@ struct Established<S> {
     address_permit: Option<Box<AddressPermit>>,
 }
 
-/// Serves an MQTT connection over plain TCP until it ends. The part before the session is boxed, so
-/// that an idle connection does not keep the memory for it.
+/// Does the handshakes of a connection over plain TCP, and starts its session task. That is a new
+/// task, so that an idle connection does not keep the memory for the handshakes.
 pub(super) async fn serve_tcp(
     stream: TcpStream,
     pending: Box<PendingConnection>,
@@ -154,11 +154,12 @@ pub(super) async fn serve_tcp(
     let (read, write) = stream.into_split();
     let write = WriteHalf::new(write);
     incoming.socket = Some(write.socket());
-    sessions.serve(read, write, incoming).await;
-    drop((address_permit, permit));
+    if let Some(client) = Box::pin(sessions.accept(read, write, incoming)).await {
+        task::spawn("session", client.serve((address_permit, permit)));
+    }
 }
 
-/// Serves an MQTT connection over any other transport until it ends.
+/// Like [`serve_tcp`], for all other transports.
 pub(super) async fn serve_other(
     accepted: Accepted,
     pending: Box<PendingConnection>,
@@ -171,8 +172,9 @@ pub(super) async fn serve_other(
         return;
     };
     let (read, write) = tokio::io::split(stream);
-    sessions.serve(read, write, incoming).await;
-    drop((address_permit, permit));
+    if let Some(client) = Box::pin(sessions.accept(read, write, incoming)).await {
+        task::spawn("session", client.serve((address_permit, permit)));
+    }
 }
 
 impl PendingConnection {

@@ -1,9 +1,9 @@
 //! A connection as other tasks see it: its client, its state, and functions to end it.
 
 use std::fmt;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -111,9 +111,9 @@ pub(super) struct Conn {
     pub(super) method: Option<Box<str>>,
     pub(super) connected_ms: u64,
     /// Present if the session belongs to an APPLICATION client.
-    pub(super) application: Option<ApplicationGauges>,
-    /// 1.5 times the keep alive, in milliseconds. 0: no keep alive.
-    keep_alive_timeout_ms: u64,
+    pub(super) application: Option<Box<ApplicationGauges>>,
+    /// 0: no keep alive.
+    keep_alive_s: u16,
     started: Instant,
     /// When the last complete packet was received, in milliseconds since `started`.
     last_packet_ms: AtomicU64,
@@ -129,8 +129,11 @@ pub(super) struct Conn {
     catch_ups_completed: AtomicU32,
     /// The first reason for which another task has ended the connection.
     end_reason: Mutex<Option<Box<EndReason>>>,
-    /// Notified when one of the three fields above changes.
+    /// Notified when one of the two fields above changes.
     changed: Notify,
+    /// Wakes the session task while it waits for the socket. Waiting for `changed` instead would
+    /// make every idle connection larger.
+    reader: Mutex<Option<Waker>>,
 }
 
 /// Counts a connected, persistent APPLICATION client and its shared groups in the metrics.
@@ -184,8 +187,8 @@ impl Conn {
             grant: request.grant.clone(),
             method: request.method.as_deref().map(Box::from),
             connected_ms: clock::wall_ms(),
-            application: row.is_application().then(ApplicationGauges::connected),
-            keep_alive_timeout_ms: u64::from(request.keep_alive_s) * 1500,
+            application: row.is_application().then(|| Box::new(ApplicationGauges::connected())),
+            keep_alive_s: request.keep_alive_s,
             started: Instant::now(),
             last_packet_ms: AtomicU64::new(0),
             read_paused: AtomicBool::new(false),
@@ -194,18 +197,27 @@ impl Conn {
             catch_ups_completed: AtomicU32::new(0),
             end_reason: Mutex::new(None),
             changed: Notify::new(),
+            reader: Mutex::new(None),
         }
     }
 
     /// The keep alive in seconds. 0: none.
     pub(super) fn keep_alive_s(&self) -> u64 {
-        self.keep_alive_timeout_ms / 1500
+        self.keep_alive_s.into()
     }
 
     /// Tells the session task to end. Only the first reason counts.
     pub(super) fn end(&self, end: EndReason) {
         self.end_reason.lock().get_or_insert_with(|| Box::new(end));
         self.changed.notify_waiters();
+        self.wake_reader();
+    }
+
+    fn wake_reader(&self) {
+        let reader = self.reader.lock().take();
+        if let Some(reader) = reader {
+            reader.wake();
+        }
     }
 
     pub(super) fn is_ended(&self) -> bool {
@@ -239,7 +251,7 @@ impl Conn {
     /// must hold the session's lock, because the end of the connection also completes the request.
     pub(super) fn request_catch_up(&self) -> u32 {
         let request = self.catch_up_requests.fetch_add(1, Ordering::SeqCst) + 1;
-        self.changed.notify_waiters();
+        self.wake_reader();
         request
     }
 
@@ -260,34 +272,29 @@ impl Conn {
         }
     }
 
-    /// Reads once, unless the connection has to end. Cancel safe: yes.
-    pub(super) async fn read(
+    /// Reads once, unless the connection has to end.
+    pub(super) fn poll_read(
         &self,
+        cx: &mut Context<'_>,
         buffer: &mut ReadBuffer,
         read: &mut (impl AsyncRead + Unpin),
         frame: usize,
-    ) -> Result<usize, EndReason> {
-        let fill = poll_fn(|cx| {
-            // Load this before reading: a later request needs another read.
-            let catch_up_requests = self.catch_up_requests.load(Ordering::SeqCst);
-            let filled = buffer.poll_fill(cx, read, frame);
-            // When the task has exhausted its Tokio budget, the socket was not read.
-            if filled.is_pending() && has_budget_remaining() {
-                self.complete_catch_ups(catch_up_requests);
-            }
-            filled
-        });
-        tokio::select! {
-            biased;
-            end = self.ended() => Err(end),
-            filled = fill => match filled {
-                Ok(0) | Err(_) => Err(EndReason::Closed),
-                Ok(bytes) => {
-                    metrics::RECEIVED_BYTES.add(bytes as u64);
-                    Ok(bytes)
-                }
-            },
+    ) -> Poll<Result<usize, EndReason>> {
+        // This comes first, so that any change after the checks below wakes the task.
+        self.reader.lock().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        if let Some(end) = self.end_reason() {
+            return Poll::Ready(Err(end));
         }
+        // Load this before reading: a later request needs another read.
+        let catch_up_requests = self.catch_up_requests.load(Ordering::SeqCst);
+        let filled = buffer.poll_fill(cx, read, frame);
+        // When the task has exhausted its Tokio budget, the socket was not read.
+        if filled.is_pending() && has_budget_remaining() {
+            self.complete_catch_ups(catch_up_requests);
+        }
+        let Ok(bytes @ 1..) = ready!(filled) else { return Poll::Ready(Err(EndReason::Closed)) };
+        metrics::RECEIVED_BYTES.add(bytes as u64);
+        Poll::Ready(Ok(bytes))
     }
 
     /// A complete packet has arrived. Single bytes do not extend the keep alive (KAL-2).
@@ -328,12 +335,12 @@ impl Conn {
 
     /// Whether the client has exceeded its keep alive.
     pub(super) fn is_keep_alive_expired(&self) -> bool {
-        if self.keep_alive_timeout_ms == 0 || self.is_read_paused() {
+        if self.keep_alive_s == 0 || self.is_read_paused() {
             return false;
         }
         let now_ms = self.started.elapsed().as_millis() as u64;
         now_ms.saturating_sub(self.last_packet_ms.load(Ordering::Relaxed))
-            > self.keep_alive_timeout_ms
+            > self.keep_alive_s() * 1500
     }
 }
 

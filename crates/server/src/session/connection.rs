@@ -6,7 +6,9 @@
 //! connected: read ▶ decode complete packets ▶ append the batch to the log ▶ pause if full ▶ read …
 //! ```
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{self, Poll};
 
 use sluice_delivery::{ClientAck, WrongAck};
 use sluice_limits::CONTROL_PACKET_BYTES;
@@ -41,31 +43,32 @@ const EXPIRY_NOT_ALLOWED: DecodeError = DecodeError::protocol(
 const UNEXPECTED: DecodeError =
     DecodeError::protocol("client sent a packet that is not allowed now");
 
-/// Serves one connection until it ends. Futures that are only needed at the beginning and the end
-/// are boxed, so that an idle connection does not reserve memory for them.
-pub(super) async fn serve<R, W>(
-    context: Arc<Context>,
+/// A client that was accepted, and the read side of its connection.
+pub(crate) struct AcceptedClient<R> {
+    session: Box<SessionTask>,
     read: R,
-    write: W,
-    incoming: Box<IncomingConnection>,
-) where
-    R: AsyncRead + Unpin + Send + 'static,
-    W: AsyncWrite + Unpin + Send + 'static,
-{
-    let opened = Box::pin(open(context, read, write, incoming)).await;
-    let Some((mut session, mut read)) = opened else { return };
-    let end = session.run(&mut read).await;
-    Box::pin(session.finish(read, end)).await;
-    metrics::CLIENT_DISCONNECTS.inc();
+}
+
+impl<R: AsyncRead + Unpin> AcceptedClient<R> {
+    /// Serves the connection until it ends, and then drops `permits`.
+    #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
+    pub(crate) fn serve<P>(mut self, permits: P) -> impl Future<Output = ()> {
+        async move {
+            let end = self.session.run(&mut self.read).await;
+            Box::pin(self.session.finish(self.read, end)).await;
+            metrics::CLIENT_DISCONNECTS.inc();
+            drop(permits);
+        }
+    }
 }
 
 /// Accepts the client, and starts to write to it. Returns `None` if the client was rejected.
-async fn open<R, W>(
+pub(super) async fn open<R, W>(
     context: Arc<Context>,
     read: R,
     write: W,
     mut incoming: Box<IncomingConnection>,
-) -> Option<(Box<SessionTask>, R)>
+) -> Option<AcceptedClient<R>>
 where
     R: AsyncRead + Unpin + Send + 'static,
     W: AsyncWrite + Unpin + Send + 'static,
@@ -80,7 +83,7 @@ where
     start_writing(&conn, write, socket);
     let is_encrypted = conn.peer.tls.is_some();
     let session = SessionTask {
-        inbound: Inbound::new(&context, &conn),
+        inbound: None,
         context,
         conn,
         max_packet_bytes,
@@ -93,7 +96,7 @@ where
         _connected: CountGuard::new(&metrics::CONNECTED_SESSIONS),
         _encrypted: is_encrypted.then(|| CountGuard::new(&metrics::CONNECTED_SSL_SESSIONS)),
     };
-    Some((Box::new(session), read))
+    Some(AcceptedClient { session: Box::new(session), read })
 }
 
 /// Why decoding has stopped, and what has to be done before it continues.
@@ -117,9 +120,10 @@ struct SessionTask {
     buffer: ReadBuffer,
     /// Length of the packet at the beginning of the buffer. 0: not known yet.
     needed: usize,
-    inbound: Inbound,
+    /// `None` until the client sends PUBLISH or PUBREL.
+    inbound: Option<Box<Inbound>>,
     /// Memory for a packet that is larger than one read.
-    packet_memory: Option<PacketMemory>,
+    packet_memory: Option<Box<PacketMemory>>,
     /// Acknowledgements that the client sent in this read.
     acks: Vec<ClientAck>,
     /// An exchange of AUTH packets in progress.
@@ -149,7 +153,7 @@ impl SessionTask {
                     Err(end) => return end,
                 }
             }
-            match self.conn.read(&mut self.buffer, read, self.needed).await {
+            match poll_fn(|cx| self.poll_read(cx, read)).await {
                 Ok(bytes) => {
                     tracing::trace!(step = 2, client = %self.conn.client_id, bytes, "read");
                 }
@@ -158,10 +162,18 @@ impl SessionTask {
         }
     }
 
+    fn poll_read(
+        &mut self,
+        cx: &mut task::Context<'_>,
+        read: &mut (impl AsyncRead + Unpin),
+    ) -> Poll<Result<usize, EndReason>> {
+        self.conn.poll_read(cx, &mut self.buffer, read, self.needed)
+    }
+
     async fn read_large(&mut self, read: &mut (impl AsyncRead + Unpin)) -> Result<(), EndReason> {
         let (conn, buffer, needed) = (&self.conn, &mut self.buffer, self.needed);
         self.packet_memory =
-            Some(self.context.large_packets.read(conn, buffer, read, needed).await?);
+            Some(Box::new(self.context.large_packets.read(conn, buffer, read, needed).await?));
         Ok(())
     }
 
@@ -179,7 +191,7 @@ impl SessionTask {
         if !matches!(step, Step::Read) {
             return Some(Box::new(step));
         }
-        match self.inbound.try_flush() {
+        match self.inbound.as_deref_mut().map_or(Ok(true), Inbound::try_flush) {
             Ok(true) if !self.must_pause() => None,
             Ok(_) => Some(Box::new(step)),
             Err(end) => Some(Box::new(Step::End(end))),
@@ -189,15 +201,17 @@ impl SessionTask {
     /// Appends the batch to the log, then waits for the step: for the quota, for a stored row, or
     /// for space for further packets.
     async fn wait_for(&mut self, step: Step) -> Result<(), EndReason> {
-        tokio::select! {
-            biased;
-            flushed = self.inbound.flush() => flushed?,
-            end = self.conn.ended() => return Err(end),
+        if let Some(inbound) = &mut self.inbound {
+            tokio::select! {
+                biased;
+                flushed = inbound.flush() => flushed?,
+                end = self.conn.ended() => return Err(end),
+            }
         }
         match step {
             Step::Read | Step::Flush if self.must_pause() => self.pause_reading().await,
             Step::Read | Step::Flush => Ok(()),
-            Step::WaitForQuota => self.inbound.wait_for_quota().await,
+            Step::WaitForQuota => self.inbound().wait_for_quota().await,
             Step::Subscribe(packet) => self.subscriber().subscribe(packet).await,
             Step::Unsubscribe(packet) => self.subscriber().unsubscribe(packet).await,
             Step::Auth(packet) => {
@@ -211,9 +225,13 @@ impl SessionTask {
     /// Decodes and handles complete packets until none is left, or until one has to wait.
     fn decode(&mut self) -> Result<Step, DecodeError> {
         let mut received = false;
-        self.inbound.refresh_pending();
+        if let Some(inbound) = &mut self.inbound {
+            inbound.refresh_pending();
+        }
         let step = loop {
-            if self.inbound.batch_fills_read_ahead() || self.inbound.batch_is_full() {
+            if let Some(inbound) = &self.inbound
+                && (inbound.batch_fills_read_ahead() || inbound.batch_is_full())
+            {
                 break Step::Flush;
             }
             let unread = self.buffer.unread();
@@ -227,7 +245,12 @@ impl SessionTask {
             let packet = codec::decode(&unread[..self.needed], version, Peer::Client)?;
             let (client, bytes) = (&self.conn.client_id, self.needed);
             tracing::trace!(step = 3, %client, packet = packet.name(), bytes, "decoded");
-            let step = Self::handle_packet(&mut self.inbound, &mut self.acks, &self.conn, packet)?;
+            let step = Self::handle_packet(
+                || Inbound::get_or_create(&mut self.inbound, &self.context, &self.conn),
+                &mut self.acks,
+                &self.conn,
+                packet,
+            )?;
             if matches!(step, Some(Step::WaitForQuota)) {
                 break Step::WaitForQuota;
             }
@@ -243,18 +266,18 @@ impl SessionTask {
     }
 
     /// Handles one packet. Returns a step if something has to be waited for.
-    fn handle_packet(
-        inbound: &mut Inbound,
+    fn handle_packet<'a>(
+        inbound: impl FnOnce() -> &'a mut Inbound,
         acks: &mut Vec<ClientAck>,
         conn: &Conn,
         packet: Packet<'_>,
     ) -> Result<Option<Step>, DecodeError> {
         match packet {
             Packet::Publish(publish) => {
-                let result = inbound.publish(&publish)?;
+                let result = inbound().publish(&publish)?;
                 return Ok((result == PublishResult::WaitForQuota).then_some(Step::WaitForQuota));
             }
-            Packet::Ack(AckKind::Pubrel, ack) => inbound.release(ack.packet_id),
+            Packet::Ack(AckKind::Pubrel, ack) => inbound().release(ack.packet_id),
             Packet::Ack(kind, ack) => {
                 acks.push(ClientAck { kind, id: ack.packet_id, reason: ack.reason });
             }
@@ -283,7 +306,9 @@ impl SessionTask {
 
     /// Whether reading from the socket has to pause.
     fn must_pause(&mut self) -> bool {
-        self.inbound.is_full() || self.inbound.is_paused_by_lag() || self.outbox_is_full()
+        let inbound = self.inbound.as_mut();
+        inbound.is_some_and(|inbound| inbound.is_full() || inbound.is_paused_by_lag())
+            || self.outbox_is_full()
     }
 
     /// The client does not read its acknowledgements, so no further packet may require one (OUT-4).
@@ -311,13 +336,13 @@ impl SessionTask {
             // Check every reason once, and use the same result for the decision to wait and for
             // what to wait for. Otherwise a reason could disappear in between, and nothing would
             // wake this task.
-            let read_ahead_is_full = self.inbound.is_full();
-            let dispatch_lags = self.inbound.is_paused_by_lag();
+            let read_ahead_is_full = self.inbound().is_full();
+            let dispatch_lags = self.inbound().is_paused_by_lag();
             let outbox_is_full = self.outbox_is_full();
             if !read_ahead_is_full && !dispatch_lags && !outbox_is_full {
                 return Ok(());
             }
-            let window = Arc::clone(self.inbound.window());
+            let window = Arc::clone(self.inbound().window());
             tokio::select! {
                 biased;
                 end = self.conn.ended() => return Err(end),
@@ -335,6 +360,10 @@ impl SessionTask {
         }
     }
 
+    fn inbound(&mut self) -> &mut Inbound {
+        Inbound::get_or_create(&mut self.inbound, &self.context, &self.conn)
+    }
+
     fn subscriber(&self) -> Subscriber<'_> {
         Subscriber { context: &self.context, conn: &self.conn }
     }
@@ -342,7 +371,9 @@ impl SessionTask {
     /// Ends the connection: sends DISCONNECT, and updates the session.
     async fn finish(mut self: Box<Self>, mut read: impl AsyncRead + Unpin, end: EndReason) {
         let end = self.check_expiry(end);
-        self.inbound.abandon();
+        if let Some(inbound) = &mut self.inbound {
+            inbound.abandon();
+        }
         log_disconnect(&self.context, &self.conn, end);
         if let EndReason::ProtocolError(error) = end
             && error.reason == ReasonCode::PacketTooLarge
@@ -415,7 +446,7 @@ mod tests {
     use super::*;
     use sluice_delivery as delivery;
 
-    fn size<A, B, C, D, F: Future>(_: impl Fn(A, B, C, D) -> F) -> usize {
+    fn size<A, B, F: Future>(_: impl Fn(A, B) -> F) -> usize {
         size_of::<F>()
     }
 
@@ -423,12 +454,12 @@ mod tests {
         size_of::<F>()
     }
 
-    /// These two futures take most of the memory of an idle connection.
+    /// Every idle connection keeps the first future, and with TLS or WebSocket also the second.
     #[test]
     fn the_futures_of_a_connection_stay_small() {
-        let session = size(serve::<OwnedReadHalf, OwnedWriteHalf>);
+        let session = size(AcceptedClient::<OwnedReadHalf>::serve::<()>);
         let writer = size_of_writer(delivery::write::<OwnedWriteHalf>);
         let parts = (size_of::<SessionTask>(), size_of::<delivery::Outbox>());
-        assert!(session <= 700 && writer <= 350, "{session} and {writer} bytes; {parts:?}");
+        assert!(session <= 128 && writer <= 350, "{session} and {writer} bytes; {parts:?}");
     }
 }

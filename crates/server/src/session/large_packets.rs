@@ -2,6 +2,7 @@
 //! packet. Before its buffer grows, it takes the memory from a budget of the node. The memory is
 //! returned when the log has stored the message.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -97,7 +98,7 @@ impl LargePackets {
         while buffer.unread().len() < needed {
             tokio::select! {
                 biased;
-                filled = conn.read(buffer, read, needed) => {
+                filled = poll_fn(|cx| conn.poll_read(cx, buffer, read, needed)) => {
                     filled?;
                 }
                 () = sleep_until(next_check) => {

@@ -193,10 +193,7 @@ impl Session {
 }
 
 /// The session of one client id, with its lock.
-struct SessionEntry {
-    client_id: ClientId,
-    state: Arc<AsyncMutex<LockedState>>,
-}
+type SessionEntry = AsyncMutex<LockedState>;
 
 #[derive(Default)]
 struct LockedState {
@@ -244,19 +241,15 @@ impl Registry {
     /// Returns the client's entry, or creates one.
     fn ensure(&self, client_id: &ClientId) -> Arc<SessionEntry> {
         let mut shard = self.shard(client_id).lock();
-        let entry = shard.entry(client_id.clone()).or_insert_with(|| {
-            Arc::new(SessionEntry { client_id: client_id.clone(), state: Arc::default() })
-        });
-        Arc::clone(entry)
+        Arc::clone(shard.entry(client_id.clone()).or_default())
     }
 
     /// Locks the client's session. Cancel safe: yes.
     pub(super) async fn lock(&self, client_id: &ClientId) -> Locked<'_> {
         loop {
-            let entry = self.ensure(client_id);
-            let state = Arc::clone(&entry.state).lock_owned().await;
+            let state = self.ensure(client_id).lock_owned().await;
             if !state.is_removed {
-                return Locked { registry: self, entry, state };
+                return Locked { registry: self, client_id: client_id.clone(), state };
             }
         }
     }
@@ -282,9 +275,8 @@ impl Registry {
 
     /// Adds a loaded session at startup, before clients can connect.
     pub(super) fn load(&self, client_id: ClientId, session: Session) {
-        let state =
+        let entry =
             Arc::new(AsyncMutex::new(LockedState { session: Some(session), is_removed: false }));
-        let entry = Arc::new(SessionEntry { client_id: client_id.clone(), state });
         self.shard(&client_id).lock().insert(client_id, entry);
     }
 
@@ -314,7 +306,7 @@ impl Registry {
         read: impl FnOnce(&Session) -> T,
     ) -> Option<T> {
         let entry = self.shard(client_id).lock().get(client_id).cloned()?;
-        let state = entry.state.blocking_lock();
+        let state = entry.blocking_lock();
         state.session.as_ref().map(read)
     }
 
@@ -352,7 +344,7 @@ impl Registry {
 /// from the registry.
 pub(super) struct Locked<'a> {
     registry: &'a Registry,
-    entry: Arc<SessionEntry>,
+    client_id: ClientId,
     state: OwnedMutexGuard<LockedState>,
 }
 
@@ -374,9 +366,10 @@ impl Drop for Locked<'_> {
             return;
         }
         self.state.is_removed = true;
-        let mut shard = self.registry.shard(&self.entry.client_id).lock();
-        if shard.get(&self.entry.client_id).is_some_and(|now| Arc::ptr_eq(now, &self.entry)) {
-            shard.remove(&self.entry.client_id);
+        let entry = OwnedMutexGuard::mutex(&self.state);
+        let mut shard = self.registry.shard(&self.client_id).lock();
+        if shard.get(&self.client_id).is_some_and(|now| Arc::ptr_eq(now, entry)) {
+            shard.remove(&self.client_id);
         }
     }
 }

@@ -10,6 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 
 use super::conn::EndReason;
+use super::connection::AcceptedClient;
 use super::context::{Context, Handles};
 use super::inbound_state::ExchangeState;
 use super::incoming::IncomingConnection;
@@ -82,7 +83,23 @@ impl Sessions {
         R: AsyncRead + Unpin + Send + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        connection::serve(Arc::clone(&self.context), read, write, incoming).await;
+        if let Some(client) = Box::pin(self.accept(read, write, incoming)).await {
+            client.serve(()).await;
+        }
+    }
+
+    /// Reads and answers CONNECT. Returns `None` if the client was rejected.
+    pub(crate) async fn accept<R, W>(
+        &self,
+        read: R,
+        write: W,
+        incoming: Box<IncomingConnection>,
+    ) -> Option<AcceptedClient<R>>
+    where
+        R: AsyncRead + Unpin + Send + 'static,
+        W: AsyncWrite + Unpin + Send + 'static,
+    {
+        connection::open(Arc::clone(&self.context), read, write, incoming).await
     }
 
     /// Returns the reason if this node is not ready for clients.

@@ -20,6 +20,10 @@ use crate::session::budget::Budget;
 use crate::session::conn::{Conn, EndReason};
 use crate::session::context::Context;
 
+/// A publisher that never had more appends pending is idle most of the time, and keeps no memory for
+/// them.
+const OCCASIONAL_APPENDS: usize = 4;
+
 /// The appends of one connection that have not been acknowledged yet. Their number is limited by
 /// the read-ahead: while it is full, the socket is not read (IN-4).
 pub(in crate::session) struct AckWindow {
@@ -145,6 +149,9 @@ impl AckWindow {
                     out.push(ack);
                 }
             }
+        }
+        if inner.pending.is_empty() && inner.pending.capacity() <= OCCASIONAL_APPENDS {
+            inner.pending = VecDeque::new();
         }
         if !out.is_empty() && !self.conn.is_ended() {
             self.conn.outbox.acks(&out);

@@ -94,7 +94,15 @@ struct CurrentRead {
 }
 
 impl Inbound {
-    pub(super) fn new(context: &Arc<Context>, conn: &Arc<Conn>) -> Self {
+    pub(super) fn get_or_create<'a>(
+        inbound: &'a mut Option<Box<Self>>,
+        context: &Arc<Context>,
+        conn: &Arc<Conn>,
+    ) -> &'a mut Self {
+        inbound.get_or_insert_with(|| Box::new(Self::new(context, conn)))
+    }
+
+    fn new(context: &Arc<Context>, conn: &Arc<Conn>) -> Self {
         let (incarnation, epoch) = (conn.incarnation, conn.epoch);
         let resumed = incarnation != epoch;
         let resends = if resumed { context.config.receive_maximum } else { 0 };
