@@ -146,7 +146,7 @@ queue:
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
       # Settings with which Sluice creates these topics. They always have one partition.
       # `retention.bytes` and `retention.ms` limit the messages that wait for an APPLICATION client,
-      # also with embedded storage. -1 means no limit.
+      # even with embedded storage. -1 means no limit.
       topic-properties: "${TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES:retention.ms:604800000;retention.bytes:1048576000}"
       # [name:value;name:value;…, default empty] Additional settings of the consumers of these
       # topics.
@@ -162,7 +162,7 @@ queue:
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC:tbmq.msg.app.shared}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
       # Settings with which Sluice creates these topics. They always have one partition.
-      # `retention.bytes` and `retention.ms` limit the messages that wait for the group, also with
+      # `retention.bytes` and `retention.ms` limit the messages that wait for the group, even with
       # embedded storage. -1 means no limit.
       topic-properties: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC_PROPERTIES:retention.ms:604800000;retention.bytes:1048576000}"
     msg-all:
@@ -975,7 +975,7 @@ redis:
     # [host:port,host:port,…, default empty] Addresses of some nodes of a Redis Cluster. Sluice
     # finds the others itself.
     nodes: "${REDIS_NODES:}"
-    # [redirections, 1 to 100, default 12] How often a write follows redirections to another node
+    # [redirections, 1 to 100, default 12] How many redirections to other nodes a write follows
     # before it fails.
     maxRedirects: "${REDIS_MAX_REDIRECTS:12}"
   sentinel:
