@@ -13,7 +13,7 @@ use sluice_mqtt::{PacketId, ProtocolVersion, QoS, ReasonCode};
 const PAYLOAD: [u8; 256] = [0x5a; 256];
 const TOPIC: &str = "plant/7/line/3/device/0042/telemetry";
 
-fn head(version: ProtocolVersion, properties: &[u8]) -> PublishHeader<'_> {
+fn header(version: ProtocolVersion, properties: &[u8]) -> PublishHeader<'_> {
     PublishHeader {
         version,
         dup: false,
@@ -31,7 +31,7 @@ fn head(version: ProtocolVersion, properties: &[u8]) -> PublishHeader<'_> {
 
 fn frame(version: ProtocolVersion, properties: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
-    head(version, properties).encode(&mut frame).expect("encodes");
+    header(version, properties).encode(&mut frame).expect("encodes");
     frame.extend_from_slice(&PAYLOAD);
     frame
 }
@@ -67,12 +67,12 @@ fn publish(c: &mut Criterion) {
         group.bench_function(format!("decode {name}"), |b| {
             b.iter(|| decode(black_box(&bytes), Some(version), Peer::Client).is_ok());
         });
-        let head = head(version, properties);
+        let header = header(version, properties);
         let mut out = Vec::with_capacity(bytes.len());
-        group.bench_function(format!("encode head {name}"), |b| {
+        group.bench_function(format!("encode header {name}"), |b| {
             b.iter(|| {
                 out.clear();
-                black_box(black_box(&head).encode(&mut out)).is_ok()
+                black_box(black_box(&header).encode(&mut out)).is_ok()
             });
         });
     }

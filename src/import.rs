@@ -1,4 +1,4 @@
-//! `sluice import`: takes over the data of another broker, and shows what it has found.
+//! `sluice import`: imports the data of another broker, and shows what it has found.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -51,7 +51,7 @@ enum Command {
     Ctl(Box<CtlArgs>),
     /// Generate load for any MQTT broker, measure it, and check that no message is lost.
     Bench(Box<BenchArgs>),
-    /// Take over users, topic rules, sessions and messages from another broker.
+    /// Import users, topic rules, sessions and messages from another broker.
     Import(ImportArgs),
     /// Show or sign a plan: a license file that limits the throughput and the sessions of a
     /// cluster.

@@ -46,7 +46,7 @@ async fn health_reply(State(health): State<Health>) -> Response {
         let components = components.into_iter().map(|part| (part.name.into(), describe(part)));
         body.insert("components".into(), Value::Object(components.collect()));
     }
-    // A health check must not restart a broker that works.
+    // DEGRADED returns 200, so that a health check does not restart a broker that works.
     let is_ready = worst < Status::OutOfService;
     let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, Json(Value::Object(body))).into_response()

@@ -26,7 +26,7 @@ use crate::cluster_backup::ClusterTables;
 
 /// How many parts of up to 1 MiB wait for the connection.
 const WAITING_PARTS: usize = 2;
-/// The backup is cancelled if the client does not take anything for so long. Until then, the disk
+/// The backup is cancelled if the client reads nothing for this long. Until then, the disk
 /// keeps old data for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 

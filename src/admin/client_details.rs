@@ -1,4 +1,4 @@
-//! What the messages to and from one client wait for.
+//! The backlog, the flow control state and the rate limits of one client.
 
 use std::sync::Arc;
 
@@ -74,7 +74,7 @@ impl From<ConnectionState> for ConnectionBody {
     }
 }
 
-/// Returns what the messages to and from a client wait for.
+/// Returns the backlog, the flow control state and the rate limits of a client.
 #[utoipa::path(get, path = "/api/client-session/details", tag = "sessions", params(OneClient),
     responses((status = 200, body = DetailsBody), (status = 404, body = ErrorBody)))]
 async fn details(

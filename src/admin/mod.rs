@@ -127,7 +127,7 @@ impl HttpSocket {
         bind().map_err(|error| BindError { address: config.bind, error })
     }
 
-    /// Returns the actual address, also if any free port was requested.
+    /// Returns the actual address, even if any free port was requested.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }

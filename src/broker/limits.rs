@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::config::Config;
 
-/// How often unused tokens for durable queues are returned. The same as the default for the
+/// How often unused tokens for DEVICE queues are returned. The same as the default for the
 /// throughput quota.
 const DEVICE_LEASE_RETURN: Duration = Duration::from_secs(1);
 

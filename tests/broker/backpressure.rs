@@ -174,7 +174,7 @@ fn the_keep_alive_timer_stops_while_a_connection_is_paused() {
         sent += 1000;
         assert!(sent < 1_000_000, "the connection is never paused");
     }
-    // Twice 1.5 times the keep alive.
+    // Twice the timeout, which is 1.5 times the keep alive.
     std::thread::sleep(Duration::from_millis(6200));
     assert_eq!(broker.metric("heldReaders"), Some(1.0));
     assert_eq!(broker.metric("connectedSessions"), Some(1.0));

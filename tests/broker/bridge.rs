@@ -69,7 +69,7 @@ fn mosquitto_bridges_connect_with_default_settings() {
 }
 
 /// INT-6: an integration sends messages to another broker and receives messages from it, with their
-/// properties, over TLS. No message returns to the broker that it came from. While Sluice is away,
+/// properties, over TLS. No message returns to the broker that it came from. While Sluice is down,
 /// the other broker keeps the messages.
 #[test]
 fn an_integration_sends_and_receives_without_loops() {

@@ -1,4 +1,4 @@
-//! The wall clock is set while the broker runs.
+//! The wall clock is changed while the broker runs.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -65,7 +65,7 @@ fn the_history_of_clients_survives_a_crash() {
     }
 }
 
-/// ADM-2: the audit log shows who changed what, also after a crash.
+/// ADM-2: the audit log shows who changed what, even after a crash.
 #[test]
 fn the_audit_log_shows_who_changed_what() {
     let mut broker = operator::start().start();

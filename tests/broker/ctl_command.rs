@@ -292,7 +292,7 @@ fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
     (output, String::from_utf8(shown).unwrap())
 }
 
-/// ADM-8: the terminal does not show passwords, but it shows further input, also after Ctrl-C.
+/// ADM-8: the terminal does not show passwords, but it shows further input, even after Ctrl-C.
 #[test]
 fn ctl_asks_for_passwords_without_showing_them() {
     let broker = operator::start().start();

@@ -203,7 +203,7 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
 
 /// FLO-5, FLO-6, FLO-7, MQTT-2.2.1-4, TBMQ issue 207: after packet ID 65 535, the broker
 /// continues with 1 and loses no message. It does not reuse the ID of an unacknowledged message,
-/// also after a reconnect.
+/// even after a reconnect.
 #[test]
 fn packet_ids_wrap_around_and_skip_unacknowledged_ones() {
     const COUNT: usize = 66_000;

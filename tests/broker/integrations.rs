@@ -77,7 +77,7 @@ fn status(operator: &Operator, path: &str, field: &str) -> Value {
     operator.get(path).ok()["status"][field].clone()
 }
 
-/// INT-1: every message arrives although the service fails at random and is away for some time, and
+/// INT-1: every message arrives although the service fails at random and is down for some time, and
 /// the broker crashes twice. Messages of one publisher and topic arrive in order.
 #[test]
 fn integrations_lose_nothing_in_crashes() {

@@ -168,7 +168,7 @@ fn connections_without_a_connect_time_out() {
     }
 }
 
-/// KAL-4: the timeout applies to the whole CONNECT, also if its bytes arrive slowly.
+/// KAL-4: the timeout applies to the whole CONNECT, even if its bytes arrive slowly.
 #[test]
 fn a_slow_connect_times_out() {
     let broker = Start::new()

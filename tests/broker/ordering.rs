@@ -157,7 +157,7 @@ fn a_subscription_is_active_when_suback_arrives() {
 }
 
 /// ORD-6, MQTT-4.6.0-2, INV-3: with 10 000 pipelined messages, acknowledgements and deliveries are
-/// in the order of the packets, also if the broker is paused meanwhile.
+/// in the order of the packets, even if the broker is paused meanwhile.
 #[test]
 fn acknowledgements_and_deliveries_are_in_packet_order() {
     const MESSAGES: u16 = 10_000;

@@ -36,7 +36,7 @@ fn assert_receives(subscriber: &mut Client, expected: &[&str]) {
 }
 
 /// QOS-1, MQTT-4.3.3-10, v3.1.1 MQTT-4.3.3-2: a QoS 2 PUBLISH that is repeated before PUBREL is
-/// answered with PUBREC each time, and delivered once, also on a new connection and after a crash.
+/// answered with PUBREC each time, and delivered once, even on a new connection and after a crash.
 #[test]
 fn a_repeated_qos2_publish_is_answered_each_time_and_delivered_once() {
     for level in LEVELS {
@@ -92,7 +92,7 @@ fn a_dup_of_an_unknown_id_is_a_new_message() {
     }
 }
 
-/// QOS-4, MQTT-4.3.3-11, section 3.7.2.1: PUBREL is always answered, also on a resumed session and
+/// QOS-4, MQTT-4.3.3-11, section 3.7.2.1: PUBREL is always answered, even on a resumed session and
 /// after the exchange has ended. For an unknown packet id, the code is 0x92.
 #[test]
 fn every_pubrel_is_answered() {

@@ -53,7 +53,7 @@ fn take(client: &mut Client, copies: usize) -> Vec<Publish> {
 }
 
 /// QUO-1, QUO-2, QUO-3, QUO-5: a message costs one token, plus one for each persistent subscriber
-/// and each shared group. Its delivery from a queue is free, also after a reconnect. Above the
+/// and each shared group. Its delivery from a queue is free, even after a reconnect. Above the
 /// quota, messages are refused and not stored.
 #[test]
 fn a_publish_is_charged_for_its_whole_fan_out() {
@@ -215,8 +215,8 @@ fn without_a_plan_or_setting_there_is_no_quota() {
     }
 }
 
-/// DEV-7: only a limited number of copies per time enters persistent queues. Others are dropped and
-/// counted, and copies that entered a queue stay there, also after a crash.
+/// DEV-7: copies enter DEVICE queues only at a limited rate. Excess ones are dropped and
+/// counted, and copies that entered a queue stay there, even after a crash.
 #[test]
 fn copies_into_persistent_queues_are_rate_limited() {
     let mut broker = Start::new()

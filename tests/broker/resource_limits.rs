@@ -9,7 +9,7 @@ fn publisher(broker: &Broker) -> Client {
 }
 
 /// At the limit, a retained message for a new topic is rejected with 0x97 (v3: the connection is
-/// closed), also within a burst. Existing ones can still be replaced and deleted.
+/// closed), even within a burst. Existing ones can still be replaced and deleted.
 #[test]
 fn the_number_of_retained_messages_is_limited() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_MAX_COUNT", 3).start();
@@ -153,7 +153,7 @@ fn the_number_of_packets_before_connack_is_limited() {
     }
 }
 
-/// QTA-5: above the limit, new sessions are rejected with 0x97 (v3: 3), also if all clients
+/// QTA-5: above the limit, new sessions are rejected with 0x97 (v3: 3), even if all clients
 /// connect at once. Clients with a session can always reconnect, and a session that ends allows
 /// another one.
 #[test]

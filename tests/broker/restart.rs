@@ -259,7 +259,7 @@ fn wills_are_published_and_sessions_expire_after_a_kill() {
     watcher.expect_silence(2 * SECOND);
 }
 
-/// SIGTERM ends the broker with exit code 0, also while clients publish. MQTT 5 clients receive
+/// SIGTERM ends the broker with exit code 0, even while clients publish. MQTT 5 clients receive
 /// DISCONNECT 0x8B. After the restart, every acknowledged message is delivered.
 #[test]
 fn a_clean_stop_under_load_loses_nothing() {

@@ -87,7 +87,7 @@ fn retained_messages_are_sent_with_the_retain_flag() {
 }
 
 /// RET-3, MQTT-3.3.1-6, -7: a retained PUBLISH without payload is delivered once, deletes the
-/// retained message, and is not retained itself, also after a crash.
+/// retained message, and is not retained itself, even after a crash.
 #[test]
 fn an_empty_payload_clears_the_retained_message() {
     let mut broker = Broker::start();

@@ -134,7 +134,7 @@ fn mqtt_3_sessions_expire_after_the_configured_time() {
 }
 
 /// SES-6, MQTT-3.1.2-5, MQTT-4.5.0-1: a persistent session keeps its subscriptions, and receives
-/// the messages that it missed, also if it began with a clean start.
+/// the messages that it missed, even if it began with a clean start.
 #[test]
 fn a_resumed_session_receives_missed_messages() {
     let broker = Broker::start();
@@ -198,7 +198,7 @@ fn session_present_is_correct() {
     }
 }
 
-/// SES-7, MQTT-3.2.2-6 (v5): CONNACK with an error has Session Present 0, also if the session
+/// SES-7, MQTT-3.2.2-6 (v5): CONNACK with an error has Session Present 0, even if the session
 /// exists.
 #[test]
 fn a_refused_connect_has_session_present_0() {
@@ -266,7 +266,7 @@ fn a_clean_start_deletes_the_previous_session() {
 }
 
 /// SES-10, MQTT-3.1.2-6 (3.1.1), MQTT-4.1.0-2 (v5): ended and expired sessions leave no state
-/// behind, also after a restart.
+/// behind, even after a restart.
 #[test]
 fn ended_sessions_leave_no_state() {
     const CLIENTS: usize = 250;

@@ -34,7 +34,7 @@ pub(crate) fn refused(broker: &Broker, connect: &Connect) {
 }
 
 /// SEC-10: a client with the client id of another user is refused. The other connection stays, and
-/// so does the queue, also after a crash. The administration lists the refused client, and can
+/// so does the queue, even after a crash. The administration lists the refused client, and can
 /// remove the session.
 #[test]
 fn another_user_cannot_take_over_a_session() {

@@ -18,7 +18,7 @@ fn members(broker: &Broker, ids: std::ops::Range<usize>, filter: &str) -> Vec<Cl
 }
 
 /// SHR-17, TBMQ #88, #224, #255: two members, and later six, receive even shares of the messages,
-/// in order and without duplicates, also with many topics.
+/// in order and without duplicates, even with many topics.
 #[test]
 fn every_member_gets_its_share_of_many_topics() {
     const MESSAGES: usize = 1000;

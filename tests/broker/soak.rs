@@ -121,7 +121,7 @@ impl Round<'_> {
         let mut quiet = 0;
         while quiet < 2 {
             // PINGRESP follows the messages that were sent before it. Messages that waited for
-            // credit can follow only the next one.
+            // credit arrive later, so repeat until two pings in a row bring no message.
             client.ping();
             let rest = client.drain(Duration::ZERO);
             rest.iter().for_each(|one| seen.check_order(id, one));
@@ -263,7 +263,7 @@ fn dropped_messages(broker: &Broker, query: &str) -> usize {
     response["totalCount"].as_u64().expect("a sum") as usize
 }
 
-/// From this duration in seconds, memory is checked.
+/// Memory is checked only in runs of at least this many seconds.
 const LONG: u64 = 900;
 /// Rounds until all caches and buffers are filled.
 const WARM_UP: usize = 10;

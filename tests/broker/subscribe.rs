@@ -55,7 +55,7 @@ fn changing_the_qos_loses_no_message() {
     subscriber.expect_silence(QUIET);
 }
 
-/// SUB-3, MQTT-3.8.4-3: a second SUBSCRIBE replaces or removes the Subscription Identifier, also
+/// SUB-3, MQTT-3.8.4-3: a second SUBSCRIBE replaces or removes the Subscription Identifier, even
 /// after a crash.
 #[test]
 fn a_second_subscribe_replaces_the_identifier() {
@@ -122,7 +122,7 @@ fn no_local_compares_client_ids() {
 }
 
 /// SUB-6, MQTT-3.8.4-1, -6: each SUBSCRIBE and UNSUBSCRIBE has one response with one code for each
-/// filter, in order, also for many or repeated filters.
+/// filter, in order, even for many or repeated filters.
 #[test]
 fn there_is_one_code_for_each_filter() {
     let broker = Broker::start();

@@ -273,7 +273,7 @@ fn the_will_of_a_killed_mosquitto_sub_is_published() {
     }
 }
 
-/// SES-6: a persistent mosquitto_sub receives the messages that it missed, also after a crash of
+/// SES-6: a persistent mosquitto_sub receives the messages that it missed, even after a crash of
 /// the broker.
 #[test]
 fn mosquitto_sub_resumes_its_session() {

@@ -271,7 +271,7 @@ fn use_topic(broker: &Broker, topic: &[u8]) {
     client.expect_close();
 }
 
-/// TOP-11, MQTT-3.1.3-2, MQTT-4.7.3-4: client ids are compared byte by byte, also after a crash,
+/// TOP-11, MQTT-3.1.3-2, MQTT-4.7.3-4: client ids are compared byte by byte, even after a crash,
 /// whatever characters they contain.
 #[test]
 fn similar_client_ids_have_separate_sessions() {

@@ -29,7 +29,7 @@ fn operators(nodes: &[Broker]) -> Vec<Operator> {
     nodes.iter().map(Operator::login).collect()
 }
 
-/// CLU-8: sessions, subscriptions and their totals are the same on every node, also while clients
+/// CLU-8: sessions, subscriptions and their totals are the same on every node, even while clients
 /// connect, disconnect and move.
 #[test]
 fn every_node_lists_all_sessions() {
@@ -76,7 +76,7 @@ fn every_node_lists_all_sessions() {
     }
 }
 
-/// Any node can end a connection and remove a session of another node, also if that node has
+/// Any node can end a connection and remove a session of another node, even if that node has
 /// failed. The client gets 0x98, and its Will is published.
 #[test]
 fn any_node_can_end_a_session() {
@@ -238,7 +238,7 @@ fn every_node_knows_the_waiting_messages_of_a_client() {
     assert!(session["lag"].is_null(), "the queue is not open: {session}");
 }
 
-/// ADM-1, ADM-3: every node shows the same events of clients and the same overview, also after the
+/// ADM-1, ADM-3: every node shows the same events of clients and the same overview, even after the
 /// node of a client has failed. The failure is recorded once for each client of this node.
 #[test]
 fn the_history_and_the_overview_are_the_same_on_every_node() {

@@ -11,7 +11,7 @@ use crate::support::{Broker, Level, Random};
 
 const SUBSCRIBERS: [(Level, u8); 3] = [(Level::V311, 1), (Level::V5, 2), (Level::V5, 1)];
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// The points, and how often a node passes them before it crashes.
+/// The points, and how many times a node passes them before it crashes.
 const FAIL_POINTS: [(&str, u32); 7] = [
     ("claim.stored", 4),
     ("publish.stored", 60),

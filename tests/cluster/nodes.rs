@@ -98,7 +98,7 @@ fn a_new_subscriber_gets_each_value_once() {
                 publisher.retain("k", value.to_string());
             }
         });
-        // Stops the publisher, also when an assertion fails.
+        // Stops the publisher, even when an assertion fails.
         let _end = Defer(|| is_done.store(1, Ordering::Relaxed));
         for round in 0..ROUNDS {
             let mut subscriber = client(&nodes[1], &format!("s{round}"));

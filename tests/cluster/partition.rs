@@ -187,7 +187,7 @@ fn a_node_without_redis_keeps_its_sessions() {
 
 /// QOS-1, RET-18, CLU-1: a hanging node stores messages after their publisher has moved to
 /// another node. A QoS 2 message that was repeated there is not delivered twice, and one that was
-/// not is delivered. An old retained message does not replace a newer one, also after a restart.
+/// not is delivered. An old retained message does not replace a newer one, even after a restart.
 /// All packet ids can be used again.
 #[test]
 fn delayed_publishes_of_a_replaced_connection_are_handled() {

@@ -157,7 +157,7 @@ async fn a_promoted_replica_gets_the_missing_writes() {
 /// MQTT-4.3.3, docs/decisions/013: PUBREL is not sent before a replica has stored the PUBREC. After
 /// a failover, the node then sends PUBREL with the same packet id, not PUBLISH.
 #[tokio::test]
-async fn a_pubrec_mark_and_a_run_survive_the_master() {
+async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     let mut master = RedisServer::start();
     let mut replica = RedisServer::replica_of(&master);
     let redis = Redis::connect(settings(&master)).await.unwrap();

@@ -30,7 +30,7 @@ fn connect(nodes: &[Broker], name: &str, at: usize) -> Session {
     Session { name, is_persistent: kind == 1, node, client }
 }
 
-/// Returns the clients that were accepted. The others must have got the right reason code.
+/// Returns the clients that were accepted. The others must have received the right reason code.
 fn accepted(connecting: Vec<Session>) -> Vec<Session> {
     let mut sessions = Vec::new();
     for mut session in connecting {

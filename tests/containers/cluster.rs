@@ -102,7 +102,7 @@ fn wait_until_healthy(container: &str) {
     run_until_it_succeeds(&format!("test $({health}) = healthy"), TIMEOUT);
 }
 
-/// A node disconnects its clients in steps, so that the others are not overloaded.
+/// A node disconnects its clients in steps, so that other nodes are not overloaded.
 fn restart_all_nodes(load: &Load) {
     let (_, offline) = load.during("rolling restart", || {
         for node in nodes() {

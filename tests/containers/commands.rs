@@ -1,4 +1,4 @@
-//! Runs commands as an operator does, and finds those that the documentation prints.
+//! Runs commands as an operator does, and extracts them from the documentation.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

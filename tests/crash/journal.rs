@@ -68,7 +68,7 @@ impl Change {
 }
 
 /// The size of `struct record` in the shim.
-const HEAD: usize = 64;
+const HEADER_BYTES: usize = 64;
 const MAGIC: u32 = 0x4C57_5231;
 
 /// Reads all records. The last one may be incomplete after a kill; then its change was not made
@@ -78,21 +78,21 @@ pub(crate) fn read_journal(path: &Path) -> Vec<Entry> {
     let bytes = if path.exists() { fs::read(path).unwrap() } else { Vec::new() };
     let mut rest = bytes.as_slice();
     let mut entries = Vec::new();
-    while let Some((head, body)) = rest.split_at_checked(HEAD) {
-        let four = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().unwrap());
+    while let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) {
+        let four = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().unwrap());
         assert_eq!(four(0), MAGIC, "the journal of the shim is damaged");
-        let (first, second) = (four(HEAD - 8) as usize, four(HEAD - 4) as usize);
+        let (first, second) = (four(HEADER_BYTES - 8) as usize, four(HEADER_BYTES - 4) as usize);
         let Some((data, after)) = body.split_at_checked(first + second) else { break };
         let (one, two) = data.split_at(first);
-        entries.push(entry(head, one, two));
+        entries.push(entry(header, one, two));
         rest = after;
     }
     entries
 }
 
-fn entry(head: &[u8], one: &[u8], two: &[u8]) -> Entry {
-    let eight = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().unwrap());
-    let kind = u32::from_le_bytes(head[4..8].try_into().unwrap());
+fn entry(header: &[u8], one: &[u8], two: &[u8]) -> Entry {
+    let eight = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().unwrap());
+    let kind = u32::from_le_bytes(header[4..8].try_into().unwrap());
     let (sequence, inode, a) = (eight(8), eight(16), eight(24));
     let path = |bytes: &[u8]| PathBuf::from(String::from_utf8(bytes.to_vec()).unwrap());
     let change = match kind {

@@ -98,11 +98,11 @@ __attribute__((constructor)) static void begin(void) {
 
 static uint64_t put(uint32_t kind, uint64_t ino, uint64_t a, uint64_t b, uint64_t c, uint64_t d,
                     const void *one, size_t len1, const void *two, size_t len2) {
-    struct record head = {0x4C575231, kind, ++sequence, ino, a, b, c, d, len1, len2};
-    struct iovec parts[3] = {{&head, sizeof head}, {(void *)one, len1}, {(void *)two, len2}};
-    ssize_t all = sizeof head + len1 + len2;
+    struct record header = {0x4C575231, kind, ++sequence, ino, a, b, c, d, len1, len2};
+    struct iovec parts[3] = {{&header, sizeof header}, {(void *)one, len1}, {(void *)two, len2}};
+    ssize_t all = sizeof header + len1 + len2;
     if (syscall(SYS_writev, journal, parts, 3) != all) broken("journal");
-    return head.seq;
+    return header.seq;
 }
 
 static int all_zero(const char *bytes, size_t len) {

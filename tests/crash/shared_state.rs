@@ -57,7 +57,7 @@ pub(crate) struct SharedState {
     addresses: Mutex<Vec<SocketAddrV4>>,
     next: AtomicUsize,
     phase: AtomicU8,
-    /// How often each message was sent.
+    /// How many times each message was sent.
     sent: Mutex<BTreeMap<Series, Vec<u32>>>,
     errors: Mutex<Vec<String>>,
 }

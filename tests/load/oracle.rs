@@ -11,7 +11,7 @@ struct Message {
     acked: bool,
     /// Its publisher sent it again on another connection, so that duplicates are allowed.
     resent: bool,
-    /// How often it was received, up to 255.
+    /// How many times it was received, up to 255.
     received: u8,
 }
 

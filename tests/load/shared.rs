@@ -44,7 +44,7 @@ pub(crate) struct Shared {
     refusals: Mutex<Vec<Refusal>>,
     /// Messages per second of all publishers together.
     rate: AtomicU32,
-    /// How often all clients had to reconnect.
+    /// How many times all clients had to reconnect.
     reconnects: AtomicU32,
     /// All clients connect to the node this far behind their first one.
     node_offset: AtomicUsize,

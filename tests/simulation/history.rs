@@ -8,7 +8,7 @@ use crate::plan::Plan;
 
 /// The publisher and the number of a message.
 pub(crate) type Key = (u32, u32);
-/// Numbers from here on are clients with a Will, and their messages are the Wills.
+/// The first publisher number of clients with a Will. Their messages are the Wills.
 pub(crate) const WILLS_FROM: u32 = 1000;
 /// The topics of the shared subscription. Its members have no other subscription that matches them.
 pub(crate) const SHARED_TOPICS: &str = "s/+";
@@ -106,7 +106,7 @@ pub(crate) struct History {
     clock: u64,
     pub(crate) messages: BTreeMap<Key, Message>,
     pub(crate) sessions: Vec<Session>,
-    /// How often each publisher has connected.
+    /// How many times each publisher has connected.
     connections: BTreeMap<u32, u32>,
     /// Simulated time of the last receipt or acknowledgement.
     pub(crate) active_ms: u64,

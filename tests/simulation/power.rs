@@ -1,4 +1,4 @@
-//! Simulated power failures, also in the middle of a disk operation.
+//! Simulated power failures, even in the middle of a disk operation.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -66,7 +66,7 @@ fn looks_like_code(comment: &str) -> bool {
 
 /// Paths, hosts and package registries of one machine.
 pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
-    // Written in two parts, so that this file keeps the rule itself.
+    // Written in two parts, so that this file does not violate the rule itself.
     let folders = [("/wo", "rk/"), ("/ro", "ot/"), ("/fa", "rm/"), ("/Us", "ers/"), ("/ho", "me/")];
     let registries = [
         ("index", "-url"),

@@ -269,7 +269,7 @@ fn show_property(title: &str, value: &str, output: &Output) -> Result<()> {
     }
 }
 
-/// Shows what the messages to and from a client wait for.
+/// Shows the backlog, the flow control state and the rate limits of a client.
 fn show_delivery(session: &Value, details: &Value, output: &Output) -> Result<()> {
     let connection = &details["connection"];
     let is_elsewhere = session["connectionState"] == "CONNECTED" && connection.is_null();

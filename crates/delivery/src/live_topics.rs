@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use super::Outgoing;
 use super::write_state::WriteState;
 
-/// When so many topics are remembered, the replay skips all further messages: losing an old
+/// When this many topics are remembered, the replay skips all further messages: losing an old
 /// retained message is better than sending it after a newer one.
 const MAX_TOPICS: usize = 100_000;
 

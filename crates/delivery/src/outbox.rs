@@ -18,7 +18,7 @@ use super::{
     Config, Outgoing, Owner, ReceivePermissions, ReturnedMessage, SendLimits, Settings, Socket,
 };
 
-/// An acknowledgement to the client, as a publisher.
+/// An acknowledgement of a message that the client has published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AckOut {
     pub kind: AckKind,
@@ -26,7 +26,7 @@ pub struct AckOut {
     pub reason: ReasonCode,
 }
 
-/// What the messages to one client wait for.
+/// The flow control state of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutboxStatus {
     /// QoS 1 and 2 messages that were sent and not acknowledged.
@@ -199,7 +199,7 @@ impl Outbox {
     }
 
     /// The messages of shared groups that a client without a queue has not acknowledged, as long as
-    /// their size fits into `left`, which is reduced. It is 0 if there are more.
+    /// they fit into `left` bytes. Subtracts their size from `left`, or sets it to 0 if some remain.
     pub fn group_messages(&self, left: &mut usize) -> Vec<ReturnedMessage> {
         let fits = |(message, _): &ReturnedMessage| {
             let bytes = message.batch().message_bytes(message.index());
@@ -222,7 +222,7 @@ impl Outbox {
         self.state.lock().forget_group_messages();
     }
 
-    /// Sends acknowledgements to this client as a publisher.
+    /// Acknowledges messages that this client has published.
     pub fn acks(&self, acks: &[AckOut]) {
         let mut state = self.state.lock();
         if state.closing {

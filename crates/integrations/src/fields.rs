@@ -49,9 +49,9 @@ impl<'a> Fields<'a> {
 
     /// `example` shows the expected form.
     pub(crate) fn required_text(&mut self, key: &'static str, example: &str) -> &'a str {
-        let had_errors = self.errors.len();
+        let errors_before = self.errors.len();
         let text = self.text(key);
-        if text.is_none() && self.errors.len() == had_errors {
+        if text.is_none() && self.errors.len() == errors_before {
             self.error(key, format!("required, for example {example}"));
         }
         text.unwrap_or_default()

@@ -109,7 +109,7 @@ fn is_rejection(error: &KafkaError) -> bool {
 struct DeliveryContext;
 
 /// Errors of the connection are not logged, because they are repeated several times per second while
-/// Kafka is away. [`KafkaTarget::send`] returns them for the messages that they concern.
+/// Kafka is down. [`KafkaTarget::send`] returns them for the messages that they concern.
 impl ClientContext for DeliveryContext {
     fn log(&self, level: RDKafkaLogLevel, _facility: &str, message: &str) {
         tracing::debug!(?level, message, "message of the Kafka client");

@@ -82,7 +82,7 @@ pub trait Target: Send + Sync {
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>>;
 
     /// Receives messages, and stores them in the inbox. Returns why the connection has failed.
-    /// `None`: this target only sends messages.
+    /// `None`: Sluice only sends to this target.
     fn receive<'a>(&'a self, _inbox: &'a dyn Inbox) -> Option<BoxFuture<'a, String>> {
         None
     }

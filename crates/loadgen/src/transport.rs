@@ -30,7 +30,7 @@ pub struct TransportArgs {
     /// Path for WebSocket connections.
     #[arg(long, default_value = "/mqtt")]
     pub ws_path: String,
-    /// PEM file with the authorities to trust [default: those of the operating system].
+    /// PEM file with the CA certificates to trust [default: those of the operating system].
     #[arg(long)]
     pub ca_file: Option<PathBuf>,
     /// PEM file with a client certificate and its chain.

@@ -54,7 +54,7 @@ impl DirectAppend {
     }
 
     /// Copies that were refused: the index of each message in `source`, and the client that would
-    /// have got it. The record contains the client id in place of the topic, and no payload.
+    /// have received it. The record contains the client id in place of the topic, and no payload.
     pub(super) fn refused<'a>(
         source: &Batch,
         refused: impl Iterator<Item = (usize, &'a ClientId)>,

@@ -41,7 +41,7 @@ pub(super) struct DirectCopies {
 
 impl Dispatcher {
     /// Processes the direct copies in a range of the batch. A retained message is skipped if a
-    /// newer one was stored before it: the subscriber has got that one live (OUT-2).
+    /// newer one was stored before it: the subscriber has received that one live (OUT-2).
     pub(super) fn direct_copies(
         &self,
         batch: &LogBatch,

@@ -46,7 +46,7 @@ pub struct GroupBacklogs {
     pub(super) busy_members: BusyMembers,
     pub(super) denied_topics: DeniedTopics,
     pub(super) unqueued_members: UnqueuedMembers,
-    /// Notified when a backlog has got a message, or when a member may have room for one.
+    /// Notified when a backlog has received a message, or when a member may have room for one.
     pub(super) changed: Notify,
 }
 

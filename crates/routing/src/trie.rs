@@ -349,8 +349,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         }
     }
 
-    /// Replaces the child `old` of a node with `new`. Both are linked to each other: one is the
-    /// parent of the other.
+    /// Replaces the child `old` of a node with `new`. One of the two is the parent of the other.
     fn relink(&mut self, parent: u32, old: u32, new: u32) {
         let above = &mut self.nodes[parent];
         if above.single_level == old {

@@ -28,7 +28,7 @@ const SIGNING_KEY: &str = "signing-key";
 pub enum Role {
     /// Everything.
     Administrator,
-    /// Read access to everything.
+    /// Read access, except to accounts, backups and settings that may contain secrets.
     Viewer,
 }
 

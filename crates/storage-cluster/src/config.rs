@@ -9,7 +9,7 @@ pub struct KafkaConfig {
     pub servers: String,
     /// The prefix of all topic and group names.
     pub prefix: String,
-    /// Settings of all Kafka clients. The next three are for some of them only.
+    /// Settings of all Kafka clients. The next three each apply to one kind of client.
     pub common: Vec<(String, String)>,
     pub consumer: Vec<(String, String)>,
     pub producer: Vec<(String, String)>,

@@ -20,7 +20,7 @@ pub enum RedisKind {
     Cluster {
         /// Some of the nodes. They know all others.
         nodes: Vec<RedisAddress>,
-        /// How often an append follows a redirection before it fails.
+        /// How many times an append follows a redirection before it fails.
         max_redirects: usize,
     },
 }

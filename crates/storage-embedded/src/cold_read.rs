@@ -18,7 +18,7 @@ use super::wal::{FrameKind, Wal};
 /// batch in memory.
 const COPY_RATIO: usize = 4;
 
-/// Frames from this size on are in memory only once, however many sessions send them at the same
+/// Frames of at least this size are in memory only once, however many sessions send them at the same
 /// time.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
 
@@ -123,20 +123,20 @@ impl<'a> MessageReader<'a> {
                 frame
             }
         }?;
-        let place = match &frame.indices {
+        let in_batch = match &frame.indices {
             Some(indices) => match indices.binary_search(&index) {
-                Ok(place) => place,
+                Ok(in_batch) => in_batch,
                 Err(_) => return Ok(None),
             },
             None => index as usize,
         };
-        if place >= frame.batch.len() {
+        if in_batch >= frame.batch.len() {
             let text = format!(
                 "a queue entry points to message {index} at {offset}, which does not exist"
             );
             return Err(StorageError::Damaged(text));
         }
-        Ok(Some(MessageRef::new(frame.batch, place)))
+        Ok(Some(MessageRef::new(frame.batch, in_batch)))
     }
 
     fn shared(&self, offset: u64) -> Result<StoredFrame, StorageError> {

@@ -25,7 +25,7 @@ use super::wal::{Frame, FrameKind, Wal};
 /// How many pages are read from disk at the same time. Further clients wait. Each read needs a
 /// thread and memory for about two pages.
 pub(super) const PAGE_READS: usize = 4;
-/// How often a page is read again before missing entries count as lost.
+/// How many times a page is read again before missing entries count as lost.
 const REREADS: usize = 2;
 
 #[derive(Debug)]

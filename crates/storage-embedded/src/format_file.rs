@@ -11,13 +11,13 @@ const NAME: &str = "FORMAT";
 /// Refuses data of a newer format before anything else in the folder is read or written. Otherwise,
 /// updates the file if this release writes a newer format than before.
 pub(super) fn check_and_update(folder: &Path) -> Result<(), StorageError> {
-    let place = folder.join(NAME).display().to_string();
+    let location = folder.join(NAME).display().to_string();
     let failed =
-        |error: io::Error| StorageError::Unavailable(format!("cannot use {place}: {error}"));
+        |error: io::Error| StorageError::Unavailable(format!("cannot use {location}: {error}"));
     let current = DataFormat::current();
     match fs::read_to_string(folder.join(NAME)) {
         Ok(text) => {
-            let found = DataFormat::decode(&text, &place)?;
+            let found = DataFormat::decode(&text, &location)?;
             found.check(&folder.display().to_string())?;
             if found.number >= current.number {
                 return Ok(());

@@ -202,7 +202,7 @@ impl Checkpointer {
             && copied < max_bytes
         {
             let mut frame = Vec::new();
-            while let Some((_, index)) = left.pop_if(|place| place.0 == offset) {
+            while let Some((_, index)) = left.pop_if(|pointer| pointer.0 == offset) {
                 match messages.at(offset, index) {
                     Ok(message) => frame.extend(message.map(|message| (index, message))),
                     // The queues count it when they read the entry.
@@ -265,8 +265,8 @@ impl Checkpointer {
         let pointers = self.pointers(&(from..last + 1))?;
         let mut changes = WriteBatch::default();
         for (offset, bytes) in found {
-            let start = pointers.partition_point(|place| place.0 < offset);
-            let end = pointers.partition_point(|place| place.0 <= offset);
+            let start = pointers.partition_point(|pointer| pointer.0 < offset);
+            let end = pointers.partition_point(|pointer| pointer.0 <= offset);
             kept.needed += match pointers.get(start..end).filter(|pointers| !pointers.is_empty()) {
                 Some(needed) => self.keep_only(offset, needed, &mut changes)?.unwrap_or(bytes),
                 None => {

@@ -46,7 +46,7 @@ pub struct EmbeddedSettings {
     pub cache_bytes: u64,
     /// Rate limits for inbound messages. Empty: no limit.
     pub bucket: Vec<Window>,
-    /// Rate limits for copies into durable queues (DEV-7).
+    /// Rate limits for copies into DEVICE queues (DEV-7).
     pub device_bucket: Vec<Window>,
 }
 

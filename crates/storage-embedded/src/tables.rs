@@ -46,7 +46,7 @@ pub(super) struct Tables {
     dirty_bytes: AtomicU64,
     /// Rows of `ROUTING_TABLES` that are newer than the consumer's commit, in order. The projection
     /// receives them only together with a later commit.
-    routed: Mutex<VecDeque<(u64, Row)>>,
+    after_commit: Mutex<VecDeque<(u64, Row)>>,
 }
 
 fn table_index(table: Table) -> usize {
@@ -59,8 +59,8 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> u64 {
 
 impl Tables {
     pub(super) fn new() -> Self {
-        let (tables, routed) = Default::default();
-        Self { tables, dirty_bytes: AtomicU64::new(0), routed }
+        let (tables, after_commit) = Default::default();
+        Self { tables, dirty_bytes: AtomicU64::new(0), after_commit }
     }
 
     pub(super) fn dirty_bytes(&self) -> u64 {
@@ -75,7 +75,7 @@ impl Tables {
         self.dirty_bytes.fetch_add(row_bytes(&key, value.as_ref()), Ordering::Relaxed);
         let row = Row { table: row.table, key, value };
         if ROUTING_TABLES.contains(&row.table) {
-            self.routed.lock().push_back((offset, row));
+            self.after_commit.lock().push_back((offset, row));
         } else {
             self.mark_dirty(offset, row);
         }
@@ -93,9 +93,9 @@ impl Tables {
     /// Called when the consumer has committed `offset`. Earlier rows for routing belong to the next
     /// checkpoint.
     pub(super) fn committed(&self, offset: u64) {
-        let mut routed = self.routed.lock();
-        while routed.front().is_some_and(|(at, _)| *at < offset) {
-            let Some((at, row)) = routed.pop_front() else { break };
+        let mut after_commit = self.after_commit.lock();
+        while after_commit.front().is_some_and(|(at, _)| *at < offset) {
+            let Some((at, row)) = after_commit.pop_front() else { break };
             self.mark_dirty(at, row);
         }
     }
@@ -111,8 +111,8 @@ impl Tables {
     /// retained messages, the consumer does this.
     pub(super) fn set_observer(&self, table: Table, observer: Arc<dyn TableObserver>) {
         if table == Table::Subscriptions {
-            let routed = self.routed.lock();
-            for (offset, row) in routed.iter().filter(|(_, row)| row.table == table) {
+            let after_commit = self.after_commit.lock();
+            for (offset, row) in after_commit.iter().filter(|(_, row)| row.table == table) {
                 observer.apply(Position { partition: 0, offset: *offset }, row);
             }
         }

@@ -24,7 +24,7 @@ const CLEAR: u8 = 4;
 /// Ends each batch, after the checksum.
 const TRAILER: [u8; 4] = [b'F', b'J', b'L', 3];
 /// Value type, compression, keyspace, key length, value length and stored length.
-const ITEM_HEAD: usize = 1 + 1 + 8 + 2 + 4 + 4;
+const ITEM_HEADER_BYTES: usize = 1 + 1 + 8 + 2 + 4 + 4;
 
 /// Truncates the newest journal after its last complete batch. fjall syncs each journal before it
 /// creates the next one.
@@ -96,10 +96,10 @@ fn read_item(journal: &mut impl Read, hash: &mut Xxh3) -> Option<()> {
     match tag[0] {
         CLEAR => hash.update(&read::<8>(journal)?),
         ITEM => {
-            let head: [u8; ITEM_HEAD] = read(journal)?;
-            hash.update(&head);
-            let key = u16::from_le_bytes([head[10], head[11]]);
-            let stored = u32::from_le_bytes([head[16], head[17], head[18], head[19]]);
+            let header: [u8; ITEM_HEADER_BYTES] = read(journal)?;
+            hash.update(&header);
+            let key = u16::from_le_bytes([header[10], header[11]]);
+            let stored = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
             let length = u64::from(key) + u64::from(stored);
             if io::copy(&mut journal.take(length), hash).ok()? < length {
                 return None;

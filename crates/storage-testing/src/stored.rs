@@ -32,8 +32,8 @@ pub fn check(folder: &Path, samples: &[(&str, Vec<u8>)], read: impl Fn(&str, &[u
         for line in fs::read_to_string(&path).expect("can be read").lines() {
             let (name, digits) = line.split_once(' ').expect("a name and digits");
             let sample = samples.get(name).expect("the current code has a sample with this name");
-            let place = format!("{name} in {}", path.display());
-            assert_eq!(read(name, &from_hex(digits)), read(name, sample), "{place}");
+            let location = format!("{name} in {}", path.display());
+            assert_eq!(read(name, &from_hex(digits)), read(name, sample), "{location}");
             checked += 1;
         }
     }

@@ -34,27 +34,27 @@ impl DataFormat {
         format!("{} {}\n", self.number, self.release)
     }
 
-    /// `place` is where the text was found.
-    pub fn decode(text: &str, place: &str) -> Result<Self, StorageError> {
+    /// `location` is where the text was found.
+    pub fn decode(text: &str, location: &str) -> Result<Self, StorageError> {
         let fields = text.trim_end().split_once(' ');
         let fields = fields.and_then(|(number, release)| Some((number.parse().ok()?, release)));
         let Some((number, release)) = fields else {
             return Err(StorageError::Damaged(format!(
-                "{place} contains {text:?} instead of a data format, for example \"1 0.1.0\""
+                "{location} contains {text:?} instead of a data format, for example \"1 0.1.0\""
             )));
         };
         Ok(Self { number, release: release.to_owned() })
     }
 
-    /// Returns an error if this release cannot read the data in `place`.
-    pub fn check(&self, place: &str) -> Result<(), StorageError> {
+    /// Returns an error if this release cannot read the data in `location`.
+    pub fn check(&self, location: &str) -> Result<(), StorageError> {
         if self.number <= READABLE_FORMAT {
             return Ok(());
         }
         Err(StorageError::Rejected(format!(
-            "{place} was written by Sluice {} in data format {}, and Sluice {} reads only formats up \
-             to {READABLE_FORMAT}: start the newer release again, or restore a backup from before \
-             the upgrade. Nothing was changed",
+            "{location} was written by Sluice {} in data format {}, and Sluice {} reads only \
+             formats up to {READABLE_FORMAT}: start the newer release again, or restore a \
+             backup from before the upgrade. Nothing was changed",
             self.release,
             self.number,
             env!("CARGO_PKG_VERSION")

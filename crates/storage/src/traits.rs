@@ -711,7 +711,7 @@ pub struct Stores {
     pub queues: Arc<dyn DurableQueues>,
     /// Limits the PUBLISH packets of all clients (QUO-1).
     pub bucket: Arc<dyn TokenBucket>,
-    /// Limits the copies into durable queues (DEV-7).
+    /// Limits the copies into DEVICE queues (DEV-7).
     pub device_bucket: Arc<dyn TokenBucket>,
     /// The other nodes. `None` for a single node.
     pub peers: Option<Arc<Peers>>,

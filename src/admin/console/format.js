@@ -43,7 +43,7 @@ export const date = (ms) => dates.format(ms);
 export const time = (ms) => times.format(ms);
 export const minute = (ms) => time(ms).slice(0, 5);
 
-/** Quotes a text for a POSIX shell. */
+/** Quotes a string for a POSIX shell. */
 export function quote(text) {
   return /^[\w./:@%+,-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 }

@@ -1,7 +1,7 @@
 //! Receives messages from the other broker.
 //!
 //! The receiver has a connection of its own with a persistent session, so the other broker keeps
-//! messages while this one is away. It acknowledges a message when the [`Inbox`] has stored it.
+//! messages while this one is down. It acknowledges a message when the [`Inbox`] has stored it.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -32,7 +32,7 @@ const TOPIC: &str = "clientConfiguration.receiveTopicName";
 /// the client ID if the bridge both sends and receives. A bridge ignores messages that return to it.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
-/// How long the other broker keeps messages while this one is away.
+/// How long the other broker keeps messages while this one is down.
 const SESSION_EXPIRY_S: u32 = 7 * 24 * 3600;
 /// How many messages the other broker sends before the first one is acknowledged.
 const RECEIVE_MAXIMUM: u16 = 1000;
@@ -189,7 +189,7 @@ impl Receiver {
             return None;
         };
         let mut properties = publish.properties.to_vec();
-        // This fails only for texts above 64 KiB.
+        // This fails only for strings above 64 KiB.
         put_forwarded_property(&mut properties, own[1]).ok();
         Some(ReceivedMessage {
             topic,

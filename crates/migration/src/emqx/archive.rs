@@ -20,7 +20,7 @@ use crate::ImportError;
 
 /// The start of a file of Erlang's `disk_log`, which contains the backup of a table: a magic
 /// number, and whether the file was closed.
-const LOG_HEAD_BYTES: usize = 8;
+const LOG_HEADER_BYTES: usize = 8;
 const LOG_MAGIC: &[u8] = &[1, 2, 3, 4];
 /// Each record begins with its length and this number.
 const RECORD_MAGIC: &[u8] = b"bWLA";
@@ -89,8 +89,8 @@ fn files(path: &Path) -> io::Result<BTreeMap<String, Vec<u8>>> {
 /// Returns the rows in the backup of a table. The first records describe the backup and the table.
 fn rows(bytes: &[u8]) -> Result<Vec<Term>, String> {
     let ends_early = "the file is incomplete";
-    let (head, mut rest) = bytes.split_at_checked(LOG_HEAD_BYTES).ok_or(ends_early)?;
-    if !head.starts_with(LOG_MAGIC) {
+    let (header, mut rest) = bytes.split_at_checked(LOG_HEADER_BYTES).ok_or(ends_early)?;
+    if !header.starts_with(LOG_MAGIC) {
         return Err("is not the backup of a table".into());
     }
     let mut rows = Vec::new();

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 /// Values that are nested more deeply are refused.
 const MAX_DEPTH: usize = 64;
 
-/// Returns the fields of the file. All values are texts, lists or objects.
+/// Returns the fields of the file. All values are strings, lists or objects.
 pub(super) fn parse(text: &str) -> Result<Value, String> {
     let mut parser = Parser { text, at: 0 };
     let fields = parser.fields(MAX_DEPTH)?;

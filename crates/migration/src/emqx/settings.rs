@@ -39,9 +39,9 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
             if name == "default" && TRANSPORTS.contains(&transport.as_str()) {
                 translate_listener(transport, listener, import);
             } else {
-                let place = format!("listeners.{transport}.{name}");
+                let location = format!("listeners.{transport}.{name}");
                 import.notes.push(format!(
-                    "{place}: Sluice has one listener for each of tcp, ssl, ws and wss"
+                    "{location}: Sluice has one listener for each of tcp, ssl, ws and wss"
                 ));
             }
         }

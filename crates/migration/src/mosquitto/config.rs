@@ -79,7 +79,7 @@ impl Setting {
     }
 
     /// The line without its value, which may be a password.
-    pub(super) fn place(&self) -> String {
+    pub(super) fn location(&self) -> String {
         format!("{}:{}: {}", self.path.display(), self.line, self.key)
     }
 }

@@ -22,7 +22,7 @@ enum Address {
 #[derive(Debug)]
 pub(super) struct Listener {
     /// Where it is defined.
-    place: String,
+    location: String,
     address: Address,
     websockets: bool,
     /// Keys below the section of the listener, with their values.
@@ -33,13 +33,13 @@ impl Listener {
     /// A listener for the clients of this machine. Mosquitto has it if no other one is configured.
     pub(super) fn local() -> Self {
         let address = Address::Tcp { port: DEFAULT_PORT.into(), host: "127.0.0.1".into() };
-        Self { place: String::new(), address, websockets: false, settings: Vec::new() }
+        Self { location: String::new(), address, websockets: false, settings: Vec::new() }
     }
 
     /// The listener to which the settings before the first `listener` belong.
     pub(super) fn default_of(setting: &Setting) -> Self {
         let address = Address::Tcp { port: DEFAULT_PORT.into(), host: String::new() };
-        Self { place: setting.place(), address, websockets: false, settings: Vec::new() }
+        Self { location: setting.location(), address, websockets: false, settings: Vec::new() }
     }
 
     /// Reads `listener PORT [HOST]` or `listener 0 PATH`.
@@ -48,8 +48,8 @@ impl Listener {
         let (port, host) = value.split_once(char::is_whitespace).unwrap_or((value, ""));
         let (port, host) = (port.to_owned(), host.trim().to_owned());
         let address = if port == "0" { Address::Unix(host) } else { Address::Tcp { port, host } };
-        let place = format!("{} {value}", setting.place());
-        Self { place, address, websockets: false, settings: Vec::new() }
+        let location = format!("{} {value}", setting.location());
+        Self { location, address, websockets: false, settings: Vec::new() }
     }
 
     /// Returns `false` if the setting has no counterpart.
@@ -120,7 +120,7 @@ pub(super) fn translate(listeners: Vec<Listener>, max_packet: Option<&str>, impo
         if sections.contains(&section) {
             import.notes.push(format!(
                 "{}: Sluice has one listener of this kind (listener.{section})",
-                listener.place
+                listener.location
             ));
             continue;
         }

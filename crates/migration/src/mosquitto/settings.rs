@@ -55,7 +55,7 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
                     "{} {}: to send messages to this broker, create an integration of the type \
                      MQTT; to receive messages from it, keep Mosquitto for this bridge, and add \
                      Sluice to it as a second connection",
-                    setting.place(),
+                    setting.location(),
                     setting.value
                 ));
             }
@@ -92,7 +92,7 @@ fn set_file(file: &mut Option<PathBuf>, setting: &Setting, notes: &mut Vec<Strin
         Some(known) if *known == path => {}
         Some(known) => notes.push(format!(
             "{} {}: users and rules apply to all listeners of Sluice; only {} was read",
-            setting.place(),
+            setting.location(),
             setting.value,
             known.display()
         )),
@@ -129,7 +129,7 @@ fn set_on_listener(listeners: &mut Vec<Listener>, setting: &Setting, notes: &mut
         }
     };
     if !is_known {
-        notes.push(format!("{}: no counterpart", setting.place()));
+        notes.push(format!("{}: no counterpart", setting.location()));
     }
 }
 

@@ -7,7 +7,7 @@ use crate::ReasonCode;
 pub enum DecodeErrorKind {
     /// The bytes cannot be parsed.
     Malformed,
-    /// The packet is valid, but must not be sent, or not at this time.
+    /// The packet can be parsed, but the protocol does not allow it, or not at this time.
     ProtocolError,
 }
 

@@ -36,7 +36,7 @@ const PROVIDERS: &[Provider] = &[
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.
 ///
 /// SCRAM is not a provider. The client chooses it by name, no other provider is asked, and it takes
-/// several packets, also on a connection that is already authenticated (`enhanced.rs`).
+/// several packets. An authenticated client can also repeat it (`enhanced.rs`).
 pub(super) trait Authenticator: Send + Sync {
     /// Checks one client. `Busy`: too many clients are waiting for a check.
     fn authenticate<'a>(

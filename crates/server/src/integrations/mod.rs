@@ -3,7 +3,7 @@
 //! An integration is a subscriber with a durable queue, like a persistent APPLICATION client
 //! (docs/decisions/025). Its [`worker`] reads the queue, and the position in the queue moves only
 //! when the target has confirmed the messages. So publishers never wait for a target, a crash
-//! repeats some messages at most, and messages are lost only if the queue exceeds its limits.
+//! at worst repeats some messages, and messages are lost only if the queue exceeds its limits.
 //!
 //! In a cluster, the node that owns the session of the integration runs it.
 
@@ -272,7 +272,7 @@ impl Integrations {
         }
     }
 
-    /// Returns the target that is already open, or opens it. Two of them would disturb each other: for
+    /// Returns the target that is already open, or opens it. Two of them would conflict: for
     /// example, only one can write to a folder, or connect with the client ID of an MQTT bridge.
     fn open_target(&self, integration: &Integration) -> Result<Arc<dyn Target>, IntegrationError> {
         let Integration { id, r#type, configuration, .. } = integration;
@@ -331,7 +331,7 @@ impl Integrations {
         }
     }
 
-    /// Applies the limits of the queue. `is_idle`: no worker reads it, and reports its oldest message.
+    /// Applies the limits of the queue. `is_idle`: there is no worker to report its oldest message.
     async fn apply_retention(
         &self,
         queue: &IntegrationQueue,
@@ -511,7 +511,7 @@ impl Integrations {
         self.change(id, |_| {}).await
     }
 
-    /// Sends all messages again that the broker has received since then, as far as they are stored.
+    /// Resends the messages that were received since `since_ms` and are still stored.
     pub async fn rewind(&self, id: &str, since_ms: u64) -> Result<Integration, IntegrationError> {
         self.change(id, |integration| integration.rewind_to_ms = Some(since_ms)).await
     }

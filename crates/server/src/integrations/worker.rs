@@ -1,7 +1,7 @@
 //! Sends the messages of one integration to its target.
 //!
-//! The worker reads the queue in order, and distributes the messages among lanes by publisher and
-//! topic. A lane sends one batch at a time, and repeats it until the target has accepted or
+//! The worker reads the queue in order, and distributes the messages among shards by publisher and
+//! topic. A shard sends one batch at a time, and repeats it until the target has accepted or
 //! rejected each message, so messages of one publisher and topic stay in order. The integration's
 //! position moves only over messages that are done.
 
@@ -23,9 +23,9 @@ use super::status::{State, Status};
 use super::store::{DeadLetter, Store};
 use crate::session::IntegrationQueue;
 
-/// Messages that were read and are not done, for each lane. Above it, the worker stops reading.
-const BATCHES_PER_LANE: usize = 2;
-/// The same in bytes, for all lanes. One more page may follow.
+/// Messages that were read and are not done, for each shard. Above it, the worker stops reading.
+const BATCHES_PER_SHARD: usize = 2;
+/// The same in bytes, for all shards. One more page may follow.
 const MAX_PENDING_BYTES: usize = 32 << 20;
 const PAGE_MESSAGES: usize = 1000;
 const PAGE_BYTES: usize = 4 << 20;
@@ -56,13 +56,13 @@ pub(super) struct Worker {
     settings: Settings,
     queues: Arc<dyn DurableQueues>,
     queue: IntegrationQueue,
-    lanes: Vec<Lane>,
+    shards: Vec<Shard>,
     hasher: ahash::RandomState,
     pending: PendingMessages,
     requests: JoinSet<SentBatch>,
 }
 
-struct Lane {
+struct Shard {
     waiting: VecDeque<Item>,
     /// When the next batch is sent although it is not full.
     due: Instant,
@@ -75,9 +75,9 @@ struct Item {
     message: Message,
 }
 
-/// The result of a lane's batch.
+/// The result of a shard's batch.
 struct SentBatch {
-    lane: usize,
+    shard: usize,
     bytes: usize,
     /// The messages that are done. Others remain only if the integration stops.
     done: Vec<u64>,
@@ -126,12 +126,12 @@ impl Worker {
         queue: IntegrationQueue,
         position: u64,
     ) -> Self {
-        let lane = |_| Lane { waiting: VecDeque::new(), due: Instant::now(), is_sending: false };
-        let lanes = (0..settings.parallel_requests).map(lane).collect();
+        let shard = |_| Shard { waiting: VecDeque::new(), due: Instant::now(), is_sending: false };
+        let shards = (0..settings.parallel_requests).map(shard).collect();
         let read_to = position.max(1) - 1;
         let pending = PendingMessages { read_to, messages: VecDeque::new(), bytes: 0 };
         let (hasher, requests) = (ahash::RandomState::new(), JoinSet::new());
-        Self { sender, settings, queues, queue, lanes, hasher, pending, requests }
+        Self { sender, settings, queues, queue, shards, hasher, pending, requests }
     }
 
     /// Sends messages until the integration is stopped. Then it waits for the requests in progress.
@@ -163,7 +163,7 @@ impl Worker {
     }
 
     fn has_room(&self) -> bool {
-        let max = self.lanes.len() * self.settings.batch_messages * BATCHES_PER_LANE;
+        let max = self.shards.len() * self.settings.batch_messages * BATCHES_PER_SHARD;
         self.pending.messages.len() < max && self.pending.bytes < MAX_PENDING_BYTES
     }
 
@@ -182,12 +182,12 @@ impl Worker {
             self.pending.messages.push_back(PendingMessage { seq, received_ms, is_done: false });
             self.pending.bytes += size(&message);
             let hash = self.hasher.hash_one((&message.client_id, &message.topic));
-            let lane = (hash % self.lanes.len() as u64) as usize;
-            let lane = &mut self.lanes[lane];
-            if lane.waiting.is_empty() {
-                lane.due = Instant::now() + self.settings.batch_wait;
+            let shard = (hash % self.shards.len() as u64) as usize;
+            let shard = &mut self.shards[shard];
+            if shard.waiting.is_empty() {
+                shard.due = Instant::now() + self.settings.batch_wait;
             }
-            lane.waiting.push_back(Item { seq: queued.seq, stored: queued.message, message });
+            shard.waiting.push_back(Item { seq: queued.seq, stored: queued.message, message });
         }
         self.report_position();
         Ok(read)
@@ -199,36 +199,36 @@ impl Worker {
         status.set_oldest(self.pending.messages.front().map(|first| first.received_ms));
     }
 
-    /// Starts the next batch of every lane that is idle.
+    /// Starts the next batch of every shard that is idle.
     fn send(&mut self) {
-        for (number, lane) in self.lanes.iter_mut().enumerate() {
-            let is_full = lane.waiting.len() >= self.settings.batch_messages;
-            let is_due = is_full || Instant::now() >= lane.due;
-            if lane.is_sending || lane.waiting.is_empty() || !is_due {
+        for (number, shard) in self.shards.iter_mut().enumerate() {
+            let is_full = shard.waiting.len() >= self.settings.batch_messages;
+            let is_due = is_full || Instant::now() >= shard.due;
+            if shard.is_sending || shard.waiting.is_empty() || !is_due {
                 continue;
             }
             let (mut batch, mut bytes) = (Vec::new(), 0);
             while batch.len() < self.settings.batch_messages
-                && let Some(item) = lane.waiting.front()
+                && let Some(item) = shard.waiting.front()
                 && (batch.is_empty() || bytes + size(&item.message) <= self.settings.batch_bytes)
             {
                 bytes += size(&item.message);
-                batch.extend(lane.waiting.pop_front());
+                batch.extend(shard.waiting.pop_front());
             }
-            lane.is_sending = true;
+            shard.is_sending = true;
             let sender = self.sender.clone();
             self.requests.spawn(async move {
                 let done = sender.send(batch).await;
-                SentBatch { lane: number, bytes, done }
+                SentBatch { shard: number, bytes, done }
             });
         }
     }
 
     fn finish(&mut self, sent: Result<SentBatch, JoinError>) -> Result<(), StorageError> {
-        let SentBatch { lane, bytes, done } = sent.map_err(|error| {
+        let SentBatch { shard, bytes, done } = sent.map_err(|error| {
             StorageError::Unavailable(format!("the integration's task failed: {error}"))
         })?;
-        self.lanes[lane].is_sending = false;
+        self.shards[shard].is_sending = false;
         self.pending.bytes -= bytes;
         let before = self.pending.position();
         self.pending.finish(&done);

@@ -107,8 +107,8 @@ async fn check_connections(context: Arc<Context>) {
         let started = Instant::now();
         tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
         if started.elapsed() > 2 * KEEP_ALIVE_INTERVAL {
-            // The process was suspended. Read first what clients have sent meanwhile, and check the
-            // next time.
+            // The process was suspended. Skip this check, so that sessions can first read what
+            // their clients have sent meanwhile.
             continue;
         }
         let now_ms = clock::wall_ms();

@@ -28,9 +28,9 @@ const PAGES: usize = 8;
 /// before their Wills are published.
 pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), StorageError> {
     let mut first_error = Ok(());
-    let mut outdated = Vec::new();
+    let mut corrections = Vec::new();
     let mut collect = |result: Result<Option<Row>, StorageError>| match result {
-        Ok(row) => outdated.extend(row),
+        Ok(row) => corrections.extend(row),
         Err(error) if first_error.is_ok() => first_error = Err(error),
         Err(_) => {}
     };
@@ -60,13 +60,13 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
         collect(context.retained.load(value).map(|()| None));
     })?;
     first_error?;
-    // An outdated subscription may have been created again since. If other nodes are running, that
+    // A stale subscription may have been created again since. If other nodes are running, that
     // can happen at any time, so a node deletes such rows only if no other node is running.
     let is_only_node =
         context.directory.as_ref().is_none_or(|all| all.peers.members().alive().count() == 1);
     let may_be_written = |row: &Row| row.table != Table::Subscriptions || is_only_node;
-    outdated.retain(|row| may_be_written(row) && !context.subscriptions.contains_row(row));
-    for rows in outdated.chunks(ROWS_PER_WRITE) {
+    corrections.retain(|row| may_be_written(row) && !context.subscriptions.contains_row(row));
+    for rows in corrections.chunks(ROWS_PER_WRITE) {
         context.put(rows.to_vec(), "sessions and subscriptions updated at startup");
     }
     context.tables.observe(Table::Retained, Arc::clone(&context.retained) as _);

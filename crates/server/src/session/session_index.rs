@@ -157,7 +157,7 @@ impl SessionIndex {
         (before.and_then(|before| before.read()), exceeded_limit)
     }
 
-    /// Adds a stored session, also if a limit was lowered since.
+    /// Adds a stored session, even if a limit was lowered since.
     pub(super) fn load(&mut self, client_id: &ClientId, now: &SessionRow, row: (u64, Bytes)) {
         self.take(client_id);
         self.put(client_id, now, row, true);

@@ -351,7 +351,7 @@ fn cannot_create(topic: &str, code: RDKafkaErrorCode) -> StorageError {
 
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
-/// Compaction after minutes, so that a starting node need not read the rows of many short sessions.
+/// Compact within minutes, so that a starting node need not read the rows of many short sessions.
 const COMPACTION_SETTINGS: [(&str, &str); 3] = [
     ("delete.retention.ms", "300000"),
     ("segment.ms", "300000"),
@@ -476,7 +476,6 @@ mod tests {
     use super::*;
     use crate::KafkaConfig;
 
-    /// CLU.
     #[test]
     fn topics_are_created_with_their_configured_properties() {
         let settings = KafkaSettings::new(KafkaConfig::default());

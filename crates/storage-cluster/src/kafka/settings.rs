@@ -315,7 +315,6 @@ mod tests {
         assert_eq!(other.get("linger.ms"), Some("8"));
     }
 
-    /// CFG.
     #[test]
     fn an_invalid_linger_time_is_rejected() {
         for wrong in ["soon", "-1", "1e300", "inf"] {

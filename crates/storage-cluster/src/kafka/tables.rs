@@ -162,7 +162,7 @@ pub(super) struct Tables {
     health: Arc<KafkaHealth>,
     writer: Arc<LogWriter>,
     observers: Mutex<Observers>,
-    /// There was a put. Tables that have no observer by then never get one.
+    /// `put` has been called. Tables that have no observer by then never get one.
     has_puts: AtomicBool,
     /// The node has loaded its tables, so rows may be written to the table topics.
     is_loaded: AtomicBool,

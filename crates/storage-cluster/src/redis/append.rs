@@ -18,7 +18,7 @@ use crate::redis_settings::RedisKind;
 
 /// As many as a master processes in about 10 ms.
 const QUEUES_PER_PIPELINE: usize = 512;
-/// How often an append is sent before it fails. A cluster has its own setting.
+/// How many times an append is sent before it fails. A cluster has its own setting.
 const ATTEMPTS: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 

@@ -22,7 +22,7 @@ const UNKNOWN: u64 = u64::MAX;
 pub(super) struct ClusterDropStats {
     keys: SharedKeys,
     node: String,
-    /// How often the rows of all nodes were deleted, as far as this node knows.
+    /// How many times the rows of all nodes were deleted, as far as this node knows.
     deletions: AtomicU64,
 }
 

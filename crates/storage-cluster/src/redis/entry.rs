@@ -18,7 +18,7 @@ use sluice_storage::{
     StorageError, put_varint,
 };
 
-const RECEIVED: u8 = 1;
+const PUBREC_RECEIVED: u8 = 1;
 const QOS_SHIFT: u8 = 1;
 const RETAIN: u8 = 1 << 3;
 /// Identifies this version of the format.
@@ -114,7 +114,7 @@ impl Decoder {
             subscription_ids,
             expires_at_ms: Some(expires_at_ms),
             group,
-            received: flags & RECEIVED != 0,
+            received: flags & PUBREC_RECEIVED != 0,
         })
     }
 

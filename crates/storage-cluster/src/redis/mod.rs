@@ -114,7 +114,7 @@ impl Redis {
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "bucket", windows))
     }
 
-    /// The rate limit for copies into durable queues in the whole cluster (DEV-7).
+    /// The rate limit for copies into DEVICE queues in the whole cluster (DEV-7).
     pub fn device_bucket(&self) -> Arc<dyn TokenBucket> {
         let windows = self.shards.settings.device_bucket.clone();
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "device-bucket", windows))

@@ -9,7 +9,7 @@ use super::shards::Shards;
 use super::shared_keys::SharedKeys;
 
 const PAGE: usize = 2000;
-/// Redis numbers the entries of a stream by millisecond, and within it.
+/// The ID of a stream entry is a time in milliseconds and a sequence number of this many bits.
 const SEQUENCE_BITS: u32 = 22;
 /// The reports of all nodes expire if no node renews them.
 const REPORT_EXPIRY_S: i64 = 3600;

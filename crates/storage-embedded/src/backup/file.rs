@@ -20,8 +20,8 @@ use sluice_storage::{DataFormat, FieldReader, StorageError};
 
 const MAGIC: [u8; 8] = *b"SluiceBk";
 const FORMAT_VERSION: u32 = 1;
-const FILE_HEAD: usize = 12;
-const BLOCK_HEAD: usize = 12;
+const FILE_HEADER_BYTES: usize = 12;
+const BLOCK_HEADER_BYTES: usize = 12;
 
 /// Why a backup cannot be made, read or restored.
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +114,7 @@ pub(super) fn read_row<'a>(
 pub(super) struct BlockWriter<'a> {
     out: &'a mut dyn Write,
     crc: u32,
-    /// A buffer for the current block, so that a single call writes its head and its data.
+    /// A buffer for the current block, so that a single call writes its header and its data.
     block: Vec<u8>,
 }
 
@@ -126,24 +126,24 @@ impl<'a> BlockWriter<'a> {
     }
 
     pub(super) fn block(&mut self, kind: BlockKind, data: &[u8]) -> Result<(), BackupError> {
-        let mut head = [0; BLOCK_HEAD];
-        head[..4].copy_from_slice(&(data.len() as u32).to_le_bytes());
-        head[4] = kind as u8;
-        self.crc = block_crc(self.crc, &head, data);
-        head[8..].copy_from_slice(&self.crc.to_le_bytes());
+        let mut header = [0; BLOCK_HEADER_BYTES];
+        header[..4].copy_from_slice(&(data.len() as u32).to_le_bytes());
+        header[4] = kind as u8;
+        self.crc = block_crc(self.crc, &header, data);
+        header[8..].copy_from_slice(&self.crc.to_le_bytes());
         self.block.clear();
-        self.block.extend_from_slice(&head);
+        self.block.extend_from_slice(&header);
         self.block.extend_from_slice(data);
         Ok(self.out.write_all(&self.block)?)
     }
 }
 
-fn u32_at(head: &[u8; BLOCK_HEAD], at: usize) -> u32 {
-    u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]])
+fn u32_at(header: &[u8; BLOCK_HEADER_BYTES], at: usize) -> u32 {
+    u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
 }
 
-fn block_crc(previous: u32, head: &[u8; BLOCK_HEAD], data: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c_append(previous, &head[..8]), data)
+fn block_crc(previous: u32, header: &[u8; BLOCK_HEADER_BYTES], data: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c_append(previous, &header[..8]), data)
 }
 
 #[derive(Debug)]
@@ -157,9 +157,10 @@ pub(super) struct BlockReader<R> {
 
 impl<R: Read> BlockReader<R> {
     pub(super) fn open(mut source: R) -> Result<Self, BackupError> {
-        let mut head = Vec::new();
-        source.by_ref().take(FILE_HEAD as u64).read_to_end(&mut head)?;
-        let Some(version) = head.strip_prefix(&MAGIC).and_then(|rest| rest.try_into().ok()) else {
+        let mut header = Vec::new();
+        source.by_ref().take(FILE_HEADER_BYTES as u64).read_to_end(&mut header)?;
+        let Some(version) = header.strip_prefix(&MAGIC).and_then(|rest| rest.try_into().ok())
+        else {
             return Err(BackupError::new("this is not a backup of Sluice"));
         };
         let version = u32::from_le_bytes(version);
@@ -169,7 +170,7 @@ impl<R: Read> BlockReader<R> {
                  restore the backup with the release that made it, or a newer one"
             )));
         }
-        Ok(Self { source, crc: 0, at: FILE_HEAD as u64, data: Vec::new() })
+        Ok(Self { source, crc: 0, at: FILE_HEADER_BYTES as u64, data: Vec::new() })
     }
 
     pub(super) fn at(&self) -> u64 {
@@ -177,14 +178,14 @@ impl<R: Read> BlockReader<R> {
     }
 
     pub(super) fn next(&mut self) -> Result<(BlockKind, &[u8]), BackupError> {
-        let mut head = [0; BLOCK_HEAD];
-        self.read_exact(BLOCK_HEAD)?;
-        head.copy_from_slice(&self.data);
-        let (length, crc) = (u32_at(&head, 0), u32_at(&head, 8));
+        let mut header = [0; BLOCK_HEADER_BYTES];
+        self.read_exact(BLOCK_HEADER_BYTES)?;
+        header.copy_from_slice(&self.data);
+        let (length, crc) = (u32_at(&header, 0), u32_at(&header, 8));
         let start = self.at;
         self.read_exact(length as usize)?;
-        self.crc = block_crc(self.crc, &head, &self.data);
-        let kind = BlockKind::ALL.into_iter().find(|kind| *kind as u8 == head[4]);
+        self.crc = block_crc(self.crc, &header, &self.data);
+        let kind = BlockKind::ALL.into_iter().find(|kind| *kind as u8 == header[4]);
         let Some(kind) = kind.filter(|_| self.crc == crc) else {
             return Err(BackupError::new(format!("the backup is damaged at byte {start}")));
         };

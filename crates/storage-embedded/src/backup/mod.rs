@@ -65,21 +65,22 @@ impl Backups {
 
     /// Starts a backup. Returns `None` if another one is running. Blocks.
     pub fn start(&self) -> Result<Option<Backup>, StorageError> {
-        let parts = &self.checkpointer;
+        let checkpointer = &self.checkpointer;
         // The restored broker has less to replay.
-        parts.write(CheckpointKind::Early)?;
+        checkpointer.write(CheckpointKind::Early)?;
         // While this is locked, no checkpoint changes the projection or removes segments.
-        let mut progress = parts.progress.lock();
+        let mut progress = checkpointer.progress.lock();
         if progress.retention.hold.upgrade().is_some() {
             return Ok(None);
         }
-        let spaces = parts.projection.snapshot()?;
-        let segments = parts.wal.segments();
-        let hold = Arc::new(LogHold::new(parts.wal.first(), parts.wal.end()));
+        let spaces = checkpointer.projection.snapshot()?;
+        let segments = checkpointer.wal.segments();
+        let hold = Arc::new(LogHold::new(checkpointer.wal.first(), checkpointer.wal.end()));
         progress.retention.hold = Arc::downgrade(&hold);
         drop(progress);
         let log: u64 = segments.iter().map(|segment| segment.end - segment.base).sum();
-        let state: u64 = spaces.iter().map(|(space, _)| parts.projection.bytes(*space)).sum();
+        let state: u64 =
+            spaces.iter().map(|(space, _)| checkpointer.projection.bytes(*space)).sum();
         let about = About {
             created_at_ms: wall_ms(),
             format: DataFormat::current(),
@@ -128,7 +129,7 @@ impl Backup {
                 if count == 0 {
                     return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
                 }
-                // Without the hold, the file may have been reused for other messages.
+                // If the backup was cancelled, the file may have been reused for other messages.
                 self.hold.check()?;
                 out.block(BlockKind::Data, &buffer[..count])?;
                 at += count as u64;

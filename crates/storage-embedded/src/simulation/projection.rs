@@ -27,7 +27,7 @@ struct MemoryState {
 
 impl MemoryProjection {
     /// The projection after a power failure that has kept the first `keep` batches since the last
-    /// sync. It is a new one; this one continues and does not affect it.
+    /// sync. The result is an independent copy.
     #[must_use]
     pub fn crash(&self, keep: usize) -> MemoryProjection {
         let state = self.state.lock();

@@ -127,8 +127,8 @@ impl Segments {
         }
         if removed > 0 {
             self.disk.sync_dir().map_err(|error| {
-                let place = self.disk.location();
-                StorageError::Unavailable(format!("cannot sync folder {place}: {error}"))
+                let location = self.disk.location();
+                StorageError::Unavailable(format!("cannot sync folder {location}: {error}"))
             })?;
         }
         // Files may be reused only after the folder is synced. Otherwise, a crash could restore
@@ -190,9 +190,9 @@ impl Segments {
     }
 
     fn damaged(&self, base: u64, offset: u64, what: &str) -> StorageError {
-        let (place, name) = (self.disk.location(), format::file_name(base));
+        let (location, name) = (self.disk.location(), format::file_name(base));
         let byte = offset - base + HEADER_BLOCK;
-        StorageError::Damaged(format!("{place}/{name} at byte {byte} (offset {offset}): {what}"))
+        StorageError::Damaged(format!("{location}/{name} at byte {byte} (offset {offset}): {what}"))
     }
 
     fn file_at(&self, offset: u64) -> Result<(u64, u64, Arc<dyn DiskFile>), StorageError> {
@@ -236,15 +236,15 @@ impl Segments {
 
     fn read_error(&self, base: u64, error: &io::Error) -> StorageError {
         if error.kind() == io::ErrorKind::NotFound {
-            let (place, name) = (self.disk.location(), format::file_name(base));
-            return StorageError::Damaged(format!("{place}/{name} is missing"));
+            let (location, name) = (self.disk.location(), format::file_name(base));
+            return StorageError::Damaged(format!("{location}/{name} is missing"));
         }
         self.failed("cannot read", base, error)
     }
 
     fn failed(&self, what: &str, base: u64, error: &io::Error) -> StorageError {
-        let (place, name) = (self.disk.location(), format::file_name(base));
-        StorageError::Unavailable(format!("{what} {place}/{name}: {error}"))
+        let (location, name) = (self.disk.location(), format::file_name(base));
+        StorageError::Unavailable(format!("{what} {location}/{name}: {error}"))
     }
 }
 

@@ -116,7 +116,7 @@ pub async fn uncommitted_messages_are_replayed_with_the_same_identity(factory: &
     assert_eq!(text(&again[1].1), "two");
 }
 
-/// Direct copies are in log order, with their recipient and deliveries, also after a crash.
+/// Direct copies are in log order, with their recipient and deliveries, even after a crash.
 pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let copy = |ids: &[u32]| DirectCopy {
@@ -162,7 +162,7 @@ pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory
     let mut harness = Harness::new(factory).await;
     assert_eq!(harness.committed.decided, []);
     let first = harness.publish(&["a", "b"]).await;
-    let mut places = Vec::new();
+    let mut stored_decisions = Vec::new();
     for index in 0..2 {
         let decision = GroupDecision { position: first, index, group: u64::MAX - u64::from(index) };
         let ids = Arc::from([]);
@@ -174,11 +174,11 @@ pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory
         let (ticket, batch) = (harness.ticket(), batch_of("publisher", &["copy"], None));
         let (to, sink) = (client("c"), harness.sink());
         harness.stores.log.append_direct(to, 5, batch, Arc::from(copies), sink, ticket);
-        places.push((harness.outcomes.stored(ticket).await, decision));
+        stored_decisions.push((harness.outcomes.stored(ticket).await, decision));
     }
     harness.crash().await;
-    assert_eq!(harness.committed.decided, places);
-    while harness.read <= places[1].0 {
+    assert_eq!(harness.committed.decided, stored_decisions);
+    while harness.read <= stored_decisions[1].0 {
         harness.any_next().await;
     }
     harness.commit("all of it");
@@ -206,7 +206,7 @@ pub async fn lag_includes_unprocessed_records(factory: &dyn Factory) {
     assert_eq!(harness.stores.log.problem(), None);
 }
 
-/// `next` is cancel safe, also while it applies retained rows.
+/// `next` is cancel safe, even while it applies retained rows.
 pub async fn cancelling_next_loses_nothing(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     assert!(harness.next_within(SHORT_WAIT).await.is_none());

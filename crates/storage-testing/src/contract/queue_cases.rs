@@ -64,7 +64,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     assert_eq!(depths, [3, 1, 0]);
 }
 
-/// DEV-8: each source is added only once, also if only a part of the entries is new.
+/// DEV-8: each source is added only once, even if only a part of the entries is new.
 pub async fn each_source_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -162,7 +162,7 @@ pub async fn a_removed_queue_is_empty(factory: &dyn Factory) {
     filled(&mut harness, &queue, &["a"]).await;
     let before = dropped_so_far(DropReason::SessionEnded, Direction::Outbound);
     harness.stores.queues.remove(&queue, 1);
-    // A later `open` sees an empty queue, also with the same incarnation.
+    // A later `open` sees an empty queue, even with the same incarnation.
     let state = harness.open(&queue, 1).await;
     assert_eq!(state.next_seq, 1);
     assert!(dropped_so_far(DropReason::SessionEnded, Direction::Outbound) > before);
@@ -184,7 +184,7 @@ pub async fn the_oldest_messages_are_dropped_above_the_limit(factory: &dyn Facto
     assert_eq!(harness.stores.queues.depth(&queue), 3);
 }
 
-/// ADM-12: the number and the age of the waiting messages are known, also after acknowledgements in
+/// ADM-12: the number and the age of the waiting messages are known, even after acknowledgements in
 /// any order.
 pub async fn the_backlog_has_a_number_and_an_age(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;

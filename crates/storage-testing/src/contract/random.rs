@@ -47,9 +47,9 @@ impl Model {
 
     /// Compares the messages that were read from the queue.
     fn check(&mut self, found: &[(u64, String, bool)], what: &str) {
-        let mut there = BTreeSet::new();
+        let mut queued = BTreeSet::new();
         for (seq, text, received) in found {
-            assert!(there.insert(*seq), "{what}: {seq} was read twice");
+            assert!(queued.insert(*seq), "{what}: {seq} was read twice");
             assert_eq!(self.texts.get(seq), Some(text), "{what}: sequence {seq}");
             assert!(!self.gone.contains(seq), "{what}: {seq} returned without a crash");
             if self.received.contains(seq) {
@@ -59,7 +59,7 @@ impl Model {
             self.acked.remove(seq);
         }
         for seq in self.texts.keys() {
-            assert!(there.contains(seq) || self.acked.contains(seq), "{what}: {seq} is lost");
+            assert!(queued.contains(seq) || self.acked.contains(seq), "{what}: {seq} is lost");
         }
     }
 }
@@ -86,9 +86,9 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
         }
         4..7 => {
             harness.route(queue, 1).await;
-            let there = read_all(harness, queue).await;
+            let queued = read_all(harness, queue).await;
             let start = if rng.below(3) == 0 { rng.below(4) as usize } else { 0 };
-            let picked = there.iter().skip(start).take(1 + rng.below(6) as usize);
+            let picked = queued.iter().skip(start).take(1 + rng.below(6) as usize);
             let seqs: Vec<u64> = picked.map(|one| one.0).collect();
             let above = seqs.last().map_or(0, |last| last + 1);
             harness.stores.queues.ack(queue, 1, &seqs, above);
@@ -97,8 +97,8 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
         }
         7 => {
             harness.route(queue, 1).await;
-            let there = read_all(harness, queue).await;
-            let seqs: Vec<u64> = there.iter().take(2).map(|one| one.0).collect();
+            let queued = read_all(harness, queue).await;
+            let seqs: Vec<u64> = queued.iter().take(2).map(|one| one.0).collect();
             harness.receive(queue, 1, &seqs).await;
             model.received.extend(&seqs);
         }

@@ -106,7 +106,7 @@ pub async fn acknowledgements_survive_a_clean_restart(factory: &dyn Factory) {
     }
 }
 
-/// FLO-10: messages sent before a crash are sent with DUP=1, also if the client connects only after
+/// FLO-10: messages sent before a crash are sent with DUP=1, even if the client connects only after
 /// a later clean restart.
 pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
     factory: &dyn Factory,
@@ -127,7 +127,7 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
     assert!(harness.open(&queue, 1).await.sent_below >= 4);
 }
 
-/// Opened and removed queues are in order with the messages, also after a crash.
+/// Opened and removed queues are in order with the messages, even after a crash.
 pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let (kept, gone) = (client("kept"), client("gone"));

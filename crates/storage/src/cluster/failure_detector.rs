@@ -11,7 +11,7 @@ pub struct FailureDetector {
     /// node is declared failed.
     own_timeout_ms: u64,
     received: HashMap<u64, u64>,
-    /// When the last own heartbeat came back, and since when they have come back without a gap.
+    /// When this node's last heartbeat came back, and since when they have come back without a gap.
     own_heartbeats: Option<(u64, u64)>,
 }
 
@@ -25,7 +25,7 @@ impl FailureDetector {
         self.received.insert(run, now_ms);
     }
 
-    /// Called when an own heartbeat was read.
+    /// Called when a heartbeat of this node was read.
     pub fn received_own(&mut self, now_ms: u64) {
         let since = match self.own_heartbeats {
             Some((last, since)) if now_ms.saturating_sub(last) <= self.own_timeout_ms => since,

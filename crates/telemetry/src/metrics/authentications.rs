@@ -10,7 +10,7 @@ pub(super) const FAMILY: &str = "authentications_total";
 
 static PROVIDERS: Mutex<Vec<&'static Authentications>> = Mutex::new(Vec::new());
 
-/// How often a provider accepted, refused and skipped a client.
+/// How many times a provider accepted, refused and skipped a client.
 #[derive(Debug)]
 pub struct Authentications {
     provider: &'static str,

@@ -106,7 +106,7 @@ function summary(session, lastEnd) {
   return h('div.summary', h('p', stateOf(session), where), cause);
 }
 
-/** What the messages to and from the client wait for. */
+/** The backlog, the flow control state and the rate limits of the client. */
 function messages(session, { waitingMessages, oldestMessageTs, connection, incomingRateLimit, outgoingRateLimit }) {
   const isElsewhere = isConnected(session) && !connection;
   const unknown = isElsewhere ? `Only node ${session.nodeId} knows` : 'Unknown';

@@ -73,7 +73,7 @@ pub(super) struct KeySet {
     keys: RwLock<Arc<Vec<JwksKey>>>,
     /// Notified when a token refers to an unknown key.
     refresh_requested: Notify,
-    /// How often the key set was requested.
+    /// How many times the key set was requested.
     attempts: watch::Sender<u64>,
     last_attempt: RwLock<Option<Instant>>,
 }

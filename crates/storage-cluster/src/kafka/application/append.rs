@@ -12,7 +12,7 @@ use super::producer::AppendResult;
 use super::{Inner, record};
 use crate::redis::SessionRef;
 
-/// How often a message is sent to a topic that rejects it before it is dropped (IN-9).
+/// A message is dropped after its topic has rejected it this many times (IN-9).
 const ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
