@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Random, prop, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Random, Start, prop, wire};
 
 /// Checks the order of each topic. The payloads are consecutive numbers, and repeated messages must
 /// have DUP.
@@ -194,7 +194,7 @@ fn acknowledgements_and_deliveries_are_in_packet_order() {
 #[test]
 fn a_large_fan_out_keeps_the_order() {
     const MESSAGES: usize = 20;
-    let broker = Broker::start();
+    let broker = Start::new().env("SERVICE_WORKER_THREADS", 4).start();
     let subscriber = |number: usize| {
         let connect = Connect::v311(&format!("sub-{number}"));
         let connect = if number < 150 { connect.persistent() } else { connect };
@@ -205,7 +205,7 @@ fn a_large_fan_out_keeps_the_order() {
     let subscribers: Vec<Client> = (0..300).map(subscriber).collect();
     let mut publisher = Client::connect(&broker, &Connect::v311("pub"));
     for number in 0..MESSAGES {
-        publisher.publish("fan-out", &number.to_string(), 1);
+        publisher.publish("fan-out", number.to_string(), 1);
     }
     for mut client in subscribers {
         for number in 0..MESSAGES {

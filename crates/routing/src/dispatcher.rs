@@ -136,6 +136,7 @@ impl Dispatcher {
                     self.match_in_parallel(&batch, items, found, &decisions, &mut match_buffers)
                         .await
                 } else {
+                    match_buffers.clear();
                     self.match_messages(&batch, items, found, &decisions)
                 };
                 match_time = match_started.elapsed();

@@ -195,7 +195,7 @@ impl MatchedCopies {
         &self.recipients[index]
     }
 
-    /// Takes over the copies of later messages, none of which belongs to a shared group.
+    /// Moves the copies of later messages here. None of them may belong to a shared group.
     pub(super) fn append(&mut self, later: &mut MatchedCopies) {
         self.copies += std::mem::take(&mut later.copies);
         for recipient in &mut later.recipients[..later.used] {

@@ -1,4 +1,4 @@
-//! Shares the work for a large batch among all worker threads (docs/decisions/027).
+//! Shares the sending of a large batch among all worker threads (docs/decisions/027).
 //!
 //! The dispatcher waits for all jobs before it continues, so batches never overtake each other.
 
@@ -42,7 +42,7 @@ pub(super) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usi
     lists
 }
 
-/// Runs all jobs, and returns their results in the same order.
+/// Runs short jobs, and returns their results in the same order.
 ///
 /// The caller works through the jobs itself, and other threads join in as they become free. So it
 /// never waits for a thread that is busy with something else.
@@ -51,7 +51,8 @@ where
     J: FnOnce() -> T + Send + 'static,
     T: Send + 'static,
 {
-    // One more than there are other threads: Tokio keeps the newest task for the current thread.
+    // The last helper is a spare: it stays in the LIFO slot of this thread, where Tokio's other
+    // threads cannot steal it.
     let helpers = if jobs.len() > 1 { worker_threads().min(jobs.len()) } else { 0 };
     let (senders, receivers): (Vec<_>, Vec<_>) = jobs.iter().map(|_| oneshot::channel()).unzip();
     let waiting = Arc::new(Mutex::new(jobs.into_iter().zip(senders)));
@@ -78,17 +79,23 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Barrier;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::{Duration, Instant};
 
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-    async fn all_worker_threads_take_part() {
-        let barrier = Arc::new(Barrier::new(8));
+    async fn jobs_run_at_the_same_time_and_their_results_keep_their_order() {
+        let running = Arc::new(AtomicUsize::new(0));
+        let deadline = Instant::now() + Duration::from_secs(60);
         let job = |number| {
-            let barrier = Arc::clone(&barrier);
+            let running = Arc::clone(&running);
             move || {
-                barrier.wait();
+                running.fetch_add(1, Ordering::SeqCst);
+                while running.load(Ordering::SeqCst) < 4 {
+                    assert!(Instant::now() < deadline, "the jobs do not run at the same time");
+                    std::thread::yield_now();
+                }
                 number
             }
         };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::QoS;
 use sluice_storage::{Kind, LogBatch, LogItem, MessageView};
+use tokio::task::spawn_blocking;
 
 use super::decisions::Decisions;
 use super::dispatcher::{Dispatcher, publishes_at};
@@ -32,11 +33,15 @@ impl Dispatcher {
             let part = start..range.end.min(start + part_len);
             let (dispatcher, batch) = (self.clone(), Arc::clone(batch));
             let mut buffer = buffers.pop().unwrap_or_default();
-            move || (dispatcher.match_part(&batch, part.clone(), &mut buffer), part, buffer)
+            // A part can take long, and the worker threads must keep serving their connections.
+            spawn_blocking(move || {
+                (dispatcher.match_part(&batch, part.clone(), &mut buffer), part, buffer)
+            })
         };
-        let jobs = range.clone().step_by(part_len).map(job).collect();
+        let jobs: Vec<_> = range.clone().step_by(part_len).map(job).collect();
         let mut messages = 0;
-        for (matched, part, mut buffer) in parallel::run_all(jobs).await {
+        for job in jobs {
+            let (matched, part, mut buffer) = job.await.expect("matching does not panic");
             matches.append(&mut buffer);
             buffers.push(buffer);
             messages +=
