@@ -201,6 +201,22 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
     assert_eq!(v3_client.acknowledged(AckKind::Pubrec, 20), 0, "MQTT 3 has no such limit");
 }
 
+/// RM-3.
+#[test]
+fn open_exchanges_of_a_resumed_session_count_towards_the_receive_maximum() {
+    let broker = Start::new().env("MQTT_MAX_IN_FLIGHT_MSGS", 2).start();
+    let connect = Connect::v5("p").persistent();
+    let qos2 = |id| wire::publish(Level::V5, 4, "t", id, &[], "m");
+    let mut client = Client::connect(&broker, &connect);
+    for id in 1..=2 {
+        client.send(&qos2(id));
+        assert_eq!(client.acknowledged(AckKind::Pubrec, id), 0);
+    }
+    let mut resumed = Client::connect(&broker, &connect);
+    resumed.send(&qos2(3));
+    resumed.expect_refusal(&[0x93]);
+}
+
 /// FLO-5, FLO-6, FLO-7, MQTT-2.2.1-4, TBMQ issue 207: after packet ID 65 535, the broker
 /// continues with 1 and loses no message. It does not reuse the ID of an unacknowledged message,
 /// even after a reconnect.

@@ -13,7 +13,7 @@ use sluice_storage::{BoxFuture, EventLog, StorageError, StoredEvent};
 
 const FILES: u64 = 8;
 const OFFSET_BITS: u32 = 40;
-/// A read ends with the first event that exceeds this size.
+/// A read stops once it has read this many bytes.
 const PAGE_BYTES: u64 = 64 << 10;
 
 #[derive(Debug)]

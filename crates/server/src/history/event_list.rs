@@ -26,7 +26,7 @@ pub trait Event: Serialize + DeserializeOwned + Clone + Send + Sync {
 
 #[derive(Debug)]
 pub struct EventList<E> {
-    pending: Mutex<Vec<E>>,
+    pending: Mutex<VecDeque<E>>,
     /// The stored events with their positions, the oldest first.
     stored: RwLock<VecDeque<(u64, E)>>,
 }
@@ -42,7 +42,7 @@ impl<E: Event> EventList<E> {
         event.truncate();
         let mut pending = self.pending.lock();
         if pending.len() < PENDING_MAX {
-            pending.push(event);
+            pending.push_back(event);
         }
     }
 
@@ -85,21 +85,26 @@ impl<E: Event> EventList<E> {
 
     /// Stores the pending events. If that fails, they stay pending.
     pub(super) async fn store(&self, log: &dyn EventLog) {
-        let mut events = std::mem::take(&mut *self.pending.lock());
-        let mut stored = 0;
-        for part in events.chunks(EVENTS_PER_APPEND) {
-            let lines = part.iter().filter_map(|event| serde_json::to_string(event).ok()).collect();
+        let appends = self.pending.lock().len().div_ceil(EVENTS_PER_APPEND);
+        for _ in 0..appends {
+            let events = self.take_oldest();
+            let lines =
+                events.iter().filter_map(|event| serde_json::to_string(event).ok()).collect();
             if let Err(error) = log.append(lines).await {
                 tracing::debug!(%error, "cannot store events; will retry");
-                break;
+                let mut pending = self.pending.lock();
+                events.into_iter().rev().for_each(|event| pending.push_front(event));
+                pending.truncate(PENDING_MAX);
+                return;
             }
-            stored += part.len();
         }
-        if stored < events.len() {
-            let mut pending = self.pending.lock();
-            pending.splice(..0, events.drain(stored..));
-            pending.truncate(PENDING_MAX);
-        }
+        self.pending.lock().shrink_to_fit();
+    }
+
+    fn take_oldest(&self) -> Vec<E> {
+        let mut pending = self.pending.lock();
+        let count = pending.len().min(EVENTS_PER_APPEND);
+        pending.drain(..count).collect()
     }
 
     fn remove_old(&self, config: Config) {

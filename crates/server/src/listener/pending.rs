@@ -154,7 +154,7 @@ pub(super) async fn serve_tcp(
     let (read, write) = stream.into_split();
     let write = WriteHalf::new(write);
     incoming.socket = Some(write.socket());
-    if let Some(client) = Box::pin(sessions.accept(read, write, incoming)).await {
+    if let Some(client) = Box::pin(sessions.open(read, write, incoming)).await {
         task::spawn("session", client.serve((address_permit, permit)));
     }
 }
@@ -172,7 +172,7 @@ pub(super) async fn serve_other(
         return;
     };
     let (read, write) = tokio::io::split(stream);
-    if let Some(client) = Box::pin(sessions.accept(read, write, incoming)).await {
+    if let Some(client) = Box::pin(sessions.open(read, write, incoming)).await {
         task::spawn("session", client.serve((address_permit, permit)));
     }
 }

@@ -129,11 +129,11 @@ pub(super) struct Conn {
     catch_ups_completed: AtomicU32,
     /// The first reason for which another task has ended the connection.
     end_reason: Mutex<Option<Box<EndReason>>>,
-    /// Notified when one of the two fields above changes.
+    /// Notified when `catch_ups_completed` or `end_reason` changes.
     changed: Notify,
     /// Wakes the session task while it waits for the socket. Waiting for `changed` instead would
     /// make every idle connection larger.
-    reader: Mutex<Option<Waker>>,
+    reader_waker: Mutex<Option<Waker>>,
 }
 
 /// Counts a connected, persistent APPLICATION client and its shared groups in the metrics.
@@ -197,7 +197,7 @@ impl Conn {
             catch_ups_completed: AtomicU32::new(0),
             end_reason: Mutex::new(None),
             changed: Notify::new(),
-            reader: Mutex::new(None),
+            reader_waker: Mutex::new(None),
         }
     }
 
@@ -214,9 +214,9 @@ impl Conn {
     }
 
     fn wake_reader(&self) {
-        let reader = self.reader.lock().take();
-        if let Some(reader) = reader {
-            reader.wake();
+        let waker = self.reader_waker.lock().take();
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
@@ -281,7 +281,7 @@ impl Conn {
         frame: usize,
     ) -> Poll<Result<usize, EndReason>> {
         // This comes first, so that any change after the checks below wakes the task.
-        self.reader.lock().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        self.reader_waker.lock().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
         if let Some(end) = self.end_reason() {
             return Poll::Ready(Err(end));
         }

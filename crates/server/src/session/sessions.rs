@@ -83,13 +83,13 @@ impl Sessions {
         R: AsyncRead + Unpin + Send + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        if let Some(client) = Box::pin(self.accept(read, write, incoming)).await {
+        if let Some(client) = Box::pin(self.open(read, write, incoming)).await {
             client.serve(()).await;
         }
     }
 
     /// Reads and answers CONNECT. Returns `None` if the client was rejected.
-    pub(crate) async fn accept<R, W>(
+    pub(crate) async fn open<R, W>(
         &self,
         read: R,
         write: W,

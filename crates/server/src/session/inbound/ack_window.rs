@@ -20,9 +20,9 @@ use crate::session::budget::Budget;
 use crate::session::conn::{Conn, EndReason};
 use crate::session::context::Context;
 
-/// A publisher that never had more appends pending is idle most of the time, and keeps no memory for
-/// them.
-const OCCASIONAL_APPENDS: usize = 4;
+/// The first capacity of a `VecDeque`. A publisher that needs no more is idle most of the time, so
+/// its list is freed whenever it is empty.
+const SMALLEST_CAPACITY: usize = 4;
 
 /// The appends of one connection that have not been acknowledged yet. Their number is limited by
 /// the read-ahead: while it is full, the socket is not read (IN-4).
@@ -150,7 +150,7 @@ impl AckWindow {
                 }
             }
         }
-        if inner.pending.is_empty() && inner.pending.capacity() <= OCCASIONAL_APPENDS {
+        if inner.pending.is_empty() && inner.pending.capacity() <= SMALLEST_CAPACITY {
             inner.pending = VecDeque::new();
         }
         if !out.is_empty() && !self.conn.is_ended() {

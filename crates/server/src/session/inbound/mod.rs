@@ -106,6 +106,7 @@ impl Inbound {
         let (incarnation, epoch) = (conn.incarnation, conn.epoch);
         let resumed = incarnation != epoch;
         let resends = if resumed { context.config.receive_maximum } else { 0 };
+        let window = AckWindow::new(context, conn);
         Self {
             limiter: PublishLimiter::new(&context.limits, &conn.client_id, resends),
             releases_ids: resumed && context.directory.is_some(),
@@ -116,10 +117,10 @@ impl Inbound {
                 incarnation,
                 epoch,
             }),
-            window: AckWindow::new(context, conn),
             aliases: Vec::new(),
             current: None,
-            pending: PendingTotals::default(),
+            pending: window.pending(),
+            window,
             has_published: false,
         }
     }
