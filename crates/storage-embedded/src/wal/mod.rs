@@ -7,9 +7,9 @@
 mod disk;
 mod format;
 mod frame_reader;
+mod group_commit;
 mod lock;
 mod next_segment;
-mod pacing;
 mod real_disk;
 mod recover;
 mod segment_reader;
@@ -31,7 +31,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{AppendSink, Durability, StorageError};
 
-use self::pacing::Pacing;
+use self::group_commit::GroupCommit;
 use self::segments::Segments;
 use self::writer::{Reply, Submission, Writer};
 use self::writer_loop::{SubmissionQueue, WriterLoop, WriterSlot};
@@ -131,10 +131,13 @@ impl Wal {
         }
         let queue = Arc::clone(&inner.queue);
         // Waiting for more frames blocks the thread, which a task must not do.
-        let pacing =
-            Pacing::new(if driver == Driver::Thread { inner.group_commit } else { Duration::ZERO });
+        let group_commit = GroupCommit::new(if driver == Driver::Thread {
+            inner.group_commit
+        } else {
+            Duration::ZERO
+        });
         let writer =
-            WriterLoop::new(writer, applier, Arc::clone(&queue), inner.retry_after, pacing);
+            WriterLoop::new(writer, applier, Arc::clone(&queue), inner.retry_after, group_commit);
         *inner.writer_slot.lock() = Some(writer);
         let (slot, problem) = (Arc::clone(&inner.writer_slot), Arc::clone(&inner.problem));
         let running = driver.spawn("log", writer_loop::run(slot, queue, problem))?;

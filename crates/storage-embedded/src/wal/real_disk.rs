@@ -15,8 +15,8 @@ use super::lock::FolderLock;
 /// New files are filled in steps of this size. Small steps let the log's own syncs finish in
 /// between.
 const FILL_STEP: u64 = 1 << 20;
-/// The size of each write within a step. Linux caches a file in pieces as large as the writes that
-/// created them, and every later write and sync walks through a whole piece.
+/// The size of each write within a step. Larger writes create larger folios in the page cache, and
+/// ext4 visits all blocks of a folio for every later write and sync.
 const FILL_WRITE: u64 = 64 << 10;
 
 /// A folder that is locked against other processes.

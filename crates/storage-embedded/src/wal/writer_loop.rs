@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 use sluice_storage::Durability;
 use tokio::sync::Notify;
 
-use super::pacing::Pacing;
+use super::group_commit::GroupCommit;
 use super::types::{Applier, FrameKind};
 use super::writer::{Submission, Writer};
 
@@ -31,6 +31,8 @@ pub(super) struct SubmissionQueue {
 struct Waiting {
     submissions: Vec<Submission>,
     bytes: usize,
+    /// The number of submissions that need a sync, and when the last one arrived.
+    durable: usize,
     last_arrival: Option<Instant>,
     /// The group is full, or contains a frame that a session or the dispatcher waits for.
     urgent: bool,
@@ -49,7 +51,10 @@ impl SubmissionQueue {
             return;
         }
         waiting.bytes += submission.frame.body.len();
-        waiting.last_arrival = Some(Instant::now());
+        if submission.durability == Durability::Durable {
+            waiting.durable += 1;
+            waiting.last_arrival = Some(Instant::now());
+        }
         if waiting.bytes >= FULL_GROUP_BYTES || submission.frame.kind != FrameKind::Publishes {
             waiting.urgent = true;
             self.became_urgent.notify_one();
@@ -72,22 +77,20 @@ impl SubmissionQueue {
     fn take(&self, group: &mut Vec<Submission>) -> bool {
         let mut waiting = self.waiting.lock();
         std::mem::swap(&mut waiting.submissions, group);
-        (waiting.bytes, waiting.urgent) = (0, false);
+        (waiting.bytes, waiting.durable, waiting.urgent) = (0, 0, false);
         waiting.sleeping = group.is_empty() && !waiting.closed;
         !group.is_empty() || !waiting.closed
     }
 
     /// Blocks until the deadline, or until the submissions are urgent.
-    fn collect_until(&self, deadline: Instant, pacing: &mut Pacing) {
+    fn collect_until(&self, deadline: Instant, group_commit: &mut GroupCommit) {
         let mut waiting = self.waiting.lock();
         self.became_urgent.wait_while_until(&mut waiting, |waiting| !waiting.urgent, deadline);
         if !waiting.urgent
             && let Some(last_arrival) = waiting.last_arrival
         {
-            pacing.waited(
-                waiting.submissions.len(),
-                deadline.saturating_duration_since(last_arrival),
-            );
+            group_commit
+                .record_wait(waiting.durable, deadline.saturating_duration_since(last_arrival));
         }
     }
 
@@ -104,7 +107,7 @@ pub(super) struct WriterLoop {
     queue: Arc<SubmissionQueue>,
     group: Vec<Submission>,
     retry_after: Duration,
-    pacing: Pacing,
+    group_commit: GroupCommit,
 }
 
 /// What the loop does next.
@@ -121,9 +124,9 @@ impl WriterLoop {
         applier: Box<dyn Applier>,
         queue: Arc<SubmissionQueue>,
         retry_after: Duration,
-        pacing: Pacing,
+        group_commit: GroupCommit,
     ) -> Self {
-        Self { writer, applier, queue, group: Vec::new(), retry_after, pacing }
+        Self { writer, applier, queue, group: Vec::new(), retry_after, group_commit }
     }
 
     fn step(&mut self) -> Step {
@@ -139,8 +142,8 @@ impl WriterLoop {
             self.group.iter().any(|submission| submission.durability == Durability::Durable);
         self.writer.run_group(&mut self.group, &mut *self.applier);
         self.group.shrink_to(KEPT_CAPACITY);
-        if syncs && let Some(deadline) = self.pacing.deadline(started, Instant::now()) {
-            self.queue.collect_until(deadline, &mut self.pacing);
+        if syncs && let Some(deadline) = self.group_commit.deadline(started, Instant::now()) {
+            self.queue.collect_until(deadline, &mut self.group_commit);
         }
         Step::Continue
     }

@@ -2,17 +2,17 @@
 //!
 //! A sync costs about the same for one message as for fifty, so waiting saves CPU time and disk
 //! operations. But it slows down publishers that send their next message only after an
-//! acknowledgement. These fall silent during the wait, which is how the log recognizes them.
+//! acknowledgement. They send nothing during the wait, which is how the log recognizes them.
 
 use std::time::{Duration, Instant};
 
 /// After useless waits, at most this many syncs follow without one.
 const BACK_OFF_MAX: u32 = 1024;
-/// A wait that collects fewer frames is useless.
+/// A wait that collects fewer durable frames is useless.
 const FRAMES_MIN: usize = 3;
 
 #[derive(Debug)]
-pub(super) struct Pacing {
+pub(super) struct GroupCommit {
     interval: Duration,
     /// How many syncs follow the next useless wait without waiting.
     back_off: u32,
@@ -20,7 +20,7 @@ pub(super) struct Pacing {
     skip: u32,
 }
 
-impl Pacing {
+impl GroupCommit {
     pub(super) fn new(interval: Duration) -> Self {
         Self { interval, back_off: 0, skip: 0 }
     }
@@ -36,7 +36,7 @@ impl Pacing {
 
     /// Records a wait that lasted until its deadline. `silence` is the time between the last of
     /// the `frames` and the deadline.
-    pub(super) fn waited(&mut self, frames: usize, silence: Duration) {
+    pub(super) fn record_wait(&mut self, frames: usize, silence: Duration) {
         if frames >= FRAMES_MIN && silence < self.interval / 4 {
             self.back_off /= 2;
         } else {
@@ -53,25 +53,32 @@ mod tests {
     const INTERVAL: Duration = Duration::from_millis(1);
 
     /// How many of 10,000 syncs are followed by a wait, if each wait has the same result.
-    fn waits(pacing: &mut Pacing, frames: usize, silence: Duration) -> usize {
+    fn waits(group_commit: &mut GroupCommit, frames: usize, silence: Duration) -> usize {
         let now = Instant::now();
-        let wait = |_| pacing.deadline(now, now).map(|_| pacing.waited(frames, silence));
+        let wait =
+            |_| group_commit.deadline(now, now).map(|_| group_commit.record_wait(frames, silence));
         (0..10_000).filter_map(wait).count()
     }
 
     #[test]
     fn the_log_waits_only_while_messages_keep_arriving() {
-        let mut pacing = Pacing::new(INTERVAL);
-        assert_eq!(waits(&mut pacing, 5, INTERVAL / 10), 10_000, "a steady stream");
-        assert!(waits(&mut pacing, 10, INTERVAL / 2) < 25, "publishers wait for acknowledgements");
-        assert!(waits(&mut pacing, 1, INTERVAL / 10) < 25, "one publisher on a slower network");
-        assert!(waits(&mut pacing, 5, INTERVAL / 10) > 8_900, "a steady stream again");
+        let mut group_commit = GroupCommit::new(INTERVAL);
+        assert_eq!(waits(&mut group_commit, 5, INTERVAL / 10), 10_000, "a steady stream");
+        assert!(
+            waits(&mut group_commit, 10, INTERVAL / 2) < 25,
+            "publishers wait for acknowledgements"
+        );
+        assert!(
+            waits(&mut group_commit, 1, INTERVAL / 10) < 25,
+            "one publisher on a slower network"
+        );
+        assert!(waits(&mut group_commit, 5, INTERVAL / 10) > 8_900, "a steady stream again");
     }
 
     #[test]
     fn no_wait_follows_a_slow_sync() {
         let started = Instant::now();
-        assert_eq!(Pacing::new(INTERVAL).deadline(started, started + INTERVAL), None);
-        assert_eq!(Pacing::new(Duration::ZERO).deadline(started, started), None);
+        assert_eq!(GroupCommit::new(INTERVAL).deadline(started, started + INTERVAL), None);
+        assert_eq!(GroupCommit::new(Duration::ZERO).deadline(started, started), None);
     }
 }
