@@ -37,6 +37,7 @@ impl KafkaConfig {
             &topics.integrations,
             &topics.state,
             &topics.application,
+            &topics.application_shared,
         ];
         [&self.common, &self.consumer, &self.producer, &self.admin]
             .into_iter()
