@@ -4,7 +4,9 @@
 //! operations. But it slows down publishers that send their next message only after an
 //! acknowledgement. They send nothing during the wait, which is how the log recognizes them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// After useless waits, at most this many syncs follow without one.
 const BACK_OFF_MAX: u32 = 1024;

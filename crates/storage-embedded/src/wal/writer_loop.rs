@@ -4,11 +4,12 @@
 //! callers limit how many they have in flight.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use sluice_storage::Durability;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::group_commit::GroupCommit;
 use super::types::{Applier, FrameKind};
@@ -85,7 +86,11 @@ impl SubmissionQueue {
     /// Blocks until the deadline, or until the submissions are urgent.
     fn collect_until(&self, deadline: Instant, group_commit: &mut GroupCommit) {
         let mut waiting = self.waiting.lock();
-        self.became_urgent.wait_while_until(&mut waiting, |waiting| !waiting.urgent, deadline);
+        self.became_urgent.wait_while_until(
+            &mut waiting,
+            |waiting| !waiting.urgent,
+            deadline.into_std(),
+        );
         if !waiting.urgent
             && let Some(last_arrival) = waiting.last_arrival
         {
