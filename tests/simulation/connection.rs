@@ -151,7 +151,6 @@ pub(crate) async fn try_open(
         }
         Ok(Ok(Packet::Connack { code, .. })) => {
             sim.trace.note(name, format_args!("rejected: {code:#x}"));
-            sim.rejected.lock().insert(name.to_owned());
             // 0x88 and 3: the outcome of the session's claim is unknown. 0x8B: the node is
             // shutting down.
             if !matches!(code, 0x88 | 3 | 0x8B) || !sim.may_fail() {

@@ -52,7 +52,12 @@ impl Plan {
     /// The plan of a cluster with three to five nodes.
     pub(crate) fn cluster(rng: &mut Rng) -> Plan {
         let nodes = *rng.pick(&[3, 3, 3, 4, 5]);
-        Plan { medium: Medium::Cluster, nodes, ..Plan::new(rng) }
+        let mut plan = Plan { medium: Medium::Cluster, nodes, ..Plan::new(rng) };
+        if plan.faults.storage_errors {
+            // A paused node then refuses a CONNECT long before it is declared dead.
+            plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
+        }
+        plan
     }
 
     /// Whether no message of the shared subscription may reach its members more often than on a

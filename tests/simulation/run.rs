@@ -50,8 +50,6 @@ pub(crate) struct Simulation {
     pub(crate) history: Mutex<History>,
     /// One for each node.
     pub(crate) hosts: Vec<Host>,
-    /// Clients with a rejected CONNECT. In a cluster, its claim may be stored later.
-    pub(crate) rejected: Mutex<BTreeSet<String>>,
     /// Clients whose sessions end with their connections.
     pub(crate) temporary: Mutex<BTreeSet<String>>,
     /// The services that all nodes of a cluster share.
@@ -197,7 +195,6 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         trace: Trace::new(print),
         history: Mutex::new(History::new(&plan)),
         plan,
-        rejected: Mutex::default(),
         temporary: Mutex::default(),
         cluster: OnceLock::new(),
         wills: Mutex::default(),

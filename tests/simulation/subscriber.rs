@@ -139,16 +139,9 @@ impl Subscriber {
             if self.level.is_v5() {
                 connect = connect.with(prop::receive_maximum(self.receive_maximum as u16));
             }
-            let starts_new_session = self.clean_start;
-            sim.rejected.lock().remove(&self.name);
             let (mut connection, present, _) =
                 open(&sim, &self.name, &connect, &mut self.rng).await;
             self.begin(present);
-            if starts_new_session && sim.hosts.len() > 1 && sim.rejected.lock().contains(&self.name)
-            {
-                // The claim of the rejected CONNECT can still end this session.
-                sim.history.lock().end_session(self.session);
-            }
             match self.connected(&mut connection).await {
                 Leave::Disconnect => drop(connection.disconnect(&sim, &self.name).await),
                 Leave::Drop => drop(connection),
@@ -298,6 +291,9 @@ impl Subscriber {
             Packet::Unsuback { id, codes, .. } => self.handle_suback(id, &codes, true),
             Packet::Disconnect { code, .. } => {
                 self.sim.trace.note(&self.name, format_args!("DISCONNECT {code:#x}"));
+                if code == 0x8E && self.persistent {
+                    self.violate("an earlier CONNECT has displaced the newest connection");
+                }
             }
             other => self.violate(format_args!("a subscriber was sent {other:?}")),
         }

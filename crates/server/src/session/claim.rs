@@ -260,18 +260,15 @@ async fn store_claim(
     }
 
     let epoch = context.next_epoch();
-    let mut row = request.row(&context.node.0, epoch, epoch).with_application(request.application);
+    let before = locked.session().as_ref().map(|old| old.row(&context.node.0));
+    let row = request.row(&context.node.0, epoch, epoch).with_application(request.application);
+    let row = row.replacing(before, resumes, epoch, clock::wall_ms());
     let mut rows = Vec::new();
     let mut was_stored = false;
     if let Some(old) = locked.session() {
         old.inbound_state.set_owner(epoch);
         was_stored = old.stored;
-        let wills = old.row(&context.node.0).wills_after_claim(resumes, clock::wall_ms());
-        row = row.with_pending_wills(wills);
-        if resumes {
-            row.incarnation = old.incarnation;
-            row = row.with_application(old.application.is_some());
-        } else {
+        if !resumes {
             rows = lifecycle::subscription_tombstones(context, client_id, old);
         }
     }

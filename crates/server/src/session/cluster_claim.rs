@@ -96,10 +96,8 @@ pub(super) async fn claim_offline(
 
 /// Stores the claim. Returns its position and its result, or `None` if the claim has no effect.
 ///
-/// If the client has just sent a DISCONNECT to another node, that packet decides about the Will and
-/// the session (MQTT-3.14.4-3), but its row may not be in the log yet. A claim therefore waits
-/// briefly for a connection to another node to end. If the claim finds a connection that this node
-/// did not know of, it has no effect, and is repeated.
+/// A claim has no effect if another one overtakes it. It is then repeated, but only while its
+/// CONNECT is not refused. So the claim of a refused CONNECT never displaces a newer connection.
 async fn store_claim(
     context: &Arc<Context>,
     directory: &Directory,
@@ -109,35 +107,40 @@ async fn store_claim(
 ) -> Option<(Position, ClaimResult)> {
     let _claiming = directory.begin_claim(client_id);
     loop {
-        let known = directory.get(client_id).map(|known| known.epoch);
-        if let Some(epoch) = known {
-            let ended = ended_elsewhere(directory, client_id, epoch);
-            drop(timeout_at(deadlines.disconnect, ended).await);
+        let known = wait_for_disconnect(directory, client_id, deadlines.disconnect).await;
+        if Instant::now() >= deadlines.claim {
+            return None;
         }
-        let is_last = Instant::now() >= deadlines.disconnect;
-        let row = if is_last { row.clone() } else { row.clone().expecting(known) };
+        let attempt = row.clone().expecting(known.map(|known| known.epoch));
         let (sink, mut settled) = pending_append();
-        context.tables.put(vec![row.row(client_id)], Durability::Durable, sink, 0);
+        context.tables.put(vec![attempt.row(client_id)], Durability::Durable, sink, 0);
         let position = match timeout_at(deadlines.claim, settled.outcome()).await {
             Ok(AppendOutcome::Stored(position)) => position,
             Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => return None,
         };
         fail_point::pass("claim.stored");
         let result = directory.take_claim_result(client_id, position);
-        if result.is_some()
-            || is_last
-            || directory.belongs_to_another(client_id, row.owner.as_ref())
-        {
+        if result.is_some() || directory.belongs_to_another(client_id, row.owner.as_ref()) {
             return result.map(|result| (position, result));
         }
     }
 }
 
-/// Waits until the client is not connected to another node.
-async fn ended_elsewhere(directory: &Directory, client_id: &ClientId, epoch: u64) {
-    let is_connected =
-        |now: SessionRow| now.epoch == epoch && directory.is_connected_elsewhere(&now);
-    while directory.get(client_id).is_some_and(is_connected) {
+/// Returns the session when its client is not connected to another node, or at the deadline.
+///
+/// If the client has just sent a DISCONNECT to that node, this packet decides about the Will and the
+/// session (MQTT-3.14.4-3), but its row may not be in the log yet.
+async fn wait_for_disconnect(
+    directory: &Directory,
+    client_id: &ClientId,
+    deadline: Instant,
+) -> Option<SessionRow> {
+    loop {
+        let known = directory.get(client_id);
+        let is_connected = known.as_ref().is_some_and(|row| directory.is_connected_elsewhere(row));
+        if !is_connected || Instant::now() >= deadline {
+            return known;
+        }
         sleep(POLL_INTERVAL).await;
     }
 }

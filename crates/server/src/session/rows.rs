@@ -187,19 +187,35 @@ impl SessionRow {
         self
     }
 
-    /// Makes the claim conditional on the connection that this node knows of (`None`: no
-    /// connection). If the client has another connection to a different node, the claim has no
-    /// effect. Claims of earlier versions are unconditional.
+    /// Makes the claim conditional on the newest claim that this node knows of (`None`: there is no
+    /// session). Claims of earlier versions are unconditional.
     pub(super) fn expecting(mut self, epoch: Option<u64>) -> Self {
         self.epoch = epoch.unwrap_or(NO_CONNECTION);
         self
     }
 
-    /// Whether the claim would displace a connection to another node that its node does not know
-    /// of.
-    fn displaces_unknown(&self, known: &SessionRow) -> bool {
-        let is_conditional = self.epoch != 0 && self.epoch != known.epoch;
-        is_conditional && known.offline_since_ms.is_none() && known.node != self.node
+    /// Whether the session has a claim that this claim's node did not know of. The client may have
+    /// been refused there, and have connected again since.
+    fn is_overtaken(&self, known: &SessionRow) -> bool {
+        self.epoch != 0 && self.epoch != known.epoch
+    }
+
+    /// Returns the session after this row has claimed it, on a single node and in a cluster.
+    pub(super) fn replacing(
+        mut self,
+        before: Option<SessionRow>,
+        resumes: bool,
+        epoch: u64,
+        now_ms: u64,
+    ) -> Self {
+        (self.incarnation, self.epoch) = (epoch, epoch);
+        let Some(before) = before else { return self };
+        if resumes {
+            self.incarnation = before.incarnation;
+            // The type determines where the messages of the session are stored.
+            self = self.with_application(before.is_application());
+        }
+        self.with_pending_wills(before.wills_after_claim(resumes, now_ms))
     }
 
     pub(super) fn version(&self) -> ProtocolVersion {
@@ -264,7 +280,7 @@ fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
 }
 
 /// Decides whether a row that a node has written is valid, and what it becomes. A claim is valid
-/// unless the session belongs to another identity, and it continues an existing session. Any other
+/// unless the session belongs to another identity, or another claim has overtaken it. Any other
 /// row is valid only if it belongs to the newest claim.
 ///
 /// A claim does not check whether the session has expired, because the clocks of the nodes may
@@ -293,21 +309,12 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         return Some(ResolvedRow { row, claimed: None });
     };
     if let Some(known) = &known
-        && (known.belongs_to_another(now.owner.as_ref()) || now.displaces_unknown(known))
+        && (known.belongs_to_another(now.owner.as_ref()) || now.is_overtaken(known))
     {
         return None;
     }
-    now.epoch = position.offset;
-    let is_resumed = |known: &&SessionRow| !claim.clean_start && known.expiry_s > 0;
-    let resumed = known.as_ref().filter(is_resumed);
-    now.incarnation = resumed.map_or(position.offset, |old| old.incarnation);
-    if let Some(old) = resumed {
-        // Messages of the session are already stored there.
-        now = now.with_application(old.is_application());
-    }
-    let resumes = resumed.is_some();
-    now.pending_wills =
-        known.map(|old| old.wills_after_claim(resumes, claim.at_ms)).unwrap_or_default();
+    let resumes = !claim.clean_start && known.as_ref().is_some_and(|known| known.expiry_s > 0);
+    let now = now.replacing(known, resumes, position.offset, claim.at_ms);
     let claimed = Some(Arc::from(&*now.node));
     Some(ResolvedRow { row: Row { value: Some(encode_row(&now)), ..row }, claimed })
 }
@@ -452,8 +459,8 @@ mod tests {
         assert!(resolved(Some(&mine), 30, by(Some("me"))).is_some());
     }
 
-    /// MQTT-3.14.4-3: a claim does not displace a connection to another node that its node does not
-    /// know of, because that connection may have received a DISCONNECT.
+    /// MQTT-3.14.4-3, INV-2: a claim does not displace a connection that its node does not know of.
+    /// That connection may have received a DISCONNECT, or may be newer than the claim.
     #[test]
     fn a_claim_displaces_only_known_connections() {
         let expecting = |node: &str, epoch| {
@@ -464,10 +471,7 @@ mod tests {
         assert_eq!(resolved(Some(&first), 20, expecting("b", None)), None);
         assert_eq!(resolved(Some(&first), 20, expecting("b", Some(9))), None);
         assert!(resolved(Some(&first), 20, expecting("b", Some(10))).is_some());
-        assert!(
-            resolved(Some(&first), 20, expecting("a", None)).is_some(),
-            "the connection is on the same node"
-        );
+        assert_eq!(resolved(Some(&first), 20, expecting("a", None)), None, "the same node");
         assert!(
             resolved(Some(&first), 20, claim(false, "b", 60)).is_some(),
             "the claim has no condition"
@@ -475,10 +479,7 @@ mod tests {
         let mut offline = read(&first);
         offline.offline_since_ms = Some(5);
         let offline = offline.row(&ClientId::new("c"));
-        assert!(
-            resolved(Some(&offline), 20, expecting("b", None)).is_some(),
-            "the client is offline"
-        );
+        assert_eq!(resolved(Some(&offline), 20, expecting("b", None)), None, "offline by now");
     }
 
     /// TKO-2, CLU-6: rows of an earlier connection have no effect after a newer claim.
