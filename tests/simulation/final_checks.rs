@@ -109,7 +109,7 @@ fn check_shared(sim: &Simulation) {
         let copies: u32 = counts.map(|count| count.all).sum();
         let ended = session_ended && message.qos == 2;
         let lost = message.outcome == Outcome::Acknowledged && copies == 0 && !ended;
-        let twice = exact && sim.plan.has_exact_groups() && message.qos == 2 && copies > 1;
+        let twice = exact && message.qos == 2 && copies > 1;
         if lost || twice {
             let text = format!("{copies} copies of {key:?} were sent to members: {message:?}");
             sim.trace.violate(NAME, text);

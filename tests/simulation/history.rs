@@ -102,7 +102,6 @@ pub(crate) struct Receipt {
 #[derive(Default)]
 pub(crate) struct History {
     has_several_nodes: bool,
-    has_exact_groups: bool,
     clock: u64,
     pub(crate) messages: BTreeMap<Key, Message>,
     pub(crate) sessions: Vec<Session>,
@@ -114,8 +113,7 @@ pub(crate) struct History {
 
 impl History {
     pub(crate) fn new(plan: &Plan) -> Self {
-        let (has_several_nodes, has_exact_groups) = (plan.nodes > 1, plan.has_exact_groups());
-        Self { has_several_nodes, has_exact_groups, ..Self::default() }
+        Self { has_several_nodes: plan.nodes > 1, ..Self::default() }
     }
 
     fn tick(&mut self) -> u64 {
@@ -215,8 +213,7 @@ impl History {
         count.without_dup += u32::from(!got.dup);
         let max_count = if message.qos == 1 { message.attempts.len() as u32 } else { 1 };
         let once = got.qos != 1 && message.qos != 1;
-        let is_exact = !is_shared || self.has_exact_groups;
-        if is_exact && (count.without_dup > max_count || once && count.all > 1) {
+        if count.without_dup > max_count || once && count.all > 1 {
             return Err(format!("{:?} was received too often: {count:?}, {message:?}", got.key));
         }
         // A paused node can store a message that its publisher has repeated on another node. This may

@@ -1,5 +1,6 @@
 //! The settings of a run, which are derived from its seed.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use sluice::config::{self, Config};
@@ -60,12 +61,6 @@ impl Plan {
         plan
     }
 
-    /// Whether no message of the shared subscription may reach its members more often than on a
-    /// single node. If several nodes of a cluster fail within seconds, this can happen.
-    pub(crate) fn has_exact_groups(&self) -> bool {
-        self.nodes == 1 || !(self.faults.crashes || self.faults.storage_errors)
-    }
-
     pub(crate) fn new(rng: &mut Rng) -> Plan {
         let medium = *rng.pick(&[Medium::Disk, Medium::Memory]);
         let (unreliable_clients, crashes, storage_errors) = *rng.pick(&[
@@ -96,8 +91,10 @@ impl Plan {
 
 /// The limits are so low that a few clients reach all of them.
 fn settings(rng: &mut Rng, high_bytes: usize) -> Config {
-    let loaded = config::load(None, &config::Env::new()).expect("the built-in settings are valid");
-    let mut config = loaded.config;
+    static DEFAULTS: LazyLock<Config> = LazyLock::new(|| {
+        config::load(None, &config::Env::new()).expect("the built-in settings are valid").config
+    });
+    let mut config = DEFAULTS.clone();
     config.delivery.write_buffer_high_bytes = high_bytes;
     config.delivery.write_buffer_low_bytes = high_bytes / 2;
     config.delivery.v3_receive_maximum = rng.between(2, 20) as u16;

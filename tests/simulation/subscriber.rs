@@ -17,6 +17,8 @@ pub(crate) const SHARED: &str = "$share/g/s/+";
 
 /// The client subscribes to this filter and unsubscribes again. No other filter matches its topics.
 const CHANGING: &str = "c/+";
+/// DISCONNECT with a Session Expiry Interval of 0.
+const DISCONNECT_AND_EXPIRE: [u8; 9] = [0xE0, 7, 0, 5, 0x11, 0, 0, 0, 0];
 
 pub(crate) struct Subscriber {
     sim: Arc<Simulation>,
@@ -116,9 +118,13 @@ impl Subscriber {
         member
     }
 
-    /// Whether this is a member with a persistent session that can start a new session.
+    /// Whether this is a member with a persistent session that can start a new session. In a cluster,
+    /// the first member keeps its session: without members, the group and its messages would end.
     fn is_shared(&self) -> bool {
-        self.persistent && self.level.is_v5() && self.filters.iter().any(|(f, _)| *f == SHARED)
+        (self.sim.plan.nodes == 1 || self.name != "g0")
+            && self.persistent
+            && self.level.is_v5()
+            && self.filters.iter().any(|(f, _)| *f == SHARED)
     }
 
     fn violate(&self, what: impl std::fmt::Display) {
@@ -244,6 +250,11 @@ impl Subscriber {
             // Subscribes again, and so receives the retained messages again.
             8 if self.is_unreliable && self.is_shared() && self.rng.chance(500) => {
                 self.clean_start = true;
+                if self.sim.plan.nodes > 1 && self.rng.chance(300) {
+                    self.sim.trace.note(&self.name, "ends its session");
+                    connection.send(&DISCONNECT_AND_EXPIRE);
+                    return Some(Leave::Disconnect);
+                }
                 return Some(Leave::Drop);
             }
             7 if self.is_unreliable && self.request.is_none() => {

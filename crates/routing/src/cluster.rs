@@ -209,6 +209,11 @@ impl ClusterRouting {
         state.joined |= members.is_active(self.peers.run());
         taken_over.decided_below = members.min_commit_except("").or(taken_over.decided_below);
         self.update_pending_picks(state, has_moved, taken_over);
+        // A new coordinator needs the decisions about these messages, or it would decide again.
+        for pick in state.pending_picks.front().into_iter().chain(&taken_over.picks) {
+            let offset = pick.decision.position.offset;
+            taken_over.decided_below = taken_over.decided_below.min(Some(offset));
+        }
         if has_moved {
             slots.each(|slot| {
                 let Some((node, claimed_at)) = slot.claim() else { return };

@@ -10,11 +10,16 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use sluice_mqtt::ClientId;
 use sluice_storage::{GroupDecision, MovedFrom, Position, QueueKey, SourceQueue};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::recent_moves::RecentMoves;
+
+/// Decisions, and moves, in the stored state, which must fit into a Kafka record. A task appends
+/// nothing else until it has repeated an append, so the newest ones are needed most.
+const MAX_STORED: usize = 4096;
 
 /// The key to which refused copies are addressed in the log. No group has an empty name.
 pub(super) fn refusals_key() -> QueueKey {
@@ -38,6 +43,14 @@ struct PossibleDuplicate {
     last: Position,
     /// An earlier copy was found.
     found: bool,
+}
+
+/// Decisions and moves below a commit. The log may repeat them above it.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct StoredDecisions {
+    /// The log offset and the index of each message, and its group.
+    seen: Vec<(u64, u32, u64)>,
+    moves: Vec<(u64, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +83,22 @@ impl Decisions {
         decisions
     }
 
+    pub(super) fn to_stored(&self) -> StoredDecisions {
+        let newest = self.seen.iter().rev().take(MAX_STORED);
+        let seen = newest.map(|one| (one.position.offset, one.index, one.group)).collect();
+        StoredDecisions { seen, moves: self.moves.last(MAX_STORED) }
+    }
+
+    pub(super) fn restore(&mut self, stored: StoredDecisions) {
+        for (offset, index, group) in stored.seen {
+            let position = Position { partition: 0, offset };
+            self.seen.insert(GroupDecision { position, index, group });
+        }
+        for (queue, seq) in stored.moves {
+            self.moves.is_first(queue, seq);
+        }
+    }
+
     /// Whether the log already contains this decision.
     pub(super) fn is_decided(&self, decision: &GroupDecision) -> bool {
         !self.recovered.is_empty() && self.recovered.contains(decision)
@@ -91,7 +120,6 @@ impl Decisions {
     /// decisions.
     pub(super) fn final_below(&mut self, offset: Option<u64>) {
         let Some(offset) = offset else { return };
-        self.moves.forget_below(offset);
         while self.seen.first().is_some_and(|first| first.position.offset < offset) {
             self.seen.pop_first();
         }
@@ -100,11 +128,19 @@ impl Decisions {
     /// The decision was appended again, at `last`, because the outcome of the first append was
     /// unknown.
     pub(super) fn may_be_stored_twice(&mut self, decision: GroupDecision, last: Position) {
-        self.possible_duplicates.insert(decision, PossibleDuplicate { last, found: false });
+        if !self.clustered {
+            self.possible_duplicates.insert(decision, PossibleDuplicate { last, found: false });
+        }
     }
 
-    /// Whether the record at `position` is the first one that moves this entry out of its queue.
-    pub(super) fn is_first_move(&mut self, moved_from: &MovedFrom, position: Position) -> bool {
+    /// Whether the log may repeat a decision after the current position. A single node must not
+    /// commit meanwhile: after a restart, it knows only the decisions about uncommitted messages.
+    pub(super) fn expects_repetition(&self) -> bool {
+        !self.possible_duplicates.is_empty()
+    }
+
+    /// Whether this is the first record that moves this entry out of its queue.
+    pub(super) fn is_first_move(&mut self, moved_from: &MovedFrom) -> bool {
         let SourceQueue { queue, incarnation, .. } = &*moved_from.from;
         let kind = match queue {
             QueueKey::Device(_) => 1,
@@ -113,7 +149,7 @@ impl Decisions {
             QueueKey::ApplicationGroup(_) => 4,
         };
         let hash = xxh3_64_with_seed(queue.name().as_bytes(), incarnation.rotate_left(3) ^ kind);
-        self.moves.is_first(hash, moved_from.seq, position)
+        self.moves.is_first(hash, moved_from.seq)
     }
 
     /// Whether the record at `position` is the first one with this decision.

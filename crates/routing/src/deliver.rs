@@ -394,13 +394,11 @@ impl Dispatcher {
     }
 
     /// Whether this node returns copies of shared groups for a session that has ended. In a
-    /// cluster, only the node does that had the session.
+    /// cluster, the session has returned the copies before its fence, and later ones do not get here.
     fn returns_group_copies(&self, append: &QueueAppend) -> bool {
         append.queue.client().is_some()
-            && match self.cluster {
-                None => !self.are_replayed(&append.entries),
-                Some(_) => self.backlogs.has_ended(&append.queue, append.incarnation),
-            }
+            && self.cluster.is_none()
+            && !self.are_replayed(&append.entries)
     }
 
     fn queue_entries(&self, batch: &LogBatch, copies: &[MessageCopy]) -> Vec<QueueEntry> {

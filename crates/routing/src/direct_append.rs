@@ -12,6 +12,7 @@ use sluice_storage::{
 };
 
 use super::decisions::{Decisions, refusals_key};
+use super::queue_fences::Fence;
 
 /// Pause before a failed append is repeated.
 const RETRY: Duration = Duration::from_millis(500);
@@ -86,6 +87,11 @@ impl DirectAppend {
         let mut builder = BatchBuilder::new(Arc::clone(first.publisher()), first.received_at_ms());
         messages.iter().for_each(|message| builder.push(&message.view()));
         Some(Self { to, batch: builder.finish(), copies: copies.into() })
+    }
+
+    /// A fence for the queue of a member.
+    pub(super) fn fence(to: Destination, fence: Fence) -> Self {
+        Self { to, batch: fence.encode(), copies: Arc::from([]) }
     }
 
     fn start(&self, log: &dyn PublishLog) -> PendingAppend {

@@ -16,6 +16,7 @@ use super::decisions::{Decisions, is_refusals_key};
 use super::deliver::QueueWrite;
 use super::direct_append::{Destination, DirectAppend};
 use super::dispatcher::Dispatcher;
+use super::queue_fences::Fence;
 use super::subscriptions::SubscriptionEntry;
 use super::{Group, Subscriber};
 
@@ -59,7 +60,12 @@ impl Dispatcher {
                 continue;
             }
             if copies.is_empty() {
-                self.remove_backlog(to, *incarnation);
+                if to.client().is_some() {
+                    let fence = Fence::decode(messages);
+                    self.backlogs.fences.lock().add(*incarnation, fence, *position);
+                } else {
+                    self.remove_backlog(to, *incarnation);
+                }
                 continue;
             }
             let mut entries = Vec::with_capacity(messages.len());
@@ -72,7 +78,7 @@ impl Dispatcher {
                     CopyOrigin::Decided(decision) => decisions.is_first(decision, *position),
                     CopyOrigin::Moved(moved_from) => {
                         self.may_move_from(&moved_from.from, *position)
-                            && decisions.is_first_move(moved_from, *position)
+                            && decisions.is_first_move(moved_from)
                     }
                 };
                 if !is_valid {
@@ -105,7 +111,9 @@ impl Dispatcher {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
             };
-            if has_ended {
+            // Every node returns the copies for a closed queue, because its session may have no owner
+            // any more. Only the first record counts.
+            if has_ended || live && self.is_closed(&queue, incarnation) {
                 let returned = self.returned(&queue, incarnation, &entries, NOT_DELIVERED);
                 result.returned.extend(returned);
                 let append = QueueAppend { queue, incarnation, entries: Vec::new() };
@@ -150,13 +158,17 @@ impl Dispatcher {
     }
 
     /// Whether entries may be moved out of this queue. In a cluster, a move out of a session's
-    /// queue is ignored if the session has ended or a newer connection has claimed it before.
+    /// queue is ignored if a newer owner has fenced the queue before.
     fn may_move_from(&self, from: &SourceQueue, position: Position) -> bool {
         let Some(epoch) = from.epoch.filter(|_| self.cluster.is_some()) else { return true };
-        let claim = self.slot_of(&from.queue).and_then(|slot| slot.claim());
-        // After a restart, only the newest claim is known. If it is later than the move, the entry may
-        // already have been removed from its queue, so the copy must not get lost.
-        claim.is_some_and(|(_, claimed_at)| claimed_at == epoch || claimed_at > position.offset)
+        self.backlogs.fences.lock().admit_move(from.incarnation, epoch, position)
+    }
+
+    /// Whether the queue belongs to a session of a cluster that takes no more messages of groups.
+    fn is_closed(&self, queue: &QueueKey, incarnation: u64) -> bool {
+        self.cluster.is_some()
+            && queue.client().is_some()
+            && self.backlogs.fences.lock().get(incarnation).is_some_and(|fence| fence.is_closed)
     }
 
     /// Delivers direct copies to a session. A member of a shared group may have no queue, or may

@@ -86,6 +86,7 @@ impl Dispatcher {
     ) {
         let mut matches = MatchedCopies::default();
         let mut decisions = Decisions::recovered(decided, self.cluster.is_some());
+        decisions.restore(std::mem::take(&mut *self.backlogs.stored_decisions.lock()));
         let mut commits = self.cluster.as_ref().map(|_| PendingCommits::default());
         let mut end = None;
         loop {
@@ -97,7 +98,7 @@ impl Dispatcher {
                 Some(end) => match timeout(IDLE_COMMIT_INTERVAL, next).await {
                     Ok(next) => next,
                     Err(_) => {
-                        consumer.commit(end, &mut || self.backlogs.encode(&self.dedup));
+                        consumer.commit(end, &mut || self.backlogs.encode(&self.dedup, &decisions));
                         continue;
                     }
                 },
@@ -137,7 +138,7 @@ impl Dispatcher {
             decisions.routed_below(batch.end);
             self.subscriptions.advance(batch.end.offset);
             self.queue_writer.mark_routed(&self.progress, batch.end.offset);
-            let mut state = || self.backlogs.encode(&self.dedup);
+            let mut state = || self.backlogs.encode(&self.dedup, &decisions);
             if let Some(commits) = &mut commits {
                 commits.routed(batch.end, state);
                 let safe_before = self.queues.safe_before();
@@ -146,7 +147,7 @@ impl Dispatcher {
                 {
                     consumer.commit(position, &mut || state.clone());
                 }
-            } else {
+            } else if !decisions.expects_repetition() {
                 consumer.commit(batch.end, &mut state);
             }
             metrics::CONSUMED_TOTAL.add(messages);

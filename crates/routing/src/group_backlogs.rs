@@ -7,25 +7,25 @@
 //! stored state. So all nodes know the same backlogs at the same log position, even after a
 //! restart.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use sluice_storage::{Committed, Position, QueueKey, StorageError};
 use tokio::sync::Notify;
 
 use super::busy_members::BusyMembers;
+use super::decisions::{Decisions, StoredDecisions};
 use super::dedup::Deduplicator;
 use super::denied_topics::DeniedTopics;
+use super::queue_fences::QueueFences;
 use super::rows::{decode_row, encode_row};
 use super::unqueued_members::UnqueuedMembers;
 
 /// The value of [`Backlog::end`] while an append is in progress.
 const APPENDING: u64 = u64::MAX;
-/// Ended sessions to remember. A message that arrives later for an older one is counted as dropped.
-const MAX_ENDED_SESSIONS: usize = 10_000;
 /// The first byte of the stored state. Versions without backlogs stored only the state of the
 /// deduplicator, which begins with another byte.
 const STATE: u8 = 0x80;
@@ -42,20 +42,14 @@ pub struct GroupBacklogs {
     nonempty: AtomicUsize,
     /// Some backlogs contain messages that no connected member is allowed to receive.
     has_unreadable: AtomicBool,
-    ended_sessions: Mutex<EndedSessions>,
+    pub(super) fences: Mutex<QueueFences>,
+    /// From the state of the last run, until the dispatcher starts.
+    pub(super) stored_decisions: Mutex<StoredDecisions>,
     pub(super) busy_members: BusyMembers,
     pub(super) denied_topics: DeniedTopics,
     pub(super) unqueued_members: UnqueuedMembers,
     /// Notified when a backlog has got a message, or when a member may have room for one.
     pub(super) changed: Notify,
-}
-
-/// Queues of sessions that have ended on this node, with their incarnations.
-#[derive(Debug, Default)]
-struct EndedSessions {
-    queues: HashSet<(QueueKey, u64), ahash::RandomState>,
-    /// The same queues, oldest first.
-    order: VecDeque<(QueueKey, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -102,6 +96,26 @@ struct StateWithMessages<'a> {
     /// Each message with the number of its group.
     #[serde(borrow)]
     unacknowledged: Vec<(u64, &'a [u8])>,
+}
+
+/// What follows the [`State`] in a cluster.
+#[derive(Default, Serialize, Deserialize)]
+struct ClusterState {
+    fences: QueueFences,
+    decisions: StoredDecisions,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StateWithCluster<'a> {
+    #[serde(borrow)]
+    state: State<'a>,
+    /// Single nodes and earlier versions do not write this field.
+    #[serde(deserialize_with = "missing_as_empty")]
+    cluster: ClusterState,
+}
+
+fn missing_as_empty<'de, D: Deserializer<'de>>(from: D) -> Result<ClusterState, D::Error> {
+    Ok(ClusterState::deserialize(from).unwrap_or_default())
 }
 
 fn queue_key(filter: &Arc<str>, application: bool) -> QueueKey {
@@ -213,26 +227,6 @@ impl GroupBacklogs {
         }
     }
 
-    // === sessions that have ended ===
-
-    /// A session of this node has ended, and its queue was deleted.
-    pub(super) fn session_ended(&self, queue: QueueKey, incarnation: u64) {
-        let mut ended = self.ended_sessions.lock();
-        let entry = (queue, incarnation);
-        if ended.queues.insert(entry.clone()) {
-            ended.order.push_back(entry);
-        }
-        if ended.order.len() > MAX_ENDED_SESSIONS
-            && let Some(oldest) = ended.order.pop_front()
-        {
-            ended.queues.remove(&oldest);
-        }
-    }
-
-    pub(super) fn has_ended(&self, queue: &QueueKey, incarnation: u64) -> bool {
-        self.ended_sessions.lock().queues.contains(&(queue.clone(), incarnation))
-    }
-
     // === called by the task that delivers waiting messages ===
 
     /// All backlogs that may contain messages.
@@ -283,13 +277,18 @@ impl GroupBacklogs {
     // === the dispatcher's stored state ===
 
     /// Encodes the dispatcher's state, which includes that of the deduplicator.
-    pub(super) fn encode(&self, dedup: &Deduplicator) -> Vec<u8> {
+    pub(super) fn encode(&self, dedup: &Deduplicator, decisions: &Decisions) -> Vec<u8> {
         let dedup = dedup.encode();
         let backlogs = self.backlogs.lock();
         let begun = backlogs.iter().filter_map(|(filter, backlog)| {
             Some((&**filter, backlog.incarnation?, backlog.application))
         });
         let state = State { dedup: &dedup, backlogs: begun.collect() };
+        if decisions.clustered {
+            let fences = self.fences.lock().clone();
+            let cluster = ClusterState { fences, decisions: decisions.to_stored() };
+            return [&[STATE], &encode_row(&StateWithCluster { state, cluster })[..]].concat();
+        }
         let unacknowledged = self.unqueued_members.encode();
         if unacknowledged.is_empty() {
             return [&[STATE], &encode_row(&state)[..]].concat();
@@ -306,7 +305,12 @@ impl GroupBacklogs {
     ) -> Result<(Deduplicator, Self), StorageError> {
         let backlogs = Self::default();
         let state: State<'_> = match committed.state.split_first() {
-            Some((&STATE, state)) => decode_row(state, "dispatcher state")?,
+            Some((&STATE, state)) => {
+                let all: StateWithCluster<'_> = decode_row(state, "dispatcher state")?;
+                *backlogs.fences.lock() = all.cluster.fences;
+                *backlogs.stored_decisions.lock() = all.cluster.decisions;
+                all.state
+            }
             Some((&STATE_WITH_MESSAGES, state)) => {
                 let all: StateWithMessages<'_> = decode_row(state, "dispatcher state")?;
                 backlogs.unqueued_members.decode(all.unacknowledged)?;
@@ -407,14 +411,14 @@ mod tests {
         let backlogs = GroupBacklogs::default();
         let encoded = vec![(7, &**message.body()); 2];
         backlogs.unqueued_members.decode(encoded).expect("decodes");
-        let state = backlogs.encode(&Deduplicator::default());
+        let state = backlogs.encode(&Deduplicator::default(), &Decisions::default());
         let committed = Committed { state, ..Committed::default() };
         let (_, restored) = GroupBacklogs::decode(&committed, 30).expect("decodes");
         let recovered = restored.unqueued_members.recovered();
         let bodies = recovered.iter().map(|(message, group)| (message.batch().body(), *group));
         assert!(bodies.eq([(message.body(), 7); 2]));
         restored.unqueued_members.forget_recovered();
-        assert_eq!(restored.encode(&Deduplicator::default())[0], STATE);
+        assert_eq!(restored.encode(&Deduplicator::default(), &Decisions::default())[0], STATE);
     }
 
     /// SHR-3.
@@ -425,7 +429,7 @@ mod tests {
             let filter = filter(name);
             backlogs.add_record(&filter, &queue_key(&filter, application), at(offset));
         }
-        let state = backlogs.encode(&Deduplicator::default());
+        let state = backlogs.encode(&Deduplicator::default(), &Decisions::default());
         let committed = Committed { state, ..Committed::default() };
         let (_, restored) = GroupBacklogs::decode(&committed, 30).expect("decodes");
         let found: Vec<_> = restored

@@ -23,6 +23,7 @@ use super::direct_append::{Destination, DirectAppend, append_all};
 use super::direct_copies::{NO_QUEUE, NOT_DELIVERED};
 use super::dispatcher::Dispatcher;
 use super::group_backlogs::BacklogSnapshot;
+use super::queue_fences::Fence;
 use super::subscriptions::SubscriptionEntry;
 use super::{Eligible, Group, MemberState, Pick, Policy, Subscriber};
 
@@ -138,10 +139,52 @@ impl GroupRedelivery {
         self.dispatcher.backlogs.changed.notify_one();
     }
 
-    /// A session of this node has ended. Copies that are still on their way to it will return to
-    /// their groups.
-    pub fn session_ended(&self, queue: QueueKey, incarnation: u64) {
-        self.dispatcher.backlogs.session_ended(queue, incarnation);
+    /// Must be called before a resumed session of a cluster reads its queue, when its claim is
+    /// routed. Afterwards, earlier owners cannot move messages out of the queue, and the messages
+    /// that they have moved are removed from it.
+    pub async fn stop_moves(&self, queue: &QueueKey, incarnation: u64, epoch: u64) {
+        let Dispatcher { backlogs, progress, .. } = &self.dispatcher;
+        if backlogs.fences.lock().get(incarnation).is_none() {
+            return;
+        }
+        self.append_fence(queue, incarnation, Fence { epoch, is_closed: false }).await;
+        let moves_end = backlogs.fences.lock().moves_end(incarnation);
+        progress.wait_stored(moves_end).await;
+    }
+
+    /// Must be called before messages leave a member's queue. In a cluster, it makes sure that the
+    /// next owner finds a fence before its claim, and so writes its own.
+    async fn announce_moves(&self, member: &MemberQueue) -> Result<(), StorageError> {
+        if self.dispatcher.cluster.is_none() {
+            return Ok(());
+        }
+        let fence = Fence { epoch: member.epoch, is_closed: false };
+        let known = self.dispatcher.backlogs.fences.lock().get(member.incarnation);
+        if known < Some(fence) {
+            self.append_fence(&member.queue, member.incarnation, fence).await;
+        }
+        let claim = self.dispatcher.slot_of(&member.queue).and_then(|slot| slot.claim());
+        let is_owner = claim.is_some_and(|(_, epoch)| epoch == member.epoch);
+        if is_owner { Ok(()) } else { Err(StorageError::Fenced) }
+    }
+
+    /// Lets further copies for this member return to their groups, and waits until earlier ones are
+    /// in its queue.
+    async fn close_queue(&self, member: &MemberQueue) -> Result<(), StorageError> {
+        self.announce_moves(member).await?;
+        let fence = Fence { epoch: member.epoch, is_closed: true };
+        self.append_fence(&member.queue, member.incarnation, fence).await;
+        let progress = &self.dispatcher.progress;
+        progress.wait_stored(progress.routed_offset()).await;
+        Ok(())
+    }
+
+    /// Waits until the dispatcher has read the fence.
+    async fn append_fence(&self, queue: &QueueKey, incarnation: u64, fence: Fence) {
+        let Dispatcher { log, progress, .. } = &self.dispatcher;
+        let append = DirectAppend::fence(Destination { queue: queue.clone(), incarnation }, fence);
+        let position = append_all(&**log, &[append], None).await;
+        progress.wait_routed(position.offset + 1).await;
     }
 
     /// Delivers one page of each backlog that this node is responsible for. Returns whether any
@@ -212,6 +255,14 @@ impl GroupRedelivery {
     /// Returns the group messages in a member's queue. No connection may read the queue meanwhile.
     /// Returns `false` if some messages have to stay, because no other member can take them.
     pub async fn return_messages(&self, member: &MemberQueue) -> Result<bool, StorageError> {
+        if member.session_ended && self.dispatcher.cluster.is_some() {
+            let view = self.dispatcher.slot_of(&member.queue).map(|slot| slot.view());
+            self.close_queue(member).await?;
+            if view.is_some_and(|view| view.incarnation == member.incarnation && !view.persistent) {
+                // The session has no queue. Opening it would create one, which may never be deleted.
+                return Ok(true);
+            }
+        }
         let (queue, incarnation) = (&member.queue, member.incarnation);
         let queues = &self.dispatcher.queues;
         let state = queues.open_as(queue, incarnation, member.epoch).await?;
@@ -241,6 +292,9 @@ impl GroupRedelivery {
             after = last.seq;
             let plan = self.dispatcher.plan(&from, &page.messages, Some((member, sent_below)));
             all_returned &= !plan.has_waiting;
+            if !plan.moves.is_empty() {
+                self.announce_moves(member).await?;
+            }
             self.dispatcher.execute(&from, plan).await?;
         }
     }

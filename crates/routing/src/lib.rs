@@ -32,6 +32,7 @@ mod live_messages;
 mod matched_copies;
 mod matching;
 mod progress;
+mod queue_fences;
 mod queue_writer;
 mod rate_limits;
 mod recent_moves;

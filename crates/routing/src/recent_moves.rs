@@ -4,8 +4,6 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use sluice_storage::Position;
-
 /// As many entries as one append of unknown outcome can contain.
 const MAX_ENTRIES: usize = 32_768;
 
@@ -13,34 +11,29 @@ const MAX_ENTRIES: usize = 32_768;
 pub(super) struct RecentMoves {
     /// Hash of the queue and sequence number of each moved entry.
     moved: HashSet<(u64, u64), ahash::RandomState>,
-    /// Log offset, hash of the queue and sequence number of each move, oldest first.
-    order: VecDeque<(u64, u64, u64)>,
+    /// The same, oldest first.
+    order: VecDeque<(u64, u64)>,
 }
 
 impl RecentMoves {
     /// Whether this is the first move of the entry. `queue` is the hash of its queue and
     /// incarnation.
-    pub(super) fn is_first(&mut self, queue: u64, seq: u64, position: Position) -> bool {
+    pub(super) fn is_first(&mut self, queue: u64, seq: u64) -> bool {
         let is_first = self.moved.insert((queue, seq));
         if is_first {
-            self.order.push_back((position.offset, queue, seq));
-            if self.order.len() > MAX_ENTRIES {
-                self.forget_oldest();
+            self.order.push_back((queue, seq));
+            if self.order.len() > MAX_ENTRIES
+                && let Some(oldest) = self.order.pop_front()
+            {
+                self.moved.remove(&oldest);
             }
         }
         is_first
     }
 
-    pub(super) fn forget_below(&mut self, log_offset: u64) {
-        while self.order.front().is_some_and(|(offset, ..)| *offset < log_offset) {
-            self.forget_oldest();
-        }
-    }
-
-    fn forget_oldest(&mut self) {
-        if let Some((_, queue, seq)) = self.order.pop_front() {
-            self.moved.remove(&(queue, seq));
-        }
+    /// The last `count` moves, oldest first.
+    pub(super) fn last(&self, count: usize) -> Vec<(u64, u64)> {
+        self.order.range(self.order.len().saturating_sub(count)..).copied().collect()
     }
 }
 
@@ -48,20 +41,15 @@ impl RecentMoves {
 mod tests {
     use super::*;
 
-    fn at(offset: u64) -> Position {
-        Position { partition: 0, offset }
-    }
-
     /// INV-2.
     #[test]
     fn only_the_first_move_of_an_entry_counts() {
         let mut moves = RecentMoves::default();
-        assert!(moves.is_first(1, 7, at(10)) && !moves.is_first(1, 7, at(11)));
-        assert!(moves.is_first(1, 8, at(12)) && moves.is_first(2, 7, at(12)));
-        moves.forget_below(12);
-        assert!(moves.is_first(1, 7, at(20)) && !moves.is_first(1, 8, at(20)));
+        assert!(moves.is_first(1, 7) && !moves.is_first(1, 7));
+        assert!(moves.is_first(1, 8) && moves.is_first(2, 7));
+        assert_eq!(moves.last(2), [(1, 8), (2, 7)]);
         for seq in 0..2 * MAX_ENTRIES as u64 {
-            moves.is_first(3, seq, at(30));
+            moves.is_first(3, seq);
         }
         assert!(moves.order.len() <= MAX_ENTRIES);
         assert_eq!(moves.moved.len(), moves.order.len());

@@ -15,7 +15,7 @@ use super::inbound_state::ExchangeState;
 use super::registry::{Deadlines, Locked, Session};
 use super::request::ConnectRequest;
 use super::rows::{ClientDetails, SessionRow};
-use super::{groups, lifecycle};
+use super::{groups, lifecycle, wills};
 
 /// An epoch that no connection has: no connection may append while a claim is being stored.
 const NO_OWNER: u64 = u64::MAX;
@@ -41,7 +41,8 @@ pub(super) async fn claim(
         .row(&context.node.0, 0, 0)
         .with_application(request.application)
         .claiming(request.clean_start, request.client_details());
-    let Some((position, result)) = store_claim(context, directory, client_id, row, deadlines).await
+    let Some((position, result)) =
+        store_claim(context, directory, client_id, locked, row, deadlines).await
     else {
         if let Some(old) = locked.session() {
             old.inbound_state.set_owner(old.epoch);
@@ -62,12 +63,14 @@ pub(super) async fn claim(
         let queued = async {
             context.progress.wait_routed(position.offset + 1).await;
             context.queue_writer.wait_stored(&queue).await;
+            context.groups.stop_moves(&queue, now.incarnation, now.epoch).await;
         };
         if timeout_at(deadlines.claim, queued).await.is_err() {
             abandon(context, client_id, locked, before, now);
             return Err(ReasonCode::ServerUnavailable);
         }
-    } else if was_member {
+    } else if was_member && !has_returned_messages(locked, before.as_ref()) {
+        // The session joined its group after this node had written the claim.
         return_group_messages(context, client_id, before.as_ref(), &now, deadlines.claim).await;
     }
     Ok((take_previous(context, client_id, locked, before), now))
@@ -84,7 +87,7 @@ pub(super) async fn claim_offline(
     deadlines: Deadlines,
 ) -> Option<()> {
     let row = row.claiming(false, ClientDetails::default());
-    let (_, result) = store_claim(context, directory, client_id, row, deadlines).await?;
+    let (_, result) = store_claim(context, directory, client_id, locked, row, deadlines).await?;
     let ClaimResult { before, now, exceeded_limit, .. } = result;
     if exceeded_limit.is_some() {
         withdraw(context, client_id, locked, before, now);
@@ -98,10 +101,14 @@ pub(super) async fn claim_offline(
 ///
 /// A claim has no effect if another one overtakes it. It is then repeated, but only while its
 /// CONNECT is not refused. So the claim of a refused CONNECT never displaces a newer connection.
+///
+/// A member of shared groups returns its messages before a clean start ends its session, because a
+/// crash afterwards would lose them. For this, a first claim moves the session to this node.
 async fn store_claim(
     context: &Arc<Context>,
     directory: &Directory,
     client_id: &ClientId,
+    locked: &mut Locked<'_>,
     row: SessionRow,
     deadlines: Deadlines,
 ) -> Option<(Position, ClaimResult)> {
@@ -111,7 +118,17 @@ async fn store_claim(
         if Instant::now() >= deadlines.claim {
             return None;
         }
-        let attempt = row.clone().expecting(known.map(|known| known.epoch));
+        let member = known.as_ref().filter(|known| {
+            row.is_clean_start()
+                && known.expiry_s > 0
+                && groups::is_member(context, client_id)
+                && !has_returned_messages(locked, Some(known))
+        });
+        let attempt = match member {
+            Some(member) => row.clone().resuming_offline(member),
+            None => row.clone(),
+        };
+        let attempt = attempt.expecting(known.as_ref().map(|known| known.epoch));
         let (sink, mut settled) = pending_append();
         context.tables.put(vec![attempt.row(client_id)], Durability::Durable, sink, 0);
         let position = match timeout_at(deadlines.claim, settled.outcome()).await {
@@ -119,11 +136,41 @@ async fn store_claim(
             Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => return None,
         };
         fail_point::pass("claim.stored");
-        let result = directory.take_claim_result(client_id, position);
-        if result.is_some() || directory.belongs_to_another(client_id, row.owner.as_ref()) {
-            return result.map(|result| (position, result));
+        match directory.take_claim_result(client_id, position) {
+            Some(result) if member.is_some() && result.exceeded_limit.is_none() => {
+                let prepared = prepare_end(context, client_id, locked, result);
+                timeout_at(deadlines.claim, prepared).await.ok()?;
+            }
+            Some(result) => return Some((position, result)),
+            None if directory.belongs_to_another(client_id, row.owner.as_ref()) => return None,
+            None => {}
         }
     }
+}
+
+/// Whether this node has the session of this row, and has returned its messages to its groups.
+fn has_returned_messages(locked: &mut Locked<'_>, row: Option<&SessionRow>) -> bool {
+    let both = locked.session().as_ref().zip(row);
+    both.is_some_and(|(session, row)| session.epoch == row.epoch && session.group_messages_returned)
+}
+
+/// Closes the connection of a session that was claimed in order to end it, publishes its Will, and
+/// returns its messages to its groups.
+async fn prepare_end(
+    context: &Arc<Context>,
+    client_id: &ClientId,
+    locked: &mut Locked<'_>,
+    ClaimResult { before, mut now, .. }: ClaimResult,
+) {
+    if let Some(before) = before.clone() {
+        now.pending_wills = before.wills_after_claim(false, clock::wall_ms());
+    }
+    abandon(context, client_id, locked, before, now);
+    let Some(session) = locked.session() else { return };
+    if !session.pending_wills.is_empty() {
+        lifecycle::store(context, client_id, session);
+    }
+    groups::return_messages(context, client_id, session).await;
 }
 
 /// Returns the session when its client is not connected to another node, or at the deadline.
@@ -165,7 +212,7 @@ pub(super) async fn undo(context: &Arc<Context>, directory: &Directory, client_i
     let mut locked = context.registry.lock(client_id).await;
     let Some(result) = directory.take_abandoned_claim(client_id) else { return };
     let ClaimResult { before, now, was_member, exceeded_limit } = result;
-    if was_member {
+    if was_member && !has_returned_messages(&mut locked, before.as_ref()) {
         let deadline = Instant::now() + context.config.claim_timeout;
         return_group_messages(context, client_id, before.as_ref(), &now, deadline).await;
     }
@@ -224,7 +271,7 @@ fn abandon(
     now.will = None;
     let mut session = context.existing_session(now);
     if let Some(old) = &old {
-        session.wills_in_progress.clone_from(&old.wills_in_progress);
+        wills::inherit(&mut session, old);
         if resumes {
             session.inbound_state = Arc::clone(&old.inbound_state);
         }

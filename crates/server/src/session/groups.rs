@@ -143,7 +143,7 @@ fn member_queue(client_id: &ClientId, session: &Session, session_ended: bool) ->
     MemberQueue { queue: session.queue(client_id), incarnation, epoch, session_ended }
 }
 
-fn is_member(context: &Context, client_id: &ClientId) -> bool {
+pub(super) fn is_member(context: &Context, client_id: &ClientId) -> bool {
     let Some(slot) = context.slots.by_client(client_id.as_str()) else { return false };
     context.subscriptions.count_shared(slot.id()) > 0
         || context.group_members.left.lock().contains(client_id)
@@ -237,5 +237,4 @@ async fn return_all(context: &Context, member: MemberQueue) {
             }
         }
     }
-    context.groups.session_ended(member.queue, member.incarnation);
 }

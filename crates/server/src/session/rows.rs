@@ -187,6 +187,17 @@ impl SessionRow {
         self
     }
 
+    pub(super) fn is_clean_start(&self) -> bool {
+        self.claim.is_some_and(|claim| claim.clean_start)
+    }
+
+    /// Turns the claim into one that only moves the session `known` to its node.
+    pub(super) fn resuming_offline(self, known: &SessionRow) -> Self {
+        let claim = self.claim.map(|claim| Claim { clean_start: false, ..claim });
+        let offline_since_ms = Some(clock::wall_ms());
+        Self { claim, offline_since_ms, expiry_s: known.expiry_s, will: None, ..self }
+    }
+
     /// Makes the claim conditional on the newest claim that this node knows of (`None`: there is no
     /// session). Claims of earlier versions are unconditional.
     pub(super) fn expecting(mut self, epoch: Option<u64>) -> Self {

@@ -102,7 +102,7 @@ fn session_claimed(
         slot.set_claim(&directory.node_name(&now.node), now.epoch);
         slot.set_remote(!is_local);
     }
-    slot.set_connected_remotely(!is_local);
+    slot.set_connected_remotely(!is_local && now.offline_since_ms.is_none());
     if is_local {
         let result = ClaimResult { before, now, was_member, exceeded_limit };
         directory.add_claim_result(client_id, result);

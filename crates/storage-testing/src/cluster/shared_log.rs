@@ -12,6 +12,9 @@ use tokio::sync::Notify;
 
 use super::journal::{self, Journal};
 
+/// Nodes that write more are in an endless loop, during which simulated time may stand still.
+const MAX_RECORDS: u64 = 20_000;
+
 /// A record of the log. Its position is its index plus 1.
 pub(super) struct Logged {
     /// The run of the node that wrote it.
@@ -94,6 +97,7 @@ impl SharedLog {
         let first = state.log.len() as u64 + 1;
         for (number, record) in records {
             let position = state.log.len() as u64 + 1;
+            assert!(position <= MAX_RECORDS, "the nodes write to the log endlessly");
             let is_void = record.needs_living_node() && !state.members.is_active(run);
             self.journal.note(node, || journal::record(position, &record, is_void));
             if let Record::Membership(membership) = &record {
