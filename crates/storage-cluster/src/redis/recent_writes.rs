@@ -113,7 +113,8 @@ pub(super) fn first_seqs(writes: &[(Instant, Arc<RecentWrite>)]) -> HashMap<(u12
         let Some((incarnation, next_seq)) = write.queue else { continue };
         let first_seq = first_seqs.entry((write.keys.tag, incarnation)).or_insert(next_seq);
         *first_seq = match write.repeated {
-            0 => next_seq,
+            // Another node may have stored the entries of later writes before this one.
+            0 => next_seq.min(*first_seq),
             // These entries directly precede those of the following write.
             repeated => first_seq.saturating_sub(repeated).max(1),
         };
@@ -165,6 +166,7 @@ mod tests {
         assert_eq!(first_seq(&[appended(11, 3), appended(11, 5), appended(11, 0)]), Some(3));
         assert_eq!(first_seq(&[appended(11, 3), appended(11, 7)]), Some(1));
         assert_eq!(first_seq(&[appended(4, 0), appended(11, 5)]), Some(4));
+        assert_eq!(first_seq(&[appended(5, 0), appended(5, 4), appended(5, 0)]), Some(1));
     }
 
     /// INV-5.

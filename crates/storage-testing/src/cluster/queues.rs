@@ -58,7 +58,8 @@ fn first_seqs(writes: &VecDeque<RecentWrite>) -> BTreeMap<(QueueKey, u64), u64> 
         let queue = (write.queue.clone(), write.incarnation);
         let first_seq = first_seqs.entry(queue).or_insert(next_seq);
         *first_seq = match *repeated {
-            0 => next_seq,
+            // Another node may have stored the entries of later writes before this one.
+            0 => next_seq.min(*first_seq),
             // These entries directly precede those of the following write.
             repeated => first_seq.saturating_sub(repeated).max(1),
         };
