@@ -7,7 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sluice_limits::QUEUE_PAGE_BYTES;
-use sluice_storage::{BoxFuture, Page, StorageError};
+use sluice_storage::{
+    AppendOutcome, BoxFuture, DurableQueues, Page, QueueKey, StorageError, pending_append,
+};
 use sluice_telemetry::metrics;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -66,8 +68,7 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                 let queues = outbox.queues();
                 reading = Some(Box::pin(async move {
                     let started = Instant::now();
-                    let bytes = QUEUE_PAGE_BYTES;
-                    let page = queues.read(&queue, incarnation, after, messages, bytes).await;
+                    let page = read_queue(&*queues, &queue, incarnation, after, messages).await;
                     metrics::PERSISTENT_PROCESSING.observe(started.elapsed());
                     if let Err(StorageError::Unavailable(error)) = &page {
                         tracing::debug!(%queue, error, "queue cannot be read yet");
@@ -92,6 +93,28 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
             outbox.page_read(page);
         }
     }
+}
+
+/// Reads a page, and stores its PUBRECs again before their PUBRELs are sent (INV-1): the previous
+/// connection may have ended before they were durable.
+async fn read_queue(
+    queues: &dyn DurableQueues,
+    queue: &QueueKey,
+    incarnation: u64,
+    after: u64,
+    messages: usize,
+) -> Result<Page, StorageError> {
+    let page = queues.read(queue, incarnation, after, messages, QUEUE_PAGE_BYTES).await?;
+    let received = page.messages.iter().filter(|message| message.received);
+    let seqs: Vec<u64> = received.map(|message| message.seq).collect();
+    if !seqs.is_empty() {
+        let (sink, mut settled) = pending_append();
+        queues.mark_received(queue, incarnation, &seqs, sink, 0);
+        if !matches!(settled.outcome().await, AppendOutcome::Stored(_)) {
+            return Err(StorageError::Unavailable("cannot store PUBRECs".into()));
+        }
+    }
+    Ok(page)
 }
 
 /// Waits until the task is woken, or until this time.
