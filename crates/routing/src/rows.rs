@@ -59,7 +59,22 @@ impl SubscriptionRow {
     /// If a row deletes a subscription, returns the incarnation of its session.
     pub fn deleted_incarnation(value: &[u8]) -> Option<u64> {
         let (&DELETED, number) = value.split_first()? else { return None };
-        Some(u64::from_le_bytes(number.try_into().ok()?))
+        Some(u64::from_le_bytes(*number.first_chunk()?))
+    }
+
+    /// In a cluster: appends the epoch of the connection that subscribes or unsubscribes.
+    pub fn with_epoch(row: Row, epoch: u64) -> Row {
+        let value = row.value.map(|value| [&value[..], &epoch.to_le_bytes()].concat().into());
+        Row { value, ..row }
+    }
+
+    /// Returns the epoch that [`Self::with_epoch`] has appended.
+    pub fn epoch(value: &[u8]) -> Option<u64> {
+        let rest = match value.split_first()? {
+            (&DELETED, fields) => fields.get(size_of::<u64>()..)?,
+            (_, fields) => postcard::take_from_bytes::<SubscriptionFields>(fields).ok()?.1,
+        };
+        Some(u64::from_le_bytes(*rest.first_chunk()?))
     }
 
     pub fn encode(&self) -> Bytes {

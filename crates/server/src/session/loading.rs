@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sluice_delivery::SlotView;
 use sluice_mqtt::ClientId;
-use sluice_routing::Subscriptions;
+use sluice_routing::{SubscriptionRow, Subscriptions};
 use sluice_storage::{Position, Resolver, Row, StorageError, Table, TableStore};
 use sluice_telemetry::{clock, metrics};
 
@@ -37,8 +37,7 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
     if context.directory.is_some() {
         let sessions = Resolver { resolve: Arc::new(rows::resolve), needs_previous: true };
         context.tables.resolve_by(Table::Sessions, sessions);
-        let subscriptions = Subscriptions::resolver(&context.subscriptions);
-        context.tables.resolve_by(Table::Subscriptions, subscriptions);
+        context.tables.resolve_by(Table::Subscriptions, subscription_resolver(context));
     }
     context.tables.load(Table::Sessions, &mut |position, key, value| {
         let client_id = ClientId::new(&String::from_utf8_lossy(key));
@@ -71,6 +70,24 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
     }
     context.tables.observe(Table::Retained, Arc::clone(&context.retained) as _);
     Ok(())
+}
+
+/// Like [`Subscriptions::resolver`], but also ignores a SUBSCRIBE or UNSUBSCRIBE that reaches the
+/// log after the claim of a newer connection.
+fn subscription_resolver(context: &Arc<Context>) -> Resolver {
+    let Resolver { resolve, needs_previous } = Subscriptions::resolver(&context.subscriptions);
+    let context = Arc::downgrade(context);
+    let newer_claim = move |row: &Row| {
+        let epoch = SubscriptionRow::epoch(row.value.as_ref()?)?;
+        let (client_id, _) = SubscriptionRow::parse_key(&row.key).ok()?;
+        context.upgrade()?.directory.as_ref()?.epoch(&client_id).filter(|newest| *newest > epoch)
+    };
+    let resolve = move |position: Position, before: Option<&[u8]>, row: Row| {
+        // At startup, the directory also contains claims that follow the row.
+        let is_late = newer_claim(&row).is_some_and(|claimed_at| claimed_at < position.offset);
+        if is_late { None } else { resolve(position, before, row) }
+    };
+    Resolver { resolve: Arc::new(resolve), needs_previous }
 }
 
 /// Loads one session. If its client was connected when the process ended, it is offline from now

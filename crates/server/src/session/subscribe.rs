@@ -227,7 +227,11 @@ impl Subscriber<'_> {
     }
 
     /// Stores the rows. Returns `false` if they are not stored, or if that is unknown.
-    async fn put(&self, rows: Vec<Row>) -> bool {
+    async fn put(&self, mut rows: Vec<Row>) -> bool {
+        let (directory, epoch) = (self.context.directory.as_ref(), self.conn.epoch);
+        if directory.is_some() {
+            rows = rows.into_iter().map(|row| SubscriptionRow::with_epoch(row, epoch)).collect();
+        }
         let (sink, mut settled) = pending_append();
         // This must not be written between a retained message and its row: the subscription would
         // be too late to receive the message live, and its replay would miss the row.
@@ -236,6 +240,7 @@ impl Subscriber<'_> {
         });
         let wait = tokio::time::timeout(self.context.config.append_timeout, settled.outcome());
         matches!(wait.await, Ok(AppendOutcome::Stored(_)))
+            && directory.is_none_or(|all| all.epoch(self.client_id()) == Some(epoch))
     }
 
     fn deletion(&self, filter: &TopicFilter) -> Row {
