@@ -29,6 +29,7 @@ mod run;
 mod shared_writer;
 mod subscriber;
 mod trace;
+mod visitors;
 mod will_client;
 mod wire;
 

@@ -58,6 +58,10 @@ impl Plan {
             // A paused node then refuses a CONNECT long before it is declared dead.
             plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
         }
+        if plan.temporary_members > 0 && rng.chance(500) {
+            // The member without a queue is then often the only connected one.
+            plan.members = 1;
+        }
         plan
     }
 

@@ -1,0 +1,20 @@
+//! Clients that try to connect only once. No later CONNECT replaces a session that they leave behind.
+
+use std::sync::Arc;
+
+use tokio::time::sleep;
+
+use crate::connection::try_open;
+use crate::rng::Rng;
+use crate::run::{Phase, Simulation};
+use crate::wire::{Connect, Level};
+
+pub(crate) async fn run(sim: Arc<Simulation>, mut rng: Rng) {
+    sim.subscribed().await;
+    for number in (0..).take_while(|_| sim.phase() == Phase::Run) {
+        let name = format!("v{number}");
+        sim.temporary.lock().insert(name.clone());
+        drop(try_open(&sim, &name, &Connect::new(Level::V5, &name), 1024, &mut rng).await);
+        sleep(rng.ms(0, 2000)).await;
+    }
+}
