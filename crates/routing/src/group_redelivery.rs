@@ -256,11 +256,14 @@ impl GroupRedelivery {
     /// Returns `false` if some messages have to stay, because no other member can take them.
     pub async fn return_messages(&self, member: &MemberQueue) -> Result<bool, StorageError> {
         if member.session_ended && self.dispatcher.cluster.is_some() {
-            let view = self.dispatcher.slot_of(&member.queue).map(|slot| slot.view());
             self.close_queue(member).await?;
-            if view.is_some_and(|view| view.incarnation == member.incarnation && !view.persistent) {
-                // The session has no queue. Opening it would create one, which may never be deleted.
-                return Ok(true);
+            // Opening a queue that does not exist would create one, which may never be deleted.
+            let slot = self.dispatcher.slot_of(&member.queue);
+            if !member.queue.is_application() && slot.is_none_or(|slot| !slot.is_persistent()) {
+                let backlog = self.dispatcher.queues.backlog(&member.queue, member.incarnation);
+                if backlog.await?.messages == 0 {
+                    return Ok(true);
+                }
             }
         }
         let (queue, incarnation) = (&member.queue, member.incarnation);

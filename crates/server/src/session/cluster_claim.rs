@@ -102,7 +102,7 @@ pub(super) async fn claim_offline(
 /// A claim has no effect if another one overtakes it. It is then repeated, but only while its
 /// CONNECT is not refused. So the claim of a refused CONNECT never displaces a newer connection.
 ///
-/// A member of shared groups returns its messages before a clean start ends its session, because a
+/// A member of shared groups returns its messages before a claim ends its session, because a
 /// crash afterwards would lose them. For this, a first claim moves the session to this node.
 async fn store_claim(
     context: &Arc<Context>,
@@ -119,8 +119,11 @@ async fn store_claim(
             return None;
         }
         let member = known.as_ref().filter(|known| {
-            row.is_clean_start()
-                && known.expiry_s > 0
+            (row.is_clean_start() || known.expiry_s == 0)
+                && context
+                    .slots
+                    .by_client(client_id.as_str())
+                    .is_some_and(|slot| slot.is_persistent())
                 && groups::is_member(context, client_id)
                 && !has_returned_messages(locked, Some(known))
         });

@@ -161,10 +161,12 @@ fn return_messages_and_end(context: &Arc<Context>, client_id: &ClientId) {
     task::spawn("session end", async move {
         let mut locked = context.registry.lock(&client_id).await;
         let Some(session) = locked.session() else { return };
-        if session.conn.is_some() || session.group_messages_returned || !session.has_expired() {
+        if session.conn.is_some() || !session.has_expired() {
             return;
         }
-        groups::return_messages(&context, &client_id, session).await;
+        if !session.group_messages_returned {
+            groups::return_messages(&context, &client_id, session).await;
+        }
         advance(&context, &client_id, &mut locked, false);
     });
 }

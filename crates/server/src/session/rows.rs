@@ -324,7 +324,10 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
     {
         return None;
     }
-    let resumes = !claim.clean_start && known.as_ref().is_some_and(|known| known.expiry_s > 0);
+    // A session that is about to end can still move to another node, but gets no new connection.
+    let only_moves = now.offline_since_ms.is_some() && now.expiry_s == 0;
+    let resumes =
+        !claim.clean_start && known.as_ref().is_some_and(|known| known.expiry_s > 0 || only_moves);
     let now = now.replacing(known, resumes, position.offset, claim.at_ms);
     let claimed = Some(Arc::from(&*now.node));
     Some(ResolvedRow { row: Row { value: Some(encode_row(&now)), ..row }, claimed })
