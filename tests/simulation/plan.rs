@@ -1,5 +1,6 @@
 //! The settings of a run, which are derived from its seed.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use sluice::config::{self, Config};
@@ -52,13 +53,16 @@ impl Plan {
     /// The plan of a cluster with three to five nodes.
     pub(crate) fn cluster(rng: &mut Rng) -> Plan {
         let nodes = *rng.pick(&[3, 3, 3, 4, 5]);
-        Plan { medium: Medium::Cluster, nodes, ..Plan::new(rng) }
-    }
-
-    /// Whether no message of the shared subscription may reach its members more often than on a
-    /// single node. If several nodes of a cluster fail within seconds, this can happen.
-    pub(crate) fn has_exact_groups(&self) -> bool {
-        self.nodes == 1 || !(self.faults.crashes || self.faults.storage_errors)
+        let mut plan = Plan { medium: Medium::Cluster, nodes, ..Plan::new(rng) };
+        if plan.faults.storage_errors {
+            // A paused node then refuses a CONNECT long before it is declared dead.
+            plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
+        }
+        if plan.temporary_members > 0 && rng.chance(500) {
+            // The member without a queue is then often the only connected one.
+            plan.members = 1;
+        }
+        plan
     }
 
     pub(crate) fn new(rng: &mut Rng) -> Plan {
@@ -91,8 +95,10 @@ impl Plan {
 
 /// The limits are so low that a few clients reach all of them.
 fn settings(rng: &mut Rng, high_bytes: usize) -> Config {
-    let loaded = config::load(None, &config::Env::new()).expect("the built-in settings are valid");
-    let mut config = loaded.config;
+    static DEFAULTS: LazyLock<Config> = LazyLock::new(|| {
+        config::load(None, &config::Env::new()).expect("the built-in settings are valid").config
+    });
+    let mut config = DEFAULTS.clone();
     config.delivery.write_buffer_high_bytes = high_bytes;
     config.delivery.write_buffer_low_bytes = high_bytes / 2;
     config.delivery.v3_receive_maximum = rng.between(2, 20) as u16;

@@ -23,7 +23,7 @@ use crate::rng::Rng;
 use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
-use crate::{cluster_faults, fault_injection, final_checks};
+use crate::{cluster_faults, fault_injection, final_checks, visitors};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
@@ -50,8 +50,6 @@ pub(crate) struct Simulation {
     pub(crate) history: Mutex<History>,
     /// One for each node.
     pub(crate) hosts: Vec<Host>,
-    /// Clients with a rejected CONNECT. In a cluster, its claim may be stored later.
-    pub(crate) rejected: Mutex<BTreeSet<String>>,
     /// Clients whose sessions end with their connections.
     pub(crate) temporary: Mutex<BTreeSet<String>>,
     /// The services that all nodes of a cluster share.
@@ -197,7 +195,6 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         trace: Trace::new(print),
         history: Mutex::new(History::new(&plan)),
         plan,
-        rejected: Mutex::default(),
         temporary: Mutex::default(),
         cluster: OnceLock::new(),
         wills: Mutex::default(),
@@ -272,6 +269,9 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
     }
     for number in 0..plan.will_clients {
         task::spawn("will client", will_client::run(Arc::clone(sim), number, rng.fork()));
+    }
+    if plan.nodes > 1 && plan.faults.storage_errors {
+        task::spawn("visitors", visitors::run(Arc::clone(sim), rng.fork()));
     }
     task::spawn("probe", probe(Arc::clone(sim)));
 }

@@ -17,6 +17,8 @@ pub(crate) const SHARED: &str = "$share/g/s/+";
 
 /// The client subscribes to this filter and unsubscribes again. No other filter matches its topics.
 const CHANGING: &str = "c/+";
+/// DISCONNECT with a Session Expiry Interval of 0.
+const DISCONNECT_AND_EXPIRE: [u8; 9] = [0xE0, 7, 0, 5, 0x11, 0, 0, 0, 0];
 
 pub(crate) struct Subscriber {
     sim: Arc<Simulation>,
@@ -116,9 +118,13 @@ impl Subscriber {
         member
     }
 
-    /// Whether this is a member with a persistent session that can start a new session.
+    /// Whether this is a member with a persistent session that can start a new session. In a cluster,
+    /// the first member keeps its session: without members, the group and its messages would end.
     fn is_shared(&self) -> bool {
-        self.persistent && self.level.is_v5() && self.filters.iter().any(|(f, _)| *f == SHARED)
+        (self.sim.plan.nodes == 1 || self.name != "g0")
+            && self.persistent
+            && self.level.is_v5()
+            && self.filters.iter().any(|(f, _)| *f == SHARED)
     }
 
     fn violate(&self, what: impl std::fmt::Display) {
@@ -139,16 +145,9 @@ impl Subscriber {
             if self.level.is_v5() {
                 connect = connect.with(prop::receive_maximum(self.receive_maximum as u16));
             }
-            let starts_new_session = self.clean_start;
-            sim.rejected.lock().remove(&self.name);
             let (mut connection, present, _) =
                 open(&sim, &self.name, &connect, &mut self.rng).await;
             self.begin(present);
-            if starts_new_session && sim.hosts.len() > 1 && sim.rejected.lock().contains(&self.name)
-            {
-                // The claim of the rejected CONNECT can still end this session.
-                sim.history.lock().end_session(self.session);
-            }
             match self.connected(&mut connection).await {
                 Leave::Disconnect => drop(connection.disconnect(&sim, &self.name).await),
                 Leave::Drop => drop(connection),
@@ -251,6 +250,11 @@ impl Subscriber {
             // Subscribes again, and so receives the retained messages again.
             8 if self.is_unreliable && self.is_shared() && self.rng.chance(500) => {
                 self.clean_start = true;
+                if self.sim.plan.nodes > 1 && self.rng.chance(300) {
+                    self.sim.trace.note(&self.name, "ends its session");
+                    connection.send(&DISCONNECT_AND_EXPIRE);
+                    return Some(Leave::Disconnect);
+                }
                 return Some(Leave::Drop);
             }
             7 if self.is_unreliable && self.request.is_none() => {
@@ -298,6 +302,9 @@ impl Subscriber {
             Packet::Unsuback { id, codes, .. } => self.handle_suback(id, &codes, true),
             Packet::Disconnect { code, .. } => {
                 self.sim.trace.note(&self.name, format_args!("DISCONNECT {code:#x}"));
+                if code == 0x8E && self.persistent {
+                    self.violate("an earlier CONNECT has displaced the newest connection");
+                }
             }
             other => self.violate(format_args!("a subscriber was sent {other:?}")),
         }

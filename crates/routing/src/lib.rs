@@ -34,6 +34,7 @@ mod matching;
 mod parallel;
 mod parallel_matching;
 mod progress;
+mod queue_fences;
 mod queue_writer;
 mod rate_limits;
 mod recent_moves;
