@@ -17,7 +17,7 @@ use utoipa_axum::routes;
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
 use super::page::{
-    PageData, PageLink, Pager, ScanLink, ScanPage, SortKey, TextSearch, contains, lists,
+    PageData, PageLink, Pager, ScanLink, ScanPage, SortKey, TextSearch, contains, entry_name, lists,
 };
 use super::shares::{self, GroupBody};
 use super::{Api, blocking};
@@ -273,7 +273,7 @@ async fn session_page(
     let mut pager = Pager::<SessionView>::new(
         &link,
         &[
-            ("clientId", |view| SortKey::Text(view.client_id.to_string())),
+            ("clientId", |view| SortKey::text(view.client_id.as_str())),
             ("connectedAt", |view| SortKey::Number(view.connected_ms.unwrap_or(0))),
             ("disconnectedAt", |view| SortKey::Number(view.disconnected_ms.unwrap_or(0))),
             ("subscriptionsCount", |view| SortKey::Number(view.subscriptions as u64)),
@@ -282,7 +282,7 @@ async fn session_page(
     blocking(api, move |api| {
         api.sessions.each_view(&mut |view| {
             if pager.matches_search(&searched_texts(&view)) && matches(&view) {
-                pager.push(view.client_id.to_string(), view);
+                pager.push(entry_name(&[view.client_id.as_str()]), view);
             }
         });
         pager.finish().map(SessionBody::from)
@@ -385,8 +385,8 @@ async fn subscriptions(
     let mut pager = Pager::<SubscriptionView>::new(
         &link,
         &[
-            ("clientId", |view| SortKey::Text(view.client_id.to_string())),
-            ("topicFilter", |view| SortKey::Text(view.filter.to_string())),
+            ("clientId", |view| SortKey::text(view.client_id.as_str())),
+            ("topicFilter", |view| SortKey::text(view.filter.as_str())),
             ("qos", |view| SortKey::Number(u64::from(view.options.qos.bits()))),
         ],
     )?;
@@ -397,7 +397,7 @@ async fn subscriptions(
                 && contains(client_id, filters.client_id.as_deref())
                 && contains(filter, filters.topic_filter.as_deref())
             {
-                pager.push(format!("{client_id}\0{filter}"), view);
+                pager.push(entry_name(&[client_id, filter]), view);
             }
         });
         pager.finish().map(SubscriptionBody::from)

@@ -1,7 +1,6 @@
 //! Lists dropped messages (MET-2): `/api/dropped-messages`.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -9,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sluice_telemetry::drop_stats::{self, DroppedRow};
+use sluice_telemetry::drop_stats::{self, DroppedRow, RowFilter};
 use sluice_telemetry::{Direction, DropReason};
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -18,7 +17,7 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey};
+use super::page::{PageData, PageLink, Pager, SortKey, entry_name};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(list, clear))
@@ -42,6 +41,9 @@ pub(super) struct DroppedQuery {
     client_id: Option<String>,
     /// A part of the topic.
     topic: Option<String>,
+    /// `clientId` and `topic` are complete values, not parts.
+    #[param(required = false)]
+    exact: bool,
     direction: Option<String>,
     /// Only rows with messages that were dropped in this period, in milliseconds since 1970-01-01
     /// UTC.
@@ -58,6 +60,14 @@ struct DroppedFilter {
 }
 
 impl DroppedQuery {
+    fn row_filter(&self) -> RowFilter<'_> {
+        RowFilter {
+            client: self.client_id.as_deref(),
+            topic: self.topic.as_deref(),
+            exact: self.exact,
+        }
+    }
+
     fn checked(self) -> Result<DroppedFilter, ApiError> {
         let parse_reason = |text: &String| {
             let found =
@@ -83,8 +93,8 @@ impl DroppedQuery {
             &[
                 ("lastTs", |row: &DroppedRow| SortKey::Number(row.last_ms)),
                 ("firstTs", |row| SortKey::Number(row.first_ms)),
-                ("clientId", |row| SortKey::Text(row.client.to_string())),
-                ("topic", |row| SortKey::Text(row.topic.to_string())),
+                ("clientId", |row| SortKey::text(&row.client)),
+                ("topic", |row| SortKey::text(&row.topic)),
                 ("reason", |row| SortKey::Text(row.reason.text().to_owned())),
                 ("direction", |row| SortKey::Text(name_of(row.direction).to_owned())),
                 ("count", |row| SortKey::Number(row.count)),
@@ -97,32 +107,31 @@ impl DroppedQuery {
 impl DroppedFilter {
     fn matches(&self, row: &DroppedRow) -> bool {
         let query = &self.query;
-        let contains = |text: &str, part: &Option<String>| {
-            part.as_ref().is_none_or(|part| text.contains(part))
-        };
         self.reason.is_none_or(|reason| reason == row.reason)
             && self.direction.is_none_or(|direction| direction == row.direction)
-            && contains(&row.client, &query.client_id)
-            && contains(&row.topic, &query.topic)
+            && query.row_filter().matches(&row.client, &row.topic)
             && query.start_time.is_none_or(|start| row.last_ms >= start)
             && query.end_time.is_none_or(|end| row.first_ms <= end)
     }
 
     /// `partial`: the rows of other nodes are missing.
     fn reply(mut self, rows: Vec<DroppedRow>, partial: bool) -> DroppedPage {
-        let mut counts: BTreeMap<&'static str, u64> = BTreeMap::new();
+        let mut counts = [0; DropReason::ALL.len()];
         for row in rows {
             if self.matches(&row) {
-                let (client, topic, reason) = (&row.client, &row.topic, row.reason.text());
-                *counts.entry(reason).or_default() += row.count;
-                let name = format!("{client}\0{topic}\0{reason}\0{}", name_of(row.direction));
-                self.pager.push(name, row);
+                counts[row.reason as usize] += row.count;
+                let (reason, direction) = (row.reason.text(), name_of(row.direction));
+                self.pager.push(entry_name(&[&row.client, &row.topic, reason, direction]), row);
             }
         }
-        let total_count = counts.values().sum();
-        let reasons = counts.into_iter().map(|(reason, count)| ReasonCount { reason, count });
-        let mut reasons: Vec<ReasonCount> = reasons.collect();
-        reasons.sort_by_key(|one| Reverse(one.count));
+        let total_count = counts.iter().sum();
+        let count = |reason: DropReason| ReasonCount {
+            reason: reason.text(),
+            count: counts[reason as usize],
+        };
+        let mut reasons = Vec::from(DropReason::ALL.map(count));
+        reasons.retain(|one| one.count > 0);
+        reasons.sort_by_key(|one| (Reverse(one.count), one.reason));
         DroppedPage { page: self.pager.finish().map(describe), total_count, reasons, partial }
     }
 }
@@ -183,11 +192,12 @@ async fn list(
     let others = others.unwrap_or_default();
     // This searches the whole table, so it runs on a thread that may block.
     let reply = tokio::task::spawn_blocking(move || {
+        let own = drop_stats::matching_rows(filter.query.row_filter());
         let rows = match others.is_empty() {
-            true => drop_stats::rows(),
+            true => own,
             false => {
                 let remote = others.iter().filter_map(DroppedRow::from_pair);
-                drop_stats::merged(drop_stats::rows().into_iter().chain(remote))
+                drop_stats::merged(own.into_iter().chain(remote))
             }
         };
         filter.reply(rows, partial)
@@ -243,6 +253,7 @@ mod tests {
         assert_eq!(clients(&reply("sortProperty=clientId&sortOrder=asc")), ["a", "ab", "b"]);
         assert_eq!(clients(&reply("reason=rate%20limits")), ["ab", "a"]);
         assert_eq!(clients(&reply("clientId=a")), ["ab", "a"]);
+        assert_eq!(clients(&reply("clientId=a&exact=true")), ["a"]);
         assert_eq!(clients(&reply("startTime=41")), ["b"]);
         assert_eq!(clients(&reply("endTime=4")), [] as [&str; 0]);
         assert_eq!(clients(&reply("topic=t/2")), [] as [&str; 0]);

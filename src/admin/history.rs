@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_server::history::{ClientEventKind, Event, EventList};
+use sluice_server::history::{ClientEventKind, Event};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -61,10 +61,8 @@ async fn client_events(
     QueryParams(EventQuery { client_id, r#type }): QueryParams<EventQuery>,
     QueryParams(link): QueryParams<EventLink>,
 ) -> Result<Json<EventPage>, ApiError> {
-    page(&api.sessions.history().clients, link, |event| {
-        client_id.as_deref().is_none_or(|wanted| event.is_about(wanted))
-            && r#type.is_none_or(|kind| kind == event.kind)
-    })
+    let events = &api.sessions.history().clients;
+    page(link, |before, limit| events.search(before, limit, client_id.as_deref(), r#type))
 }
 
 /// Returns what administrators have changed.
@@ -75,13 +73,12 @@ async fn audit_log(
     _: Viewer,
     QueryParams(link): QueryParams<EventLink>,
 ) -> Result<Json<EventPage>, ApiError> {
-    page(&api.sessions.history().changes, link, |_| true)
+    page(link, |before, limit| api.sessions.history().changes.find(before, limit, |_| true))
 }
 
 fn page<E: Event>(
-    events: &EventList<E>,
     EventLink { before, limit }: EventLink,
-    matches: impl Fn(&E) -> bool,
+    find: impl FnOnce(Option<u64>, usize) -> Vec<(u64, E)>,
 ) -> Result<Json<EventPage>, ApiError> {
     let invalid = |_| ApiError::invalid("before must be the value of `next` in a response");
     let before = before.map(|text| text.parse().map_err(invalid)).transpose()?;
@@ -89,7 +86,7 @@ fn page<E: Event>(
     if !(1..=LIMIT_MAX).contains(&limit) {
         return Err(ApiError::invalid(format!("limit must be between 1 and {LIMIT_MAX}")));
     }
-    let found = events.find(before, limit, matches);
+    let found = find(before, limit);
     let next =
         found.last().filter(|_| found.len() == limit).map(|(position, _)| position.to_string());
     let with_id = |(position, event): &(u64, E)| {

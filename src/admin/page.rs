@@ -2,10 +2,10 @@
 //! `sortProperty`, `sortOrder`. Only the entries up to the end of the page are kept in memory,
 //! never the whole list.
 
-use std::cmp::Ordering;
-
 use serde::{Deserialize, Serialize};
 use sluice_limits::{PAGE_ENTRIES, PAGED_ENTRIES_MAX};
+use sluice_server::listing::Ranking;
+pub(super) use sluice_server::listing::{SortKey, TextSearch, contains, entry_name, lists};
 use utoipa::{IntoParams, ToSchema};
 
 use super::error::ApiError;
@@ -110,28 +110,6 @@ impl<T> PageData<T> {
     }
 }
 
-/// The parameter `textSearch`.
-pub(super) struct TextSearch(Option<String>);
-
-impl TextSearch {
-    pub(super) fn new(text: Option<&str>) -> Self {
-        Self(text.map(str::to_lowercase))
-    }
-
-    /// Whether one of the strings contains the searched text. The case is ignored.
-    pub(super) fn matches(&self, texts: &[&str]) -> bool {
-        let Some(wanted) = &self.0 else { return true };
-        texts.iter().any(|text| text.to_lowercase().contains(wanted))
-    }
-}
-
-/// The value of the property that a list is sorted by.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SortKey {
-    Number(u64),
-    Text(String),
-}
-
 /// The properties by which a list can be sorted. The first one is the default.
 pub(super) type Sortable<T> = [(&'static str, fn(&T) -> SortKey)];
 
@@ -139,24 +117,24 @@ pub(super) type Sortable<T> = [(&'static str, fn(&T) -> SortKey)];
 pub(super) struct Pager<T> {
     size: usize,
     page: usize,
-    descending: bool,
+    ranking: Ranking,
     search: TextSearch,
     key: fn(&T) -> SortKey,
-    kept: Vec<(SortKey, String, T)>,
+    kept: Vec<Option<T>>,
     total: usize,
 }
 
 impl<T> Pager<T> {
     pub(super) fn new(link: &PageLink, sortable: &Sortable<T>) -> Result<Self, ApiError> {
         let (size, page) = link.position()?;
-        let descending = link.is_descending()?;
+        let ranking = Ranking::new((page + 1) * size, link.is_descending()?);
         let property = link.sort_property.as_deref().unwrap_or_default();
         let (_, key) = sortable
             .iter()
             .find(|(name, _)| property.is_empty() || *name == property)
             .ok_or_else(|| ApiError::invalid(format!("cannot sort by {property:?}")))?;
         let search = TextSearch::new(link.text_search.as_deref());
-        Ok(Self { size, page, descending, search, key: *key, kept: Vec::new(), total: 0 })
+        Ok(Self { size, page, ranking, search, key: *key, kept: Vec::new(), total: 0 })
     }
 
     pub(super) fn matches_search(&self, texts: &[&str]) -> bool {
@@ -166,27 +144,16 @@ impl<T> Pager<T> {
     /// Adds an entry. `name` decides the order of entries with equal keys.
     pub(super) fn push(&mut self, name: String, entry: T) {
         self.total += 1;
-        self.kept.push(((self.key)(&entry), name, entry));
-        let end = (self.page + 1) * self.size;
-        if self.kept.len() >= 2 * end + 1024 {
-            self.sort();
-            self.kept.truncate(end);
+        match self.ranking.offer((self.key)(&entry), name) {
+            Some(index) if index < self.kept.len() => self.kept[index] = Some(entry),
+            Some(_) => self.kept.push(Some(entry)),
+            None => {}
         }
     }
 
-    fn sort(&mut self) {
-        let descending = self.descending;
-        self.kept.sort_unstable_by(|a, b| {
-            let order = a.0.cmp(&b.0).then_with(|| a.1.cmp(&b.1));
-            if descending { Ordering::reverse(order) } else { order }
-        });
-    }
-
     pub(super) fn finish(mut self) -> PageData<T> {
-        self.sort();
-        let from = self.page * self.size;
-        let data: Vec<T> =
-            self.kept.into_iter().skip(from).take(self.size).map(|(_, _, entry)| entry).collect();
+        let indexes = self.ranking.finish().into_iter().skip(self.page * self.size);
+        let data = indexes.filter_map(|index| self.kept[index].take()).collect();
         let total_pages = self.total.div_ceil(self.size);
         PageData {
             has_next: self.page + 1 < total_pages,
@@ -195,16 +162,6 @@ impl<T> Pager<T> {
             data,
         }
     }
-}
-
-/// Whether a filter in a query is missing, or `text` contains it. Upper and lower case are equal.
-pub(super) fn contains(text: &str, wanted: Option<&str>) -> bool {
-    wanted.is_none_or(|wanted| text.to_lowercase().contains(&wanted.to_lowercase()))
-}
-
-/// Whether a filter in a query is missing, or names `item` in its list.
-pub(super) fn lists(list: Option<&str>, item: &str) -> bool {
-    list.is_none_or(|list| list.split(',').any(|listed| listed.trim() == item))
 }
 
 #[cfg(test)]
@@ -232,7 +189,7 @@ mod tests {
             let mut pager = Pager::new(&link(3, page, order), SORTABLE).expect("the page is valid");
             for number in (0..10_000_u64).map(|n| n * 7919 % 10_000) {
                 pager.push(String::new(), number);
-                assert!(pager.kept.len() < 2 * (page + 1) * 3 + 1024);
+                assert!(pager.kept.len() <= (page + 1) * 3);
             }
             let page = pager.finish();
             assert_eq!(page.data, expected);

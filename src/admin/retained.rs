@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, ScanPage, SortKey};
+use super::page::{PageData, PageLink, Pager, ScanPage, SortKey, entry_name};
 use super::{Api, blocking};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -109,12 +109,12 @@ async fn page(
     link: &PageLink,
     filter: Option<String>,
 ) -> Result<PageData<RetainedBody>, ApiError> {
-    let mut pager = Pager::<RetainedBody>::new(
+    let mut pager = Pager::<MessageRef>::new(
         link,
         &[
-            ("topicName", |message| SortKey::Text(message.topic_name.clone())),
-            ("createdTime", |message| SortKey::Number(message.created_time)),
-            ("payloadSize", |message| SortKey::Number(message.payload_size as u64)),
+            ("topicName", |message| SortKey::text(message.view().topic)),
+            ("createdTime", |message| SortKey::Number(message.batch().received_at_ms())),
+            ("payloadSize", |message| SortKey::Number(message.view().payload.len() as u64)),
         ],
     )?;
     let filter = checked_filter(filter)?;
@@ -123,14 +123,14 @@ async fn page(
         loop {
             let (messages, next) = api.sessions.retained_page(&filter, from.as_ref());
             for message in messages {
-                let body = RetainedBody::of(&message);
-                if pager.matches_search(&[&body.topic_name]) {
-                    pager.push(body.topic_name.clone(), body);
+                let topic = message.view().topic;
+                if pager.matches_search(&[topic]) {
+                    pager.push(entry_name(&[topic]), message);
                 }
             }
             match next {
                 Some(next) => from = Some(next),
-                None => return pager.finish(),
+                None => return pager.finish().map(|message| RetainedBody::of(&message)),
             }
         }
     })

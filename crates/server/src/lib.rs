@@ -6,10 +6,13 @@
 //!
 //! * [`history`] keeps what happened to clients, for operators
 //! * [`integrations`] sends messages to other systems
+//! * [`listing`] searches and sorts long lists, for operators
 //! * [`monitoring`] collects the state and load of all nodes, for operators
 //! * [`system_topics`] publishes both to MQTT clients, below `$SYS`
 
 pub mod history;
+
+pub mod listing;
 
 pub mod monitoring;
 

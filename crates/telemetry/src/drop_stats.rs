@@ -239,12 +239,22 @@ impl Table {
     /// Returns rows that changed at `from_ms` or later. With `include_empty`, this includes counts
     /// of unattributed drops that have become 0.
     fn since(&self, from_ms: u64, include_empty: bool) -> Vec<DroppedRow> {
+        self.select(from_ms, include_empty, |_, _| true)
+    }
+
+    fn select(
+        &self,
+        from_ms: u64,
+        include_empty: bool,
+        matches: impl Fn(&str, &str) -> bool,
+    ) -> Vec<DroppedRow> {
         let rows = self.rows.iter().filter(|(_, totals)| totals.last_ms >= from_ms);
+        let rows = rows.filter(|(key, _)| matches(&key.client, &key.topic));
         let rows = rows.map(|(k, totals)| totals.row(&k.client, &k.topic, (k.reason, k.direction)));
-        let unattributed = self
-            .unattributed
-            .iter()
-            .filter(|(_, totals)| totals.last_ms >= from_ms && (include_empty || totals.count > 0));
+        let unattributed =
+            self.unattributed.iter().filter(|_| matches("", "")).filter(|(_, totals)| {
+                totals.last_ms >= from_ms && (include_empty || totals.count > 0)
+            });
         rows.chain(unattributed.map(|(kind, totals)| totals.row("", "", *kind))).collect()
     }
 
@@ -311,6 +321,32 @@ pub async fn run() {
 pub fn rows() -> Vec<DroppedRow> {
     STATS.merge(clock::wall_ms());
     STATS.table.lock().since(0, false)
+}
+
+/// Selects rows by their client and their topic.
+#[derive(Clone, Copy, Debug)]
+pub struct RowFilter<'a> {
+    pub client: Option<&'a str>,
+    pub topic: Option<&'a str>,
+    /// Whether they must be equal. Otherwise, a part is enough.
+    pub exact: bool,
+}
+
+impl RowFilter<'_> {
+    pub fn matches(&self, client: &str, topic: &str) -> bool {
+        let matches = |text: &str, wanted: Option<&str>| {
+            wanted.is_none_or(
+                |wanted| if self.exact { text == wanted } else { text.contains(wanted) },
+            )
+        };
+        matches(client, self.client) && matches(topic, self.topic)
+    }
+}
+
+/// Like [`rows`], but copies only the rows that match.
+pub fn matching_rows(filter: RowFilter<'_>) -> Vec<DroppedRow> {
+    STATS.merge(clock::wall_ms());
+    STATS.table.lock().select(0, false, |client, topic| filter.matches(client, topic))
 }
 
 /// Returns the rows that have changed since `cursor`.

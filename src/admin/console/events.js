@@ -43,8 +43,8 @@ function row(event, hasClient) {
 
 /** Dropped messages have a list of their own, with one row for each topic and reason. */
 async function droppedMessages(clientId) {
-  const { data } = await get('dropped-messages', { clientId, sortProperty: 'lastTs', pageSize: PAGE_SIZE });
-  return data.filter((row) => row.clientId === clientId).map((row) => ({
+  const { data } = await get('dropped-messages', { clientId, exact: true, sortProperty: 'lastTs', pageSize: PAGE_SIZE });
+  return data.map((row) => ({
     ...row, id: `${row.reason} ${row.topic} ${row.direction}`, type: 'MESSAGES_DROPPED', time: row.lastTs,
   }));
 }

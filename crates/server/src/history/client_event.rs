@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::event_list::Event;
+use super::event_list::{Event, EventList};
 
 /// The longest client ID, user name and reason in an event.
 const MAX_TEXT_BYTES: usize = 256;
@@ -46,6 +46,22 @@ impl ClientEvent {
     /// Whether the event is about this client, or one whose ID begins with the same 256 bytes.
     pub fn is_about(&self, client_id: &str) -> bool {
         truncated(client_id) == &*self.client_id
+    }
+}
+
+impl EventList<ClientEvent> {
+    /// Like [`Self::find`], for the events of one client or all, and of one kind or all.
+    pub fn search(
+        &self,
+        before: Option<u64>,
+        limit: usize,
+        client_id: Option<&str>,
+        kind: Option<ClientEventKind>,
+    ) -> Vec<(u64, ClientEvent)> {
+        self.find(before, limit, |event| {
+            kind.is_none_or(|kind| kind == event.kind)
+                && client_id.is_none_or(|wanted| event.is_about(wanted))
+        })
     }
 }
 

@@ -39,9 +39,9 @@ function follow({ topic }) {
     const [subscribers, retainedOnes, drops] = await Promise.all([
       get('topics/subscribers', { topic, limit: SHOWN }),
       get('retained-msg', { topicFilter: topic, pageSize: 1 }),
-      get('dropped-messages', { topic, sortProperty: 'lastTs', pageSize: SHOWN }),
+      get('dropped-messages', { topic, exact: true, sortProperty: 'lastTs', pageSize: SHOWN }),
     ]);
-    return { subscribers, message: retainedOnes.data[0], drops: drops.data.filter((row) => row.topic === topic) };
+    return { subscribers, message: retainedOnes.data[0], drops: drops.data };
   };
   return [search, live(5, load, ({ subscribers, message, drops }) => [
     h('section',

@@ -1,0 +1,100 @@
+//! Searches and sorts long lists for the REST API.
+//!
+//! This code runs once for each entry of a list. It is here, and not generic, because the release
+//! build does not optimize the crate that contains the REST API.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// A search for a part of a text. Upper and lower case are equal.
+#[derive(Debug)]
+pub struct TextSearch(Option<String>);
+
+impl TextSearch {
+    /// `None` matches everything.
+    pub fn new(text: Option<&str>) -> Self {
+        Self(text.filter(|text| !text.is_empty()).map(str::to_lowercase))
+    }
+
+    /// Whether one of the strings contains the searched text.
+    pub fn matches(&self, texts: &[&str]) -> bool {
+        let Some(wanted) = &self.0 else { return true };
+        let is_lowercase = |byte: u8| byte.is_ascii() && !byte.is_ascii_uppercase();
+        texts.iter().any(|text| match text.bytes().all(is_lowercase) {
+            true => text.contains(wanted),
+            false => text.to_lowercase().contains(wanted),
+        })
+    }
+}
+
+/// Whether a filter in a query is missing, or `text` contains it. Upper and lower case are equal.
+pub fn contains(text: &str, wanted: Option<&str>) -> bool {
+    TextSearch::new(wanted).matches(&[text])
+}
+
+/// Whether a filter in a query is missing, or names `item` in its list.
+pub fn lists(list: Option<&str>, item: &str) -> bool {
+    list.is_none_or(|list| list.split(',').any(|listed| listed.trim() == item))
+}
+
+/// The value of the property that a list is sorted by.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SortKey {
+    Number(u64),
+    Text(String),
+}
+
+impl SortKey {
+    pub fn text(text: &str) -> Self {
+        Self::Text(text.to_owned())
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Ascending((SortKey, String)),
+    Descending(Reverse<(SortKey, String)>),
+}
+
+/// Finds the first entries of a list in sort order. The caller stores these entries in a vector.
+#[derive(Debug)]
+pub struct Ranking {
+    limit: usize,
+    descending: bool,
+    /// The first entries so far, with their indexes in the vector.
+    first: BinaryHeap<(Rank, usize)>,
+}
+
+impl Ranking {
+    pub fn new(limit: usize, descending: bool) -> Self {
+        Self { limit, descending, first: BinaryHeap::new() }
+    }
+
+    /// Returns the index at which to store an entry: the end of the vector, or the index of the
+    /// entry that it replaces. `None`: it is not among the first ones. `name` decides the order of
+    /// entries with equal keys.
+    pub fn offer(&mut self, key: SortKey, name: String) -> Option<usize> {
+        let rank = match self.descending {
+            true => Rank::Descending(Reverse((key, name))),
+            false => Rank::Ascending((key, name)),
+        };
+        let end = self.first.len();
+        if end < self.limit {
+            self.first.push((rank, end));
+            return Some(end);
+        }
+        let mut last = self.first.peek_mut().filter(|last| rank < last.0)?;
+        last.0 = rank;
+        Some(last.1)
+    }
+
+    /// Returns the indexes of the first entries in sort order.
+    pub fn finish(self) -> Vec<usize> {
+        self.first.into_sorted_vec().into_iter().map(|(_, index)| index).collect()
+    }
+}
+
+/// Joins the fields that identify an entry to a name for [`Ranking::offer`].
+pub fn entry_name(fields: &[&str]) -> String {
+    fields.join("\0")
+}
