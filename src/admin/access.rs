@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::rejection::JsonRejection;
@@ -22,8 +23,25 @@ use super::error::ApiError;
 /// TBMQ's header, which takes precedence over `Authorization`.
 const TOKEN_HEADER: &str = "x-authorization";
 
+const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
 /// An account with any role.
 pub(super) struct Viewer(pub(super) Arc<Account>);
+
+/// An account with any role that reads a stream of events.
+pub(super) struct StreamViewer {
+    token: String,
+}
+
+impl StreamViewer {
+    /// Waits until the stream must end: the token has expired, the account was changed or deleted,
+    /// or the server stops.
+    pub(super) async fn ended(self, api: Arc<Api>) {
+        while api.security.account_of(&self.token).is_some() && !api.stop.is_cancelled() {
+            drop(tokio::time::timeout(LOGIN_CHECK_INTERVAL, api.stop.cancelled()).await);
+        }
+    }
+}
 
 /// An administrator who may change things.
 pub(super) struct Administrator {
@@ -73,12 +91,24 @@ pub(super) async fn whole_request(
     next.run(Request::from_parts(head, Body::from(body))).await
 }
 
-fn account(parts: &Parts, api: &Api) -> Result<Arc<Account>, ApiError> {
+/// Empty if the request has no token.
+fn token(parts: &Parts) -> &str {
     let header = parts.headers.get(TOKEN_HEADER).or_else(|| parts.headers.get(AUTHORIZATION));
     let text = header.and_then(|value| value.to_str().ok()).unwrap_or_default();
     let token = text.split_once(' ').filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer"));
-    let account = token.and_then(|(_, token)| api.security.account_of(token.trim()));
-    account.ok_or_else(ApiError::unauthorized)
+    token.map_or("", |(_, token)| token.trim())
+}
+
+fn account(parts: &Parts, api: &Api) -> Result<Arc<Account>, ApiError> {
+    api.security.account_of(token(parts)).ok_or_else(ApiError::unauthorized)
+}
+
+impl FromRequestParts<Arc<Api>> for StreamViewer {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        account(parts, api).map(|_| Self { token: token(parts).to_owned() })
+    }
 }
 
 impl FromRequestParts<Arc<Api>> for Viewer {

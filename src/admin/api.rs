@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use sluice_limits::LISTS_AT_ONCE;
@@ -29,6 +30,12 @@ static LISTS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
 /// The path of the OpenAPI document.
 const OPENAPI_PATH: &str = "/v3/api-docs";
 
+/// Scripts and styles only from this server, and no other site may show the console in a frame. So
+/// HTML in a client id or a payload can do nothing, even if a page showed it by mistake.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self' data:; connect-src 'self'; form-action 'self'; base-uri 'none'; \
+    frame-ancestors 'none'";
+
 pub(super) fn router(api: Api) -> Router {
     let (router, mut document) = documented_routes().split_for_parts();
     complete(&mut document);
@@ -41,6 +48,20 @@ pub(super) fn router(api: Api) -> Router {
         .merge(api_explorer::router())
         .merge(console::router())
         .fallback(unknown_path)
+        .layer(map_response(add_security_headers))
+}
+
+/// All responses need them, because every page of this server can read the token of the console.
+async fn add_security_headers(mut response: Response) -> Response {
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    response
 }
 
 /// Adds the parts that OpenAPI requires and the handlers do not define: a description of every

@@ -134,7 +134,10 @@ async fn change_password(
     let security = &api.security;
     let changed =
         security.change_own_password(address, &account.username, &current_password, &new_password);
-    Ok(Json(changed.await?.into()))
+    let tokens = changed.await?;
+    let (name, address) = (&account.username, address.map(|address| address.to_string()));
+    api.sessions.history().record_change(name, address, "password changed", name);
+    Ok(Json(tokens.into()))
 }
 
 /// Lists all accounts.

@@ -226,13 +226,14 @@ fn unauthorized_page(api: &Api, link: &PageLink) -> Result<PageData<Unauthorized
     params(ByClient), responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn forget(
     State(api): State<Arc<Api>>,
-    _: Administrator,
-    QueryParams(by): QueryParams<ByClient>,
+    by: Administrator,
+    QueryParams(ByClient { client_id }): QueryParams<ByClient>,
 ) -> Result<StatusCode, ApiError> {
-    match by.client_id {
+    match &client_id {
         None => api.security.remove_all_unauthorized(),
-        Some(client_id) if api.security.remove_unauthorized(&client_id) => {}
+        Some(client_id) if api.security.remove_unauthorized(client_id) => {}
         Some(_) => return Err(ApiError::not_found("unauthorized client")),
     }
+    by.log_change("unauthorized clients cleared", &client_id.unwrap_or_default());
     Ok(StatusCode::OK)
 }

@@ -7,12 +7,6 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Scripts and styles only from this server, and no other site may show the console in a frame. So
-/// HTML in a client id or a payload can do nothing, even if a page showed it by mistake.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-    img-src 'self' data:; connect-src 'self'; form-action 'self'; base-uri 'none'; \
-    frame-ancestors 'none'";
-
 macro_rules! files {
     ($($name:literal)+) => {
         &[$(($name, include_bytes!(concat!("console/", $name)))),+]
@@ -81,9 +75,6 @@ fn reply(name: &str, content: &'static [u8], tag: &str, request: &HeaderMap) -> 
     set(header::ETAG, tag);
     // After an upgrade of the broker, the browser must not use old files.
     set(header::CACHE_CONTROL, "no-cache");
-    set(header::CONTENT_SECURITY_POLICY, POLICY);
-    set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-    set(header::REFERRER_POLICY, "no-referrer");
     response
 }
 

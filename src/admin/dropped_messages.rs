@@ -208,12 +208,14 @@ async fn list(
 /// Deletes the rows of all nodes. The counters are kept.
 #[utoipa::path(delete, path = "/api/dropped-messages", tag = "dropped messages",
     responses((status = 200)))]
-async fn clear(_: Administrator, State(api): State<Arc<Api>>) -> Result<StatusCode, ApiError> {
+async fn clear(by: Administrator, State(api): State<Arc<Api>>) -> Result<StatusCode, ApiError> {
     if let Some(shared) = &api.drop_stats {
         shared.delete().await.map_err(|_| ApiError::storage())?;
     }
     let cleared = tokio::task::spawn_blocking(drop_stats::clear).await;
-    cleared.map(|()| StatusCode::OK).map_err(|_| ApiError::storage())
+    cleared.map_err(|_| ApiError::storage())?;
+    by.log_change("dropped messages cleared", "");
+    Ok(StatusCode::OK)
 }
 
 #[cfg(test)]

@@ -41,9 +41,10 @@ async fn throughput(_: Viewer, State(api): State<Arc<Api>>) -> Json<Value> {
 /// Resets the indicator that the throughput quota was exceeded.
 #[utoipa::path(post, path = "/api/license/throughput/acknowledge", tag = "throughput",
     responses((status = 200)))]
-async fn acknowledge(_: Administrator, State(api): State<Arc<Api>>) -> StatusCode {
+async fn acknowledge(by: Administrator, State(api): State<Arc<Api>>) -> StatusCode {
     if let Some(quota) = &api.throughput {
         quota.alert().acknowledge();
+        by.log_change("throughput alert acknowledged", "");
     }
     StatusCode::OK
 }

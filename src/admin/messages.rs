@@ -19,13 +19,13 @@ use sluice_mqtt::{QoS, TopicFilter, topic_str};
 use sluice_routing::LiveSubscription;
 use sluice_server::session::{PublishError, ServerMessage};
 use sluice_storage::MessageRef;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Api;
-use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use super::access::{Administrator, JsonBody, QueryParams, StreamViewer};
 use super::connection::{Origin, RequestGuard};
 use super::error::{ApiError, ErrorBody};
 
@@ -33,7 +33,6 @@ use super::error::{ApiError, ErrorBody};
 const LIVE_PER_SECOND: u32 = 50;
 /// The beginning of a payload that a live message contains.
 const LIVE_PAYLOAD_BYTES: usize = 16 << 10;
-const ACCOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The reason code `No matching subscribers`.
 const NO_SUBSCRIBERS: u8 = 0x10;
 
@@ -104,7 +103,7 @@ struct PublishReply {
         (status = 503, body = ErrorBody)))]
 async fn publish(
     State(api): State<Arc<Api>>,
-    _: Administrator,
+    by: Administrator,
     JsonBody(body): JsonBody<PublishBody>,
 ) -> Result<Response, ApiError> {
     let qos = QoS::from_bits(body.qos.unwrap_or(1));
@@ -114,7 +113,7 @@ async fn publish(
         retain: body.retain,
         expiry_s: body.properties.message_expiry_interval,
         properties: body.properties.encode()?,
-        topic: body.topic,
+        topic: body.topic.clone(),
     };
     let has_subscribers = api.sessions.publish(message).await.map_err(|error| {
         let status = match error {
@@ -124,6 +123,10 @@ async fn publish(
         };
         ApiError::new(status, error.to_string())
     })?;
+    // Other messages change no state, and a script that publishes them would fill the audit log.
+    if body.retain {
+        by.log_change("retained message published", &body.topic);
+    }
     let (status, reason_code) =
         if has_subscribers { (StatusCode::OK, 0) } else { (StatusCode::ACCEPTED, NO_SUBSCRIBERS) };
     Ok((status, Json(PublishReply { reason_code })).into_response())
@@ -187,13 +190,14 @@ struct LiveQuery {
 }
 
 /// Returns the messages of the whole cluster as server-sent events (`message`), from now on. If
-/// there are more than 50 per second, the others are only counted (`skipped`).
+/// there are more than 50 per second, the others are only counted (`skipped`). The stream ends when
+/// the token expires.
 #[utoipa::path(get, path = "/api/live/messages", tag = "messages", params(LiveQuery),
     responses((status = 200, description = "a stream of events", body = String,
         content_type = "text/event-stream"), (status = 400, body = ErrorBody)))]
 async fn live(
     State(api): State<Arc<Api>>,
-    Viewer(account): Viewer,
+    viewer: StreamViewer,
     ConnectInfo(origin): ConnectInfo<Origin>,
     QueryParams(query): QueryParams<LiveQuery>,
 ) -> Result<Response, ApiError> {
@@ -203,14 +207,7 @@ async fn live(
         return Err(ApiError::invalid("topicFilter must not be a shared subscription"));
     }
     let messages = api.sessions.live_messages(filter, query.client_id);
-    let stop = api.stop.clone();
-    let is_over = async move {
-        // The account may be deleted, or get a new password, while it watches.
-        while api.security.is_current(&account) && !stop.is_cancelled() {
-            drop(timeout(ACCOUNT_CHECK_INTERVAL, stop.cancelled()).await);
-        }
-    };
-    let events = live_events(messages, origin.start_request()).take_until(is_over);
+    let events = live_events(messages, origin.start_request()).take_until(viewer.ended(api));
     Ok(Sse::new(events).keep_alive(KeepAlive::default()).into_response())
 }
 

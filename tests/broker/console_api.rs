@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde_json::{Value, json};
 
 use crate::authentication::refused;
@@ -76,6 +77,11 @@ fn the_audit_log_shows_who_changed_what() {
     let id = operator.credential("pumps", &json!({ "userName": "u", "password": "secret-pw" }));
     operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
     operator.delete("/api/client-session/remove?clientId=unknown").refused(404);
+    operator.delete("/api/dropped-messages").ok();
+    operator.delete("/api/unauthorized/client").ok();
+    operator.post("/api/mqtt/publish", &json!({ "topic": "t", "payload": "m", "retain": true }));
+    let passwords = json!({ "currentPassword": "p", "newPassword": "secret-pw" });
+    operator.post("/api/auth/changePassword", &passwords).ok();
     let changes = |operator: &Operator| {
         let log = operator.get("/api/audit-log").ok();
         assert!(!log.to_string().contains("secret-pw"), "{log}");
@@ -86,6 +92,10 @@ fn the_audit_log_shows_who_changed_what() {
         rows.iter().map(|row| text(row).join(": ")).collect::<Vec<String>>()
     };
     let expected = [
+        "second: password changed: second",
+        "second: retained message published: t",
+        "second: unauthorized clients cleared: ",
+        "second: dropped messages cleared: ",
         "second: credential deleted: pumps",
         "second: credential saved: pumps",
         "admin: account saved: second (Administrator)",
@@ -197,6 +207,46 @@ fn live_messages_end_with_the_account() {
     operator.delete("/api/admin/v").ok();
     broker.eventually("the stream ends", |_| stream.is_finished());
     assert!(stream.join().unwrap().contains("text/event-stream"));
+}
+
+/// ADM-4: a stream does not extend a login.
+#[test]
+fn live_messages_end_with_the_token() {
+    let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
+    let mut operator = Operator::login(&broker);
+    // The broker's own tokens are valid for at least a minute.
+    let secret = b"secret".repeat(12);
+    let (token, key) = (operator.token.take().unwrap(), DecodingKey::from_secret(&secret).unwrap());
+    let decoded = jsonwebtoken::decode::<Value>(&token, &key, &Validation::new(Algorithm::HS512));
+    let (mut claims, key) = (decoded.unwrap().claims, EncodingKey::from_secret(&secret).unwrap());
+    let stream = thread::spawn(move || {
+        // On a busy machine, a token can expire before the request arrives.
+        (1..5).any(|seconds| {
+            claims["exp"] = (jsonwebtoken::get_current_timestamp() + seconds).into();
+            operator.token =
+                jsonwebtoken::encode(&Header::new(Algorithm::HS512), &claims, &key).ok();
+            operator.get("/api/live/messages").status == 200
+        })
+    });
+    broker.eventually("the stream ends", |_| stream.is_finished());
+    assert!(stream.join().unwrap());
+}
+
+/// ADM-10: other sites cannot embed a page or use a login, and browsers store no data of the API.
+#[test]
+fn all_responses_have_security_headers() {
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let login = json!({ "username": "admin", "password": PASSWORD });
+    let login = operator.post("/api/auth/login", &login).text;
+    assert!(login.contains("cache-control: no-store") && !login.contains("set-cookie"), "{login}");
+    for path in ["/", "/swagger-ui/", "/api/overview", "/api/unknown"] {
+        let text = operator.get(path).text;
+        for expected in ["script-src 'self';", "frame-ancestors 'none'", "nosniff"] {
+            assert!(text.contains(expected), "{path}: {text}");
+        }
+        assert!(!text.contains("access-control-allow"), "{path}: {text}");
+    }
 }
 
 /// ADM-5: lists the subscriptions that receive a topic, and explains which rule allows or denies

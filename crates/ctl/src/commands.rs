@@ -21,6 +21,7 @@ use super::password::read_password;
 
 type Result<T> = std::result::Result<T, CtlError>;
 
+const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A node needs up to ten seconds to start draining and to report it.
 const POLLS_UNTIL_DRAINING: u32 = 20;
@@ -394,7 +395,15 @@ fn publish(client: &mut Client, args: PublishArgs, output: &Output) -> Result<()
 }
 
 /// Shows messages until the connection ends.
+/// The broker ends the stream when the token expires. The next request renews the token.
 fn subscribe(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Result<()> {
+    loop {
+        show_stream(client, args, output)?;
+        thread::sleep(RESUBSCRIBE_DELAY);
+    }
+}
+
+fn show_stream(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Result<()> {
     let mut query = vec![("topicFilter", args.filter.as_str())];
     query.extend(args.client.as_deref().map(|client_id| ("clientId", client_id)));
     let response = client.stream("/api/live/messages", &query)?;

@@ -336,11 +336,6 @@ impl Security {
         self.accounts.verify_token(&self.config.accounts, token, false)
     }
 
-    /// Whether the account still exists, with the same password and role.
-    pub fn is_current(&self, account: &Account) -> bool {
-        self.accounts.get(&account.username).is_some_and(|current| *current == *account)
-    }
-
     pub fn accounts(&self) -> Vec<Arc<Account>> {
         self.accounts.all()
     }
