@@ -21,7 +21,7 @@ use super::{
     Api, access_check, api_explorer, auth, authentication_providers, backup, blocked_clients,
     certificates, client_details, clients, console, credential_import, credentials,
     dropped_messages, history, integrations, license, log_level, messages, nodes, overview,
-    retained, settings, shares, topics,
+    retained, settings, shares, storage, topics,
 };
 
 /// Limits how many lists are created at the same time.
@@ -112,6 +112,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(dropped_messages::routes())
         .merge(license::routes())
         .merge(overview::routes())
+        .merge(storage::routes())
         .merge(nodes::routes())
         .merge(access_check::routes())
         .merge(history::routes())

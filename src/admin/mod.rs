@@ -39,6 +39,7 @@ mod probe;
 mod retained;
 mod settings;
 mod shares;
+mod storage;
 mod topics;
 
 #[cfg(test)]
@@ -59,7 +60,7 @@ use sluice_server::listener::{Certificates, TlsServer};
 use sluice_server::monitoring::Monitoring;
 use sluice_server::session::Sessions;
 use sluice_settings::EffectiveSetting;
-use sluice_storage::{ApplicationTopics, DropStats};
+use sluice_storage::{ApplicationTopics, DropStats, Peers};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -70,6 +71,7 @@ pub use backup::BackupSource;
 pub use config::Config;
 pub use health::{Component, HealthSource, Status, disk};
 pub use probe::probe;
+pub use storage::MeasuredStorage;
 
 /// The content of `/actuator/info`.
 #[derive(Clone, Debug)]
@@ -93,6 +95,9 @@ pub struct Api {
     pub backups: BackupSource,
     /// The storage profile's name.
     pub storage: &'static str,
+    pub measured_storage: MeasuredStorage,
+    /// `None`: there is only one node.
+    pub peers: Option<Arc<Peers>>,
     pub monitoring: Arc<Monitoring>,
     pub settings: Arc<[EffectiveSetting]>,
     /// Certificates of all listeners, which administrators can reload.

@@ -4,23 +4,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
+use axum::response::sse::{Event, Sse};
+use axum::response::{IntoResponse, Response};
+use futures_util::stream::{StreamExt, unfold};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sluice_server::monitoring::{Load, NodeReport};
 use sluice_telemetry::metrics;
+use tokio::time::{Instant, sleep_until};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Api;
-use super::access::{QueryParams, Viewer};
+use super::access::{QueryParams, StreamViewer, Viewer};
+use super::connection::Origin;
 
 /// A week, in seconds.
 const LONGEST_PERIOD: u64 = 7 * 24 * 3600;
+const STREAM_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
-    OpenApiRouter::new().routes(routes!(overview)).routes(routes!(time_series))
+    OpenApiRouter::new()
+        .routes(routes!(overview))
+        .routes(routes!(live))
+        .routes(routes!(time_series))
 }
 
 #[derive(Serialize, ToSchema)]
@@ -34,6 +43,9 @@ struct OverviewBody {
     /// All nodes, beginning with the one that has answered.
     #[schema(value_type = Vec<Object>)]
     nodes: Vec<NodeReport>,
+    /// The node that also writes the table topics and deletes old records. In all other respects,
+    /// the nodes are equal. Null with embedded storage.
+    table_writer: Option<String>,
     totals: TotalsBody,
 }
 
@@ -62,6 +74,31 @@ struct TotalsBody {
 #[utoipa::path(get, path = "/api/overview", tag = "monitoring",
     responses((status = 200, body = OverviewBody)))]
 async fn overview(State(api): State<Arc<Api>>, _: Viewer) -> Json<OverviewBody> {
+    Json(current(&api))
+}
+
+/// Returns the same as `/api/overview` as server-sent events (`metrics`): at once, and then every
+/// five seconds. The stream ends when the token expires.
+#[utoipa::path(get, path = "/api/live/metrics", tag = "monitoring",
+    responses((status = 200, description = "a stream of events", body = String,
+        content_type = "text/event-stream")))]
+async fn live(
+    State(api): State<Arc<Api>>,
+    viewer: StreamViewer,
+    ConnectInfo(origin): ConnectInfo<Origin>,
+) -> Response {
+    // Without the request, the connection would be closed as idle.
+    let start = (Arc::clone(&api), origin.start_request(), Instant::now());
+    let events = unfold(start, |(api, request, due)| async move {
+        sleep_until(due).await;
+        let event = Event::default().event("metrics").json_data(current(&api));
+        Some((event, (api, request, Instant::now() + STREAM_INTERVAL)))
+    });
+    Sse::new(events.take_until(viewer.ended(api))).into_response()
+}
+
+fn current(api: &Api) -> OverviewBody {
+    let members = api.peers.as_ref().map(|peers| peers.members());
     let nodes = api.monitoring.reports();
     let worst = ["DOWN", "DEGRADED"]
         .into_iter()
@@ -76,7 +113,7 @@ async fn overview(State(api): State<Arc<Api>>, _: Viewer) -> Json<OverviewBody> 
     });
     let load = nodes.iter().fold(Load::default(), |sum, node| sum.and(&node.load));
     let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
-    Json(OverviewBody {
+    OverviewBody {
         status: worst.unwrap_or("UP"),
         problems: problems.collect(),
         storage: api.storage,
@@ -91,7 +128,8 @@ async fn overview(State(api): State<Arc<Api>>, _: Viewer) -> Json<OverviewBody> 
             dropped_per_second: load.dropped_per_second,
         },
         nodes,
-    })
+        table_writer: members.and_then(|members| members.table_writer().map(str::to_owned)),
+    }
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -27,7 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::admin::{Admin, Api, HttpSocket, Info};
+use crate::admin::{Admin, Api, HttpSocket, Info, MeasuredStorage};
 use crate::config::{Config, Profile};
 use startup::Startup;
 use storage::StorageEngine;
@@ -172,6 +172,11 @@ impl Broker {
             topics,
             backups: engine.backups(&config),
             storage: storage::name(config.storage.profile),
+            measured_storage: match engine.node_reports() {
+                Some(redis) => MeasuredStorage::Redis(redis),
+                None => MeasuredStorage::Folder(config.storage.embedded.path.clone()),
+            },
+            peers: peers.clone(),
             monitoring: Arc::clone(&monitoring),
             settings: Arc::clone(&config.settings),
             stop: stop_admin.clone(),

@@ -1,5 +1,7 @@
 //! The REST endpoints behind the web console: history, load, messages, topics and settings.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::authentication::refused;
 use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Client, Connect, Level, prop};
+use crate::support::{Client, Connect, Level, TIMEOUT, prop};
 
 /// A field of all entries of a list.
 fn column<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
@@ -131,7 +133,9 @@ fn the_overview_and_the_time_series_show_the_load() {
         client.take();
         overview = operator.get("/api/overview").ok();
         let series = operator.get("/api/timeseries?period=60").ok();
-        ["connections", "messagesIn", "messagesOut"].iter().all(|name| is_measured(&series, name))
+        ["connections", "messagesIn", "messagesOut", "storageLatencyMs"]
+            .iter()
+            .all(|name| is_measured(&series, name))
             && counts(&overview) == [Some(1); 4]
             && overview["totals"]["messagesInPerSecond"].as_f64() > Some(0.0)
     });
@@ -140,6 +144,27 @@ fn the_overview_and_the_time_series_show_the_load() {
     assert_eq!(state, (&json!("UP"), &json!(env!("CARGO_PKG_VERSION"))));
     operator.get("/api/timeseries?period=604800").ok();
     operator.get("/api/timeseries?period=x").refused(400);
+    let storage = operator.get("/api/storage").ok();
+    assert!(storage["usedBytes"].as_u64() > Some(0), "{storage}");
+}
+
+/// ADM-3: a script can follow the load without polling.
+#[test]
+fn metrics_are_available_as_a_stream() {
+    let broker = operator::start().start();
+    Operator::anonymous(&broker).get("/api/live/metrics").refused(401);
+    let token = Operator::login(&broker).token.unwrap();
+    let mut stream = TcpStream::connect(broker.http_address()).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    write!(stream, "GET /api/live/metrics HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n")
+        .unwrap();
+    let mut sessions = BufReader::new(stream).lines().filter_map(|line| {
+        let event: Value = serde_json::from_str(line.unwrap().strip_prefix("data:")?).unwrap();
+        event["totals"]["sessions"].as_u64()
+    });
+    assert_eq!(sessions.next(), Some(0));
+    let _client = Client::connect(&broker, &Connect::v5("client"));
+    assert!(sessions.take(5).any(|count| count == 1));
 }
 
 /// ADM-4: an administrator can publish messages with all properties. The response says whether a

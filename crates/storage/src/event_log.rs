@@ -36,4 +36,15 @@ pub trait NodeReports: Send + Sync {
 
     /// Returns the nodes that are out of service, and their runs.
     fn drained(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, StorageError>>;
+
+    /// Returns the memory of the servers that store the reports and the queues.
+    fn memory(&self) -> BoxFuture<'_, Result<StorageUse, StorageError>>;
+}
+
+/// How much of a disk or of a server's memory is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StorageUse {
+    pub used_bytes: u64,
+    /// `None`: there is no limit.
+    pub free_bytes: Option<u64>,
 }

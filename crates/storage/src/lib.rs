@@ -18,7 +18,7 @@ pub mod traits;
 
 pub use bucket::{LocalBucket, Window};
 pub use data_format::DataFormat;
-pub use event_log::{EventLog, NodeReports, StoredEvent};
+pub use event_log::{EventLog, NodeReports, StorageUse, StoredEvent};
 pub use field_reader::{FieldReader, put_varint};
 pub use group_copies::{CopyOrigin, GroupDecision, MovedFrom, SourceQueue};
 pub use peers::Peers;

@@ -1,5 +1,6 @@
 // The nodes of the cluster as a table.
 
+import { h } from './dom.js';
 import { bytes, count, duration, milliseconds, number } from './format.js';
 import { grid } from './table.js';
 import { badge } from './ui.js';
@@ -24,15 +25,15 @@ export const drainProgress = ({ nodeId, connections }) => (connections
   : `${nodeId} is drained: it has no clients.`);
 
 /** `actions(node)`: buttons for each node that answers. */
-export const nodeTable = (nodes, actions) => grid([
-  { title: 'Node', cell: (node) => node.nodeId },
+export const nodeTable = ({ nodes, tableWriter }, actions) => grid([
+  { title: 'Node', cell: ({ nodeId }) => [nodeId, nodeId === tableWriter && h('small', 'table writer')] },
   { title: 'State', cell: stateOf },
   value('Clients', (node) => number(node.connections), 'number'),
   value('In/s', (node) => number(node.messagesInPerSecond)),
   value('Out/s', (node) => number(node.messagesOutPerSecond)),
   value('CPU', (node) => `${number(node.cpuPercent)} %`),
   value('Memory', (node) => bytes(node.memoryBytes)),
-  value('Deliveries late by', (node) => milliseconds(node.logLagMs)),
+  value('Routing lag', (node) => milliseconds(node.logLagMs)),
   value('Running for', (node) => duration(Date.now() - node.startedAt)),
   { title: 'Version', class: 'wide', cell: (node) => node.version },
   actions && { title: 'Actions', class: 'buttons', cell: (node) => !isSilent(node) && actions(node) },

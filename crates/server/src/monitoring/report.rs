@@ -55,6 +55,10 @@ pub struct Load {
     pub bytes_in_per_second: f64,
     pub bytes_out_per_second: f64,
     pub log_lag_ms: f64,
+    /// The average time to store a batch durably; 0 if there was none. Absent in reports of older
+    /// versions.
+    #[serde(default)]
+    pub storage_latency_ms: f64,
 }
 
 impl Load {
@@ -69,6 +73,7 @@ impl Load {
             bytes_in_per_second: self.bytes_in_per_second + other.bytes_in_per_second,
             bytes_out_per_second: self.bytes_out_per_second + other.bytes_out_per_second,
             log_lag_ms: self.log_lag_ms.max(other.log_lag_ms),
+            storage_latency_ms: self.storage_latency_ms.max(other.storage_latency_ms),
         }
     }
 }
@@ -96,6 +101,8 @@ pub struct Totals {
     pub bytes_in: u64,
     pub bytes_out: u64,
     pub cpu_seconds: f64,
+    pub log_syncs: u64,
+    pub log_sync_seconds: f64,
 }
 
 impl Totals {
@@ -104,6 +111,7 @@ impl Totals {
         let dropped = DropReason::ALL
             .into_iter()
             .flat_map(|reason| directions.map(|direction| dropped_so_far(reason, direction)));
+        let (log_syncs, log_sync_seconds) = metrics::LOG_SYNC.totals();
         Self {
             connects: metrics::CONNECTION_ACCEPTED.get(),
             messages_in: metrics::PUBLISHED_SUCCESSFUL.get(),
@@ -114,6 +122,8 @@ impl Totals {
             bytes_in: metrics::RECEIVED_BYTES.get(),
             bytes_out: metrics::SENT_BYTES.get(),
             cpu_seconds: metrics::cpu_seconds().unwrap_or(0.0),
+            log_syncs,
+            log_sync_seconds,
         }
     }
 }
@@ -141,6 +151,7 @@ impl Reporter {
         self.last_at = now_at;
         let rate = |now: u64, last: u64| now.saturating_sub(last) as f64 / seconds;
         let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
+        let syncs = now.log_syncs.saturating_sub(last.log_syncs).max(1) as f64;
         let has = |status: &str| problems.iter().any(|problem| problem.status == status);
         let status = match (has("DOWN"), problems.is_empty()) {
             (true, _) => "DOWN",
@@ -168,6 +179,7 @@ impl Reporter {
                 bytes_in_per_second: rate(now.bytes_in, last.bytes_in),
                 bytes_out_per_second: rate(now.bytes_out, last.bytes_out),
                 log_lag_ms: count(metrics::LOG_LAG_MS.get()) as f64,
+                storage_latency_ms: (now.log_sync_seconds - last.log_sync_seconds) * 1000.0 / syncs,
             },
             integrations: BTreeMap::new(),
         }

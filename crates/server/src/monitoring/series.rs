@@ -28,10 +28,11 @@ pub enum Measure {
     BytesIn,
     BytesOut,
     LogLagMs,
+    StorageLatencyMs,
 }
 
 impl Measure {
-    pub const ALL: [Measure; 8] = [
+    pub const ALL: [Measure; 9] = [
         Measure::Connections,
         Measure::Connects,
         Measure::MessagesIn,
@@ -40,6 +41,7 @@ impl Measure {
         Measure::BytesIn,
         Measure::BytesOut,
         Measure::LogLagMs,
+        Measure::StorageLatencyMs,
     ];
 
     pub fn name(self) -> &'static str {
@@ -52,6 +54,7 @@ impl Measure {
             Measure::BytesIn => "bytesIn",
             Measure::BytesOut => "bytesOut",
             Measure::LogLagMs => "logLagMs",
+            Measure::StorageLatencyMs => "storageLatencyMs",
         }
     }
 }
@@ -68,6 +71,7 @@ fn values(load: &Load) -> Values {
         Measure::BytesIn => load.bytes_in_per_second,
         Measure::BytesOut => load.bytes_out_per_second,
         Measure::LogLagMs => load.log_lag_ms,
+        Measure::StorageLatencyMs => load.storage_latency_ms,
     } as f32)
 }
 

@@ -80,7 +80,9 @@ impl BrokerState {
                 Measure::BytesIn => "bytes/received",
                 Measure::BytesOut => "bytes/sent",
                 Measure::Connects => "connections",
-                Measure::Connections | Measure::LogLagMs => return None,
+                Measure::Connections | Measure::LogLagMs | Measure::StorageLatencyMs => {
+                    return None;
+                }
             };
             let known: Vec<f64> = values.into_iter().flatten().map(f64::from).collect();
             let per_second = known.iter().sum::<f64>() / known.len().max(1) as f64;

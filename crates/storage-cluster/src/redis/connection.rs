@@ -16,7 +16,7 @@ use redis::{
     TlsCertificates, Value,
 };
 use sha2::{Digest, Sha256};
-use sluice_storage::StorageError;
+use sluice_storage::{StorageError, StorageUse};
 
 use super::script::SCRIPTS;
 use crate::redis_settings::{RedisAddress, RedisSettings, RedisTls, Secret};
@@ -185,6 +185,20 @@ impl MasterConnection {
         let role = parse_role(&(server + &replication));
         self.replicas.store(role.replicas, Ordering::Relaxed);
         Ok(role)
+    }
+
+    /// Asks the server how much of its memory is in use.
+    pub(super) async fn memory(&self) -> Result<StorageUse, StorageError> {
+        let info: String = self.query_one(redis::cmd("INFO").arg("memory")).await?;
+        let number = |name: &str| {
+            info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
+        };
+        let used_bytes = number("used_memory:").unwrap_or(0);
+        let limit = number("maxmemory:").filter(|limit| *limit > 0);
+        Ok(StorageUse {
+            used_bytes,
+            free_bytes: limit.map(|limit| limit.saturating_sub(used_bytes)),
+        })
     }
 
     /// Waits until a replica has all writes of this connection. Returns `false` after the timeout.

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use redis::Pipeline;
-use sluice_storage::{BoxFuture, EventLog, NodeReports, StorageError, StoredEvent};
+use sluice_storage::{BoxFuture, EventLog, NodeReports, StorageError, StorageUse, StoredEvent};
 
-use super::shards::Shards;
+use super::shards::{Purpose, Shards};
 use super::shared_keys::SharedKeys;
 
 const PAGE: usize = 2000;
@@ -68,12 +68,13 @@ impl EventLog for EventStream {
 /// The reports of all nodes in one hash, and the drained nodes in another.
 pub(super) struct ClusterNodeReports {
     keys: SharedKeys,
+    shards: Arc<Shards>,
     node: String,
 }
 
 impl ClusterNodeReports {
     pub(super) fn new(shards: Arc<Shards>, node: &str) -> Self {
-        Self { keys: SharedKeys::new(shards), node: node.to_owned() }
+        Self { keys: SharedKeys::new(Arc::clone(&shards)), shards, node: node.to_owned() }
     }
 
     async fn exchange_reports(&self, own: String) -> Result<Vec<String>, StorageError> {
@@ -105,6 +106,17 @@ impl ClusterNodeReports {
         let (nodes,) = self.keys.run(Pipeline::new().hgetall(self.keys.key("drained"))).await?;
         Ok(nodes)
     }
+
+    async fn memory_of_masters(&self) -> Result<StorageUse, StorageError> {
+        let mut masters = Vec::new();
+        for shard in self.shards.masters() {
+            masters.push(self.shards.connection(&shard, Purpose::Session).await?.memory().await?);
+        }
+        Ok(StorageUse {
+            used_bytes: masters.iter().map(|master| master.used_bytes).sum(),
+            free_bytes: masters.iter().map(|master| master.free_bytes).sum(),
+        })
+    }
 }
 
 impl NodeReports for ClusterNodeReports {
@@ -126,5 +138,9 @@ impl NodeReports for ClusterNodeReports {
 
     fn drained(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, StorageError>> {
         Box::pin(self.drained_nodes())
+    }
+
+    fn memory(&self) -> BoxFuture<'_, Result<StorageUse, StorageError>> {
+        Box::pin(self.memory_of_masters())
     }
 }

@@ -132,6 +132,12 @@ impl Timer {
         self.sum_ns.fetch_add(ns.saturating_mul(n), Ordering::Relaxed);
     }
 
+    /// Returns the number of events, and the sum of their durations in seconds.
+    pub fn totals(&self) -> (u64, f64) {
+        let TimerSnapshot { count, sum_seconds, .. } = self.snapshot();
+        (count, sum_seconds)
+    }
+
     pub(super) fn snapshot(&self) -> TimerSnapshot {
         let mut count = 0;
         let cumulative = array::from_fn(|bucket| {

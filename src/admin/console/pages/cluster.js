@@ -2,13 +2,21 @@ import { COMPONENTS } from '../advice.js';
 import { canChange, get, request } from '../api.js';
 import { h } from '../dom.js';
 import { ask } from '../forms.js';
-import { milliseconds } from '../format.js';
+import { bytes, milliseconds } from '../format.js';
 import { live } from '../live.js';
 import { drainProgress, nodeTable } from '../nodes.js';
-import { announce, button, facts, heading, notice, prose } from '../ui.js';
+import { announce, badge, button, facts, heading, notice, prose } from '../ui.js';
+
+const STORAGE_WAIT_MS = 1000;
 
 export function cluster() {
-  const area = live(5, () => get('overview'), ({ nodes, problems, storage }) => {
+  // While Redis does not answer, the page must still show the state of the nodes.
+  const load = () => Promise.all([get('overview'), Promise.race([
+    get('storage').catch(() => null),
+    new Promise((resolve) => { setTimeout(resolve, STORAGE_WAIT_MS); }),
+  ])]);
+  const area = live(5, load, ([state, use]) => {
+    const { nodes, problems, storage } = state;
     const isCluster = storage === 'cluster';
     return [
       problems.length
@@ -17,20 +25,34 @@ export function cluster() {
         : notice('ok', isCluster ? 'All nodes, Kafka and Redis work.' : 'The node and its storage work.'),
       nodes.filter(({ draining }) => draining).map((node) => notice('info', drainProgress(node),
         h('p', '“Resume” or a restart puts it back into service.'))),
-      nodeTable(nodes, canChange() && ((node) => (node.draining
+      nodeTable(state, canChange() && ((node) => (node.draining
         ? button('Resume', () => resume(node))
         : button('Drain', () => drain(node, nodes))))),
-      h('h2', 'Storage'),
-      facts(
-        ['Messages and sessions', isCluster ? 'Apache Kafka' : 'in the data folder of this node'],
-        ['Queues of offline clients', isCluster ? 'Redis' : 'in the same folder'],
-        ['Deliveries late by', milliseconds(Math.max(...nodes.map(({ logLagMs }) => logLagMs)))],
-      ),
-      !isCluster && h('p.muted', 'This broker runs on a single node. With ', h('code', 'STORAGE_TYPE=cluster'),
-        ', any number of nodes share Kafka and Redis, and clients can connect to each of them.'),
+      h('p.muted', isCluster
+        ? 'Every node accepts clients. The table writer also saves the tables in Kafka; if it fails, another node takes over.'
+        : prose('This broker runs on a single node. With `STORAGE_TYPE=cluster`, several nodes share Kafka and Redis.')),
+      h('section', h('h2', 'Storage'), h('div.columns', stores(state, storageUse(use)))),
     ];
   });
   return [heading('Cluster'), area];
+}
+
+const storageUse = (use) => use && facts(
+  ['Used', bytes(use.usedBytes)],
+  ['Free', use.freeBytes === null ? 'no limit is set' : bytes(use.freeBytes)]);
+
+function stores({ nodes, problems, storage }, use) {
+  const highest = (name) => milliseconds(Math.max(0, ...nodes.map((node) => node[name])));
+  const times = facts(['Storage latency', highest('storageLatencyMs')], ['Routing lag', highest('logLagMs')]);
+  const store = (name, purpose, components, ...content) => h('div.panel',
+    h('header.section', h('strong', name), problems.some(({ component }) => components.includes(component))
+      ? badge('error', 'Problem') : badge('ok', 'Working')),
+    h('p.muted', purpose), content);
+  if (storage !== 'cluster') return store('Data folder', 'Messages, sessions and queues', ['storage', 'disk'], times, use);
+  return [
+    store('Kafka', 'Messages, sessions, and the queues of applications', ['storage'], times),
+    store('Redis', 'The queues of devices, and the history', ['queues'], use),
+  ];
 }
 
 const path = ({ nodeId }, action) => `nodes/${encodeURIComponent(nodeId)}/${action}`;

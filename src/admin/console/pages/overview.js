@@ -31,7 +31,7 @@ export function overview({ query: { period = 900 } }) {
           href: address(['overview'], { period: seconds }), 'aria-current': seconds === String(period) && 'true',
         }, name)))),
       charts(history)),
-    h('section', h('h2', state.nodes.length > 1 ? 'Nodes' : 'Node'), nodeTable(state.nodes)),
+    h('section', h('h2', state.nodes.length > 1 ? 'Nodes' : 'Node'), nodeTable(state)),
   ]);
 }
 
@@ -59,5 +59,6 @@ function charts({ from, stepMs, series }) {
     one('Dropped per second', number, 10, [series.messagesDropped, 'bad']),
     one('Connected clients', number, 10, [series.connections, 'first']),
     one('Bytes per second', bytes, 1000, [series.bytesIn, 'first', 'in'], [series.bytesOut, 'second', 'out']),
-    one('Deliveries late by', milliseconds, 100, [series.logLagMs, 'first']));
+    one('Storage latency', milliseconds, 5, [series.storageLatencyMs, 'first']),
+    one('Routing lag', milliseconds, 100, [series.logLagMs, 'first']));
 }
