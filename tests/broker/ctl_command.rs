@@ -12,7 +12,7 @@ use rustix::termios::{LocalModes, tcgetattr};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::operator::{self, PASSWORD};
+use crate::operator::{self, Operator, PASSWORD};
 use crate::support::{Broker, Client, Connect, TIMEOUT};
 use crate::third_party_clients::text;
 
@@ -102,6 +102,9 @@ fn ctl_shows_and_controls_a_broker() {
     assert_eq!(ctl.json(&["clients", "list", "--all", "sensor"])["clientId"], "sensor-17");
     assert!(ctl.run(&["clients", "show", "sensor-17"]).contains("messages in flight  0 of "));
     assert_eq!(ctl.json(&["topics", "match", "plant/17/command"])["total"], 1);
+    assert!(ctl.run(&["topics", "subscriptions"]).contains("sensor-17  plant/+/command  1"));
+    client.subscribe("$share/workers/jobs/#", 1);
+    assert!(ctl.run(&["topics", "shared"]).contains("workers  jobs/#  1"));
     let published = ctl.run_with(&["publish", "plant/17/command"], "stop\n");
     assert!(text(&published).contains("published"), "{}", text(&published));
     assert_eq!(client.take().payload(), "stop\n");
@@ -236,6 +239,33 @@ fn live_messages_are_shown_and_skipped_ones_counted() {
     assert!(shown > 0 && skipped > 0, "{shown} shown, {skipped} skipped");
     broker.stop();
     assert!(subscriber.events.recv_timeout(TIMEOUT).is_err(), "the stream has ended");
+}
+
+/// ADM-8: blocks, authentication providers and accounts can be managed without a browser.
+#[test]
+fn ctl_controls_access() {
+    let broker = operator::start().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let mut client = Client::connect(&broker, &Connect::v5("sensor-17"));
+    ctl.run(&["blocks", "add", "sensor-17", "--reason", "stolen"]);
+    client.expect_refusal(&[0x98]);
+    assert!(ctl.run(&["blocks", "list"]).contains("stolen"));
+    ctl.run(&["blocks", "delete", "sensor-17"]);
+    Client::connect(&broker, &Connect::v5("sensor-17")).disconnect();
+
+    assert!(ctl.run(&["providers", "select", "MQTT_BASIC"]).contains("MQTT_BASIC  true"));
+    ctl.run(&["providers", "reset"]);
+    assert!(ctl.run(&["providers", "list"]).contains("MQTT_BASIC  false"));
+
+    assert!(
+        ctl.run_with(&["accounts", "save", "guest", "--role", "viewer"], "p\n").status.success()
+    );
+    assert!(ctl.run(&["accounts", "list"]).contains("guest  VIEWER"));
+    let guest = Operator::login_as(&broker, "guest", "p");
+    ctl.run(&["accounts", "delete", "guest"]);
+    guest.get("/api/overview").refused(401);
+    assert!(ctl.json(&["certificates"])["data"].is_array());
 }
 
 /// ADM-8: scripts can distinguish errors by the exit code.

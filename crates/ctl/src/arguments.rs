@@ -65,6 +65,17 @@ pub(crate) enum Command {
     /// Manage the credentials of MQTT clients.
     #[command(subcommand)]
     Credentials(CredentialsCommand),
+    /// Block clients by their ID, user name or address.
+    #[command(subcommand)]
+    Blocks(BlocksCommand),
+    /// Show or select the authentication providers.
+    #[command(subcommand)]
+    Providers(ProvidersCommand),
+    /// Manage the accounts of administrators and viewers.
+    #[command(subcommand)]
+    Accounts(AccountsCommand),
+    /// Show the certificates of the listeners, and when they expire.
+    Certificates,
     /// Manage integrations, which send messages to other systems.
     #[command(subcommand)]
     Integrations(IntegrationsCommand),
@@ -161,7 +172,64 @@ pub(crate) struct ListArgs {
 }
 
 #[derive(Debug, Subcommand)]
+pub(crate) enum BlocksCommand {
+    /// List blocks.
+    List(LimitArgs),
+    /// Disconnect clients, and refuse them from now on.
+    Add {
+        #[command(flatten)]
+        block: BlockArgs,
+        /// Explanation for other administrators.
+        #[arg(long)]
+        reason: Option<String>,
+    },
+    /// Let clients connect again.
+    Delete(BlockArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BlockArgs {
+    pub(crate) value: String,
+    /// Meaning of the value.
+    #[arg(long, default_value = "client-id", value_parser = ["client-id", "username", "ip-address"])]
+    pub(crate) by: String,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ProvidersCommand {
+    /// List the providers in the order in which they are asked.
+    List,
+    /// Enable these providers in this order. The clients of all others are disconnected.
+    Select {
+        /// MQTT_BASIC, X_509, JWT, HTTP or SCRAM.
+        #[arg(required = true)]
+        providers: Vec<String>,
+    },
+    /// Use the providers that the settings enable.
+    Reset,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AccountsCommand {
+    /// List accounts.
+    List(LimitArgs),
+    /// Create or change an account. Asks for its password, or reads it from standard input.
+    Save {
+        username: String,
+        /// A viewer cannot change anything.
+        #[arg(long, value_parser = ["administrator", "viewer"])]
+        role: String,
+    },
+    /// Delete an account.
+    Delete { username: String },
+}
+
+#[derive(Debug, Subcommand)]
 pub(crate) enum TopicsCommand {
+    /// List subscriptions.
+    Subscriptions(LimitArgs),
+    /// List shared subscriptions with their backlog.
+    Shared(LimitArgs),
     /// List the subscriptions that match a topic.
     Match {
         topic: String,

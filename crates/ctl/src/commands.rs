@@ -18,6 +18,7 @@ use super::import::import_credentials;
 use super::integrations::integrations;
 use super::output::{Column, Output, text};
 use super::password::read_password;
+use super::security::{accounts, blocks, certificates, providers};
 
 type Result<T> = std::result::Result<T, CtlError>;
 
@@ -37,11 +38,19 @@ pub(crate) fn run(command: Command, mut client: Client, output: &Output) -> Resu
         Command::Topics(TopicsCommand::Match { topic, limit }) => {
             subscribers(client, &topic, &limit, output)
         }
+        Command::Topics(TopicsCommand::Subscriptions(limit)) => {
+            subscriptions(client, &limit, output)
+        }
+        Command::Topics(TopicsCommand::Shared(limit)) => shared_groups(client, &limit, output),
         Command::Retained(command) => retained(client, command, output),
         Command::Publish(args) => publish(client, args, output),
         Command::Subscribe(args) => subscribe(client, &args, output),
         Command::Drops(args) => drops(client, &args, output),
         Command::Credentials(command) => credentials(client, command, output),
+        Command::Blocks(command) => blocks(client, command, output),
+        Command::Providers(command) => providers(client, command, output),
+        Command::Accounts(command) => accounts(client, command, output),
+        Command::Certificates => certificates(client, output),
         Command::Integrations(command) => integrations(client, command, output),
         Command::Access(args) => access(client, &args, output),
         Command::Settings(args) => settings(client, &args, output),
@@ -324,6 +333,25 @@ fn show_events(events: &Value, output: &Output) -> Result<()> {
         ("REASON", &field("reason")),
     ];
     output.rows(events, &columns)
+}
+
+fn subscriptions(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
+    let page = client.get("/api/subscription/all", &[("pageSize", &limit.limit.to_string())])?;
+    let columns: [Column<'_>; 3] =
+        [("CLIENT", &field("clientId")), ("FILTER", &field("topicFilter")), ("QOS", &field("qos"))];
+    output.table(&page, &columns)
+}
+
+fn shared_groups(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
+    let page = client.get("/api/subscription", &[("pageSize", &limit.limit.to_string())])?;
+    let members = |group: &Value| group["members"].as_array().map_or(0, Vec::len).to_string();
+    let columns: [Column<'_>; 4] = [
+        ("GROUP", &field("shareName")),
+        ("FILTER", &field("topicFilter")),
+        ("MEMBERS", &members),
+        ("WAITING", &field("waitingMessages")),
+    ];
+    output.table(&page, &columns)
 }
 
 fn subscribers(client: &mut Client, topic: &str, limit: &LimitArgs, output: &Output) -> Result<()> {

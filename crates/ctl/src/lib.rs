@@ -12,6 +12,7 @@ mod import;
 mod integrations;
 mod output;
 mod password;
+mod security;
 
 use std::io::{Read, Write};
 use std::path::PathBuf;

@@ -1,0 +1,92 @@
+//! The commands for blocked clients, authentication providers, accounts and certificates.
+
+use serde_json::{Value, json};
+
+use super::arguments::{AccountsCommand, BlockArgs, BlocksCommand, ProvidersCommand};
+use super::client::{Client, CtlError, escape};
+use super::commands::field;
+use super::output::{Column, Output};
+use super::password::read_password;
+
+type Result<T> = std::result::Result<T, CtlError>;
+
+pub(crate) fn blocks(client: &mut Client, command: BlocksCommand, output: &Output) -> Result<()> {
+    const PATH: &str = "/api/blockedClient";
+    let kind = |block: &BlockArgs| block.by.to_uppercase().replace('-', "_");
+    match command {
+        BlocksCommand::List(limit) => {
+            let page = client.get(PATH, &[("pageSize", &limit.limit.to_string())])?;
+            let until = |block: &Value| output.time(&block["expirationTime"]);
+            let columns: [Column<'_>; 4] = [
+                ("VALUE", &field("value")),
+                ("BY", &field("type")),
+                ("UNTIL", &until),
+                ("REASON", &field("description")),
+            ];
+            output.table(&page, &columns)
+        }
+        BlocksCommand::Add { block, reason } => {
+            let body = json!({ "type": kind(&block), "value": block.value, "description": reason });
+            client.post(PATH, &body)?;
+            output.done("blocked")
+        }
+        BlocksCommand::Delete(block) => {
+            client.delete(PATH, &[("type", &kind(&block)), ("value", &block.value)])?;
+            output.done("unblocked")
+        }
+    }
+}
+
+pub(crate) fn providers(
+    client: &mut Client,
+    command: ProvidersCommand,
+    output: &Output,
+) -> Result<()> {
+    const PATH: &str = "/api/mqtt/auth/providers";
+    match command {
+        ProvidersCommand::List => {}
+        ProvidersCommand::Select { providers } => {
+            client.put(PATH, &json!({ "enabled": providers }))?;
+        }
+        ProvidersCommand::Reset => client.delete(PATH, &[])?,
+    }
+    let columns: [Column<'_>; 2] = [("PROVIDER", &field("type")), ("ENABLED", &field("enabled"))];
+    output.table(&client.get(PATH, &[])?, &columns)
+}
+
+pub(crate) fn accounts(
+    client: &mut Client,
+    command: AccountsCommand,
+    output: &Output,
+) -> Result<()> {
+    const PATH: &str = "/api/admin";
+    match command {
+        AccountsCommand::List(limit) => {
+            let page = client.get(PATH, &[("pageSize", &limit.limit.to_string())])?;
+            let columns: [Column<'_>; 2] = [("USER", &field("username")), ("ROLE", &field("role"))];
+            output.table(&page, &columns)
+        }
+        AccountsCommand::Save { username, role } => {
+            let password = read_password(&format!("New password of {username}"))?;
+            let role = role.to_uppercase();
+            client
+                .post(PATH, &json!({ "username": username, "password": password, "role": role }))?;
+            output.done("saved")
+        }
+        AccountsCommand::Delete { username } => {
+            client.delete(&format!("{PATH}/{}", escape(&username)), &[])?;
+            output.done("deleted")
+        }
+    }
+}
+
+pub(crate) fn certificates(client: &mut Client, output: &Output) -> Result<()> {
+    let expires = |certificate: &Value| output.time(&certificate["notAfter"]);
+    let columns: [Column<'_>; 4] = [
+        ("LISTENER", &field("listener")),
+        ("EXPIRES", &expires),
+        ("SUBJECT", &field("subject")),
+        ("FILE", &field("file")),
+    ];
+    output.table(&client.get("/api/certificates", &[])?, &columns)
+}
