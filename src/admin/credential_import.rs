@@ -62,7 +62,7 @@ struct Column {
     name: String,
 }
 
-/// `PASSWORD_HASH` is an Argon2 hash in PHC format. `DESCRIPTION` is ignored.
+/// `PASSWORD_HASH` is an Argon2 hash in PHC format, or a bcrypt hash. `DESCRIPTION` is ignored.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum ColumnType {

@@ -214,7 +214,11 @@ fn credentials_can_be_imported() {
     assert!(result["errorsList"].to_string().contains("t=100"), "{result}");
     let file = format!("n,c,p,t\ne,e,\"{hash}\",application");
     assert_eq!(counts(&import(&file, &hashed)), [1, 0, 0, 0]);
+    // A bcrypt hash of "s3cret", with the prefix that TBMQ writes.
+    let file = "n,c,p,t\nf,f,$2a$04$abcdefghijklmnopqrstuuLZYjhNQAOdpbzt4WxWlUHjv1wsyH5DG,device";
+    assert_eq!(counts(&import(file, &hashed)), [1, 0, 0, 0]);
     broker.kill_and_restart();
+    Client::connect(&broker, &Connect::v5("f").user("any").password("s3cret")).disconnect();
     Client::connect(&broker, &Connect::v5("e").user("any").password("password")).disconnect();
     let operator = Operator::login(&broker);
     let totals = operator.get("/api/mqtt/client/credentials/info").ok();
