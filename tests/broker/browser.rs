@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use crate::http_service::HttpService;
 use crate::listeners::Listeners;
+use crate::programs::{chromium, installed};
 use crate::support::{Start, Transport};
-use crate::third_party_clients::installed;
 
 /// Long, because a browser starts slowly on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -22,14 +22,6 @@ impl Drop for Browser {
         let _result = self.0.kill();
         let _status = self.0.wait();
     }
-}
-
-pub(crate) fn chromium() -> Option<&'static str> {
-    let is_installed = |name: &&str| {
-        let output = Command::new(name).arg("--version").stdin(Stdio::null()).output();
-        output.is_ok_and(|output| output.status.success())
-    };
-    ["chromium", "chromium-browser", "google-chrome"].into_iter().find(is_installed)
 }
 
 /// The JavaScript source of MQTT.js.

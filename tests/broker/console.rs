@@ -1,12 +1,13 @@
 //! The web console in Chromium. `tests/third_party/console.js` uses it like an administrator.
 
-use std::path::PathBuf;
-use std::process::Command;
+use serde_json::json;
 
-use crate::browser::chromium;
+use crate::authentication::refused;
 use crate::operator::{self, Operator, PASSWORD};
+use crate::programs::Console;
 use crate::support::{Client, Connect, prop};
-use crate::third_party_clients::{installed, script, skipped, succeeds, text};
+
+const CLIENT: &str = "sensor-17 <img src=x onerror=alert(1)>";
 
 /// ADM-10: an administrator finds a client, sees why it was disconnected and what its messages wait
 /// for, and disconnects it; publishes a message and sees it arrive; deletes a retained message;
@@ -14,12 +15,7 @@ use crate::third_party_clients::{installed, script, skipped, succeeds, text};
 /// client id is shown as text, and the browser reports no errors.
 #[test]
 fn an_administrator_can_use_the_console() {
-    const CLIENT: &str = "sensor-17 <img src=x onerror=alert(1)>";
-    let node = PathBuf::from("node");
-    if !succeeds(&node, &["-e", "require('playwright-core')"]) {
-        return skipped("the npm package playwright-core");
-    }
-    let Some(chromium) = chromium() else { return skipped("chromium") };
+    let Some(console) = Console::find() else { return };
     let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
     let broker = start.allow_log("anonymous access").start();
     let connect = Connect::v5(CLIENT).persistent().with(prop::receive_maximum(1));
@@ -30,17 +26,43 @@ fn an_administrator_can_use_the_console() {
     client.retain("plant/17/state", "running");
     let mut machine = Client::connect(&broker, &Connect::v5("machine"));
     machine.subscribe("plant/17/command", 1);
-    let output = Command::new(node)
-        .arg(script("console.js"))
-        .arg(format!("http://{}", broker.http_address()))
-        .args([PASSWORD, CLIENT, chromium])
-        .env("NODE_PATH", installed().join("node_modules"))
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{}", text(&output));
+    let no_topics = json!({ "userName": "locked", "authRules": { "rules": [] } });
+    Operator::login(&broker).credential("quarantine", &no_topics);
+    console.run(&broker, "tasks", CLIENT);
     client.expect_refusal(&[0x98]);
     assert_eq!(machine.take().payload(), "<b>stop</b>");
     let operator = Operator::login(&broker);
     operator.get("/api/retained-msg?topicName=plant/17/state").refused(404);
     Client::connect(&broker, &Connect::v5("p").user("pump").password("s3cret")).disconnect();
+    let mut locked = Client::connect(&broker, &Connect::v5("l").user("locked"));
+    assert_eq!(locked.publish("t", "m", 1), 0x87, "a new name does not change the rules");
+}
+
+/// ADM-7, ADM-10: every page works for an administrator in light mode, and for a viewer on a phone in
+/// dark mode. All names contain HTML, which is shown as text. axe-core checks labels and contrast.
+#[test]
+fn every_page_works_for_administrators_and_viewers() {
+    let Some(console) = Console::find() else { return };
+    let files = tempfile::tempdir().unwrap();
+    let broker =
+        operator::start_basic().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
+    let operator = Operator::login(&broker);
+    operator.credential(CLIENT, &json!({ "userName": CLIENT, "password": "right" }));
+    let viewer = json!({ "username": "viewer", "password": PASSWORD, "role": "VIEWER" });
+    operator.post("/api/admin", &viewer).ok();
+    let block =
+        json!({ "type": "CLIENT_ID", "value": format!("old {CLIENT}"), "description": CLIENT });
+    operator.post("/api/blockedClient", &block).ok();
+    let configuration =
+        json!({ "topicFilters": ["jobs/#"], "clientConfiguration": { "folder": "jobs" } });
+    let integration =
+        json!({ "name": CLIENT, "type": "FILE", "enabled": true, "configuration": configuration });
+    operator.post("/api/integration", &integration).ok();
+    let connect = |password: &str| Connect::v5(CLIENT).user(CLIENT).password(password);
+    refused(&broker, &connect("wrong"), 0x86);
+    let mut client = Client::connect(&broker, &connect("right").persistent());
+    client.publish(CLIENT, "nobody receives this", 1);
+    client.retain(CLIENT, r#"{"html":"<img src=x>","serial":12345678901234567890}"#);
+    client.subscribe(format!("$share/{CLIENT}/{CLIENT}"), 1);
+    console.run(&broker, "pages", CLIENT);
 }

@@ -53,6 +53,7 @@ mod openapi;
 mod operations;
 mod operator;
 mod ordering;
+mod programs;
 mod properties;
 mod qos;
 mod quota;

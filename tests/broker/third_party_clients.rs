@@ -4,34 +4,12 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
-use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use crate::certificate_authority::Authority;
+pub(crate) use crate::programs::{installed, script, skipped, succeeds, text};
 use crate::support::{Broker, Client, Connect, Start, Transport, free_port, server_certificate};
-
-/// The folder where `tests/run` installs Python and npm packages.
-pub(crate) fn installed() -> PathBuf {
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or("target".into(), PathBuf::from);
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(target).join("third_party")
-}
-
-/// Prints that a test is skipped because a program is missing, or fails if all are required.
-pub(crate) fn skipped(program: &str) {
-    let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some_and(|value| value == "1");
-    assert!(!required, "{program} is not installed, but SLUICE_TESTS_REQUIRE_ALL=1 is set");
-    eprintln!("skipped: {program} is not installed; tests/run installs it");
-}
-
-pub(crate) fn succeeds(program: &PathBuf, arguments: &[&str]) -> bool {
-    let mut command = Command::new(program);
-    command.args(arguments).env("NODE_PATH", installed().join("node_modules"));
-    command.output().is_ok_and(|output| output.status.success())
-}
-
-pub(crate) fn script(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/third_party").join(name)
-}
 
 /// Starts a broker, and runs one scenario of a script with it.
 fn run_scenario(program: PathBuf, file: &str, name: &str, transport: Transport) {
@@ -52,11 +30,6 @@ fn run_scenario(program: PathBuf, file: &str, name: &str, transport: Transport) 
         .output()
         .unwrap();
     assert!(output.status.success(), "{file} {name}: {}", text(&output));
-}
-
-pub(crate) fn text(output: &Output) -> String {
-    let bytes = [output.stdout.as_slice(), output.stderr.as_slice()].concat();
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 fn paho(name: &str) {

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::nodes::{nodes_with, payloads};
 use crate::operator::{Operator, PASSWORD};
+use crate::programs::Console;
 use crate::session_owner::refused;
 use crate::support::{Broker, Client, Connect, Level, Packet, Will};
 
@@ -305,4 +306,18 @@ fn system_topics_show_the_clients_of_all_nodes() {
     while monitor.take().topic() != "$SYS/brokers/b/clients/device/connected" {}
     monitor.subscribe("$SYS/broker/clients/connected", 1);
     while monitor.take().payload() != "2" {}
+}
+
+/// ADM-10, ADM-11: the console of one node shows the cluster, and drains another node.
+#[test]
+fn the_console_drains_a_node() {
+    let Some(console) = Console::find() else { return };
+    let Some(nodes) = nodes_with(2, &ADMIN, &[]) else { return };
+    let connect = Connect::v5("sensor-17").persistent();
+    let mut client = Client::connect(&nodes[1], &connect);
+    client.subscribe("t", 1);
+    console.run(&nodes[0], "cluster", "sensor-17");
+    client.expect_refusal(&[0x9C]);
+    Client::connect(&nodes[0], &Connect::v5("publisher")).publish("t", "m", 1);
+    assert_eq!(Client::connect(&nodes[0], &connect).take().payload(), "m");
 }

@@ -71,6 +71,8 @@ mod metrics;
 mod operator;
 #[path = "../broker/ordering.rs"]
 mod ordering;
+#[path = "../broker/programs.rs"]
+mod programs;
 #[path = "../broker/properties.rs"]
 mod properties;
 #[path = "../broker/qos.rs"]

@@ -109,7 +109,9 @@ export async function stream(path, query, signal, receive) {
     const events = (rest + value).split('\n\n');
     rest = events.pop();
     for (const event of events) {
-      const field = (name) => event.match(new RegExp(`^${name}: ?(.*)$`, 'm'))?.[1];
+      // Not a regular expression, whose lines also end at U+2028. A topic can contain it.
+      const lines = event.split('\n');
+      const field = (name) => lines.find((line) => line.startsWith(`${name}:`))?.slice(name.length + 1).trim();
       if (field('data')) receive(field('event'), JSON.parse(field('data')));
     }
   }

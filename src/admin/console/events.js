@@ -73,7 +73,7 @@ export function timeline(query, empty) {
     until = time;
     area.refresh();
   };
-  const area = live(10, () => load(query, before, until), ({ data, next, since }) => {
+  const area = live(5, () => load(query, before, until), ({ data, next, since }) => {
     if (!data.length && !before) return empty();
     const days = Map.groupBy(data, (event) => date(event.time));
     return [

@@ -21,6 +21,7 @@ function report(area, failure) {
  * Shows `view(await load())`, and repeats this every `seconds` (0: never). If loading fails, the last
  * data stays visible. Create elements with a state of their own outside of `view`, with a `data-key`.
  *
+ * `seconds` can be a function of the seconds that loading took.
  * Call `refresh()` on the returned element to load the data at once.
  */
 export function live(seconds, load, view) {
@@ -32,6 +33,7 @@ export function live(seconds, load, view) {
     clearTimeout(timer);
     latest += 1;
     const request = latest;
+    const start = performance.now();
     try {
       // A hidden page costs the broker nothing.
       if (!document.hidden || !shownAt) {
@@ -46,7 +48,8 @@ export function live(seconds, load, view) {
       if (shownAt) report(area, { message: error.message, since: shownAt });
       else render(area, problem(error));
     }
-    if (seconds) timer = setTimeout(() => area.isConnected && area.refresh(), seconds * 1000);
+    const pause = typeof seconds === 'function' ? seconds((performance.now() - start) / 1000) : seconds;
+    if (pause) timer = setTimeout(() => area.isConnected && area.refresh(), pause * 1000);
   };
   area.refresh();
   return area;

@@ -16,7 +16,7 @@ import { loginPage } from './pages/login.js';
 import { overview } from './pages/overview.js';
 import { settings } from './pages/settings.js';
 import { topics } from './pages/topics.js';
-import { address, route } from './router.js';
+import { address, choose, route } from './router.js';
 import { button, empty, heading, icon, link } from './ui.js';
 
 /** By the first part of the address. Each page is a function from the route to its elements. */
@@ -68,9 +68,11 @@ function focusPage(event) {
 function showPage() {
   const current = route();
   const name = current.path[0] || 'overview';
-  const [title, page] = PAGES[name] ?? ['Not found', notFound];
+  const [title, page] = choose(PAGES, name) ?? ['Not found', notFound];
   document.title = `${current.path[0] === 'clients' && current.path[1] || title} · Sluice`;
   document.body.classList.remove('menu-open');
+  document.querySelector('.menu').setAttribute('aria-expanded', 'false');
+  document.querySelectorAll('dialog').forEach((dialog) => dialog.close());
   for (const one of links) {
     if (one.getAttribute('href') === address([name])) one.setAttribute('aria-current', 'page');
     else one.removeAttribute('aria-current');

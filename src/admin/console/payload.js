@@ -17,10 +17,14 @@ function textOf(data) {
   }
 }
 
+/** Keeps numbers as they are written. JavaScript would round long ones. */
+const keepNumbers = (_, value, context) => (typeof value === 'number' && context ? JSON.rawJSON(context.source) : value);
+
 function jsonOf(text) {
   try {
-    const value = JSON.parse(text);
-    return value && typeof value === 'object' ? JSON.stringify(value, null, 2) : null;
+    const json = /^\s*[[{]/.test(text) && JSON.stringify(JSON.parse(text, keepNumbers), null, 2);
+    // Indentation makes deeply nested values very long.
+    return json && json.length <= 10 * SHOWN_BYTES ? json : null;
   } catch {
     return null;
   }
@@ -48,13 +52,13 @@ export function preview(data) {
 export function payload(data, size = data.length) {
   const shown = data.slice(0, SHOWN_BYTES);
   const text = textOf(data);
-  const views = { JSON: text && jsonOf(text), Text: text?.slice(0, SHOWN_BYTES), Hex: hexOf(shown) };
-  const names = Object.keys(views).filter((name) => views[name] !== null);
+  const views = { JSON: jsonOf(text), Text: text?.slice(0, SHOWN_BYTES), Hex: hexOf(shown) };
+  const names = Object.keys(views).filter((name) => typeof views[name] === 'string');
   const area = h('div.payload');
   const choose = (chosen) => render(area,
     h('div.choices', names.map((name) =>
       h('button', { type: 'button', 'aria-pressed': String(name === chosen), onclick: () => choose(name) }, name)),
-    h('span', bytes(size), size > SHOWN_BYTES && `, the first ${number(SHOWN_BYTES)} bytes are shown`)),
+    h('span', bytes(size), size > SHOWN_BYTES && chosen !== 'JSON' && `, the first ${number(SHOWN_BYTES)} bytes are shown`)),
     h('pre', { tabindex: 0 }, views[chosen] || 'empty'));
   choose(names[0]);
   return area;

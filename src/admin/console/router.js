@@ -19,3 +19,6 @@ export function address(path, query = {}) {
 export function remember(query) {
   history.replaceState(null, '', address(route().path, query));
 }
+
+/** The page with this name. Names come from the address, so they can be `constructor`, for example. */
+export const choose = (pages, name) => (Object.hasOwn(pages, name) ? pages[name] : undefined);

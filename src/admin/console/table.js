@@ -8,8 +8,8 @@ import { remember, route } from './router.js';
 import { button, input, select } from './ui.js';
 
 const PAGE_SIZE = 50;
-/** The broker searches all entries for each page, so this must not happen often if there can be many. */
-const REFRESH_S = 30;
+/** The broker searches all entries for each page. This pause limits that to half a percent of its time. */
+const pauseAfter = (seconds) => Math.min(Math.max(200 * seconds, 5), 600);
 
 /**
  * A table of all `rows`. Each column has a `title` and a `cell(row)`. Optional: `class`, where `wide`
@@ -26,7 +26,7 @@ export function grid(columns, rows, key, sorting) {
   });
   const body = rows.map((row) =>
     h('tr', { 'data-key': key(row) }, shown.map((column) => h('td', { class: column.class }, column.cell(row)))));
-  return h('div.scroll', h('table', h('thead', h('tr', head)), h('tbody', body)));
+  return h('div.scroll', { tabindex: 0 }, h('table', h('thead', h('tr', head)), h('tbody', body)));
 }
 
 /**
@@ -39,7 +39,7 @@ export function grid(columns, rows, key, sorting) {
  * `above(page)`: content above the table. `empty()`: what to show if the list has no entries.
  */
 export function table({
-  path, columns, key, filters = [], order, ascending, refresh = REFRESH_S, actions, above, empty,
+  path, columns, key, filters = [], order, ascending, refresh = pauseAfter, actions, above, empty,
 }) {
   const initial = route().query;
   const state = { sortProperty: order, sortOrder: ascending ? 'ASC' : 'DESC', page: 0, ...initial };
@@ -53,7 +53,15 @@ export function table({
   };
   const isFiltered = () => filters.some(([name]) => state[name]);
 
-  const rows = live(refresh, () => get(path, { ...state, pageSize: PAGE_SIZE }), (page) => {
+  const load = async () => {
+    const page = await get(path, { ...state, pageSize: PAGE_SIZE });
+    if (!page.totalPages || state.page < page.totalPages || page.data.length) return page;
+    // The list has become shorter.
+    state.page = page.totalPages - 1;
+    return load();
+  };
+
+  const rows = live(refresh, load, (page) => {
     const first = state.page * PAGE_SIZE;
     const sorting = {
       property: state.sortProperty,

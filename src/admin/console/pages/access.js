@@ -2,6 +2,7 @@ import { canChange, request } from '../api.js';
 import { h } from '../dom.js';
 import { timeline } from '../events.js';
 import { ask, panel } from '../forms.js';
+import { choose } from '../router.js';
 import { table } from '../table.js';
 import {
   action, ago, announce, badge, button, empty, field, heading, input, link, moment, notice, select, tabs,
@@ -20,7 +21,7 @@ export function access({ path, query }) {
       [['access', 'blocked'], 'Blocked clients'],
       [['access', 'refused'], 'Refused connections'],
     ]),
-    (parts[path[1]] ?? credentials)(query),
+    (choose(parts, path[1]) ?? credentials)(query),
   ].flat();
 }
 

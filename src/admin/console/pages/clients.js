@@ -70,7 +70,7 @@ function client(clientId, { type }) {
     ]);
     return { session, delivery, lastEnd };
   };
-  const details = live(10, load, ({ session, delivery, lastEnd }) => [
+  const details = live(5, load, ({ session, delivery, lastEnd }) => [
     summary(session, lastEnd),
     h('div.actions',
       session && isConnected(session) && action('Disconnect', () => disconnect(clientId, details.refresh)),

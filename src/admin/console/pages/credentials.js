@@ -59,13 +59,18 @@ function subject(credential) {
 
 function topics(credential) {
   const { authRules, authRulesMapping } = valueOf(credential);
-  const { rules = [], pubAuthRulePatterns, subAuthRulePatterns } = authRules ?? {};
-  const total = rules.length + (pubAuthRulePatterns?.length ?? 0) + (subAuthRulePatterns?.length ?? 0);
-  const isLimited = authRules && (total || pubAuthRulePatterns || subAuthRulePatterns);
-  if (!isLimited && !Object.keys(authRulesMapping ?? {}).length) return 'all';
-  if (rules.length === 1) return [`${rules[0].action} `, h('span.id', rules[0].filter)];
-  return total ? count(total, 'rule') : 'by certificate';
+  if (Object.keys(authRulesMapping ?? {}).length) return 'by certificate';
+  const { rules, pubAuthRulePatterns: publish, subAuthRulePatterns: subscribe } = authRules ?? {};
+  if (!rules && !publish && !subscribe) return 'all';
+  const total = [rules, publish, subscribe].flatMap((list) => list ?? []).length;
+  if (total === 1 && rules?.length) return [`${rules[0].action} `, h('span.id', rules[0].filter)];
+  if (total) return count(total, 'rule');
+  if (rules || (publish && subscribe)) return 'none';
+  return publish ? 'subscribe only' : 'publish only';
 }
+
+/** An empty list of rules allows nothing, and a missing one allows everything. */
+const hasEmptyRules = ({ authRules }) => authRules?.rules?.length === 0;
 
 function generatePassword() {
   const letters = 'abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789';
@@ -87,7 +92,8 @@ function edit(credential, onDone) {
       field('Password', input('password', { value: credential ? '' : generatePassword() }),
         credential ? 'Leave it empty to keep the current one.' : 'This one is new and random.'),
       h('fieldset', h('legend', 'Topics'),
-        h('p', 'Without rules, the client can use all topics. Otherwise, the first rule that matches decides.'),
+        h('p', !hasEmptyRules(value) && 'Without rules, the client can use all topics. ',
+          'The first rule that matches decides.'),
         h('p', prose('All other topics are denied. `${clientId}` and `${username}` stand for the client.')),
         rules,
         button('Add a rule', () => rules.append(ruleRow({})))),
@@ -113,7 +119,7 @@ function draft(form, credentialsType, value, credential) {
   const [actions, operations, filters] = ['action', 'operation', 'filter'].map((name) => form.getAll(name));
   const rules = filters.map((filter, index) => ({ action: actions[index], operation: operations[index], filter }));
   // Rules with regular expressions, which TBMQ also has, stay as they are.
-  const authRules = { ...value.authRules, rules: rules.length ? rules : undefined };
+  const authRules = { ...value.authRules, rules: rules.length || hasEmptyRules(value) ? rules : undefined };
   const text = (name) => form.get(name) || undefined;
   return {
     id: credential?.id,
@@ -132,7 +138,8 @@ function draft(form, credentialsType, value, credential) {
 
 function showCommand({ name, credentialsValue: { userName, clientId, password, authRules } }) {
   const id = clientId ?? 'my-client';
-  const topic = (authRules.rules?.[0].filter ?? 'test/hello').replace('#', 'hello').replaceAll('+', 'x')
+  const rule = authRules.rules?.find((one) => one.action === 'allow' && one.operation !== 'subscribe');
+  const topic = (rule?.filter ?? 'test/hello').replace('#', 'hello').replaceAll('+', 'x')
     .replaceAll('${clientId}', id).replaceAll('${username}', userName ?? '');
   const login = [userName && `-u ${quote(userName)}`, password && `-P ${quote(password)}`].filter(Boolean);
   show(`${name} is ready`,

@@ -121,12 +121,19 @@ function deadLetterList(path, onDone) {
   };
   const send = (query) => done('POST', '/send', query, 'sent');
   const forget = (query) => done('DELETE', '', query, 'deleted');
+  const forgetAll = () => ask({
+    title: 'Delete all rejected messages?',
+    content: h('p', 'The target does not receive them. This cannot be undone.'),
+    submit: 'Delete all',
+    danger: true,
+    run: () => forget({}),
+  });
   const letters = table({
     path: `${path}/dead-letters`,
     key: ({ number: key }) => key,
     order: 'rejectedTime',
     filters: [['textSearch', 'Reason, topic or client']],
-    actions: [action('Send all again', () => send({})), action('Delete all', () => forget({}))],
+    actions: [action('Send all again', () => send({})), action('Delete all', forgetAll)],
     columns: [
       { title: 'Time', cell: ({ rejectedTime }) => ago(rejectedTime) },
       { title: 'Reason', cell: ({ reason }) => reason },

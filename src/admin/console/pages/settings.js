@@ -3,7 +3,7 @@ import { h, render } from '../dom.js';
 import { ask, panel } from '../forms.js';
 import { count, date, duration } from '../format.js';
 import { live } from '../live.js';
-import { remember } from '../router.js';
+import { choose, remember } from '../router.js';
 import { grid, table } from '../table.js';
 import {
   action, ago, announce, badge, button, empty, field, heading, input, moment, notice, prose, select, tabs,
@@ -22,7 +22,7 @@ export function settings({ path, query }) {
       [['settings', 'account'], 'Your account'],
       [['settings', 'api'], 'REST API'],
     ]),
-    (parts[path[1]] ?? configuration)(query),
+    (choose(parts, path[1]) ?? configuration)(query),
   ].flat();
 }
 
@@ -185,7 +185,7 @@ function audit() {
   return area;
 }
 
-const account = () => panel('Change', changePassword,
+const account = () => panel('Change password', changePassword,
   h('h2', 'Change your password'),
   password('Current password', 'currentPassword', 'current-password'),
   password('New password', 'newPassword', 'new-password'));

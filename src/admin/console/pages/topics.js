@@ -5,7 +5,7 @@ import { h } from '../dom.js';
 import { bytes, count, number } from '../format.js';
 import { live } from '../live.js';
 import { decode, payload } from '../payload.js';
-import { address } from '../router.js';
+import { address, choose } from '../router.js';
 import { grid, table } from '../table.js';
 import {
   action, ago, badge, brokerOptions, button, clientLink, command, empty, facts, heading, icon, link, lookup,
@@ -24,7 +24,7 @@ export function topics({ path, query }) {
       [['topics', 'retained'], 'Retained messages'],
       [['topics', 'shared'], 'Shared subscriptions'],
     ]),
-    (parts[path[1]] ?? follow)(query),
+    (choose(parts, path[1]) ?? follow)(query),
   ].flat();
 }
 
