@@ -78,7 +78,6 @@ function showPage() {
     else one.removeAttribute('aria-current');
   }
   main.replaceChildren(...[page(current)].flat().filter(Boolean));
-  main.querySelector('.tabs [aria-current]')?.scrollIntoView({ block: 'nearest', inline: 'center' });
 }
 
 function showAll(event) {

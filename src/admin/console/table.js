@@ -74,7 +74,7 @@ export function table({
     return [
       above?.(page),
       grid(columns, page.data, key, sorting),
-      h('footer.pages',
+      page.totalPages > 1 && h('footer.pages',
         h('span', `${number(first + 1)} to ${number(first + page.data.length)} of ${number(page.totalElements)}`),
         state.page > 0 && button('Previous', () => change({ page: Number(state.page) - 1 })),
         page.hasNext && button('Next', () => change({ page: Number(state.page) + 1 }))),

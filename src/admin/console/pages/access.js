@@ -55,7 +55,7 @@ function blocked() {
       { title: 'Why', class: 'wide', cell: ({ description }) => description },
       { title: 'Since', class: 'wide', sort: 'createdTime', cell: ({ createdTime }) => ago(createdTime) },
       { title: 'Until', sort: 'expirationTime', cell: ({ status, expirationTime }) =>
-        (status === 'EXPIRED' ? badge('muted', 'Expired') : expirationTime && moment(expirationTime)) },
+        (status === 'EXPIRED' ? badge('muted', 'Expired') : (expirationTime && moment(expirationTime)) || 'no end') },
       canChange() && {
         title: 'Actions', class: 'buttons', cell: (row) => button('Unblock', () => unblock(row, list.refresh)),
       },

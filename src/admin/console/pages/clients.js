@@ -98,11 +98,11 @@ function summary(session, lastEnd) {
   const cause = lastEnd && h('p', `Last disconnected ${duration(Date.now() - lastEnd.time)} ago: `,
     h('strong', lastEnd.reason), '. ', advice && prose(advice));
   if (!session) {
-    return h('div.summary', h('p', badge('muted', 'No session'), ' The timeline shows if it tried to connect.'), cause);
+    return h('div.summary', h('p', badge('muted', 'No session'), ' – the timeline shows if it tried to connect.'), cause);
   }
   const where = isConnected(session)
     ? ` for ${duration(Date.now() - session.connectedAt)} to node ${session.nodeId}, from ${session.clientIpAdr}`
-    : ' Messages wait until the client connects again.';
+    : ' – messages wait until the client connects again.';
   return h('div.summary', h('p', stateOf(session), where), cause);
 }
 

@@ -8,13 +8,14 @@ import { live } from '../live.js';
 import { table } from '../table.js';
 import { action, ago, clientLink, empty, heading, link, prose, topicLink } from '../ui.js';
 
-const DAY_S = 86_400;
+const PERIODS = { 900: '15 minutes', 86_400: '24 hours' };
 
 export function dropped() {
-  const history = live(30, () => get('timeseries', { period: DAY_S }), ({ from, stepMs, series }) => chart({
-    title: 'Dropped per second, last 24 hours', from, stepMs, format: number, least: 10,
-    series: [{ values: series.messagesDropped, tone: 'bad' }],
-  }));
+  const history = h('div.charts', Object.entries(PERIODS).map(([period, name]) =>
+    live(10, () => get('timeseries', { period }), ({ from, stepMs, series }) => chart({
+      title: `Dropped per second, last ${name}`, from, stepMs, format: number,
+      series: [{ values: series.messagesDropped, tone: 'bad' }],
+    }))));
   const list = table({
     path: 'dropped-messages',
     key: ({ clientId, topic, reason, direction }) => [clientId, topic, reason, direction].join(' '),
@@ -30,7 +31,7 @@ export function dropped() {
       { title: 'Client', sort: 'clientId', cell: ({ clientId }) => clientId && clientLink(clientId) },
       { title: 'Topic', sort: 'topic', cell: ({ topic }) => topic && topicLink(topic) },
       { title: 'Reason', sort: 'reason', cell: ({ reason }) => reason },
-      { title: 'Messages', class: 'number', sort: 'count', cell: ({ count }) => number(count) },
+      { title: 'Count', class: 'number', sort: 'count', cell: ({ count }) => number(count) },
       { title: 'First', class: 'wide', sort: 'firstTs', cell: ({ firstTs }) => ago(firstTs) },
       { title: 'Last', class: 'wide', sort: 'lastTs', cell: ({ lastTs }) => ago(lastTs) },
     ],

@@ -51,7 +51,7 @@ function list() {
       { title: 'Type', class: 'wide', sort: 'type', cell: ({ type }) => type },
     ],
     empty: () => empty('There are no integrations',
-      h('p', 'An integration sends messages to another system, for example to an HTTP service. If that is away, ',
+      h('p', 'An integration sends messages to another system, for example to an HTTP service. While it is unavailable, ',
         'the messages wait.')),
   });
   return all;
@@ -109,7 +109,10 @@ function details(id) {
         ['Rejected', deadLetters]),
     ];
   });
-  return [main, h('h2', 'Rejected messages'), deadLetterList(path, main.refresh)];
+  return [
+    h('p.back', link(['integrations'], {}, 'Integrations')),
+    main, h('h2', 'Rejected messages'), deadLetterList(path, main.refresh),
+  ];
 }
 
 function deadLetterList(path, onDone) {

@@ -42,7 +42,7 @@ const finding = ({ tone, title, advice, path, query }) =>
   h(`li.${tone}`, icon(tone), h('div', h('strong', link(path, query, title)), advice && h('p', prose(advice))));
 
 const firstSteps = () => h('section.empty',
-  h('h2', 'No client has connected yet'),
+  h('h2', 'Connect a client'),
   h('p', 'Receive messages in one terminal:'),
   command(`mosquitto_sub ${brokerOptions()} -t 'test/#' -v`),
   h('p', 'Send one from another:'),

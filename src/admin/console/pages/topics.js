@@ -64,16 +64,23 @@ function follow({ topic }) {
   ])];
 }
 
+/** Integrations subscribe like clients. */
+function subscriberLink({ clientId }) {
+  const [prefix, id] = clientId.split('/');
+  return prefix === '$integration' && id ? link(['integrations', id], {}, 'Integration') : clientLink(clientId);
+}
+
 const subscriberList = (subscribers) => grid([
-  { title: 'Client', cell: ({ clientId }) => clientLink(clientId) },
+  { title: 'Client', cell: subscriberLink },
   { title: 'State', cell: ({ connected }) => (connected ? badge('ok', 'Connected') : badge('muted', 'Offline')) },
   { title: 'Topic filter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
-  { title: 'QoS', cell: ({ qos }) => qos },
-  { title: 'Receives', cell: ({ shared: isShared }) => (isShared ? 'its share of the messages' : 'all messages') },
+  { title: 'QoS', class: 'wide', cell: ({ qos }) => qos },
+  { title: 'Receives', class: 'wide', cell: ({ shared: isShared }) => (isShared ? 'its share of the messages' : 'all messages') },
 ], subscribers, ({ clientId, topicFilter }) => `${clientId} ${topicFilter}`);
 
-const drop = ({ reason, clientId, count: messages, lastTs }) => h('li.warning', icon('warning'), h('div',
-  h('strong', `${count(messages, 'message')}${clientId ? ` for ${clientId}` : ''}: ${reason}, `, ago(lastTs)),
+const drop = ({ reason, clientId, direction, count: messages, lastTs }) => h('li.warning', icon('warning'), h('div',
+  h('strong', count(messages, 'message'),
+    clientId && [direction === 'INBOUND' ? ' from ' : ' for ', clientLink(clientId)], `: ${reason}, `, ago(lastTs)),
   h('p', prose(DROP_REASONS[reason] ?? ''))));
 
 const subscriptions = () => table({
@@ -84,7 +91,7 @@ const subscriptions = () => table({
   filters: [['topicFilter', 'Part of the topic filter'], ['clientId', 'Client ID']],
   columns: [
     { title: 'Topic filter', sort: 'topicFilter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
-    { title: 'Client', sort: 'clientId', cell: ({ clientId }) => clientLink(clientId) },
+    { title: 'Client', sort: 'clientId', cell: subscriberLink },
     { title: 'QoS', class: 'number', sort: 'qos', cell: ({ qos }) => qos },
   ],
   empty: () => empty('There are no subscriptions', command(`mosquitto_sub ${brokerOptions()} -t 'test/#' -v`)),
@@ -96,10 +103,10 @@ function retained() {
     key: ({ topicName }) => topicName,
     order: 'topicName',
     ascending: true,
-    filters: [['textSearch', 'Part of the topic'], ['topicFilter', 'Topic filter, for example plant/+/state']],
+    filters: [['textSearch', 'Part of the topic'], ['topicFilter', 'Topic filter: plant/+/state']],
     columns: [
       { title: 'Topic', sort: 'topicName', cell: ({ topicName }) => topicLink(topicName) },
-      { title: 'Size', class: 'number', sort: 'payloadSize', cell: ({ payloadSize }) => bytes(payloadSize) },
+      { title: 'Size', class: 'number wide', sort: 'payloadSize', cell: ({ payloadSize }) => bytes(payloadSize) },
       { title: 'Received', sort: 'createdTime', cell: ({ createdTime }) => ago(createdTime) },
       { title: 'From', class: 'wide', cell: ({ publisher }) => clientLink(publisher) },
       { title: 'Actions', class: 'buttons', cell: ({ topicName }) => [
@@ -149,7 +156,7 @@ const shared = () => table({
     { title: 'Group', sort: 'shareName', cell: ({ shareName }) => h('span.id', shareName) },
     { title: 'Topic filter', sort: 'topicFilter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
     {
-      title: 'Waiting messages', class: 'number', sort: 'waitingMessages',
+      title: 'Waiting', class: 'number', sort: 'waitingMessages',
       cell: ({ waitingMessages }) => number(waitingMessages),
     },
     { title: 'Members', sort: 'members', cell: ({ members }) => memberList(members) },
