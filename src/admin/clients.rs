@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
+use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_security::ClientType;
 use sluice_server::session::{SessionError, SessionView, SubscriptionView};
 use sluice_storage::is_integration;
@@ -279,13 +280,22 @@ async fn session_page(
             ("subscriptionsCount", |view| SortKey::Number(view.subscriptions as u64)),
         ],
     )?;
+    let needs_count = link.sort_property.as_deref() == Some("subscriptionsCount");
     blocking(api, move |api| {
-        api.sessions.each_view(&mut |view| {
+        api.sessions.each_summary(&mut |mut view| {
             if pager.matches_search(&searched_texts(&view)) && matches(&view) {
+                if needs_count {
+                    view.subscriptions = api.sessions.subscriptions_count(&view.client_id);
+                }
                 pager.push(entry_name(&[view.client_id.as_str()]), view);
             }
         });
-        pager.finish().map(SessionBody::from)
+        pager.finish().map(|mut view| {
+            if let Some(complete) = api.sessions.view_blocking(&view.client_id) {
+                (view.subscriptions, view.lag) = (complete.subscriptions, complete.lag);
+            }
+            SessionBody::from(view)
+        })
     })
     .await
 }
@@ -296,7 +306,7 @@ async fn session_page(
 async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<SessionTotals>, ApiError> {
     let counted = blocking(api, move |api| {
         let (mut connected, mut total) = (0, 0);
-        api.sessions.each_view(&mut |view| {
+        api.sessions.each_summary(&mut |view| {
             connected += usize::from(view.connected);
             total += 1;
         });
@@ -382,25 +392,34 @@ async fn subscriptions(
     QueryParams(link): QueryParams<PageLink>,
     QueryParams(filters): QueryParams<SubscriptionFilters>,
 ) -> Result<Json<PageData<SubscriptionBody>>, ApiError> {
-    let mut pager = Pager::<SubscriptionView>::new(
+    let mut pager = Pager::<(ClientId, TopicFilter, u8)>::new(
         &link,
         &[
-            ("clientId", |view| SortKey::text(view.client_id.as_str())),
-            ("topicFilter", |view| SortKey::text(view.filter.as_str())),
-            ("qos", |view| SortKey::Number(u64::from(view.options.qos.bits()))),
+            ("clientId", |(client_id, ..)| SortKey::text(client_id.as_str())),
+            ("topicFilter", |(_, filter, _)| SortKey::text(filter.as_str())),
+            ("qos", |(.., qos)| SortKey::Number(u64::from(*qos))),
         ],
     )?;
-    let page = blocking(api, move |api| {
-        api.sessions.each_subscription(&mut |view| {
-            let (client_id, filter) = (view.client_id.as_str(), view.filter.as_str());
-            if pager.matches_search(&[client_id, filter])
-                && contains(client_id, filters.client_id.as_deref())
-                && contains(filter, filters.topic_filter.as_deref())
+    // Looking up the options of every subscription is slow.
+    let needs_qos = link.sort_property.as_deref() == Some("qos");
+    let by_client = TextSearch::new(filters.client_id.as_deref());
+    let by_filter = TextSearch::new(filters.topic_filter.as_deref());
+    let page = blocking(api, move |Api { sessions, .. }| {
+        sessions.each_subscription(&mut |client_id, filter| {
+            let texts = [client_id.as_str(), filter.as_str()];
+            if pager.matches_search(&texts)
+                && by_client.matches(&[texts[0]])
+                && by_filter.matches(&[texts[1]])
             {
-                pager.push(entry_name(&[client_id, filter]), view);
+                let view =
+                    if needs_qos { sessions.subscription(&client_id, &filter) } else { None };
+                let qos = view.map_or(0, |view| view.options.qos.bits());
+                pager.push(entry_name(&texts), (client_id, filter, qos));
             }
         });
-        pager.finish().map(SubscriptionBody::from)
+        pager.finish().filter_map(|(client_id, filter, _)| {
+            sessions.subscription(&client_id, &filter).map(SubscriptionBody::from)
+        })
     });
     Ok(Json(page.await?))
 }

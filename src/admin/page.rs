@@ -100,9 +100,14 @@ pub(super) struct PageData<T> {
 }
 
 impl<T> PageData<T> {
-    pub(super) fn map<U>(self, change: impl FnMut(T) -> U) -> PageData<U> {
+    pub(super) fn map<U>(self, mut change: impl FnMut(T) -> U) -> PageData<U> {
+        self.filter_map(|entry| Some(change(entry)))
+    }
+
+    /// `change` returns `None` for an entry that was deleted since the list was searched.
+    pub(super) fn filter_map<U>(self, change: impl FnMut(T) -> Option<U>) -> PageData<U> {
         PageData {
-            data: self.data.into_iter().map(change).collect(),
+            data: self.data.into_iter().filter_map(change).collect(),
             total_pages: self.total_pages,
             total_elements: self.total_elements,
             has_next: self.has_next,

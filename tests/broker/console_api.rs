@@ -320,6 +320,23 @@ fn topics_show_their_subscribers_and_rules() {
     check("PUBLISH", "a/#").refused(400);
 }
 
+/// Lists look up these values for all entries only if they are sorted by them.
+#[test]
+fn lists_can_be_sorted_by_subscriptions_and_qos() {
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let [mut a, mut b] = ["a", "B"].map(|id| Client::connect(&broker, &Connect::v5(id)));
+    a.subscribe("x", 1);
+    b.subscribe("y", 2);
+    b.subscribe("z", 0);
+    let sessions = operator.get("/api/v2/client-session?sortProperty=subscriptionsCount").ok();
+    assert_eq!(column(&sessions, "clientId"), ["a", "B"]);
+    let found = &operator.get("/api/v2/client-session?clientId=b").ok()["data"][0];
+    assert_eq!((&found["subscriptionsCount"], &found["lag"]), (&json!(2), &json!(0)));
+    let subscriptions = operator.get("/api/subscription/all?sortProperty=qos").ok();
+    assert_eq!(column(&subscriptions, "topicFilter"), ["z", "x", "y"]);
+}
+
 /// ADM-12: the details of a client show what its messages wait for: its acknowledgements, its
 /// network, or its next connection.
 #[test]

@@ -86,10 +86,16 @@ impl Sessions {
 
     /// Visits every session of the cluster, except those of integrations, in the order of the client
     /// ids. Needs a thread that may block, like [`Self::view_blocking`].
-    pub fn each_view(&self, visit: &mut dyn FnMut(SessionView)) {
+    ///
+    /// `subscriptions` is 0 and `lag` is `None`, because looking them up for every session is slow.
+    pub fn each_summary(&self, visit: &mut dyn FnMut(SessionView)) {
+        let summary = |client_id: ClientId| {
+            let read = |session: &Session| self.summary_of(&client_id, session);
+            let local = self.context.registry.read_blocking(&client_id, read);
+            local.or_else(|| self.remote_summary(&client_id))
+        };
         let clients = all_clients(|after, max| self.clients_after(after, max));
-        let clients = clients.filter(|id| !is_integration(id.as_str()));
-        clients.filter_map(|client_id| self.view_blocking(&client_id)).for_each(visit);
+        clients.filter(|id| !is_integration(id.as_str())).filter_map(summary).for_each(visit);
     }
 
     /// Like [`Self::view`], for a thread that may block.
@@ -107,13 +113,18 @@ impl Sessions {
         self.remote_view(&client_id)
     }
 
-    fn subscriptions_count(&self, client_id: &ClientId) -> usize {
+    pub fn subscriptions_count(&self, client_id: &ClientId) -> usize {
         let slot = self.context.slots.by_client(client_id.as_str());
         slot.map_or(0, |slot| self.context.subscriptions.count(slot.id()))
     }
 
     /// Returns the view of another node's session, from its row in the log.
     fn remote_view(&self, client_id: &ClientId) -> Option<SessionView> {
+        let summary = self.remote_summary(client_id)?;
+        Some(SessionView { subscriptions: self.subscriptions_count(client_id), ..summary })
+    }
+
+    fn remote_summary(&self, client_id: &ClientId) -> Option<SessionView> {
         let directory = self.context.directory.as_ref()?;
         let row = directory.get(client_id)?;
         let connected = directory.is_connected_elsewhere(&row);
@@ -136,7 +147,7 @@ impl Sessions {
             disconnected_ms: row.offline_since_ms,
             address: online.and_then(|client| client.address).map(|at| at.to_string()),
             keep_alive_s: online.map(|client| u64::from(client.keep_alive_s)),
-            subscriptions: self.subscriptions_count(client_id),
+            subscriptions: 0,
             client_type: if is_application { ClientType::Application } else { ClientType::Device },
             lag: None,
             username: client.and_then(|client| client.username.clone()),
@@ -147,16 +158,25 @@ impl Sessions {
 
     fn view_of(&self, client_id: &ClientId, session: &Session) -> SessionView {
         let conn = session.conn.as_deref();
+        // In a cluster, the queues of offline DEVICE clients are not open.
+        let knows_depth =
+            conn.is_some() || session.application.is_some() || self.context.directory.is_none();
+        let depth = || self.context.queues.depth(&session.queue(client_id));
+        SessionView {
+            subscriptions: self.subscriptions_count(client_id),
+            lag: conn.and_then(Conn::messages_in_memory).or_else(|| knows_depth.then(depth)),
+            ..self.summary_of(client_id, session)
+        }
+    }
+
+    fn summary_of(&self, client_id: &ClientId, session: &Session) -> SessionView {
+        let conn = session.conn.as_deref();
         let grant = session.grant.as_deref();
         let client_type = match (session.expiry_s > 0, session.application.is_some()) {
             (_, true) => ClientType::Application,
             (true, false) => ClientType::Device,
             (false, false) => grant.map_or_else(ClientType::default, Grant::client_type),
         };
-        // In a cluster, the queues of offline DEVICE clients are not open.
-        let knows_depth =
-            conn.is_some() || session.application.is_some() || self.context.directory.is_none();
-        let depth = || self.context.queues.depth(&session.queue(client_id));
         SessionView {
             client_id: client_id.clone(),
             session_id: session.epoch,
@@ -170,9 +190,9 @@ impl Sessions {
             disconnected_ms: session.offline_since_ms.map(clock::to_wall),
             address: conn.and_then(|conn| conn.peer.address).map(|at| at.ip().to_string()),
             keep_alive_s: conn.map(|conn| conn.keep_alive_s()),
-            subscriptions: self.subscriptions_count(client_id),
+            subscriptions: 0,
             client_type,
-            lag: conn.and_then(Conn::messages_in_memory).or_else(|| knows_depth.then(depth)),
+            lag: None,
             username: grant.and_then(|grant| grant.username()).map(str::to_owned),
             provider: grant.map(|grant| grant.provider().to_owned()),
             owner: session.owner.clone(),
@@ -192,10 +212,30 @@ impl Sessions {
         subscriptions.filters(slot.id()).into_iter().filter_map(view).collect()
     }
 
-    /// Visits every subscription, grouped by client.
-    pub fn each_subscription(&self, visit: &mut dyn FnMut(SubscriptionView)) {
-        let clients = all_clients(|after, max| self.clients_after(after, max));
-        clients.flat_map(|client_id| self.subscriptions(client_id.as_str())).for_each(visit);
+    /// Returns the subscription of a client with exactly this filter.
+    pub fn subscription(
+        &self,
+        client_id: &ClientId,
+        filter: &TopicFilter,
+    ) -> Option<SubscriptionView> {
+        let slot = self.context.slots.by_client(client_id.as_str())?;
+        let options = self.context.subscriptions.get(slot.id(), filter)?.options;
+        let connected = slot.is_connected() || slot.is_connected_remotely();
+        Some(SubscriptionView {
+            client_id: client_id.clone(),
+            filter: filter.clone(),
+            options,
+            connected,
+        })
+    }
+
+    /// Visits the client and the filter of every subscription.
+    pub fn each_subscription(&self, visit: &mut dyn FnMut(ClientId, TopicFilter)) {
+        self.context.slots.each(|slot| {
+            for filter in self.context.subscriptions.filters(slot.id()) {
+                visit(slot.client_id().clone(), filter);
+            }
+        });
     }
 
     /// Ends the client's connection with 0x98. Fails if the client is not connected, or has another
