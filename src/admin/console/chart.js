@@ -32,6 +32,7 @@ function line(values, top) {
  * The pointer shows the values of one moment, in all charts of the page.
  */
 class TimeChart extends HTMLElement {
+  /** The position of the pointer, from 0 (left) to 1. */
   static pointed = null;
   #model;
 
@@ -44,8 +45,8 @@ class TimeChart extends HTMLElement {
     this.draw();
   }
 
-  static point(index) {
-    TimeChart.pointed = index;
+  static point(position) {
+    TimeChart.pointed = position;
     document.querySelectorAll('time-chart').forEach((chart) => chart.draw());
   }
 
@@ -53,17 +54,17 @@ class TimeChart extends HTMLElement {
     const { title, from, stepMs, series, format, least = 1 } = this.#model;
     const length = series[0].values.length;
     const latest = series[0].values.findLastIndex((value) => value !== null);
-    const shown = TimeChart.pointed ?? latest;
+    const shown = TimeChart.pointed === null ? latest : Math.round(TimeChart.pointed * (length - 1));
     const top = ceiling(Math.max(least, ...series.flatMap(({ values }) => values)));
     const momentOf = (index) => from + index * stepMs;
     const tick = (part) => {
       const at = momentOf((part * (length - 1)) / (LABELS - 1));
+      if (length * stepMs < LABELS * 60_000) return time(at);
       return length * stepMs > 2 * DAY_MS ? date(at).slice(5) : minute(at);
     };
     const onpointermove = ({ currentTarget, clientX }) => {
       const { left, width } = currentTarget.getBoundingClientRect();
-      const index = Math.round(((clientX - left) / width) * (length - 1));
-      TimeChart.point(Math.min(Math.max(index, 0), length - 1));
+      TimeChart.point(Math.min(Math.max((clientX - left) / width, 0), 1));
     };
     render(this,
       h('header',

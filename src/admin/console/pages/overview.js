@@ -9,6 +9,7 @@ import { address } from '../router.js';
 import { brokerOptions, command, icon, link, lookup, prose } from '../ui.js';
 
 const PERIODS = { 900: '15 minutes', 3600: '1 hour', 86_400: '1 day', 604_800: '1 week' };
+const FEWEST_VALUES = 12;
 
 export function overview({ query: { period = 900 } }) {
   const load = async () => {
@@ -50,9 +51,12 @@ const firstSteps = () => h('section.empty',
   h('p', 'If the client is refused, ', link(['access'], {}, 'create credentials'), ' for it.'));
 
 function charts({ from, stepMs, series }) {
+  // After a start of the node, most of the period has no values.
+  const first = series.connections.findIndex((value) => value !== null);
+  const start = Math.max(0, Math.min(first, series.connections.length - FEWEST_VALUES));
   const one = (title, format, least, ...lines) => chart({
-    title, format, least, from, stepMs,
-    series: lines.map(([values, tone, name]) => ({ values, tone, name })),
+    title, format, least, stepMs, from: from + start * stepMs,
+    series: lines.map(([values, tone, name]) => ({ values: values.slice(start), tone, name })),
   });
   return h('div.charts',
     one('Messages per second', number, 10, [series.messagesIn, 'first', 'in'], [series.messagesOut, 'second', 'out']),
