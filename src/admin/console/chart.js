@@ -12,12 +12,12 @@ function ceiling(value) {
   return [1, 2, 5, 10].map((step) => step * magnitude).find((step) => step >= value);
 }
 
-/** Missing values leave a gap. */
+/** Missing values leave a gap. A single one does not: it only means that a measurement was late. */
 function line(values, top) {
   const points = values.map((value, index) => {
     if (value === null) return '';
     const y = (100 - (value / top) * 100).toFixed(1);
-    const starts = index === 0 || values[index - 1] === null;
+    const starts = (values[index - 1] ?? values[index - 2] ?? null) === null;
     // A single point is visible as a line to itself.
     return starts ? `M${index} ${y}L${index} ${y}` : `L${index} ${y}`;
   });

@@ -23,7 +23,7 @@ const TONES = { CONNECTED: 'ok', REFUSED: 'error', MESSAGES_DROPPED: 'warning' }
 function sentence({ type, address, nodeId, username, reason, topic, count: messages }) {
   const from = [address && `from ${address}`, username && `as ${username}`].filter(Boolean).join(' ');
   switch (type) {
-    case 'CONNECTED': return `${from} to node ${nodeId}`;
+    case 'CONNECTED': return `${from} to ${nodeId}`;
     case 'REFUSED': return `${reason}, ${from}`;
     case 'MESSAGES_DROPPED': return `${count(messages, 'message')}${topic && ` of ${topic}`}: ${reason}`;
     default: return reason;

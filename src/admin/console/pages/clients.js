@@ -140,9 +140,9 @@ const rate = (windows) => windows.split(',').map((window) => {
 function properties(session) {
   const expiry = session.sessionExpiryInterval === NEVER_EXPIRES
     ? 'Kept until it is ended'
-    : `Kept for ${duration(session.sessionExpiryInterval * 1000)} after the client disconnects`;
+    : `Kept for ${duration(session.sessionExpiryInterval * 1000)} offline`;
   return [
-    ['User', session.username ?? 'anonymous'],
+    ['User', session.username ?? session.owner ?? 'anonymous'],
     ['Authenticated by', PROVIDERS[session.authProvider] ?? session.authProvider],
     ['Protocol', PROTOCOLS[session.mqttVersion]],
     ['Keep alive', session.keepAliveSeconds && duration(session.keepAliveSeconds * 1000)],

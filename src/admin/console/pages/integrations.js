@@ -135,6 +135,7 @@ function deadLetterList(path, onDone) {
     path: `${path}/dead-letters`,
     key: ({ number: key }) => key,
     order: 'rejectedTime',
+    refresh: 5,
     filters: [['textSearch', 'Reason, topic or client']],
     actions: [action('Send all again', () => send({})), action('Delete all', forgetAll)],
     columns: [
