@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use sluice_limits::LISTS_AT_ONCE;
@@ -20,7 +21,7 @@ use super::{
     Api, access_check, api_explorer, auth, authentication_providers, backup, blocked_clients,
     certificates, client_details, clients, console, credential_import, credentials,
     dropped_messages, history, integrations, license, log_level, messages, nodes, overview,
-    retained, settings, shares, topics,
+    retained, settings, shares, storage, topics,
 };
 
 /// Limits how many lists are created at the same time.
@@ -28,6 +29,12 @@ static LISTS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
 
 /// The path of the OpenAPI document.
 const OPENAPI_PATH: &str = "/v3/api-docs";
+
+/// Scripts and styles only from this server, and no other site may show the console in a frame. So
+/// HTML in a client id or a payload can do nothing, even if a page showed it by mistake.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self' data:; connect-src 'self'; form-action 'self'; base-uri 'none'; \
+    frame-ancestors 'none'";
 
 pub(super) fn router(api: Api) -> Router {
     let (router, mut document) = documented_routes().split_for_parts();
@@ -41,6 +48,20 @@ pub(super) fn router(api: Api) -> Router {
         .merge(api_explorer::router())
         .merge(console::router())
         .fallback(unknown_path)
+        .layer(map_response(add_security_headers))
+}
+
+/// All responses need them, because every page of this server can read the token of the console.
+async fn add_security_headers(mut response: Response) -> Response {
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    response
 }
 
 /// Adds the parts that OpenAPI requires and the handlers do not define: a description of every
@@ -91,6 +112,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(dropped_messages::routes())
         .merge(license::routes())
         .merge(overview::routes())
+        .merge(storage::routes())
         .merge(nodes::routes())
         .merge(access_check::routes())
         .merge(history::routes())

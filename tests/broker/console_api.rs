@@ -1,13 +1,16 @@
 //! The REST endpoints behind the web console: history, load, messages, topics and settings.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde_json::{Value, json};
 
 use crate::authentication::refused;
 use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Client, Connect, Level, prop};
+use crate::support::{Client, Connect, Level, TIMEOUT, prop};
 
 /// A field of all entries of a list.
 fn column<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
@@ -76,6 +79,11 @@ fn the_audit_log_shows_who_changed_what() {
     let id = operator.credential("pumps", &json!({ "userName": "u", "password": "secret-pw" }));
     operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
     operator.delete("/api/client-session/remove?clientId=unknown").refused(404);
+    operator.delete("/api/dropped-messages").ok();
+    operator.delete("/api/unauthorized/client").ok();
+    operator.post("/api/mqtt/publish", &json!({ "topic": "t", "payload": "m", "retain": true }));
+    let passwords = json!({ "currentPassword": "p", "newPassword": "secret-pw" });
+    operator.post("/api/auth/changePassword", &passwords).ok();
     let changes = |operator: &Operator| {
         let log = operator.get("/api/audit-log").ok();
         assert!(!log.to_string().contains("secret-pw"), "{log}");
@@ -86,6 +94,10 @@ fn the_audit_log_shows_who_changed_what() {
         rows.iter().map(|row| text(row).join(": ")).collect::<Vec<String>>()
     };
     let expected = [
+        "second: password changed: second",
+        "second: retained message published: t",
+        "second: unauthorized clients cleared: ",
+        "second: dropped messages cleared: ",
         "second: credential deleted: pumps",
         "second: credential saved: pumps",
         "admin: account saved: second (Administrator)",
@@ -121,7 +133,9 @@ fn the_overview_and_the_time_series_show_the_load() {
         client.take();
         overview = operator.get("/api/overview").ok();
         let series = operator.get("/api/timeseries?period=60").ok();
-        ["connections", "messagesIn", "messagesOut"].iter().all(|name| is_measured(&series, name))
+        ["connections", "messagesIn", "messagesOut", "storageLatencyMs"]
+            .iter()
+            .all(|name| is_measured(&series, name))
             && counts(&overview) == [Some(1); 4]
             && overview["totals"]["messagesInPerSecond"].as_f64() > Some(0.0)
     });
@@ -130,6 +144,27 @@ fn the_overview_and_the_time_series_show_the_load() {
     assert_eq!(state, (&json!("UP"), &json!(env!("CARGO_PKG_VERSION"))));
     operator.get("/api/timeseries?period=604800").ok();
     operator.get("/api/timeseries?period=x").refused(400);
+    let storage = operator.get("/api/storage").ok();
+    assert!(storage["usedBytes"].as_u64() > Some(0), "{storage}");
+}
+
+/// ADM-3: a script can follow the load without polling.
+#[test]
+fn metrics_are_available_as_a_stream() {
+    let broker = operator::start().start();
+    Operator::anonymous(&broker).get("/api/live/metrics").refused(401);
+    let token = Operator::login(&broker).token.unwrap();
+    let mut stream = TcpStream::connect(broker.http_address()).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    write!(stream, "GET /api/live/metrics HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n")
+        .unwrap();
+    let mut sessions = BufReader::new(stream).lines().filter_map(|line| {
+        let event: Value = serde_json::from_str(line.unwrap().strip_prefix("data:")?).unwrap();
+        event["totals"]["sessions"].as_u64()
+    });
+    assert_eq!(sessions.next(), Some(0));
+    let _client = Client::connect(&broker, &Connect::v5("client"));
+    assert!(sessions.take(5).any(|count| count == 1));
 }
 
 /// ADM-4: an administrator can publish messages with all properties. The response says whether a
@@ -199,6 +234,46 @@ fn live_messages_end_with_the_account() {
     assert!(stream.join().unwrap().contains("text/event-stream"));
 }
 
+/// ADM-4: a stream does not extend a login.
+#[test]
+fn live_messages_end_with_the_token() {
+    let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
+    let mut operator = Operator::login(&broker);
+    // The broker's own tokens are valid for at least a minute.
+    let secret = b"secret".repeat(12);
+    let (token, key) = (operator.token.take().unwrap(), DecodingKey::from_secret(&secret).unwrap());
+    let decoded = jsonwebtoken::decode::<Value>(&token, &key, &Validation::new(Algorithm::HS512));
+    let (mut claims, key) = (decoded.unwrap().claims, EncodingKey::from_secret(&secret).unwrap());
+    let stream = thread::spawn(move || {
+        // On a busy machine, a token can expire before the request arrives.
+        (1..5).any(|seconds| {
+            claims["exp"] = (jsonwebtoken::get_current_timestamp() + seconds).into();
+            operator.token =
+                jsonwebtoken::encode(&Header::new(Algorithm::HS512), &claims, &key).ok();
+            operator.get("/api/live/messages").status == 200
+        })
+    });
+    broker.eventually("the stream ends", |_| stream.is_finished());
+    assert!(stream.join().unwrap());
+}
+
+/// ADM-10: other sites cannot embed a page or use a login, and browsers store no data of the API.
+#[test]
+fn all_responses_have_security_headers() {
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let login = json!({ "username": "admin", "password": PASSWORD });
+    let login = operator.post("/api/auth/login", &login).text;
+    assert!(login.contains("cache-control: no-store") && !login.contains("set-cookie"), "{login}");
+    for path in ["/", "/swagger-ui/", "/api/overview", "/api/unknown"] {
+        let text = operator.get(path).text;
+        for expected in ["script-src 'self';", "frame-ancestors 'none'", "nosniff"] {
+            assert!(text.contains(expected), "{path}: {text}");
+        }
+        assert!(!text.contains("access-control-allow"), "{path}: {text}");
+    }
+}
+
 /// ADM-5: lists the subscriptions that receive a topic, and explains which rule allows or denies
 /// it.
 #[test]
@@ -243,6 +318,23 @@ fn topics_show_their_subscribers_and_rules() {
         assert_eq!(code < 0x80, allowed, "{operation} {topic}: the broker responds with {code:#x}");
     }
     check("PUBLISH", "a/#").refused(400);
+}
+
+/// Lists look up these values for all entries only if they are sorted by them.
+#[test]
+fn lists_can_be_sorted_by_subscriptions_and_qos() {
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let [mut a, mut b] = ["a", "B"].map(|id| Client::connect(&broker, &Connect::v5(id)));
+    a.subscribe("x", 1);
+    b.subscribe("y", 2);
+    b.subscribe("z", 0);
+    let sessions = operator.get("/api/v2/client-session?sortProperty=subscriptionsCount").ok();
+    assert_eq!(column(&sessions, "clientId"), ["a", "B"]);
+    let found = &operator.get("/api/v2/client-session?clientId=b").ok()["data"][0];
+    assert_eq!((&found["subscriptionsCount"], &found["lag"]), (&json!(2), &json!(0)));
+    let subscriptions = operator.get("/api/subscription/all?sortProperty=qos").ok();
+    assert_eq!(column(&subscriptions, "topicFilter"), ["z", "x", "y"]);
 }
 
 /// ADM-12: the details of a client show what its messages wait for: its acknowledgements, its

@@ -23,7 +23,7 @@ const TONES = { CONNECTED: 'ok', REFUSED: 'error', MESSAGES_DROPPED: 'warning' }
 function sentence({ type, address, nodeId, username, reason, topic, count: messages }) {
   const from = [address && `from ${address}`, username && `as ${username}`].filter(Boolean).join(' ');
   switch (type) {
-    case 'CONNECTED': return `${from} to node ${nodeId}`;
+    case 'CONNECTED': return `${from} to ${nodeId}`;
     case 'REFUSED': return `${reason}, ${from}`;
     case 'MESSAGES_DROPPED': return `${count(messages, 'message')}${topic && ` of ${topic}`}: ${reason}`;
     default: return reason;
@@ -43,8 +43,8 @@ function row(event, hasClient) {
 
 /** Dropped messages have a list of their own, with one row for each topic and reason. */
 async function droppedMessages(clientId) {
-  const { data } = await get('dropped-messages', { clientId, sortProperty: 'lastTs', pageSize: PAGE_SIZE });
-  return data.filter((row) => row.clientId === clientId).map((row) => ({
+  const { data } = await get('dropped-messages', { clientId, exact: true, sortProperty: 'lastTs', pageSize: PAGE_SIZE });
+  return data.map((row) => ({
     ...row, id: `${row.reason} ${row.topic} ${row.direction}`, type: 'MESSAGES_DROPPED', time: row.lastTs,
   }));
 }
@@ -73,7 +73,7 @@ export function timeline(query, empty) {
     until = time;
     area.refresh();
   };
-  const area = live(10, () => load(query, before, until), ({ data, next, since }) => {
+  const area = live(5, () => load(query, before, until), ({ data, next, since }) => {
     if (!data.length && !before) return empty();
     const days = Map.groupBy(data, (event) => date(event.time));
     return [

@@ -70,7 +70,7 @@ function client(clientId, { type }) {
     ]);
     return { session, delivery, lastEnd };
   };
-  const details = live(10, load, ({ session, delivery, lastEnd }) => [
+  const details = live(5, load, ({ session, delivery, lastEnd }) => [
     summary(session, lastEnd),
     h('div.actions',
       session && isConnected(session) && action('Disconnect', () => disconnect(clientId, details.refresh)),
@@ -98,11 +98,11 @@ function summary(session, lastEnd) {
   const cause = lastEnd && h('p', `Last disconnected ${duration(Date.now() - lastEnd.time)} ago: `,
     h('strong', lastEnd.reason), '. ', advice && prose(advice));
   if (!session) {
-    return h('div.summary', h('p', badge('muted', 'No session'), ' The timeline shows if it tried to connect.'), cause);
+    return h('div.summary', h('p', badge('muted', 'No session'), ' – the timeline shows if it tried to connect.'), cause);
   }
   const where = isConnected(session)
     ? ` for ${duration(Date.now() - session.connectedAt)} to node ${session.nodeId}, from ${session.clientIpAdr}`
-    : ' Messages wait until the client connects again.';
+    : ' – messages wait until the client connects again.';
   return h('div.summary', h('p', stateOf(session), where), cause);
 }
 
@@ -140,9 +140,9 @@ const rate = (windows) => windows.split(',').map((window) => {
 function properties(session) {
   const expiry = session.sessionExpiryInterval === NEVER_EXPIRES
     ? 'Kept until it is ended'
-    : `Kept for ${duration(session.sessionExpiryInterval * 1000)} after the client disconnects`;
+    : `Kept for ${duration(session.sessionExpiryInterval * 1000)} offline`;
   return [
-    ['User', session.username ?? 'anonymous'],
+    ['User', session.username ?? session.owner ?? 'anonymous'],
     ['Authenticated by', PROVIDERS[session.authProvider] ?? session.authProvider],
     ['Protocol', PROTOCOLS[session.mqttVersion]],
     ['Keep alive', session.keepAliveSeconds && duration(session.keepAliveSeconds * 1000)],

@@ -51,7 +51,7 @@ function list() {
       { title: 'Type', class: 'wide', sort: 'type', cell: ({ type }) => type },
     ],
     empty: () => empty('There are no integrations',
-      h('p', 'An integration sends messages to another system, for example to an HTTP service. If that is away, ',
+      h('p', 'An integration sends messages to another system, for example to an HTTP service. While it is unavailable, ',
         'the messages wait.')),
   });
   return all;
@@ -109,7 +109,10 @@ function details(id) {
         ['Rejected', deadLetters]),
     ];
   });
-  return [main, h('h2', 'Rejected messages'), deadLetterList(path, main.refresh)];
+  return [
+    h('p.back', link(['integrations'], {}, 'Integrations')),
+    main, h('h2', 'Rejected messages'), deadLetterList(path, main.refresh),
+  ];
 }
 
 function deadLetterList(path, onDone) {
@@ -121,12 +124,20 @@ function deadLetterList(path, onDone) {
   };
   const send = (query) => done('POST', '/send', query, 'sent');
   const forget = (query) => done('DELETE', '', query, 'deleted');
+  const forgetAll = () => ask({
+    title: 'Delete all rejected messages?',
+    content: h('p', 'The target does not receive them. This cannot be undone.'),
+    submit: 'Delete all',
+    danger: true,
+    run: () => forget({}),
+  });
   const letters = table({
     path: `${path}/dead-letters`,
     key: ({ number: key }) => key,
     order: 'rejectedTime',
+    refresh: 5,
     filters: [['textSearch', 'Reason, topic or client']],
-    actions: [action('Send all again', () => send({})), action('Delete all', () => forget({}))],
+    actions: [action('Send all again', () => send({})), action('Delete all', forgetAll)],
     columns: [
       { title: 'Time', cell: ({ rejectedTime }) => ago(rejectedTime) },
       { title: 'Reason', cell: ({ reason }) => reason },

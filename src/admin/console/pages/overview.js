@@ -9,6 +9,7 @@ import { address } from '../router.js';
 import { brokerOptions, command, icon, link, lookup, prose } from '../ui.js';
 
 const PERIODS = { 900: '15 minutes', 3600: '1 hour', 86_400: '1 day', 604_800: '1 week' };
+const FEWEST_VALUES = 12;
 
 export function overview({ query: { period = 900 } }) {
   const load = async () => {
@@ -31,7 +32,7 @@ export function overview({ query: { period = 900 } }) {
           href: address(['overview'], { period: seconds }), 'aria-current': seconds === String(period) && 'true',
         }, name)))),
       charts(history)),
-    h('section', h('h2', state.nodes.length > 1 ? 'Nodes' : 'Node'), nodeTable(state.nodes)),
+    h('section', h('h2', state.nodes.length > 1 ? 'Nodes' : 'Node'), nodeTable(state)),
   ]);
 }
 
@@ -42,7 +43,7 @@ const finding = ({ tone, title, advice, path, query }) =>
   h(`li.${tone}`, icon(tone), h('div', h('strong', link(path, query, title)), advice && h('p', prose(advice))));
 
 const firstSteps = () => h('section.empty',
-  h('h2', 'No client has connected yet'),
+  h('h2', 'Connect a client'),
   h('p', 'Receive messages in one terminal:'),
   command(`mosquitto_sub ${brokerOptions()} -t 'test/#' -v`),
   h('p', 'Send one from another:'),
@@ -50,14 +51,18 @@ const firstSteps = () => h('section.empty',
   h('p', 'If the client is refused, ', link(['access'], {}, 'create credentials'), ' for it.'));
 
 function charts({ from, stepMs, series }) {
+  // After a start of the node, most of the period has no values.
+  const first = series.connections.findIndex((value) => value !== null);
+  const start = Math.max(0, Math.min(first, series.connections.length - FEWEST_VALUES));
   const one = (title, format, least, ...lines) => chart({
-    title, format, least, from, stepMs,
-    series: lines.map(([values, tone, name]) => ({ values, tone, name })),
+    title, format, least, stepMs, from: from + start * stepMs,
+    series: lines.map(([values, tone, name]) => ({ values: values.slice(start), tone, name })),
   });
   return h('div.charts',
     one('Messages per second', number, 10, [series.messagesIn, 'first', 'in'], [series.messagesOut, 'second', 'out']),
     one('Dropped per second', number, 10, [series.messagesDropped, 'bad']),
     one('Connected clients', number, 10, [series.connections, 'first']),
     one('Bytes per second', bytes, 1000, [series.bytesIn, 'first', 'in'], [series.bytesOut, 'second', 'out']),
-    one('Deliveries late by', milliseconds, 100, [series.logLagMs, 'first']));
+    one('Storage latency', milliseconds, 5, [series.storageLatencyMs, 'first']),
+    one('Routing lag', milliseconds, 100, [series.logLagMs, 'first']));
 }

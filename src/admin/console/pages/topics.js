@@ -5,7 +5,7 @@ import { h } from '../dom.js';
 import { bytes, count, number } from '../format.js';
 import { live } from '../live.js';
 import { decode, payload } from '../payload.js';
-import { address } from '../router.js';
+import { address, choose } from '../router.js';
 import { grid, table } from '../table.js';
 import {
   action, ago, badge, brokerOptions, button, clientLink, command, empty, facts, heading, icon, link, lookup,
@@ -24,7 +24,7 @@ export function topics({ path, query }) {
       [['topics', 'retained'], 'Retained messages'],
       [['topics', 'shared'], 'Shared subscriptions'],
     ]),
-    (parts[path[1]] ?? follow)(query),
+    (choose(parts, path[1]) ?? follow)(query),
   ].flat();
 }
 
@@ -39,9 +39,9 @@ function follow({ topic }) {
     const [subscribers, retainedOnes, drops] = await Promise.all([
       get('topics/subscribers', { topic, limit: SHOWN }),
       get('retained-msg', { topicFilter: topic, pageSize: 1 }),
-      get('dropped-messages', { topic, sortProperty: 'lastTs', pageSize: SHOWN }),
+      get('dropped-messages', { topic, exact: true, sortProperty: 'lastTs', pageSize: SHOWN }),
     ]);
-    return { subscribers, message: retainedOnes.data[0], drops: drops.data.filter((row) => row.topic === topic) };
+    return { subscribers, message: retainedOnes.data[0], drops: drops.data };
   };
   return [search, live(5, load, ({ subscribers, message, drops }) => [
     h('section',
@@ -64,16 +64,23 @@ function follow({ topic }) {
   ])];
 }
 
+/** Integrations subscribe like clients. */
+function subscriberLink({ clientId }) {
+  const [prefix, id] = clientId.split('/');
+  return prefix === '$integration' && id ? link(['integrations', id], {}, 'Integration') : clientLink(clientId);
+}
+
 const subscriberList = (subscribers) => grid([
-  { title: 'Client', cell: ({ clientId }) => clientLink(clientId) },
+  { title: 'Client', cell: subscriberLink },
   { title: 'State', cell: ({ connected }) => (connected ? badge('ok', 'Connected') : badge('muted', 'Offline')) },
   { title: 'Topic filter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
-  { title: 'QoS', cell: ({ qos }) => qos },
-  { title: 'Receives', cell: ({ shared: isShared }) => (isShared ? 'its share of the messages' : 'all messages') },
+  { title: 'QoS', class: 'wide', cell: ({ qos }) => qos },
+  { title: 'Receives', class: 'wide', cell: ({ shared: isShared }) => (isShared ? 'its share of the messages' : 'all messages') },
 ], subscribers, ({ clientId, topicFilter }) => `${clientId} ${topicFilter}`);
 
-const drop = ({ reason, clientId, count: messages, lastTs }) => h('li.warning', icon('warning'), h('div',
-  h('strong', `${count(messages, 'message')}${clientId ? ` for ${clientId}` : ''}: ${reason}, `, ago(lastTs)),
+const drop = ({ reason, clientId, direction, count: messages, lastTs }) => h('li.warning', icon('warning'), h('div',
+  h('strong', count(messages, 'message'),
+    clientId && [direction === 'INBOUND' ? ' from ' : ' for ', clientLink(clientId)], `: ${reason}, `, ago(lastTs)),
   h('p', prose(DROP_REASONS[reason] ?? ''))));
 
 const subscriptions = () => table({
@@ -84,7 +91,7 @@ const subscriptions = () => table({
   filters: [['topicFilter', 'Part of the topic filter'], ['clientId', 'Client ID']],
   columns: [
     { title: 'Topic filter', sort: 'topicFilter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
-    { title: 'Client', sort: 'clientId', cell: ({ clientId }) => clientLink(clientId) },
+    { title: 'Client', sort: 'clientId', cell: subscriberLink },
     { title: 'QoS', class: 'number', sort: 'qos', cell: ({ qos }) => qos },
   ],
   empty: () => empty('There are no subscriptions', command(`mosquitto_sub ${brokerOptions()} -t 'test/#' -v`)),
@@ -96,10 +103,10 @@ function retained() {
     key: ({ topicName }) => topicName,
     order: 'topicName',
     ascending: true,
-    filters: [['textSearch', 'Part of the topic'], ['topicFilter', 'Topic filter, for example plant/+/state']],
+    filters: [['textSearch', 'Part of the topic'], ['topicFilter', 'Topic filter: plant/+/state']],
     columns: [
       { title: 'Topic', sort: 'topicName', cell: ({ topicName }) => topicLink(topicName) },
-      { title: 'Size', class: 'number', sort: 'payloadSize', cell: ({ payloadSize }) => bytes(payloadSize) },
+      { title: 'Size', class: 'number wide', sort: 'payloadSize', cell: ({ payloadSize }) => bytes(payloadSize) },
       { title: 'Received', sort: 'createdTime', cell: ({ createdTime }) => ago(createdTime) },
       { title: 'From', class: 'wide', cell: ({ publisher }) => clientLink(publisher) },
       { title: 'Actions', class: 'buttons', cell: ({ topicName }) => [
@@ -149,7 +156,7 @@ const shared = () => table({
     { title: 'Group', sort: 'shareName', cell: ({ shareName }) => h('span.id', shareName) },
     { title: 'Topic filter', sort: 'topicFilter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
     {
-      title: 'Waiting messages', class: 'number', sort: 'waitingMessages',
+      title: 'Waiting', class: 'number', sort: 'waitingMessages',
       cell: ({ waitingMessages }) => number(waitingMessages),
     },
     { title: 'Members', sort: 'members', cell: ({ members }) => memberList(members) },
