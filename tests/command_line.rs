@@ -68,6 +68,16 @@ fn all_configuration_errors_are_reported_with_exit_code_2() {
     }
 }
 
+/// The account exists afterwards, so the next start does not generate another password.
+#[test]
+fn a_first_start_that_fails_shows_the_generated_password() {
+    let folder = tempfile::tempdir().unwrap();
+    let (code, out, err) =
+        run(sluice(folder.path()).env("SECURITY_CREDENTIALS_FILE", "missing.yml"));
+    assert!(code == 1 && err.contains("missing.yml"), "{err}");
+    assert!(out.contains("\n  password "), "{out}");
+}
+
 /// Otherwise, `LISTENER_TCP_BIND_PROT=1884` would have no effect.
 #[test]
 fn a_misspelled_environment_variable_is_an_error() {

@@ -23,9 +23,7 @@ pub(super) async fn prepare(
     {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    if let Some(administrator) = node.security().prepare().await? {
-        print_password(&administrator);
-    }
+    node.security().prepare(print_password).await?;
     log_anonymous_access(config, node.security().authenticates());
     Ok(())
 }

@@ -406,20 +406,19 @@ impl Security {
     }
 
     /// Creates what is needed before the first login: the signing key and an administrator. Then
-    /// loads the credentials file. Returns the administrator if its account was created now.
-    pub async fn prepare(&self) -> Result<Option<FirstAdministrator>, super::SecurityError> {
+    /// loads the credentials file. Calls `show` if it generates the password of the administrator.
+    pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), super::SecurityError> {
         let security_error = |error: ManageError| super::SecurityError(error.to_string());
         if self.config.accounts.signing_key.is_none() && !self.accounts.has_key() {
             self.store(vec![signing_key_row(&random::<64>())]).await.map_err(security_error)?;
         }
-        let created = self.first_administrator().await.map_err(security_error)?;
-        self.load_credentials_file().await?;
-        Ok(created)
+        self.first_administrator(show).await.map_err(security_error)?;
+        self.load_credentials_file().await
     }
 
     /// If the operator configures a password, it is set at every start. This also restores access
     /// if the password was lost.
-    async fn first_administrator(&self) -> Result<Option<FirstAdministrator>, ManageError> {
+    async fn first_administrator(&self, show: fn(&FirstAdministrator)) -> Result<(), ManageError> {
         let accounts = &self.config.accounts;
         let username = accounts.username.to_string();
         let role = Role::Administrator;
@@ -437,14 +436,16 @@ impl Security {
                     "set the configured password of the administrator"
                 );
             }
-            return Ok(None);
+            return Ok(());
         }
         if self.has_administrator() {
-            return Ok(None);
+            return Ok(());
         }
-        let password = generate_password();
-        self.put_account(None, &username, &password, role).await?;
-        Ok(Some(FirstAdministrator { username, password }))
+        let administrator = FirstAdministrator { username, password: generate_password() };
+        // Shown first, because a write that times out can still create the account.
+        show(&administrator);
+        self.put_account(None, &administrator.username, &administrator.password, role).await?;
+        Ok(())
     }
 
     pub fn has_administrator(&self) -> bool {
