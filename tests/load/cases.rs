@@ -49,7 +49,8 @@ const fn short(name: &'static str, what: &'static str, steps: &'static [Step]) -
     Case { name, what, short: true, steps, settings: &[] }
 }
 
-/// Runs only if it is named, because it needs another program.
+/// Runs only if it is named, because it needs another program. After each replacement, all
+/// sessions move between the two releases.
 pub(crate) const UPGRADE: Case = case(
     "upgrade",
     "one node after another is replaced with SLUICE_OTHER_BIN, and back again",
@@ -57,21 +58,27 @@ pub(crate) const UPGRADE: Case = case(
         Do(Term, Node(0)),
         Do(StartOther, Node(0)),
         AwaitListening(Node(0)),
+        ReconnectAll(3),
         Do(Term, Node(1)),
         Do(StartOther, Node(1)),
         AwaitListening(Node(1)),
+        ReconnectAll(3),
         Do(Term, Node(2)),
         Do(StartOther, Node(2)),
         AwaitListening(Node(2)),
-        Wait(5000),
+        ReconnectAll(3),
         Do(Term, Node(0)),
         Do(Start, Node(0)),
         AwaitListening(Node(0)),
+        ReconnectAll(3),
         Do(Term, Node(1)),
         Do(Start, Node(1)),
         AwaitListening(Node(1)),
+        ReconnectAll(3),
         Do(Term, Node(2)),
         Do(Start, Node(2)),
+        AwaitListening(Node(2)),
+        ReconnectAll(3),
     ],
 );
 

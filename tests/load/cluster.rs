@@ -92,7 +92,8 @@ impl Cluster {
             }
         };
         let nodes = ["a", "b", "c"].map(node).into();
-        let other_program = std::env::var_os("SLUICE_OTHER_BIN").map(PathBuf::from);
+        let other_program = std::env::var_os("SLUICE_OTHER_BIN")
+            .map(|path| fs::canonicalize(path).expect("SLUICE_OTHER_BIN exists"));
         let mut cluster = Cluster {
             program: program.to_owned(),
             other_program,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::cases::UPGRADE;
 use crate::connection::Failure;
 use crate::health::NodeHealth;
 use crate::latency::{Latency, seconds};
@@ -42,6 +43,10 @@ pub(crate) struct Report {
     pub(crate) extra_clients_waiting: bool,
     /// Messages that the wildcard subscriber did not receive.
     pub(crate) missing: usize,
+    /// A restarted node or service did not open its port in time.
+    pub(crate) start_timed_out: bool,
+    /// How nodes have ended that the test did not stop.
+    pub(crate) ended_nodes: Vec<String>,
     pub(crate) remarks: Vec<String>,
 }
 
@@ -97,6 +102,11 @@ impl Report {
                 self.refused_after_recovery > 0,
                 format!("{} clients refused after the recovery", self.refused_after_recovery),
             ),
+            // The test restarts it with the older program, which would hide a failed upgrade.
+            (
+                self.name == UPGRADE.name && (self.start_timed_out || !self.ended_nodes.is_empty()),
+                "a node did not start, or ended by itself".to_owned(),
+            ),
             (!self.all_up, "not all nodes report UP at the end".to_owned()),
             (
                 false_up > FALSE_UP,
@@ -109,6 +119,7 @@ impl Report {
     /// Everything else that helps to understand the row.
     pub(crate) fn all_remarks(&self) -> Vec<String> {
         let mut all = self.remarks.clone();
+        all.extend_from_slice(&self.ended_nodes);
         if !self.refusals.is_empty() {
             all.push(format!("refused clients: {:?}", self.refusals));
         }

@@ -244,6 +244,7 @@ impl TestBed {
         while !self.cluster.is_listening(target) && Instant::now() < deadline {
             self.pause(Duration::from_millis(50), report);
         }
+        report.start_timed_out |= Instant::now() >= deadline;
     }
 
     /// How long after the end of the fault latency was normal and all clients were served.
@@ -306,7 +307,7 @@ impl TestBed {
     fn pause(&mut self, period: Duration, report: &mut Report) {
         let end = Instant::now() + period;
         loop {
-            report.remarks.extend(self.cluster.restart_ended_nodes());
+            report.ended_nodes.extend(self.cluster.restart_ended_nodes());
             if self.extra.idle.load(Ordering::Relaxed) < self.idle_clients {
                 self.idle_incomplete = self.shared.now();
             }
