@@ -10,15 +10,17 @@ x-logging: &logging
   driver: json-file
   options: { max-size: 20m, max-file: "5" }
 
-# Docker does not know the name of a stopped container, and asks the DNS servers of the host for it. If these
-# do not answer, Kafka and Sluice would wait for 8 s.
-x-dns-options: &dns-options ["timeout:1", "attempts:1"]
+# Docker would ask the DNS servers of the host for the name of a dead container, and a failover would wait
+# for their answer. With these settings, it forwards only names with a dot, so other machines need full names.
+x-dns: &dns
+  dns_opt: ["ndots:1"]
+  dns_search: .
 
 x-kafka: &kafka
+  <<: *dns
   image: apache/kafka:4.1.0
   restart: unless-stopped
   logging: *logging
-  dns_opt: *dns-options
   mem_limit: 1500m
   healthcheck:
     # Kafka's own tools start a JVM each time, which takes more of the processor than an idle broker.
@@ -41,14 +43,16 @@ x-kafka-environment: &kafka-environment
   KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 3
   KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 2
   KAFKA_UNCLEAN_LEADER_ELECTION_ENABLE: "false"
-  # When a broker dies, no message is acknowledged until Kafka notices it. With the defaults, this takes
-  # 9 s, and 3 s more if the broker was the active controller. With these values, it takes 2 to 5 s.
-  # With shorter ones, it can take longer on a busy machine.
+  # When a broker dies, no message is acknowledged until Kafka has replaced it. docs/cluster.md explains how
+  # these settings shorten this time.
   KAFKA_BROKER_SESSION_TIMEOUT_MS: 1500
   KAFKA_BROKER_HEARTBEAT_INTERVAL_MS: 300
   KAFKA_CONTROLLER_QUORUM_FETCH_TIMEOUT_MS: 1000
-  KAFKA_CONTROLLER_QUORUM_ELECTION_TIMEOUT_MS: 500
+  KAFKA_CONTROLLER_QUORUM_ELECTION_TIMEOUT_MS: 200
   KAFKA_CONTROLLER_QUORUM_ELECTION_BACKOFF_MAX_MS: 500
+  KAFKA_REPLICA_FETCH_BACKOFF_MS: 100
+  KAFKA_OFFSETS_TOPIC_NUM_PARTITIONS: 3
+  KAFKA_TRANSACTION_STATE_LOG_NUM_PARTITIONS: 3
   # Sluice creates its topics itself, with the settings that they need.
   KAFKA_AUTO_CREATE_TOPICS_ENABLE: "false"
   KAFKA_LOG_DIRS: /var/lib/kafka/data
@@ -56,6 +60,7 @@ x-kafka-environment: &kafka-environment
 services:
   # `docker compose up --scale sluice=4` changes the number of nodes. Each one is named after its container.
   sluice:
+    <<: *dns
     build: .
     image: sluice
     scale: 3
@@ -63,11 +68,13 @@ services:
     read_only: true
     stop_grace_period: 40s
     logging: *logging
-    dns_opt: *dns-options
     mem_limit: 1g
     environment:
       STORAGE_TYPE: cluster
       TB_KAFKA_SERVERS: kafka-1:9092,kafka-2:9092,kafka-3:9092
+      # By default, a node asks only once a second which broker has replaced a dead one.
+      TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG: &refresh topic.metadata.refresh.interval.ms:250;metadata.max.age.ms:180000
+      TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: *refresh
       REDIS_HOST: redis
       # The balancer sends the address of each client in a PROXY header.
       MQTT_PROXY_PROTOCOL_ENABLED: "true"
