@@ -8,6 +8,7 @@ use serde_json::Value;
 use tungstenite::{ClientRequestBuilder, Message};
 
 use crate::commands::{documented_commands, run, run_until_it_succeeds};
+use crate::kafka;
 use crate::load::Load;
 use crate::packets::Connect;
 
@@ -25,9 +26,12 @@ pub(crate) fn compose_file() {
     run("docker compose up --build --detach --wait");
     administrator_can_log_in();
     containers_are_limited();
+    health_checks_of_kafka_start_no_jvm();
     clients_connect_over_websocket();
     prometheus_finds_new_nodes();
     messages_survive_down_and_up();
+    a_lost_password_can_be_replaced();
+    clients_from_the_network_need_passwords();
     run("docker compose down --volumes");
 }
 
@@ -37,7 +41,31 @@ pub(crate) fn faults_under_load() {
     restart_all_nodes(&load);
     every_panel_has_data();
     change_the_number_of_nodes(&load);
-    kill_services(&load);
+    kill(&load, "a node", "sluice");
+    kill(&load, "Redis", "redis");
+    drop(load);
+    run("docker compose down --volumes");
+}
+
+/// The interruption depends on the roles of the broker. It is longest if the others have to elect a
+/// controller, and the nodes then have to find the new leader of the log.
+pub(crate) fn kafka_brokers_die() {
+    run("docker compose up --build --detach --wait");
+    let load = Load::start(balancer(), IDLE_CLIENTS);
+    let cases = [
+        ("the leader of the log", false, true),
+        ("the controller", true, false),
+        ("the controller and leader of the log", true, true),
+    ];
+    let interruptions = cases.map(|(name, is_controller, is_leader)| {
+        kafka::wait_until_replicas_are_in_sync();
+        let controller = kafka::active_controller();
+        let broker = if is_controller { controller } else { kafka::next_broker(controller) };
+        kafka::move_log_to(if is_leader { broker } else { kafka::next_broker(broker) });
+        assert_eq!(kafka::active_controller(), controller, "Kafka has replaced a live controller");
+        kill(&load, name, &format!("kafka-{broker}"))
+    });
+    assert!(interruptions.iter().all(|time| *time < LONGEST_INTERRUPTION), "{interruptions:?} s");
     drop(load);
     run("docker compose down --volumes");
 }
@@ -53,16 +81,57 @@ fn nodes_wait_for_kafka_and_redis() {
 
 /// The generated password is in the log once, and the REST API is available through the balancer.
 fn administrator_can_log_in() {
-    let output =
-        run(&documented_commands("docs/cluster.md", "The first start generates").join("\n"));
+    let output = run(&documented("The first start generates"));
     let passwords: Vec<&str> = output.lines().filter(|line| line.contains("  password ")).collect();
     assert_eq!(passwords.len(), 1, "{output}");
-    let password = passwords[0].rsplit(' ').next().unwrap();
-    run(&format!(
+    let token = log_in(passwords[0].rsplit(' ').next().unwrap());
+    single_nodes_can_be_reached(&token);
+}
+
+/// Returns a token. The balancer needs a moment to find new nodes.
+fn log_in(password: &str) -> String {
+    let request = format!(
         "curl --fail --silent --show-error localhost:8083/api/auth/login \
          --header 'Content-Type: application/json' \
          --data '{{\"username\":\"admin\",\"password\":\"{password}\"}}'"
-    ));
+    );
+    let response: Value = serde_json::from_str(&run_until_it_succeeds(&request, TIMEOUT)).unwrap();
+    response["token"].as_str().unwrap().to_owned()
+}
+
+/// The commands after `heading` in the guide, as a script.
+fn documented(heading: &str) -> String {
+    documented_commands("docs/cluster.md", heading).join("\n")
+}
+
+fn single_nodes_can_be_reached(token: &str) {
+    run_until_it_succeeds("mosquitto_sub -i sensor-17 -c -t commands -E", TIMEOUT);
+    let nodes = run(&documented("### Reach a single node"));
+    assert_eq!(nodes.lines().count(), 3, "{nodes}");
+    for (name, address) in nodes.lines().map(|line| line.split_once(' ').unwrap()) {
+        run(&format!("curl --fail --silent --show-error http://{address}:8083/"));
+        let show_client = documented("In this case, run `sluice ctl`").replace("NAME", name);
+        assert!(run(&format!("TOKEN={token}; {show_client}")).contains("sensor-17"));
+    }
+}
+
+fn a_lost_password_can_be_replaced() {
+    run("SECURITY_ADMIN_PASSWORD=another-password docker compose up -d --wait");
+    log_in("another-password");
+}
+
+fn clients_from_the_network_need_passwords() {
+    run(&format!("{} --wait", documented("the network, require passwords")));
+    assert_eq!(run("docker compose port balancer 1883"), "0.0.0.0:1883\n");
+    let publish = "(mosquitto_pub -t test -m hello 2>&1 || true)";
+    run_until_it_succeeds(&format!("{publish} | grep 'not authorised'"), TIMEOUT);
+}
+
+/// Kafka's own tools are scripts that start a JVM, which takes seconds of processor time.
+fn health_checks_of_kafka_start_no_jvm() {
+    let checks = run("docker inspect $(docker compose ps -q kafka-1 kafka-2 kafka-3) \
+         --format '{{.Config.Healthcheck.Test}}'");
+    assert!(!checks.contains(".sh") && !checks.contains("java"), "{checks}");
 }
 
 fn containers_are_limited() {
@@ -119,7 +188,7 @@ fn scale(count: usize) {
 }
 
 fn prometheus_finds_new_nodes() {
-    scale(4);
+    run(&documented("To change the number of nodes"));
     let query = "curl -s 'localhost:9090/api/v1/query?query=sum(up)'";
     run_until_it_succeeds(&format!("{query} | grep '\"4\"'"), TIMEOUT);
     scale(2);
@@ -132,22 +201,17 @@ fn change_the_number_of_nodes(load: &Load) {
     }
 }
 
-fn kill_services(load: &Load) {
-    let mut services = vec![nodes().remove(0)];
-    let other = ["redis", "kafka-1", "kafka-2", "kafka-3"];
-    services
-        .extend(other.map(|name| run(&format!("docker compose ps -q {name}")).trim().to_owned()));
-    for (service, name) in services.iter().zip(["node"].into_iter().chain(other)) {
-        let (interruption, _) = load.during(&format!("{name} killed"), || {
-            run(&format!("docker kill {service}"));
-            std::thread::sleep(Duration::from_secs(5));
-            run(&format!("docker start {service}"));
-            wait_until_healthy(service);
-        });
-        if name.starts_with("kafka") {
-            assert!(interruption < LONGEST_INTERRUPTION, "{name}: {interruption} s");
-        }
-    }
+/// Kills a container, and starts it again. Returns for how many seconds deliveries were interrupted.
+fn kill(load: &Load, name: &str, service: &str) -> f64 {
+    let containers = run(&format!("docker compose ps -q {service}"));
+    let container = containers.lines().next().unwrap();
+    let (interruption, _) = load.during(&format!("{name} killed"), || {
+        run(&format!("docker kill {container}"));
+        std::thread::sleep(Duration::from_secs(5));
+        run(&format!("docker start {container}"));
+        wait_until_healthy(container);
+    });
+    interruption
 }
 
 /// Every query of the Grafana dashboard returns data, for every node where it should.

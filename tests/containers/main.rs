@@ -17,6 +17,7 @@ mod cluster;
 mod commands;
 #[path = "../load/connection.rs"]
 mod connection;
+mod kafka;
 #[allow(dead_code, reason = "the load tests use the rest of it")]
 #[path = "../load/latency.rs"]
 mod latency;
@@ -38,13 +39,14 @@ mod single_node;
 use std::time::Instant;
 
 /// The steps, in order. `SLUICE_CONTAINERS` selects some of them by name, separated by commas.
-const STEPS: [(&str, fn()); 6] = [
+const STEPS: [(&str, fn()); 7] = [
     ("image", single_node::image),
     ("user", single_node::any_user_can_write_to_the_volume),
     ("readme", single_node::commands_of_the_readme),
     ("single", single_node::compose_file),
     ("cluster", cluster::compose_file),
     ("faults", cluster::faults_under_load),
+    ("kafka", cluster::kafka_brokers_die),
 ];
 
 #[test]
@@ -54,6 +56,8 @@ fn an_operator_can_rely_on_the_containers() {
         return;
     }
     let selected = std::env::var("SLUICE_CONTAINERS").unwrap_or_default();
+    // A run that has failed leaves its containers, so that their logs can be read.
+    commands::run("docker ps -aq | xargs -r docker rm --force; docker volume prune --all --force");
     commands::run("tests/containers/images");
     for (name, step) in STEPS {
         if selected.is_empty() || selected.split(',').any(|selected| selected == name) {

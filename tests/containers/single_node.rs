@@ -6,6 +6,7 @@ use crate::commands::{documented_commands, run, run_until_it_succeeds};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_IMAGE_MB: u64 = 60;
+const REMOVE_NODE: &str = "docker rm --force $(docker ps -q); docker volume rm sluice";
 
 /// The image is small and does not run as root. After a change of one file, its build uses the
 /// dependencies that it has compiled before.
@@ -49,7 +50,23 @@ pub(crate) fn commands_of_the_readme() {
     run_until_it_succeeds(&publish.join("\n"), TIMEOUT);
     let ports = run("docker port $(docker ps -q) | sort");
     assert_eq!(ports, "1883/tcp -> 127.0.0.1:1883\n8083/tcp -> 127.0.0.1:8083\n");
-    run("docker rm --force $(docker ps -q); docker volume rm sluice");
+    a_backup_can_be_restored(commands.last().unwrap());
+    run(REMOVE_NODE);
+}
+
+/// `start` is the command that has started the running node.
+fn a_backup_can_be_restored(start: &str) {
+    run("mosquitto_pub -q 1 -r -t plant/state -m running");
+    let password = run("docker logs $(docker ps -q) 2>&1 | grep '  password '");
+    let log_in = documented_commands("docs/console.md", "## Use the REST API")[0]
+        .replace("change-me", password.split_whitespace().last().unwrap());
+    let back_up = documented_commands("docs/backup.md", "With Docker, run the command in the")[0]
+        .replace("NAME", "$(docker ps -q)");
+    let restore = &documented_commands("docs/backup.md", "With Docker, run the command in a")[0];
+    run(&format!("cd $(mktemp -d); {log_in}; {back_up}; {REMOVE_NODE}; {restore}"));
+    run(&format!("({start}) >/dev/null 2>&1 &"));
+    let retained = run_until_it_succeeds("timeout 5 mosquitto_sub -t plant/state -C 1", TIMEOUT);
+    assert_eq!(retained, "running\n");
 }
 
 /// A message for a client that is offline survives `down` and `up`.
