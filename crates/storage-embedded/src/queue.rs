@@ -63,6 +63,9 @@ pub(super) struct Queue {
 const KEPT_CAPACITY: usize = 4096;
 /// When memory is short, each queue may keep this many bytes of messages in memory.
 const HOT_BYTES_UNDER_PRESSURE: usize = 16 << 10;
+/// If more messages wait for an integration, new ones leave memory at once. They would not be read
+/// in time, and evicting many of them together would delay the dispatcher.
+const HOT_INTEGRATION_LAG: u64 = 20_000;
 
 fn hot_cost(entry: &QueueEntry) -> usize {
     let batch = entry.message.batch();
@@ -72,7 +75,7 @@ fn hot_cost(entry: &QueueEntry) -> usize {
 
 /// The size that counts for retention by size.
 fn size(entry: &QueueEntry) -> u64 {
-    entry.message.view().bytes() as u64 + RECORD_BYTES
+    entry.message.batch().message_bytes(entry.message.index()) as u64 + RECORD_BYTES
 }
 
 fn range_end(range: &PacketIdRange) -> u64 {
@@ -193,7 +196,7 @@ impl Queue {
             MemoryPressure::High => self.hot_bytes > HOT_BYTES_UNDER_PRESSURE,
             MemoryPressure::Critical => true,
         };
-        if must_evict {
+        if must_evict || self.is_lagging_integration() {
             self.pack(log_range, &mut effect);
             self.drop_hot_below(self.meta.next_seq, &mut effect);
         }
@@ -304,6 +307,11 @@ impl Queue {
 
     // === the queue of an integration ===
 
+    fn is_lagging_integration(&self) -> bool {
+        self.history_bytes.is_some()
+            && self.meta.next_seq.saturating_sub(self.meta.sent_below) > HOT_INTEGRATION_LAG
+    }
+
     pub(super) fn history(&self) -> QueueHistory {
         let (first_seq, next_seq) = (self.floor(), self.meta.next_seq);
         let position = self.meta.sent_below.clamp(first_seq, next_seq);
@@ -325,13 +333,11 @@ impl Queue {
 
     /// Removes all entries below `end`. Those that were not sent are counted as dropped.
     pub(super) fn remove_history(&mut self, end: u64, effect: &mut Effect) {
-        while let Some(seq) = self.meta.unacked.first().filter(|seq| *seq < end) {
-            if seq >= self.meta.sent_below {
-                effect.dropped += 1;
-                self.lost += 1;
-            }
-            self.forget(seq, effect);
-        }
+        self.meta.unacked.remove_below(end.min(self.meta.sent_below));
+        let unsent = self.meta.unacked.remove_below(end);
+        effect.dropped += unsent;
+        self.lost += unsent;
+        self.drop_hot_below(self.floor(), effect);
         self.drop_chunks(effect);
     }
 

@@ -96,6 +96,10 @@ impl SizeExtents {
         Some(end)
     }
 
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.extents.iter().copied()
     }

@@ -2,7 +2,7 @@
 //! of the log. Their entries come from the dispatcher, and checkpoints write them.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use ahash::RandomState;
@@ -49,6 +49,8 @@ pub(super) struct Queues {
     removed: Mutex<Vec<(QueueKey, u64)>>,
     /// Full queues, with their numbers. The next checkpoint removes their expired entries.
     to_search: Mutex<Vec<(QueueKey, u64)>>,
+    /// The queues of integrations. No shard may be locked after this.
+    integrations: Mutex<HashSet<QueueKey, RandomState>>,
     /// Messages below this log offset were already added before the restart. If they were dropped,
     /// they were counted then.
     replay_end: AtomicU64,
@@ -79,10 +81,6 @@ impl Shard {
     }
 }
 
-fn for_owner(key: &QueueKey, queue: Queue) -> Queue {
-    if key.is_integration() { queue.with_history() } else { queue }
-}
-
 /// Where the messages of a page are.
 #[derive(Debug)]
 pub(super) enum PagePlan {
@@ -111,6 +109,7 @@ impl Queues {
             packed: AtomicI64::new(0),
             removed: Mutex::new(Vec::new()),
             to_search: Mutex::new(Vec::new()),
+            integrations: Mutex::new(HashSet::with_hasher(hasher.clone())),
             replay_end: AtomicU64::new(0),
         }
     }
@@ -169,7 +168,7 @@ impl Queues {
 
     /// Adds a queue that was loaded from the projection.
     pub(super) fn insert_stored(&self, key: QueueKey, meta: QueueMeta, chunks: VecDeque<Chunk>) {
-        let queue = for_owner(&key, Queue::from_stored(meta, chunks));
+        let queue = self.for_owner(&key, Queue::from_stored(meta, chunks));
         self.shard(&key).queues.insert(key, queue);
     }
 
@@ -232,7 +231,7 @@ impl Queues {
                 return;
             }
         }
-        let fresh = for_owner(&key, Queue::new(offset, incarnation));
+        let fresh = self.for_owner(&key, Queue::new(offset, incarnation));
         if let Some(old) = shard.queues.insert(key.clone(), fresh) {
             self.discard(&key, &old);
             if old.dirty {
@@ -250,6 +249,9 @@ impl Queues {
             return;
         }
         let old = known.remove();
+        if key.is_integration() {
+            self.integrations.lock().remove(key);
+        }
         self.discard(key, &old);
         if old.dirty {
             shard.dirty.retain(|dirty| dirty != key);
@@ -374,6 +376,22 @@ impl Queues {
     }
 
     // === queues of integrations ===
+
+    /// Registers a new queue if it belongs to an integration.
+    fn for_owner(&self, key: &QueueKey, queue: Queue) -> Queue {
+        if !key.is_integration() {
+            return queue;
+        }
+        self.integrations.lock().insert(key.clone());
+        queue.with_history()
+    }
+
+    /// The size of the messages in the largest queue of an integration.
+    pub(super) fn largest_history_bytes(&self) -> u64 {
+        let keys = self.integrations.lock().clone();
+        let bytes = |key| Some(self.shard(key).queues.get(key)?.meta.extents.bytes());
+        keys.iter().filter_map(bytes).max().unwrap_or(0)
+    }
 
     pub(super) fn history(
         &self,

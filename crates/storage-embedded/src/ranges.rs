@@ -66,6 +66,20 @@ impl Ranges {
         true
     }
 
+    /// Removes all numbers below `end`, and returns how many there were.
+    pub(super) fn remove_below(&mut self, end: u64) -> u64 {
+        let mut removed = 0;
+        while let Some(range) = self.ranges.pop_front_if(|range| range.1 <= end) {
+            removed += range.1 - range.0;
+        }
+        if let Some(range) = self.ranges.front_mut().filter(|range| range.0 < end) {
+            removed += end - range.0;
+            range.0 = end;
+        }
+        self.len -= removed;
+        removed
+    }
+
     /// The numbers above `after`, in order.
     pub(super) fn above(&self, after: u64) -> impl Iterator<Item = u64> + '_ {
         let from = after.saturating_add(1);
@@ -109,6 +123,10 @@ mod tests {
                 let above: Vec<u64> = ranges.above(number).collect();
                 let plain_above: Vec<u64> = plain.range(number + 1..).copied().collect();
                 prop_assert_eq!(above, plain_above);
+                let mut rest = ranges.clone();
+                prop_assert_eq!(rest.remove_below(number), plain.range(..number).count() as u64);
+                prop_assert_eq!(rest.len(), plain.range(number..).count() as u64);
+                prop_assert_eq!(rest.first(), plain.range(number..).next().copied());
             }
         }
     }

@@ -91,9 +91,11 @@ impl Checkpointer {
         synced: bool,
     ) -> Result<(), StorageError> {
         let mut is_synced = synced;
+        // An integration often needs most messages of the log. Copying them would free no space.
+        let max_bytes = self.retain_bytes.saturating_add(self.queues.largest_history_bytes());
         loop {
             let segments = self.wal.segments();
-            let excess = bytes(&segments).saturating_sub(self.retain_bytes);
+            let excess = bytes(&segments).saturating_sub(max_bytes);
             if excess == 0 && !synced {
                 break;
             }

@@ -39,7 +39,8 @@ pub struct EmbeddedSettings {
     /// rejected (`NotStored`) until a checkpoint succeeds.
     pub row_bytes: u64,
     /// Size limit of the log. Above it, messages that queues still need are copied, and the oldest
-    /// segments are removed. Messages that were not dispatched yet always stay (IN-8).
+    /// segments are removed. Messages that were not dispatched yet always stay (IN-8). The size of
+    /// the largest queue of an integration is added to it.
     pub retain_bytes: u64,
     /// fjall's block cache. A small one is enough: only consecutive pages of a queue read the same
     /// block twice.

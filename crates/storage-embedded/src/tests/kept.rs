@@ -1,5 +1,6 @@
 //! Tests messages whose log segment is removed while queues need them.
 
+use sluice_mqtt::ClientId;
 use sluice_storage::{QueueAppend, QueueKey};
 use sluice_storage_testing::contract::{client, text};
 
@@ -106,4 +107,41 @@ async fn kept_messages_are_deleted_with_the_last_queue_that_needs_them() {
     engine.checkpoint();
     assert_eq!(engine.projection.bytes(Space::Kept), 0);
     assert_eq!(engine.projection.bytes(Space::Entries), 0);
+}
+
+/// INT-4: the log may grow by the messages of an integration. They are copied only when other
+/// messages fill it.
+#[tokio::test]
+async fn the_messages_of_an_integration_stay_in_the_log() {
+    let mut settings = settings();
+    settings.retain_bytes = 80 << 10;
+    let mut engine = Harness::new(settings);
+    let queues = [QueueKey::Application(ClientId::new("$integration/1"))];
+    engine.stores.queues.open(&queues[0], 1).await.expect("opens");
+    for n in 1..=250 {
+        engine.publish(&[&format!("{n:0500}")]).await;
+    }
+    route_to(&mut engine, &queues).await;
+    engine.checkpoint();
+    let mut engine = engine.crash();
+    engine.checkpoint();
+    assert_eq!(engine.projection.bytes(Space::Kept), 0);
+    fill_queues_and_log(&mut engine, &[]).await;
+    assert!(engine.projection.bytes(Space::Kept) > 0);
+    assert_eq!(texts(&engine, &queues[0]).await, numbers(1..251));
+}
+
+/// INT-4: the messages for a target that is away leave memory, and none is lost.
+#[tokio::test]
+async fn a_lagging_integration_keeps_no_messages_in_memory() {
+    let mut engine = Harness::new(settings());
+    let queues = [QueueKey::Application(ClientId::new("$integration/1"))];
+    engine.stores.queues.open(&queues[0], 1).await.expect("opens");
+    let messages = numbers(1..21_000);
+    for batch in messages.chunks(100) {
+        engine.publish(&batch.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>()).await;
+    }
+    route_to(&mut engine, &queues).await;
+    assert_eq!(engine.embedded.checkpointer.queues.hot_bytes(), 0);
+    assert_eq!(texts(&engine, &queues[0]).await, messages);
 }
