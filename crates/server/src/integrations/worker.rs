@@ -87,6 +87,8 @@ struct SentBatch {
 struct PendingMessages {
     /// The last sequence number that was read.
     read_to: u64,
+    /// The end of the queue at the last read.
+    next_seq: u64,
     messages: VecDeque<PendingMessage>,
     bytes: usize,
 }
@@ -129,7 +131,7 @@ impl Worker {
         let lane = |_| Lane { waiting: VecDeque::new(), due: Instant::now(), is_sending: false };
         let lanes = (0..settings.parallel_requests).map(lane).collect();
         let read_to = position.max(1) - 1;
-        let pending = PendingMessages { read_to, messages: VecDeque::new(), bytes: 0 };
+        let pending = PendingMessages { read_to, next_seq: 0, messages: VecDeque::new(), bytes: 0 };
         let (hasher, requests) = (ahash::RandomState::new(), JoinSet::new());
         Self { sender, settings, queues, queue, lanes, hasher, pending, requests }
     }
@@ -140,11 +142,10 @@ impl Worker {
         let mut pause = POLL_MIN;
         let mut next_read = Instant::now();
         while !stop.is_cancelled() {
-            if Instant::now() >= next_read {
+            if self.can_read_more() || Instant::now() >= next_read {
                 let read = if self.has_room() { self.read().await? } else { 0 };
                 pause = if read > 0 { POLL_MIN } else { (2 * pause).min(POLL_MAX) };
-                let is_at_end = read < PAGE_MESSAGES;
-                next_read = Instant::now() + if is_at_end { pause } else { Duration::ZERO };
+                next_read = Instant::now() + pause;
             }
             self.send();
             tokio::select! {
@@ -152,6 +153,8 @@ impl Worker {
                     self.finish(sent)?;
                     next_read = next_read.min(Instant::now() + POLL_MIN);
                 }
+                // Even the shortest sleep would take a millisecond for each page.
+                () = tokio::task::yield_now(), if self.can_read_more() => {}
                 () = tokio::time::sleep_until(next_read) => {}
                 () = stop.cancelled() => {}
             }
@@ -160,6 +163,11 @@ impl Worker {
             self.finish(sent)?;
         }
         Ok(())
+    }
+
+    /// Whether unread messages are known to wait, and there is room for them.
+    fn can_read_more(&self) -> bool {
+        self.pending.read_to + 1 < self.pending.next_seq && self.has_room()
     }
 
     fn has_room(&self) -> bool {
@@ -174,6 +182,11 @@ impl Worker {
         let page = self.queues.read(key, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
         let Page { messages, next_seq } = page;
         self.sender.status.set_next_seq(next_seq);
+        self.pending.next_seq = next_seq;
+        if messages.is_empty() {
+            // Storage has skipped the rest, for example duplicates after the failure of a node.
+            self.pending.read_to = after.max(next_seq.saturating_sub(1));
+        }
         let read = messages.len();
         for queued in messages {
             self.pending.read_to = queued.seq;
