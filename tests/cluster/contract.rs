@@ -1,13 +1,18 @@
 //! The contract tests of all storage traits on a real Kafka and a real Redis. A crash drops all
 //! clients without stopping them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{BoxFuture, Stores, Window};
+use sluice_mqtt::{ClientId, Delivery, QoS};
+use sluice_storage::{
+    BatchBuilder, BoxFuture, MessageRef, Position, QueueAppend, QueueEntry, QueueKey, SourceId,
+    Stores, Window,
+};
 use sluice_storage_cluster::{
     ApplicationLogs, Kafka, KafkaConfig, KafkaSettings, Redis, RedisSettings,
 };
-use sluice_storage_testing::contract::{Backend, Factory, Options, suite};
+use sluice_storage_testing::contract::{Backend, Factory, Options, batch_of, suite};
 
 use crate::services::services;
 
@@ -108,3 +113,37 @@ impl Factory for KafkaAndRedis {
 }
 
 suite!(KafkaAndRedis);
+
+/// INT-2: a rewind uses the time at which a message was received, not when it was appended. So it
+/// never begins at the duplicates that a failover leaves in the log.
+#[tokio::test]
+async fn a_rewind_finds_messages_by_the_time_of_their_receipt() {
+    if !KafkaAndRedis.is_ready() {
+        return;
+    }
+    let backend = KafkaAndRedis.make(Options::default()).await;
+    let queues = backend.stores().queues;
+    let queue = QueueKey::Application(ClientId::new("$integration/1"));
+    queues.open(&queue, 1).await.unwrap();
+    let start_ms = sluice_telemetry::clock::wall_ms() - 60_000;
+    let example = batch_of("publisher", &["text"], None);
+    let entry = |offset| {
+        let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), start_ms + offset);
+        batch.push(&example.view(0));
+        let position = Position { partition: 0, offset };
+        QueueEntry {
+            source: SourceId { incarnation: 1, position, index: 0 },
+            message: MessageRef::new(batch.finish(), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: None,
+        }
+    };
+    let entries = [10, 20, 10, 20, 30].map(entry).into();
+    let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries };
+    queues.append(vec![append]).await.unwrap();
+    for (since_ms, seq) in [(0, 1), (start_ms + 20, 2), (start_ms + 21, 5), (start_ms + 31, 6)] {
+        assert_eq!(queues.find_received(&queue, 1, since_ms).await.unwrap(), seq);
+    }
+}

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sluice_storage::{Appended, QueueAppend, QueueKey, StorageError};
+use sluice_storage::{Appended, QueueAppend, QueueEntry, QueueKey, StorageError};
 
 use super::delivery_state::DeliveryState;
 use super::log::{ApplicationLog, blocking};
-use super::producer::AppendResult;
+use super::producer::{AppendResult, LogRecord};
 use super::{Inner, record};
 use crate::redis::SessionRef;
 
@@ -60,7 +60,8 @@ impl Inner {
         for append in appends {
             let log = self.log_to_append(&append.queue, append.incarnation).await?;
             pending.push(log.map(|log| {
-                let records: Vec<Vec<u8>> = append.entries.iter().map(record::encode).collect();
+                let records: Vec<_> =
+                    append.entries.iter().map(|entry| log_record(&log, entry)).collect();
                 let delivery = self.producer.send(&log.topic, &records);
                 (log, delivery)
             }));
@@ -95,7 +96,7 @@ impl Inner {
         log: &Arc<ApplicationLog>,
     ) -> Result<Appended, StorageError> {
         for entry in &append.entries {
-            let record = [record::encode(entry)];
+            let record = [log_record(log, entry)];
             let mut attempts = 0;
             loop {
                 let delivery = self.producer.send(&log.topic, &record);
@@ -121,6 +122,15 @@ impl Inner {
         }
         Ok(all_skipped(append, log))
     }
+}
+
+/// A rewind searches Kafka's timestamps, so those of an integration are the times at which the
+/// messages were received. Otherwise, it could begin at a duplicate that another node has appended
+/// later, and send it with a new ID.
+fn log_record(log: &ApplicationLog, entry: &QueueEntry) -> LogRecord {
+    let received_ms = i64::try_from(entry.message.batch().received_at_ms()).ok();
+    let time_ms = received_ms.filter(|_| log.queue.is_integration());
+    LogRecord { payload: record::encode(entry), time_ms }
 }
 
 /// All messages count as skipped, so that the caller does not pass them to the connection, which

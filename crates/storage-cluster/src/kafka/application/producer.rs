@@ -26,6 +26,12 @@ const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 /// How long a replaced producer may take to report its last deliveries.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
 
+pub(super) struct LogRecord {
+    pub(super) payload: Vec<u8>,
+    /// Kafka's timestamp. `None`: now.
+    pub(super) time_ms: Option<i64>,
+}
+
 /// The delivery of records that were sent together to one log.
 #[derive(Debug)]
 pub(super) struct Delivery {
@@ -175,11 +181,12 @@ impl ApplicationProducer {
     }
 
     /// Starts to send records to a topic.
-    pub(super) fn send(&self, topic: &str, records: &[Vec<u8>]) -> Arc<Delivery> {
+    pub(super) fn send(&self, topic: &str, records: &[LogRecord]) -> Arc<Delivery> {
         let producer = self.producer.read();
         let delivery = Delivery::new(records.len(), self.generation.load(Ordering::Acquire));
-        for (index, payload) in records.iter().enumerate() {
+        for (index, LogRecord { payload, time_ms }) in records.iter().enumerate() {
             let record = BaseRecord::<(), [u8], _>::with_opaque_to(topic, Arc::clone(&delivery));
+            let record = BaseRecord { timestamp: *time_ms, ..record };
             let sent = producer.as_ref().map(|producer| {
                 producer.send(record.partition(0).payload(payload)).map_err(|(error, _)| error)
             });
