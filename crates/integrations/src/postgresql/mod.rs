@@ -214,8 +214,8 @@ impl Target for PostgresqlTarget {
 
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
         Box::pin(async {
-            let connected = self.connect().await;
-            connected.map(drop).map_err(|error| vec![field_error(&error)])
+            // PostgreSQL checks privileges only when it executes a statement.
+            self.insert("[]").await.map_err(|error| vec![field_error(&error)])
         })
     }
 

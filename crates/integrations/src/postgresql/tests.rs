@@ -1,3 +1,4 @@
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -18,22 +19,28 @@ fn program(name: &str) -> PathBuf {
 
 /// PostgreSQL refuses to run as root.
 fn command(name: &str, folder: &Path) -> Command {
-    let owner = std::os::unix::fs::MetadataExt::uid(&folder.metadata().expect("the folder exists"));
+    let owner = folder.metadata().expect("the folder exists").uid();
     if owner != 0 {
         return Command::new(program(name));
     }
-    let mut command = Command::new("runuser");
-    command.args(["-u", "postgres", "--"]).arg(program(name));
+    // Unlike runuser, setpriv starts no child process, which would outlive the test.
+    let mut command = Command::new("setpriv");
+    command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program(name));
     command
 }
 
 async fn postgresql() -> Option<Server> {
+    postgresql_with(&[]).await
+}
+
+/// `files`: names and contents of files in the data folder.
+async fn postgresql_with(files: &[(&str, &str)]) -> Option<Server> {
     if !is_installed(&program("postgres").to_string_lossy()) {
         return None;
     }
     let folder = TempDir::new().expect("a temporary folder");
     let data = folder.path().join("data");
-    let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o777);
+    let permissions = PermissionsExt::from_mode(0o777);
     std::fs::set_permissions(folder.path(), permissions).expect("all users can use the folder");
     let password_file = folder.path().join("password");
     std::fs::write(&password_file, "secret").expect("a file");
@@ -46,6 +53,13 @@ async fn postgresql() -> Option<Server> {
         .stderr(Stdio::null())
         .status();
     assert!(created.expect("initdb runs").success());
+    let owner = data.metadata().expect("initdb has created the folder").uid();
+    for (name, content) in files {
+        let path = data.join(name);
+        std::fs::write(&path, content).expect("a file");
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).expect("a private file");
+        chown(&path, Some(owner), None).expect("the server owns the file");
+    }
     let port = free_port();
     let mut server = command("postgres", folder.path());
     server.arg("-D").arg(&data).args(["-h", "127.0.0.1", "-k", "", "-p", &port.to_string()]);
@@ -139,4 +153,50 @@ async fn the_check_names_the_wrong_setting() {
         let error = target.deliver(&[message(1, "")]).await;
         assert!(error.is_err(), "a wrong setting must not reject messages");
     }
+}
+
+/// INT-7: the server accepts this user only with TLS, a client certificate and a password.
+#[tokio::test]
+async fn rows_are_sent_over_tls() {
+    let [of_server, of_client] = ["127.0.0.1", "client"]
+        .map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate"));
+    let access = "host all sluice all scram-sha-256\n\
+                  hostssl all secured all scram-sha-256 clientcert=verify-ca\n";
+    let files = [
+        ("postgresql.auto.conf", "ssl = on\nssl_ca_file = 'client.crt'\n"),
+        ("pg_hba.conf", access),
+        ("server.crt", &of_server.cert.pem()),
+        ("server.key", &of_server.signing_key.serialize_pem()),
+        ("client.crt", &of_client.cert.pem()),
+    ];
+    let Some(server) = postgresql_with(&files).await else { return };
+    let client = connect(&server).await;
+    let setup = "CREATE TABLE t (a text); CREATE USER secured PASSWORD 'secret'";
+    client.batch_execute(setup).await.expect("table and user are created");
+    let target = |ssl: bool, trusted: &rcgen::Certificate| {
+        let configuration = json!({"fields": {"a": "payload"}, "clientConfiguration": {
+            "host": "127.0.0.1", "port": server.port, "database": "postgres", "table": "t",
+            "ssl": ssl,
+            "credentials": {
+                "type": "basic", "username": "secured", "password": "secret",
+                "caCert": trusted.pem(), "cert": of_client.cert.pem(),
+                "privateKey": of_client.signing_key.serialize_pem(),
+            },
+        }});
+        open("POSTGRESQL", &configuration, &Permissions::default()).expect("the settings are valid")
+    };
+    for (ssl, trusted, field) in [
+        (false, &of_server.cert, "clientConfiguration.credentials"),
+        (true, &of_client.cert, "clientConfiguration.credentials.caCert"),
+        // The user may not insert rows yet.
+        (true, &of_server.cert, "clientConfiguration.table"),
+    ] {
+        let errors = target(ssl, trusted).check().await.expect_err(field);
+        assert_eq!(errors[0].field, field, "{errors:?}");
+    }
+    client.batch_execute("GRANT INSERT ON t TO secured").await.expect("it is granted");
+    let outcomes = target(true, &of_server.cert).deliver(&[message(1, "text")]).await;
+    assert_eq!(outcomes, Ok(vec![Outcome::Delivered]));
+    let row = client.query_one("SELECT a FROM t", &[]).await.expect("there is one row");
+    assert_eq!(row.get::<_, &str>(0), "text");
 }
