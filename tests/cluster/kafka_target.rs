@@ -95,6 +95,31 @@ async fn an_unreachable_cluster_is_reported() {
     }}));
     let errors = target.check().await.unwrap_err();
     assert_eq!(errors[0].field, "clientConfiguration.bootstrapServers");
+    assert!(errors[0].reason.contains("Connection refused"), "{errors:?}");
     let error = target.deliver(&[message("a", "1".into())]).await.unwrap_err();
     assert_eq!(error.outcomes, []);
+}
+
+/// INT-5
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_password_is_reported() {
+    let Some(services) = services() else { return };
+    let with = |password: &str| {
+        let credentials = json!({"type": "basic", "username": "sluice", "password": password});
+        target(json!({"bootstrapServers": services.kafka_with_sasl(), "credentials": credentials}))
+    };
+    create_topic(services.kafka(), "target-sasl").await;
+    let outcomes = with("secret").deliver(&[message("sasl", "1".into())]).await;
+    assert_eq!(outcomes, Ok(vec![Outcome::Delivered]));
+    let errors = with("wrong").check().await.unwrap_err();
+    assert_eq!(errors[0].field, "clientConfiguration.credentials", "{errors:?}");
+}
+
+/// INT-1: without a key, Kafka would distribute the messages of a client over its partitions.
+#[tokio::test]
+async fn the_default_key_is_the_client_id() {
+    let message = Message { client_id: "sensor".into(), ..message("a", "1".into()) };
+    let key = |client| target(client).preview(&message)["key"].clone();
+    assert_eq!(key(json!({"bootstrapServers": "kafka"})), "sensor");
+    assert_eq!(key(json!({"bootstrapServers": "kafka", "key": "${null}"})), Value::Null);
 }

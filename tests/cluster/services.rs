@@ -25,7 +25,7 @@ pub(crate) fn services() -> Option<&'static Services> {
 }
 
 fn start() -> Option<Services> {
-    match Services::start(&[]) {
+    match Services::start(&["--kafka-sasl", "SASL_PLAINTEXT"]) {
         Ok(services) => Some(services),
         Err(why) => {
             let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();
@@ -99,6 +99,11 @@ impl Services {
 
     pub(crate) fn kafka(&self) -> &str {
         &self.settings["TB_KAFKA_SERVERS"]
+    }
+
+    /// The listener that requires the user `sluice` with the password `secret`.
+    pub(crate) fn kafka_with_sasl(&self) -> &str {
+        &self.settings["SERVICES_KAFKA_SASL"]
     }
 
     pub(crate) fn redis(&self) -> RedisKind {

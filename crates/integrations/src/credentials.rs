@@ -10,7 +10,7 @@ use crate::FieldError;
 use crate::fields::Fields;
 
 pub(crate) const CREDENTIALS: &str = "clientConfiguration.credentials";
-const CA: &str = "clientConfiguration.credentials.caCert";
+pub(crate) const CA: &str = "clientConfiguration.credentials.caCert";
 const CERTIFICATE: &str = "clientConfiguration.credentials.cert";
 const TOKEN: &str = "clientConfiguration.credentials.token";
 

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use crate::batch::{Batch, Item};
-use crate::credentials::Credentials;
+use crate::credentials::{CA, CREDENTIALS, Credentials};
 use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
@@ -23,6 +23,7 @@ use crate::{BoxFuture, FieldError, Message, Outcome, Permissions, Target, Tempor
 
 const SERVERS: &str = "clientConfiguration.bootstrapServers";
 const TOPIC: &str = "clientConfiguration.topic";
+const KEY: &str = "clientConfiguration.key";
 const HEADERS: &str = "clientConfiguration.kafkaHeaders";
 const OTHER: &str = "clientConfiguration.otherProperties";
 
@@ -35,7 +36,7 @@ pub(crate) struct KafkaTarget {
     /// Replaced after a fatal error. Created by the first batch, because it starts threads.
     producer: Mutex<Option<Arc<DeliveryProducer>>>,
     topic: Template,
-    key: Option<Template>,
+    key: Template,
     headers: Vec<(String, Template)>,
     format: Format,
 }
@@ -106,7 +107,11 @@ fn is_rejection(error: &KafkaError) -> bool {
     )
 }
 
-struct DeliveryContext;
+#[derive(Default)]
+struct DeliveryContext {
+    /// Why connections fail. Requests only report that there is no connection.
+    connect_error: Mutex<Option<FieldError>>,
+}
 
 /// Errors of the connection are not logged, because they are repeated several times per second while
 /// Kafka is away. [`KafkaTarget::send`] returns them for the messages that they concern.
@@ -117,6 +122,14 @@ impl ClientContext for DeliveryContext {
 
     fn error(&self, error: KafkaError, reason: &str) {
         tracing::debug!(%error, reason, "error of the Kafka client");
+        let at = |field: &str| FieldError { field: field.into(), reason: reason.into() };
+        let mut known = self.connect_error.lock();
+        match error.rdkafka_error_code() {
+            Some(RDKafkaErrorCode::Authentication) => *known = Some(at(CREDENTIALS)),
+            Some(RDKafkaErrorCode::SSL) => *known = Some(at(CA)),
+            Some(RDKafkaErrorCode::AllBrokersDown) => {}
+            Some(_) | None => *known = known.take().or_else(|| Some(at(SERVERS))),
+        }
     }
 }
 
@@ -146,8 +159,9 @@ impl KafkaTarget {
             .set("socket.keepalive.enable", "true");
         let topic = settings.required_text(TOPIC, "sensors");
         let topic = settings.checked(TOPIC, Template::parse(topic));
-        let key = settings.text("clientConfiguration.key").map(Template::parse).transpose();
-        let key = settings.checked("clientConfiguration.key", key);
+        // Kafka keeps the order only among records with the same key.
+        let key = settings.text(KEY).unwrap_or("${clientId}");
+        let key = settings.checked(KEY, Template::parse(key));
         let headers = headers(settings);
         producer_settings(settings, &mut config);
         security_settings(settings, &mut config);
@@ -170,7 +184,7 @@ impl KafkaTarget {
         Ok(Some(Record {
             topic: fill(&self.topic)?,
             // Without a key, Kafka distributes the messages over all partitions.
-            key: self.key.as_ref().map(fill).transpose()?.filter(|key| !key.is_empty()),
+            key: Some(fill(&self.key)?).filter(|key| !key.is_empty()),
             headers: headers.collect::<Result<_, String>>()?,
             payload: self.format.body(view)?,
         }))
@@ -183,7 +197,8 @@ impl KafkaTarget {
         {
             return Ok(Arc::clone(current));
         }
-        let new = DeliveryProducer::from_config_and_context(&self.config, DeliveryContext)?;
+        let new =
+            DeliveryProducer::from_config_and_context(&self.config, DeliveryContext::default())?;
         let new = Arc::new(new);
         close(producer.replace(Arc::clone(&new)));
         Ok(new)
@@ -222,10 +237,14 @@ impl KafkaTarget {
             field: field.into(),
             reason: error.to_string(),
         };
-        let producer = DeliveryProducer::from_config_and_context(config, DeliveryContext);
+        let producer =
+            DeliveryProducer::from_config_and_context(config, DeliveryContext::default());
         let producer = producer.map_err(|reason| error(OTHER, reason))?;
         let metadata = producer.client().fetch_metadata(topic.as_deref(), CHECK_TIMEOUT);
-        let metadata = metadata.map_err(|reason| error(SERVERS, reason))?;
+        let metadata = metadata.map_err(|reason| {
+            let cause = producer.context().connect_error.lock().take();
+            cause.unwrap_or_else(|| error(SERVERS, reason))
+        })?;
         let mut topics = metadata.topics().iter().filter(|_| topic.is_some());
         match topics.find_map(|topic| topic.error()) {
             Some(code) => Err(error(TOPIC, KafkaError::MetadataFetch(code.into()))),
