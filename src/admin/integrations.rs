@@ -35,6 +35,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(types))
         .routes(routes!(check))
         .routes(routes!(show, restart, delete))
+        .routes(routes!(send_example))
         .routes(routes!(pause))
         .routes(routes!(resume))
         .routes(routes!(rewind))
@@ -344,6 +345,21 @@ async fn delete(
     let deleted = api.integrations.delete(&id).await?;
     by.log_change("integration deleted", &deleted.name);
     Ok(StatusCode::OK)
+}
+
+/// Sends one example message to the target, and returns what was sent.
+#[utoipa::path(post, path = "/api/integration/{id}/test", tag = "integrations",
+    params(("id" = String, Path)),
+    responses((status = 200, body = Value), (status = 400, body = ErrorBody),
+        (status = 404, body = ErrorBody)))]
+async fn send_example(
+    State(api): State<Arc<Api>>,
+    by: Administrator,
+    Path(id): Path<String>,
+) -> Result<Json<Value>, ApiError> {
+    let (integration, sent) = api.integrations.send_example(&id).await?;
+    by.log_change("integration tested", &integration.name);
+    Ok(Json(json!({ "example": sent })))
 }
 
 /// Pauses an integration. Its messages wait.

@@ -388,6 +388,29 @@ fn integrations_are_managed_safely() {
     });
 }
 
+/// INT-5: a test sends one message, and reports the answer of the target.
+#[test]
+fn an_integration_can_be_tested_with_one_message() {
+    let received = Received::default();
+    let accepted = received.clone();
+    let service = HttpService::start(move |request| {
+        if !accepted.ids().is_empty() {
+            return (409, "known ID".to_owned());
+        }
+        accepted.add(request);
+        (200, String::new())
+    });
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let path = create(&operator, &integration(&service, "a/#"));
+    operator.post(&format!("{path}/test"), &json!({})).ok();
+    assert_eq!(received.ids(), ["0-0"]);
+    let second = operator.post(&format!("{path}/test"), &json!({}));
+    assert!(second.text.contains("known ID"), "{}", second.text);
+    second.refused(400);
+    assert_eq!(operator.get(&path).ok()["deadLetters"], 0);
+}
+
 /// INT-7: the integration verifies the certificate of the service, and presents its own.
 #[test]
 fn messages_are_sent_over_tls() {

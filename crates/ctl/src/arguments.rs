@@ -278,7 +278,12 @@ pub(crate) enum IntegrationsCommand {
     /// Create an integration.
     Create(CreateIntegrationArgs),
     /// Connect to the target, and show what would be sent for an example message.
-    Test { name: String },
+    Test {
+        name: String,
+        /// Also send the example message.
+        #[arg(long)]
+        send: bool,
+    },
     /// Stop sending. Messages wait.
     Pause { name: String },
     /// Continue to send, beginning with the messages that have waited.

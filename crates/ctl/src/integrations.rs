@@ -24,9 +24,12 @@ pub(crate) fn integrations(
             output.value(&integration, |output| show(&integration, output))
         }
         IntegrationsCommand::Create(args) => create(client, args, output),
-        IntegrationsCommand::Test { name } => {
+        IntegrationsCommand::Test { name, send } => {
             let integration = find(client, &name)?;
-            let result = client.post("/api/integration/check", &integration)?;
+            let result = match send {
+                true => client.post(&format!("{}/test", path_of(&integration)), &json!({}))?,
+                false => client.post("/api/integration/check", &integration)?,
+            };
             output.value(&result, |output| show_json(&result["example"], output))
         }
         IntegrationsCommand::Pause { name } => {

@@ -46,8 +46,9 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(5);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection test may take.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a connection test may take. It is longer than the default timeouts of the targets,
+/// because their errors name the field and the reason.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_NAME_CHARS: usize = 255;
 /// Each one has metrics of its own, and reads its own queue.
 const MAX_INTEGRATIONS: usize = 100;
@@ -464,6 +465,28 @@ impl Integrations {
         Ok(target.preview(&example(&settings)))
     }
 
+    /// Sends an example message to the target, also while the integration is paused. Returns the
+    /// integration and what it has sent.
+    pub async fn send_example(&self, id: &str) -> Result<(Integration, Value), IntegrationError> {
+        let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
+        let integration = &stored.integration;
+        let settings =
+            Settings::read(&integration.configuration).map_err(IntegrationError::Invalid)?;
+        let target = self.open_target(integration)?;
+        let messages = [example(&settings)];
+        let sent = tokio::time::timeout(CHECK_TIMEOUT, target.deliver(&messages)).await;
+        let sent = sent.map_err(|_| no_response())?;
+        match sent.map_err(|error| invalid("clientConfiguration", error.message))?.pop() {
+            Some(Outcome::Delivered) => {
+                Ok((without_secrets(integration), target.preview(&messages[0])))
+            }
+            Some(Outcome::Rejected(reason)) => Err(invalid("clientConfiguration", reason)),
+            Some(Outcome::Skipped) | None => {
+                Err(invalid("condition", "it excludes the example message"))
+            }
+        }
+    }
+
     /// Saves an integration. From then on, its queue receives all messages that match its filters.
     /// `checks_target`: fails if the target cannot be reached.
     pub async fn save(
@@ -584,15 +607,20 @@ struct Prepared {
 async fn check_target(target: &dyn Target) -> Result<(), IntegrationError> {
     match tokio::time::timeout(CHECK_TIMEOUT, target.check()).await {
         Ok(checked) => checked.map_err(IntegrationError::Invalid),
-        Err(_) => Err(invalid("clientConfiguration", "the target does not respond")),
+        Err(_) => Err(no_response()),
     }
+}
+
+fn no_response() -> IntegrationError {
+    invalid("clientConfiguration", "the target does not respond")
 }
 
 /// A message that the integration would receive.
 fn example(settings: &Settings) -> Message {
     let filter = settings.filters.first().map_or("example", |filter| filter.as_str());
     Message {
-        id: MessageId { incarnation: 1, seq: 1 },
+        // No real message has this ID, so the target takes none of them for a duplicate.
+        id: MessageId { incarnation: 0, seq: 0 },
         topic: filter.replace(['+', '#'], "example"),
         payload: json!({ "temperature": 21.5 }).to_string().into(),
         qos: 1,

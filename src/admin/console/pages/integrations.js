@@ -88,6 +88,7 @@ function details(id) {
         action('Edit', () => edit(integration, main.refresh)),
         enabled ? action('Pause', control('pause', 'Messages wait now'))
           : action('Resume', control('resume', 'Messages are sent again')),
+        action('Send an example', control('test', 'The target has accepted an example message')),
         action('Send again', () => rewind(path, main.refresh)),
         action('Delete', () => remove(path, name))),
       status?.error && notice(status.state === 'FAILED' ? 'error' : 'warning', status.error,
