@@ -277,7 +277,8 @@ fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
         "clientConfiguration.compression",
         &["none", "gzip", "snappy", "lz4", "zstd"].map(|name| (name, name)),
     );
-    let linger_ms = settings.number("clientConfiguration.linger", 5, 0..=60_000);
+    // Messages arrive in batches, and the next batch waits for this one.
+    let linger_ms = settings.number("clientConfiguration.linger", 1, 0..=60_000);
     let batch_bytes = settings.number("clientConfiguration.batchSize", 0, 0..=100_000_000);
     let acks = settings.choice(
         "clientConfiguration.acks",
