@@ -41,7 +41,7 @@ pub struct GroupBacklogs {
     /// needed.
     nonempty: AtomicUsize,
     /// Some backlogs contain messages that no connected member is allowed to receive.
-    has_unreadable: AtomicBool,
+    has_denied: AtomicBool,
     pub(super) fences: Mutex<QueueFences>,
     /// From the state of the last run, until the dispatcher starts.
     pub(super) stored_decisions: Mutex<StoredDecisions>,
@@ -66,7 +66,7 @@ struct Backlog {
     end: u64,
     /// Up to this sequence number, the queue contains only messages that no connected member is
     /// allowed to receive. They wait for other members; later messages need not wait behind them.
-    unreadable_to: u64,
+    denied_to: u64,
 }
 
 /// A copy of a backlog's state.
@@ -76,7 +76,7 @@ pub(super) struct BacklogSnapshot {
     pub(super) queue: QueueKey,
     pub(super) incarnation: Option<u64>,
     pub(super) end: u64,
-    pub(super) unreadable_to: u64,
+    pub(super) denied_to: u64,
 }
 
 /// The stored form: the state of the deduplicator, and the filter, incarnation and kind of each
@@ -204,7 +204,7 @@ impl GroupBacklogs {
             // The message that is being appended will begin a new backlog.
             backlog.incarnation = None;
             backlog.is_open = false;
-            backlog.unreadable_to = 0;
+            backlog.denied_to = 0;
             return Some(queue);
         }
         self.set_may_have_messages(backlog, false);
@@ -241,37 +241,37 @@ impl GroupBacklogs {
         backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter)).collect()
     }
 
-    /// The queue was read and contains no messages after `unreadable_to`, up to which no connected
+    /// The queue was read and contains no messages after `denied_to`, up to which no connected
     /// member is allowed to receive them. Returns `false` if the backlog has changed since `seen`
     /// was taken.
-    pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, unreadable_to: u64) -> bool {
+    pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, denied_to: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return true };
         let is_unchanged = backlog.end == seen.end && backlog.incarnation == seen.incarnation;
         if is_unchanged {
             self.set_may_have_messages(backlog, false);
-            backlog.unreadable_to = unreadable_to;
-            self.has_unreadable.fetch_or(unreadable_to > 0, Ordering::AcqRel);
+            backlog.denied_to = denied_to;
+            self.has_denied.fetch_or(denied_to > 0, Ordering::AcqRel);
         }
         is_unchanged
     }
 
-    /// Offers unreadable messages again, because other members have connected or their permissions
+    /// Offers denied messages again, because other members have connected or their permissions
     /// may have changed.
-    pub(super) fn retry_unreadable(&self) {
-        if !self.has_unreadable() {
+    pub(super) fn retry_denied(&self) {
+        if !self.has_denied() {
             return;
         }
         let mut backlogs = self.backlogs.lock();
-        self.has_unreadable.store(false, Ordering::Release);
-        for backlog in backlogs.values_mut().filter(|backlog| backlog.unreadable_to > 0) {
-            backlog.unreadable_to = 0;
+        self.has_denied.store(false, Ordering::Release);
+        for backlog in backlogs.values_mut().filter(|backlog| backlog.denied_to > 0) {
+            backlog.denied_to = 0;
             self.set_may_have_messages(backlog, true);
         }
     }
 
-    pub(super) fn has_unreadable(&self) -> bool {
-        self.has_unreadable.load(Ordering::Acquire)
+    pub(super) fn has_denied(&self) -> bool {
+        self.has_denied.load(Ordering::Acquire)
     }
 
     // === the dispatcher's stored state ===
@@ -343,7 +343,7 @@ impl Backlog {
             queue: queue_key(filter, self.application),
             incarnation: self.incarnation,
             end: self.end,
-            unreadable_to: self.unreadable_to,
+            denied_to: self.denied_to,
         }
     }
 }
@@ -387,18 +387,18 @@ mod tests {
 
     /// SHR-1.
     #[test]
-    fn new_messages_do_not_wait_behind_unreadable_ones() {
+    fn new_messages_do_not_wait_behind_denied_ones() {
         let (backlogs, g) = (GroupBacklogs::default(), filter("g"));
         let to = queue_key(&g, false);
         backlogs.add_record(&g, &to, at(10));
         assert!(backlogs.mark_empty(&backlogs.nonempty().remove(0), 7));
-        assert!(!backlogs.may_have_messages("g") && backlogs.has_unreadable());
+        assert!(!backlogs.may_have_messages("g") && backlogs.has_denied());
         backlogs.add_record(&g, &to, at(20));
-        assert_eq!(backlogs.nonempty().remove(0).unreadable_to, 7, "the next read begins here");
+        assert_eq!(backlogs.nonempty().remove(0).denied_to, 7, "the next read begins here");
         assert!(backlogs.mark_empty(&backlogs.nonempty().remove(0), 8));
-        backlogs.retry_unreadable();
-        assert!(backlogs.may_have_messages("g") && !backlogs.has_unreadable());
-        assert_eq!(backlogs.nonempty().remove(0).unreadable_to, 0);
+        backlogs.retry_denied();
+        assert!(backlogs.may_have_messages("g") && !backlogs.has_denied());
+        assert_eq!(backlogs.nonempty().remove(0).denied_to, 0);
     }
 
     /// SHR-5.

@@ -200,13 +200,13 @@ impl GroupRedelivery {
     }
 
     /// Whether messages wait that no connected member is allowed to receive.
-    pub fn has_unreadable(&self) -> bool {
-        self.dispatcher.backlogs.has_unreadable()
+    pub fn has_denied(&self) -> bool {
+        self.dispatcher.backlogs.has_denied()
     }
 
     /// Offers these messages again: a member has connected, or permissions may have changed.
-    pub fn retry_unreadable(&self) {
-        self.dispatcher.backlogs.retry_unreadable();
+    pub fn retry_denied(&self) {
+        self.dispatcher.backlogs.retry_denied();
     }
 
     /// Removes the backlogs of groups that have no members any more.
@@ -345,7 +345,7 @@ impl Dispatcher {
         let queue = backlog.queue.clone();
         self.open_backlog(&queue, incarnation).await?;
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
-        let mut after = backlog.unreadable_to;
+        let mut after = backlog.denied_to;
         loop {
             let page = self.queues.read(&from.queue, incarnation, after, PAGE, PAGE_BYTES).await;
             let page = match page {
@@ -357,7 +357,7 @@ impl Dispatcher {
                 let is_empty = is_complete && self.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
             };
-            if after == backlog.unreadable_to {
+            if after == backlog.denied_to {
                 self.update_remote_depths(&backlog.filter).await;
             }
             let plan = self.plan(&from, &page.messages, None);
@@ -440,14 +440,14 @@ impl Dispatcher {
                 }
                 continue;
             }
-            let is_unreadable = self.is_unreadable(group, message);
+            let is_denied = self.is_denied(group, message);
             if let Some((member, _)) = member
-                && (member.session_ended && group.len() > 1 || has_left || is_unreadable)
+                && (member.session_ended && group.len() > 1 || has_left || is_denied)
             {
                 let to = Destination::backlog(self.backlog(group));
                 let copy = self.backlog_copy(&message.message, CopyOrigin::Moved(moved_from));
                 plan.add(to, &message.message, copy);
-            } else if is_unreadable {
+            } else if is_denied {
                 if !self.has_offline_session(group) {
                     plan.dropped.push(message.seq);
                     count_dropped(DropReason::NotAuthorized, group, message);
@@ -507,11 +507,7 @@ impl Dispatcher {
     }
 
     /// Whether members are connected, but none of them is allowed to receive the message.
-    fn is_unreadable(
-        &self,
-        group: &Group<SlotId, SubscriptionEntry>,
-        message: &QueuedMessage,
-    ) -> bool {
+    fn is_denied(&self, group: &Group<SlotId, SubscriptionEntry>, message: &QueuedMessage) -> bool {
         let topic = message.message.view().topic;
         let mut connected =
             group.members().filter(|member| self.is_connected(member.key)).peekable();

@@ -68,7 +68,7 @@ pub(super) async fn run(context: Arc<Context>) {
             last_cleanup = Instant::now();
         }
         if last_retry.elapsed() >= UNREADABLE_INTERVAL {
-            context.groups.retry_unreadable();
+            context.groups.retry_denied();
             last_retry = Instant::now();
         }
         tokio::select! {
@@ -157,8 +157,8 @@ pub(super) fn unacknowledged(context: &Context, conn: &Conn) -> Option<ReturnedC
 
 /// A client has connected, and can now take messages of its groups.
 pub(super) fn client_connected(context: &Context, client_id: &ClientId) {
-    if context.groups.has_unreadable() && is_member(context, client_id) {
-        context.groups.retry_unreadable();
+    if context.groups.has_denied() && is_member(context, client_id) {
+        context.groups.retry_denied();
     }
     context.groups.notify();
 }
