@@ -89,6 +89,27 @@ fn a_hundred_members_share_evenly_while_some_come_and_go() {
     got.collect(&mut all, MESSAGES + 500);
 }
 
+/// SHR-5: messages that are on their way to a member without a persistent session go to the others
+/// when a new connection replaces it.
+#[test]
+fn a_take_over_of_a_non_persistent_member_loses_nothing() {
+    const ROUNDS: usize = 10;
+    const PER_ROUND: usize = 40;
+    let broker = Broker::start();
+    let mut publisher = Client::connect(&broker, &Connect::v5("p"));
+    let mut staying = members(&broker, 0..1, "$share/g/t");
+    let mut got = Received::default();
+    for round in 0..ROUNDS {
+        let _replaced = members(&broker, 1..2, "$share/g/t");
+        let numbers = round * PER_ROUND..(round + 1) * PER_ROUND;
+        std::thread::scope(|scope| {
+            scope.spawn(|| publish(&mut publisher, "t", 1, numbers.clone()));
+            Client::connect(&broker, &Connect::v5("m1"));
+        });
+        got.collect(&mut staying, numbers.end);
+    }
+}
+
 /// SHR-18, SHR-5: when a member without a persistent session disconnects or loses its connection,
 /// its unacknowledged messages go to the others, in order and without duplicates.
 #[test]

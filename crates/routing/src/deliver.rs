@@ -82,6 +82,11 @@ impl Dispatcher {
             };
             let mut copies = Cow::Borrowed(recipient.copies.as_slice());
             let view = slot.view_of_session(matches.session_count);
+            if recipient.is_member && view.incarnation == 0 && self.cluster.is_some() {
+                // The session has ended since it was picked.
+                undelivered.extend(recipient.copies.iter().filter(|copy| copy.needs_recipient()));
+                continue;
+            }
             if view.persistent && !view.application && !self.is_remote(&slot) {
                 copies = admission.filter(batch, &slot, &recipient.copies, decisions);
             }
@@ -457,7 +462,7 @@ impl Dispatcher {
     }
 
     /// Whether this node returns copies of shared groups for a session that has ended. In a
-    /// cluster, the session has returned the copies before its fence, and later ones do not get here.
+    /// cluster, the session itself or [`Self::direct_copies`] returns them.
     fn returns_group_copies(&self, append: &QueueAppend) -> bool {
         append.queue.client().is_some()
             && self.cluster.is_none()

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use sluice_delivery::{GroupCopy, Outgoing, SendLimits, Slot, SlotId};
+use sluice_delivery::{GroupCopy, Outgoing, SendLimits, Slot, SlotId, SlotView};
 use sluice_limits::quota::TokenReservation;
 use sluice_storage::{
     Batch, CopyOrigin, DirectCopy, LogBatch, LogItem, MessageRef, MovedFrom, Position, QueueAppend,
@@ -111,9 +111,14 @@ impl Dispatcher {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
             };
+            // Read this before `is_replaced`, so that a claim in between cannot hide the member from both.
+            let slot = self.slot_of(to);
+            let view = slot.as_ref().map(|slot| slot.view()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no owner
             // any more. Only the first record counts.
-            if has_ended || live && self.is_closed(&queue, incarnation) {
+            if has_ended
+                || live && (self.is_closed(&queue, incarnation) || self.is_replaced(incarnation))
+            {
                 let returned = self.returned(&queue, incarnation, &entries, NOT_DELIVERED);
                 result.returned.extend(returned);
                 let append = QueueAppend { queue, incarnation, entries: Vec::new() };
@@ -121,9 +126,9 @@ impl Dispatcher {
                 continue;
             }
             let append = QueueAppend { queue, incarnation, entries };
-            match self.slot_of(to) {
+            match slot {
                 Some(slot) if live || self.cluster.is_some() => {
-                    self.deliver_direct(append, slot, live, removals, &mut result);
+                    self.deliver_direct(append, slot, view, live, removals, &mut result);
                 }
                 slot => result.writes.push(QueueWrite { append, slot, live, removals }),
             }
@@ -171,17 +176,21 @@ impl Dispatcher {
             && self.backlogs.fences.lock().get(incarnation).is_some_and(|fence| fence.is_closed)
     }
 
+    fn is_replaced(&self, incarnation: u64) -> bool {
+        self.backlogs.replaced_members.lock().contains(incarnation)
+    }
+
     /// Delivers direct copies to a session. A member of a shared group may have no queue, or may
     /// not be allowed to receive the message.
     fn deliver_direct(
         &self,
         append: QueueAppend,
         slot: Arc<Slot>,
+        view: SlotView,
         live: bool,
         removals: Removals,
         result: &mut DirectCopies,
     ) {
-        let view = slot.view();
         let is_remote = self.is_remote(&slot);
         let QueueAppend { queue, incarnation, entries } = append;
         let is_current = view.incarnation == incarnation;

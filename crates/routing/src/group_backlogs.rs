@@ -21,6 +21,7 @@ use super::decisions::{Decisions, StoredDecisions};
 use super::dedup::Deduplicator;
 use super::denied_topics::DeniedTopics;
 use super::queue_fences::QueueFences;
+use super::replaced_members::ReplacedMembers;
 use super::rows::{decode_row, encode_row};
 use super::unqueued_members::UnqueuedMembers;
 
@@ -45,6 +46,7 @@ pub struct GroupBacklogs {
     pub(super) fences: Mutex<QueueFences>,
     /// From the state of the last run, until the dispatcher starts.
     pub(super) stored_decisions: Mutex<StoredDecisions>,
+    pub(super) replaced_members: Mutex<ReplacedMembers>,
     pub(super) busy_members: BusyMembers,
     pub(super) denied_topics: DeniedTopics,
     pub(super) unqueued_members: UnqueuedMembers,

@@ -139,6 +139,12 @@ impl GroupRedelivery {
         self.dispatcher.backlogs.changed.notify_one();
     }
 
+    /// A claim has ended the session of a member without a queue that was connected to this node.
+    /// Call this before its slot changes.
+    pub fn member_replaced(&self, incarnation: u64) {
+        self.dispatcher.backlogs.replaced_members.lock().insert(incarnation);
+    }
+
     /// Must be called before a resumed session of a cluster reads its queue, when its claim is
     /// routed. Afterwards, earlier owners cannot move messages out of the queue, and the messages
     /// that they have moved are removed from it.

@@ -38,6 +38,7 @@ mod queue_fences;
 mod queue_writer;
 mod rate_limits;
 mod recent_moves;
+mod replaced_members;
 mod retained;
 mod retained_table;
 mod rows;

@@ -58,7 +58,8 @@ pub(super) fn load(
     let slot = context.slots.ensure(client_id);
     slot.set(SlotView {
         incarnation: row.incarnation,
-        persistent: row.expiry_s > 0,
+        // A resumed session keeps its queue, even if it ends with this connection.
+        persistent: row.expiry_s > 0 || row.incarnation != row.epoch,
         application: row.is_application(),
         outbox: None,
     });
@@ -83,6 +84,9 @@ fn session_claimed(
     let mut was_member = false;
     if let Some(old) = before.as_ref().filter(|_| !resumed) {
         was_member = context.subscriptions.count_shared(slot.id()) > 0;
+        if was_member && !slot.is_persistent() && directory.owns(client_id, old) {
+            context.groups.member_replaced(old.incarnation);
+        }
         match is_local {
             true => discard_subscriptions(context, directory, client_id, &slot, old.incarnation),
             false => context.subscriptions.remove_all(slot.id()),

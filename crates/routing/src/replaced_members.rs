@@ -1,0 +1,33 @@
+//! Members of shared groups that were connected to this node without a queue, until a new
+//! connection with the same client ID ended their session. Only in a cluster.
+//!
+//! The log may still contain copies for them. Only this node knows which ones it has not sent, so it
+//! returns these to their groups.
+
+use std::collections::{HashSet, VecDeque};
+
+/// Above this, the oldest member is forgotten. Later copies for it are counted as dropped.
+const MAX_MEMBERS: usize = 10_000;
+
+/// The incarnations of their sessions.
+#[derive(Debug, Default)]
+pub(super) struct ReplacedMembers {
+    all: HashSet<u64, ahash::RandomState>,
+    oldest_first: VecDeque<u64>,
+}
+
+impl ReplacedMembers {
+    pub(super) fn insert(&mut self, incarnation: u64) {
+        self.all.insert(incarnation);
+        self.oldest_first.push_back(incarnation);
+        if self.oldest_first.len() > MAX_MEMBERS
+            && let Some(oldest) = self.oldest_first.pop_front()
+        {
+            self.all.remove(&oldest);
+        }
+    }
+
+    pub(super) fn contains(&self, incarnation: u64) -> bool {
+        self.all.contains(&incarnation)
+    }
+}
