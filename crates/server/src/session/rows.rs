@@ -208,7 +208,7 @@ impl SessionRow {
     /// Whether the session has a claim that this claim's node did not know of. The client may have
     /// been refused there, and have connected again since.
     fn is_overtaken(&self, known: &SessionRow) -> bool {
-        self.epoch != 0 && self.epoch != known.epoch
+        self.epoch == NO_CONNECTION || (1..known.epoch).contains(&self.epoch)
     }
 
     /// Returns the session after this row has claimed it, on a single node and in a cluster.

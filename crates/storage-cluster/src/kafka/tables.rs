@@ -37,12 +37,19 @@ struct Observers {
     backlog: Backlog,
     /// For tables that several nodes write.
     resolvers: BTreeMap<Table, Resolver>,
+    /// Resolvers of tables that are not loaded yet. They would reject valid rows, so the rows that
+    /// arrive meanwhile are kept as they are, and resolved after the load.
+    waiting_resolvers: BTreeMap<Table, Resolver>,
     /// The current rows of tables whose resolver needs them. Once a table has an observer, the
     /// observer is asked instead.
     current: HashMap<Bytes, (u64, Bytes), ahash::RandomState>,
 }
 
 impl Observers {
+    fn resolve_by(&mut self, table: Table, resolver: Resolver) {
+        self.waiting_resolvers.insert(table, resolver);
+    }
+
     /// Applies the table's resolver. Returns `None` if the row has no effect.
     fn resolve(&mut self, position: u64, row: Row) -> Option<ResolvedRow> {
         let Some(resolver) = self.resolvers.get(&row.table) else {
@@ -72,14 +79,10 @@ impl Observers {
         Some(resolved)
     }
 
-    /// Resolves the rows that were found in the log at startup, before the resolver was known.
-    fn resolve_found(
-        &mut self,
-        table: Table,
-        resolver: &Resolver,
-        newest: &NewestRows,
-        unwritten: &mut UnwrittenRows,
-    ) {
+    /// Starts to use the resolver of a loaded table, beginning with the rows that were read so far.
+    fn resolve_found(&mut self, table: Table, newest: &NewestRows, unwritten: &mut UnwrittenRows) {
+        let Some(resolver) = self.waiting_resolvers.remove(&table) else { return };
+        self.resolvers.insert(table, resolver.clone());
         if resolver.needs_previous {
             let live = newest.iter().filter_map(|(key, (position, value))| {
                 Some((key.clone(), (*position, value.clone()?)))
@@ -310,9 +313,7 @@ impl Tables {
         let committed = *self.committed.lock();
         let mut observers = self.observers.lock();
         let mut unwritten = self.unwritten.lock();
-        if let Some(resolver) = observers.resolvers.get(&table).cloned() {
-            observers.resolve_found(table, &resolver, &newest, &mut unwritten);
-        }
+        observers.resolve_found(table, &newest, &mut unwritten);
         let end = if affects_routing(table) { committed } else { u64::MAX };
         unwritten.of(table).retain(|(position, row)| {
             if row.table != table || *position >= end {
@@ -358,7 +359,7 @@ impl TableStore for Tables {
     }
 
     fn resolve_by(&self, table: Table, resolver: Resolver) {
-        self.observers.lock().resolvers.insert(table, resolver);
+        self.observers.lock().resolve_by(table, resolver);
     }
 
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
@@ -380,5 +381,28 @@ impl TableStore for Tables {
             observers.current = HashMap::default();
         }
         observers.by_table.insert(table, observer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// CLU-1.
+    #[test]
+    fn a_row_that_arrives_during_a_load_is_resolved_with_the_loaded_rows() {
+        let (table, key) = (Table::Sessions, Bytes::from("client"));
+        let only_updates =
+            |_, before: Option<&[u8]>, row| before.map(|_| ResolvedRow { row, claimed: None });
+        let (mut observers, mut unwritten) = (Observers::default(), UnwrittenRows::default());
+        observers
+            .resolve_by(table, Resolver { resolve: Arc::new(only_updates), needs_previous: true });
+        for key in [key.clone(), "unknown".into()] {
+            let arrived = observers.resolve(20, Row { table, key, value: Some("new".into()) });
+            unwritten.push(20, arrived.into_iter().map(|resolved| resolved.row).collect());
+        }
+        let loaded = NewestRows::from([(key.clone(), (10, Some("old".into())))]);
+        observers.resolve_found(table, &loaded, &mut unwritten);
+        assert_eq!(Vec::from_iter(observers.current), [(key, (20, "new".into()))]);
     }
 }
