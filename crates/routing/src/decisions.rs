@@ -17,8 +17,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::recent_moves::RecentMoves;
 
-/// Decisions, and moves, in the stored state, which must fit into a Kafka record. A task appends
-/// nothing else until it has repeated an append, so the newest ones are needed most.
+/// How many decisions, and how many moves, the stored state contains. A repetition follows its
+/// original closely, so the newest ones are kept.
 const MAX_STORED: usize = 4096;
 
 /// The key to which refused copies are addressed in the log. No group has an empty name.
@@ -139,8 +139,9 @@ impl Decisions {
         !self.possible_duplicates.is_empty()
     }
 
-    /// Whether this is the first record that moves this entry out of its queue.
-    pub(super) fn is_first_move(&mut self, moved_from: &MovedFrom) -> bool {
+    /// Whether this is the first record that moves this entry out of its queue. The time of receipt
+    /// tells entries apart if Redis has lost a queue, whose sequence numbers then begin again.
+    pub(super) fn is_first_move(&mut self, moved_from: &MovedFrom, received_at_ms: u64) -> bool {
         let SourceQueue { queue, incarnation, .. } = &*moved_from.from;
         let kind = match queue {
             QueueKey::Device(_) => 1,
@@ -149,7 +150,7 @@ impl Decisions {
             QueueKey::ApplicationGroup(_) => 4,
         };
         let hash = xxh3_64_with_seed(queue.name().as_bytes(), incarnation.rotate_left(3) ^ kind);
-        self.moves.is_first(hash, moved_from.seq)
+        self.moves.is_first(hash ^ received_at_ms, moved_from.seq)
     }
 
     /// Whether the record at `position` is the first one with this decision.
@@ -171,6 +172,16 @@ impl Decisions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_recreated_queue_can_use_its_sequence_numbers_again() {
+        let queue = QueueKey::DeviceGroup("g".into());
+        let from = Arc::new(SourceQueue { queue, incarnation: 1, epoch: None });
+        let (entry, mut decisions) = (MovedFrom { from, seq: 1, group: 7 }, Decisions::default());
+        assert!(decisions.is_first_move(&entry, 1000));
+        assert!(!decisions.is_first_move(&entry, 1000));
+        assert!(decisions.is_first_move(&entry, 2000));
+    }
 
     fn at(offset: u64) -> Position {
         Position { partition: 0, offset }

@@ -78,7 +78,7 @@ impl Dispatcher {
                     CopyOrigin::Decided(decision) => decisions.is_first(decision, *position),
                     CopyOrigin::Moved(moved_from) => {
                         self.may_move_from(&moved_from.from, *position)
-                            && decisions.is_first_move(moved_from)
+                            && decisions.is_first_move(moved_from, messages.received_at_ms())
                     }
                 };
                 if !is_valid {

@@ -2,14 +2,14 @@
 -- (I6). Returns 1, or 0 if there is no queue or the caller is fenced.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
-local seqs, is_changed = ARGV[4], false
+local seqs = ARGV[4]
 for at = 1, #seqs, 6 do
   local seq = unpack_at('<I6', seqs, at)
   if seq >= m.next then
     -- A failover has lost the entry, and a node will replay it. A client has at most 65 535 in
     -- flight.
     if not find(m.early_pubrecs, seq) and #m.early_pubrecs < 6 * 65535 then
-      m.early_pubrecs, is_changed = m.early_pubrecs .. sub(seqs, at, at + 5), true
+      m.early_pubrecs = m.early_pubrecs .. sub(seqs, at, at + 5)
     end
   elseif seq >= m.base then
     local entry = call('LINDEX', KEYS[2], seq - m.base)
@@ -23,5 +23,6 @@ for at = 1, #seqs, 6 do
     end
   end
 end
-if is_changed or m.has_new_epoch then save(m) end
+-- Write even if nothing has changed: WAIT covers only the writes of its own connection.
+save(m)
 return 1
