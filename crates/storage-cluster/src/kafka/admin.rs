@@ -352,7 +352,8 @@ fn cannot_create(topic: &str, code: RDKafkaErrorCode) -> StorageError {
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
 /// Compact within minutes, so that a starting node need not read the rows of many short sessions.
-const COMPACTION_SETTINGS: [(&str, &str); 3] = [
+const COMPACTION_SETTINGS: [(&str, &str); 4] = [
+    ("segment.bytes", "33554432"),
     ("delete.retention.ms", "300000"),
     ("segment.ms", "300000"),
     ("min.cleanable.dirty.ratio", "0.2"),
