@@ -148,7 +148,7 @@ impl GroupRedelivery {
     /// Must be called before a resumed session of a cluster reads its queue, when its claim is
     /// routed. Afterwards, earlier owners cannot move messages out of the queue, and the messages
     /// that they have moved are removed from it.
-    pub async fn stop_moves(&self, queue: &QueueKey, incarnation: u64, epoch: u64) {
+    pub async fn fence_earlier_owners(&self, queue: &QueueKey, incarnation: u64, epoch: u64) {
         let Dispatcher { backlogs, progress, .. } = &self.dispatcher;
         if backlogs.fences.lock().get(incarnation).is_none() {
             return;
@@ -160,7 +160,7 @@ impl GroupRedelivery {
 
     /// Must be called before messages leave a member's queue. In a cluster, it makes sure that the
     /// next owner finds a fence before its claim, and so writes its own.
-    async fn announce_moves(&self, member: &MemberQueue) -> Result<(), StorageError> {
+    async fn fence_as_owner(&self, member: &MemberQueue) -> Result<(), StorageError> {
         if self.dispatcher.cluster.is_none() {
             return Ok(());
         }
@@ -177,7 +177,7 @@ impl GroupRedelivery {
     /// Lets further copies for this member return to their groups, and waits until earlier ones are
     /// in its queue.
     async fn close_queue(&self, member: &MemberQueue) -> Result<(), StorageError> {
-        self.announce_moves(member).await?;
+        self.fence_as_owner(member).await?;
         let fence = Fence { epoch: member.epoch, is_closed: true };
         self.append_fence(&member.queue, member.incarnation, fence).await;
         let progress = &self.dispatcher.progress;
@@ -302,7 +302,7 @@ impl GroupRedelivery {
             let plan = self.dispatcher.plan(&from, &page.messages, Some((member, sent_below)));
             all_returned &= !plan.has_waiting;
             if !plan.moves.is_empty() {
-                self.announce_moves(member).await?;
+                self.fence_as_owner(member).await?;
             }
             self.dispatcher.execute(&from, plan).await?;
         }

@@ -63,7 +63,7 @@ pub(super) async fn claim(
         let queued = async {
             context.progress.wait_routed(position.offset + 1).await;
             context.queue_writer.wait_stored(&queue).await;
-            context.groups.stop_moves(&queue, now.incarnation, now.epoch).await;
+            context.groups.fence_earlier_owners(&queue, now.incarnation, now.epoch).await;
         };
         if timeout_at(deadlines.claim, queued).await.is_err() {
             abandon(context, client_id, locked, before, now);
@@ -128,7 +128,7 @@ async fn store_claim(
                 && !has_returned_messages(locked, Some(known))
         });
         let attempt = match member {
-            Some(member) => row.clone().resuming_offline(member),
+            Some(member) => row.clone().transfer_only(member),
             None => row.clone(),
         };
         let attempt = attempt.expecting(known.as_ref().map(|known| known.epoch));

@@ -192,7 +192,7 @@ impl SessionRow {
     }
 
     /// Turns the claim into one that only moves the session `known` to its node.
-    pub(super) fn resuming_offline(self, known: &SessionRow) -> Self {
+    pub(super) fn transfer_only(self, known: &SessionRow) -> Self {
         let claim = self.claim.map(|claim| Claim { clean_start: false, ..claim });
         let offline_since_ms = Some(clock::wall_ms());
         Self { claim, offline_since_ms, expiry_s: known.expiry_s, will: None, ..self }
@@ -325,9 +325,9 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         return None;
     }
     // A session that is about to end can still move to another node, but gets no new connection.
-    let only_moves = now.offline_since_ms.is_some() && now.expiry_s == 0;
+    let is_transfer = now.offline_since_ms.is_some() && now.expiry_s == 0;
     let resumes =
-        !claim.clean_start && known.as_ref().is_some_and(|known| known.expiry_s > 0 || only_moves);
+        !claim.clean_start && known.as_ref().is_some_and(|known| known.expiry_s > 0 || is_transfer);
     let now = now.replacing(known, resumes, position.offset, claim.at_ms);
     let claimed = Some(Arc::from(&*now.node));
     Some(ResolvedRow { row: Row { value: Some(encode_row(&now)), ..row }, claimed })
