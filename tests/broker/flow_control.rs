@@ -327,6 +327,7 @@ fn dup_is_set_only_on_resends() {
         assert!(!client.expect_publish().dup);
     }
     client.reset();
+    broker.await_metric("connectedSessions", 2.0);
     publisher.publish("t", "2", 1);
     let mut client = Client::connect(&broker, &session(10));
     let got = receive_all(&mut client, QUIET);

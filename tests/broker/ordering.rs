@@ -196,7 +196,7 @@ fn a_large_fan_out_keeps_the_order() {
     const MESSAGES: usize = 20;
     let broker = Start::new().env("SERVICE_WORKER_THREADS", 4).start();
     let subscriber = |number: usize| {
-        let connect = Connect::v311(&format!("sub-{number}"));
+        let connect = Connect::v311(format!("sub-{number}"));
         let connect = if number < 150 { connect.persistent() } else { connect };
         let mut client = Client::connect(&broker, &connect);
         client.subscribe("fan-out", 1);
