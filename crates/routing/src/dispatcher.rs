@@ -22,6 +22,7 @@ use super::dedup::Deduplicator;
 use super::group_backlogs::GroupBacklogs;
 use super::live_messages::LiveMessages;
 use super::matched_copies::{MatchedCopies, MessageCopy};
+use super::parallel_matching::MatchingState;
 use super::progress::Progress;
 use super::queue_writer::QueueWriter;
 use super::rate_limits::RateLimits;
@@ -34,8 +35,6 @@ pub(super) const RETRY: Duration = Duration::from_millis(500);
 /// messages, because acknowledgements change its state. After a crash, other members also receive
 /// the messages that were acknowledged since the last checkpoint.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
-/// If matching has taken longer than this, several threads match the next batch.
-const SLOW_MATCHING: Duration = Duration::from_millis(1);
 
 /// Everything that routing works with. Clones share the same state.
 #[derive(Clone)]
@@ -88,7 +87,7 @@ impl Dispatcher {
     ) {
         // Other threads share this only while `deliver` runs, so `make_mut` never has to copy it.
         let mut matches = Arc::new(MatchedCopies::default());
-        let (mut match_buffers, mut match_time) = (Vec::new(), Duration::ZERO);
+        let mut matching = MatchingState::default();
         let mut decisions = Decisions::recovered(decided, self.cluster.is_some());
         decisions.restore(std::mem::take(&mut *self.backlogs.stored_decisions.lock()));
         let mut commits = self.cluster.as_ref().map(|_| PendingCommits::default());
@@ -133,15 +132,8 @@ impl Dispatcher {
             for range in ranges_by_kind(&batch) {
                 let match_started = Instant::now();
                 let (items, found) = (range.clone(), Arc::make_mut(&mut matches));
-                messages += if match_time > SLOW_MATCHING {
-                    self.match_in_parallel(&batch, items, found, &decisions, &mut match_buffers)
-                        .await
-                } else {
-                    match_buffers.clear();
-                    self.match_messages(&batch, items, found, &decisions)
-                };
-                match_time = match_started.elapsed();
-                metrics::SUBSCRIPTION_LOOKUP.observe(match_time);
+                messages += self.match_batch(&batch, items, found, &decisions, &mut matching).await;
+                metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
                 self.deliver(&batch, range, &matches, &mut decisions).await;
             }
             fail_point::pass("batch.dispatched");

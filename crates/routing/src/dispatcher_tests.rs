@@ -21,6 +21,7 @@ use tikv_jemalloc_ctl::thread;
 use super::decisions::Decisions;
 use super::dispatcher::ranges_by_kind;
 use super::matched_copies::{MatchedCopies, MessageCopy};
+use super::parallel_matching::MatchingState;
 use super::{ClusterRouting, Dispatcher, RetainedTable, SubscriptionRow, Subscriptions};
 
 struct IgnoreOutcome;
@@ -243,12 +244,10 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(SlotId, Vec<Messa
     let log = Arc::new(LogBatch { items: (1..).zip(topics).map(item).collect(), ..log_batch("") });
     let (mut matches, decisions, all) =
         (MatchedCopies::default(), Decisions::default(), 0..topics.len());
-    let messages = match in_parallel {
-        true => {
-            dispatcher.match_in_parallel(&log, all, &mut matches, &decisions, &mut Vec::new()).await
-        }
-        false => dispatcher.match_messages(&log, all, &mut matches, &decisions),
-    };
+    let work = if in_parallel { Duration::MAX } else { Duration::ZERO };
+    let mut state = MatchingState { work, buffers: Vec::new() };
+    let messages = dispatcher.match_batch(&log, all, &mut matches, &decisions, &mut state).await;
+    assert_eq!(state.buffers.is_empty(), !in_parallel, "other threads have matched some parts");
     assert_eq!(messages, topics.len() as u64);
     assert_eq!(matches.iter().len(), 2);
     matches.iter().map(|recipient| (recipient.slot, recipient.copies.clone())).collect()

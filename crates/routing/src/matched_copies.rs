@@ -159,7 +159,7 @@ impl SubscriptionIds {
 }
 
 impl MatchedCopies {
-    /// Prepares for the next batch. `slot_end` is higher than all slot numbers.
+    /// Prepares for the next batch. Reserves space for slot numbers below `slot_end`.
     pub(super) fn clear(&mut self, slot_end: usize) {
         for recipient in &mut self.recipients[..self.used] {
             self.positions[recipient.slot.0 as usize] = 0;

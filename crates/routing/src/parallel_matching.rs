@@ -2,10 +2,12 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sluice_mqtt::QoS;
 use sluice_storage::{Kind, LogBatch, LogItem, MessageView};
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 
 use super::decisions::Decisions;
 use super::dispatcher::{Dispatcher, publishes_at};
@@ -13,41 +15,64 @@ use super::matched_copies::MatchedCopies;
 use super::parallel;
 use super::subscriptions::SubscriptionState;
 
+/// If matching has taken longer than this, several threads match the next batch.
+const SLOW_MATCHING: Duration = Duration::from_millis(1);
+
+/// What the dispatcher keeps from one batch to the next.
+#[derive(Debug, Default)]
+pub(super) struct MatchingState {
+    /// The time that all threads together have spent on the last batch. Waiting for a thread does
+    /// not count: on a busy machine, that would keep cheap batches parallel.
+    pub(super) work: Duration,
+    pub(super) buffers: Vec<MatchedCopies>,
+}
+
 impl Dispatcher {
-    /// Has the same result as [`Self::match_messages`]. `buffers` keeps memory for the next call.
-    pub(super) async fn match_in_parallel(
+    /// Like [`Self::match_messages`], but uses several threads if the last batch was expensive.
+    pub(super) async fn match_batch(
         &self,
         batch: &Arc<LogBatch>,
         range: Range<usize>,
         matches: &mut MatchedCopies,
         decisions: &Decisions,
-        buffers: &mut Vec<MatchedCopies>,
+        state: &mut MatchingState,
     ) -> u64 {
-        let part_len = range.len().div_ceil(parallel::worker_threads());
+        let threads = if state.work > SLOW_MATCHING { parallel::worker_threads() } else { 1 };
+        let part_len = range.len().div_ceil(threads);
         // Administrators who watch messages see them in order.
         if part_len == range.len() || self.live_messages.observers().is_some() {
-            return self.match_messages(batch, range, matches, decisions);
+            let started = Instant::now();
+            let messages = self.match_messages(batch, range, matches, decisions);
+            *state = MatchingState { work: started.elapsed(), buffers: Vec::new() };
+            return messages;
         }
         matches.clear(self.slots.id_end());
-        let job = |start: usize| {
-            let part = start..range.end.min(start + part_len);
+        let parts = range.clone().step_by(part_len).map(|at| at..range.end.min(at + part_len));
+        let start_job = |part| {
             let (dispatcher, batch) = (self.clone(), Arc::clone(batch));
-            let mut buffer = buffers.pop().unwrap_or_default();
+            let mut buffer = state.buffers.pop().unwrap_or_default();
             // A part can take long, and the worker threads must keep serving their connections.
             spawn_blocking(move || {
-                (dispatcher.match_part(&batch, part.clone(), &mut buffer), part, buffer)
+                let started = Instant::now();
+                let messages = dispatcher.match_part(&batch, part, &mut buffer)?;
+                Some((messages, buffer, started.elapsed()))
             })
         };
-        let jobs: Vec<_> = range.clone().step_by(part_len).map(job).collect();
-        let mut messages = 0;
-        for job in jobs {
-            let (matched, part, mut buffer) = job.await.expect("matching does not panic");
-            matches.append(&mut buffer);
-            buffers.push(buffer);
-            messages +=
-                matched.unwrap_or_else(|| self.add_matches(batch, part, matches, decisions));
+        let jobs: Vec<_> = parts.clone().map(start_job).collect();
+        let mut total = 0;
+        state.work = Duration::ZERO;
+        for (part, job) in parts.zip(jobs) {
+            // At shutdown, Tokio cancels jobs that have not started.
+            if let Ok(Some((messages, mut buffer, work))) = job.await {
+                matches.append(&mut buffer);
+                state.buffers.push(buffer);
+                state.work += work;
+                total += messages;
+            } else {
+                total += self.add_matches(batch, part, matches, decisions);
+            }
         }
-        messages
+        total
     }
 
     /// Returns the number of messages. Returns `None` and matches nothing if the result depends on
@@ -58,7 +83,6 @@ impl Dispatcher {
         part: Range<usize>,
         matches: &mut MatchedCopies,
     ) -> Option<u64> {
-        matches.clear(self.slots.id_end());
         let subscriptions = self.subscriptions.read();
         for (position, item) in &batch.items[part.clone()] {
             let LogItem::Publishes(publishes) = item else { return None };
@@ -68,6 +92,7 @@ impl Dispatcher {
                 return None;
             }
         }
+        matches.clear(0);
         let (no_decisions, mut messages) = (Decisions::default(), 0);
         for item in part {
             let (position, publishes) = publishes_at(batch, item);
