@@ -237,12 +237,28 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     }
 }
 
-/// The same without settings that can contain secrets, unless the account may change them.
+/// The same without the parts that can contain secrets, unless the account may change them.
 fn view_for(by: &Viewer, api: &Api, mut integration: Integration) -> IntegrationView {
-    if by.0.role == Role::Viewer {
-        hide_private_settings(&mut integration.configuration);
+    if by.0.role != Role::Viewer {
+        return view(api, integration);
     }
-    view(api, integration)
+    hide_private_settings(&mut integration.configuration);
+    let mut shown = view(api, integration);
+    if let Some(StatusBody { error: Some(error), .. }) = &mut shown.status {
+        error.truncate(without_response_body(error).len());
+    }
+    shown
+}
+
+/// Cuts an error after the HTTP status code. The body of a response can repeat secrets of the
+/// request.
+pub(super) fn without_response_body(error: &str) -> &str {
+    let Some(start) = error.find("responded with status ") else { return error };
+    error[start..].find(':').map_or(error, |end| &error[..start + end])
+}
+
+fn reason_for<'a>(by: &Viewer, letter: &'a DeadLetter) -> &'a str {
+    if by.0.role == Role::Viewer { without_response_body(&letter.reason) } else { &letter.reason }
 }
 
 /// Creates or changes an integration. From then on, all messages that match its filters wait until
@@ -357,8 +373,10 @@ async fn send_example(
     by: Administrator,
     Path(id): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
-    let (integration, sent) = api.integrations.send_example(&id).await?;
+    let integration = api.integrations.get(&id).ok_or(IntegrationError::NotFound)?;
+    // Even an attempt that fails or is cancelled may have reached the target.
     by.log_change("integration tested", &integration.name);
+    let sent = api.integrations.send_example(&id).await?;
     Ok(Json(json!({ "example": sent })))
 }
 
@@ -412,7 +430,7 @@ async fn rewind(
     responses((status = 200, body = PageData<DeadLetterView>), (status = 404, body = ErrorBody)))]
 async fn list_dead_letters(
     State(api): State<Arc<Api>>,
-    _: Viewer,
+    by: Viewer,
     Path(id): Path<String>,
     QueryParams(link): QueryParams<PageLink>,
 ) -> Result<Json<PageData<DeadLetterView>>, ApiError> {
@@ -423,19 +441,20 @@ async fn list_dead_letters(
     )?;
     for letter in api.integrations.dead_letters(&id) {
         let client_id = letter.message.batch().publisher().client_id.as_str();
-        if pager.matches_search(&[&letter.reason, letter.message.view().topic, client_id]) {
+        if pager.matches_search(&[reason_for(&by, &letter), letter.message.view().topic, client_id])
+        {
             pager.push(format!("{:020}", letter.seq), letter);
         }
     }
-    Ok(Json(pager.finish().map(|letter| dead_letter_view(&letter))))
+    Ok(Json(pager.finish().map(|letter| dead_letter_view(&by, &letter))))
 }
 
-fn dead_letter_view(letter: &DeadLetter) -> DeadLetterView {
+fn dead_letter_view(by: &Viewer, letter: &DeadLetter) -> DeadLetterView {
     let (batch, message) = (letter.message.batch(), letter.message.view());
     let shown = &message.payload[..message.payload.len().min(SHOWN_PAYLOAD_BYTES)];
     DeadLetterView {
         number: letter.seq,
-        reason: letter.reason.clone(),
+        reason: reason_for(by, letter).to_owned(),
         rejected_time: letter.failed_ms,
         received_time: batch.received_at_ms(),
         topic: message.topic.to_owned(),

@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream::{StreamExt, unfold};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use sluice_server::integrations::{State as RunState, StatusView};
 use sluice_server::monitoring::{Load, NodeReport};
 use sluice_telemetry::metrics;
 use tokio::time::{Instant, sleep_until};
@@ -20,10 +21,15 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{QueryParams, StreamViewer, Viewer};
 use super::connection::Origin;
+use super::integrations::without_response_body;
 
 /// A week, in seconds.
 const LONGEST_PERIOD: u64 = 7 * 24 * 3600;
 const STREAM_INTERVAL: Duration = Duration::from_secs(5);
+/// An integration that retries is a problem when a message has waited this long.
+const LONG_WAIT_MS: u64 = 60_000;
+/// An integration that has used this much of its limit will soon lose messages.
+const NEARLY_FULL_PERCENT: u64 = 80;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -99,7 +105,10 @@ async fn live(
 
 fn current(api: &Api) -> OverviewBody {
     let members = api.peers.as_ref().map(|peers| peers.members());
-    let nodes = api.monitoring.reports();
+    let mut nodes = api.monitoring.reports();
+    nodes.iter_mut().for_each(hide_response_bodies);
+    let of_integrations: Vec<_> =
+        nodes.iter().flat_map(|node| integration_problems(api, node)).collect();
     let worst = ["DOWN", "DEGRADED"]
         .into_iter()
         .find(|status| nodes.iter().any(|node| node.status == *status));
@@ -114,8 +123,8 @@ fn current(api: &Api) -> OverviewBody {
     let load = nodes.iter().fold(Load::default(), |sum, node| sum.and(&node.load));
     let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
     OverviewBody {
-        status: worst.unwrap_or("UP"),
-        problems: problems.collect(),
+        status: worst.unwrap_or(if of_integrations.is_empty() { "UP" } else { "DEGRADED" }),
+        problems: problems.chain(of_integrations).collect(),
         storage: api.storage,
         totals: TotalsBody {
             connections: load.connections,
@@ -130,6 +139,46 @@ fn current(api: &Api) -> OverviewBody {
         nodes,
         table_writer: members.and_then(|members| members.table_writer().map(str::to_owned)),
     }
+}
+
+/// All roles get the same overview, so it contains only what viewers may read.
+fn hide_response_bodies(node: &mut NodeReport) {
+    node.integrations.retain(|_, reported| {
+        let Ok(mut status) = StatusView::deserialize(&*reported) else { return false };
+        if let RunState::Retrying { error, .. } | RunState::Failed { error } = &mut status.state {
+            error.truncate(without_response_body(error).len());
+        }
+        *reported = json!(status);
+        true
+    });
+}
+
+fn integration_problems(api: &Api, node: &NodeReport) -> Vec<ProblemBody> {
+    let problems = node.integrations.iter().filter_map(|(id, status)| {
+        let problem = describe_problem(&StatusView::deserialize(status).ok()?)?;
+        Some(ProblemBody {
+            node_id: node.node_id.clone(),
+            component: "integrations".to_owned(),
+            status: "DEGRADED".to_owned(),
+            message: format!("the integration {} {problem}", api.integrations.get(id)?.name),
+        })
+    });
+    problems.collect()
+}
+
+fn describe_problem(status: &StatusView) -> Option<String> {
+    let mut parts = Vec::new();
+    if status.limit_used_percent >= NEARLY_FULL_PERCENT {
+        parts.push(format!("has used {} % of its limit", status.limit_used_percent));
+    }
+    match &status.state {
+        RunState::Failed { error } => parts.push(format!("has failed: {error}")),
+        RunState::Retrying { error, .. } if status.lag_ms >= LONG_WAIT_MS => {
+            parts.push(format!("cannot send its messages: {error}"));
+        }
+        RunState::Running | RunState::Paused | RunState::Retrying { .. } => {}
+    }
+    (!parts.is_empty()).then(|| parts.join(" and "))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -309,6 +309,67 @@ fn a_failed_integration_does_not_fill_the_disk() {
     }
     broker.eventually("the oldest are dropped", |_| broker.dropped("Queue limit exceeded") > 0);
     broker.eventually("they are counted", |_| status(&operator, &path, "lost") != 0);
+    broker.eventually("the overview reports it", |_| {
+        let problems = operator.get("/api/overview").ok()["problems"].to_string();
+        problems.contains("archive has used") && problems.contains("has failed")
+    });
+    assert_eq!(operator.get("/api/overview").ok()["status"], "DEGRADED");
+    assert_eq!(operator.get("/actuator/health").ok()["status"], "UP");
+}
+
+/// INT-4: a backlog that was recovered after a crash loses only what exceeds the limit.
+#[test]
+fn the_limit_removes_few_messages_after_a_crash() {
+    let service = accepting(&Received::default());
+    let mut broker = operator::start().start();
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["retention"] = json!({ "maxBytes": 2_000_000 });
+    let path = create(&Operator::login(&broker), &draft);
+    drop(service);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for number in 0..180 {
+        publisher.publish("t", format!("{number:010000}"), 1);
+    }
+    broker.kill_and_restart();
+    let operator = Operator::login(&broker);
+    broker.eventually("it has started", |_| status(&operator, &path, "state") == "RETRYING");
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for number in 180..210 {
+        publisher.publish("t", format!("{number:010000}"), 1);
+    }
+    broker.eventually("the oldest are dropped", |_| broker.dropped("Queue limit exceeded") >= 10);
+    let dropped = broker.dropped("Queue limit exceeded");
+    assert!(dropped <= 20, "{dropped}");
+}
+
+/// INT-5: viewers can neither read nor search the responses of a target, which may repeat secrets.
+#[test]
+fn viewers_do_not_see_the_responses_of_a_target() {
+    let service = HttpService::start(|request| {
+        (if request.body.contains("invalid") { 400 } else { 503 }, "key: secret-pw".to_owned())
+    });
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let path = create(&operator, &integration(&service, "#"));
+    let viewer = json!({ "username": "viewer", "password": "p", "role": "VIEWER" });
+    operator.post("/api/admin", &viewer).ok();
+    let viewer = Operator::login_as(&broker, "viewer", "p");
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    publisher.publish("t", "invalid", 1);
+    broker.eventually("it is rejected", |_| operator.get(&path).ok()["deadLetters"] == 1);
+    publisher.publish("t", "waits", 1);
+    let letters = format!("{path}/dead-letters");
+    for shown in [path.as_str(), letters.as_str(), "/api/integrations", "/api/overview"] {
+        broker.eventually("the status code is shown", |_| {
+            let text = viewer.get(shown).text;
+            assert!(!text.contains("secret-pw"), "{text}");
+            text.contains("responded with status")
+        });
+    }
+    assert!(operator.get(&path).text.contains("secret-pw"));
+    let search = format!("{letters}?textSearch=secret-pw");
+    assert_eq!(operator.get(&search).ok()["totalElements"], 1);
+    assert_eq!(viewer.get(&search).ok()["totalElements"], 0);
 }
 
 /// INT-5: wrong settings are reported with their names. Passwords are never shown, and stay when
@@ -409,6 +470,9 @@ fn an_integration_can_be_tested_with_one_message() {
     assert!(second.text.contains("known ID"), "{}", second.text);
     second.refused(400);
     assert_eq!(operator.get(&path).ok()["deadLetters"], 0);
+    broker.eventually("both attempts are in the audit log", |_| {
+        operator.get("/api/audit-log").text.matches("integration tested").count() == 2
+    });
 }
 
 /// INT-7: the integration verifies the certificate of the service, and presents its own.
@@ -473,7 +537,11 @@ fn bridges_to_their_own_broker_stop() {
     // The receiver subscribes after the integration was created, and then gets retained messages.
     client.retain("received", "1");
     assert_eq!(client.take().topic(), "received");
-    bridge("receiver", json!([]), json!(["received", "end"]));
+    let receiver = bridge("receiver", json!([]), json!(["received", "end"]));
+    // It has no topic filters, so it does not send an example either.
+    let example = operator.post(&format!("{receiver}/test"), &json!({}));
+    assert!(example.text.contains("topicFilters: "), "{}", example.text);
+    example.refused(400);
     assert_eq!(client.take().topic(), "received");
     client.publish("end", "1", 1);
     for _ in 0..2 {

@@ -182,7 +182,11 @@ impl Queue {
             QueueLimit::Bytes(max_bytes) => {
                 let sizes = self.hot.range((first_seq - self.hot_first) as usize..).map(size);
                 let max_bytes = self.history_bytes.unwrap_or(max_bytes);
-                self.meta.extents.add(first_seq, sizes, max_bytes);
+                match self.history_bytes {
+                    // The integration has not started yet, for example during recovery.
+                    Some(u64::MAX) => self.meta.extents.add_without_limit(first_seq, sizes),
+                    Some(_) | None => self.meta.extents.add(first_seq, sizes, max_bytes),
+                }
                 while let Some(end) = self.meta.extents.pop_above(max_bytes) {
                     match self.history_bytes {
                         Some(_) => self.remove_history(end, &mut effect),

@@ -31,7 +31,7 @@ function nodeFindings({ problems }) {
     tone: status === 'DOWN' ? 'error' : 'warning',
     title: `${nodeId}: ${message}`,
     advice: COMPONENTS[component],
-    path: ['cluster'],
+    path: [component === 'integrations' ? 'integrations' : 'cluster'],
   }));
 }
 

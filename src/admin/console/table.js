@@ -37,9 +37,10 @@ export function grid(columns, rows, key, sorting) {
  * `order`: the property to sort by at first, in descending order unless `ascending`.
  * `refresh`: seconds between updates.
  * `above(page)`: content above the table. `empty()`: what to show if the list has no entries.
+ * `noMatch(filters)`: what to suggest if no entry matches.
  */
 export function table({
-  path, columns, key, filters = [], order, ascending, refresh = pauseAfter, actions, above, empty,
+  path, columns, key, filters = [], order, ascending, refresh = pauseAfter, actions, above, empty, noMatch,
 }) {
   const initial = route().query;
   const state = { sortProperty: order, sortOrder: ascending ? 'ASC' : 'DESC', page: 0, ...initial };
@@ -69,7 +70,7 @@ export function table({
       change: (sortProperty, sortOrder) => change({ sortProperty, sortOrder, page: 0 }),
     };
     if (!page.totalElements) {
-      return [above?.(page), isFiltered() ? h('p.empty', 'No entry matches the filter.') : empty()];
+      return [above?.(page), isFiltered() ? h('p.empty', 'No entry matches the filter.', noMatch?.(state)) : empty()];
     }
     return [
       above?.(page),

@@ -465,24 +465,34 @@ impl Integrations {
         Ok(target.preview(&example(&settings)))
     }
 
-    /// Sends an example message to the target, also while the integration is paused. Returns the
-    /// integration and what it has sent.
-    pub async fn send_example(&self, id: &str) -> Result<(Integration, Value), IntegrationError> {
+    /// Sends an example message to the target, also while the integration is paused. Returns
+    /// what it has sent.
+    pub async fn send_example(&self, id: &str) -> Result<Value, IntegrationError> {
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let integration = &stored.integration;
         let settings =
             Settings::read(&integration.configuration).map_err(IntegrationError::Invalid)?;
+        if settings.filters.is_empty() {
+            return Err(invalid(
+                "topicFilters",
+                "there are none, so this integration sends nothing",
+            ));
+        }
         let target = self.open_target(integration)?;
         let messages = [example(&settings)];
         let sent = tokio::time::timeout(CHECK_TIMEOUT, target.deliver(&messages)).await;
         let sent = sent.map_err(|_| no_response())?;
         match sent.map_err(|error| invalid("clientConfiguration", error.message))?.pop() {
-            Some(Outcome::Delivered) => {
-                Ok((without_secrets(integration), target.preview(&messages[0])))
-            }
+            Some(Outcome::Delivered) => Ok(target.preview(&messages[0])),
             Some(Outcome::Rejected(reason)) => Err(invalid("clientConfiguration", reason)),
             Some(Outcome::Skipped) | None => {
-                Err(invalid("condition", "it excludes the example message"))
+                let Message { topic, payload, .. } = &messages[0];
+                let payload = String::from_utf8_lossy(payload);
+                let reason = format!(
+                    "nothing was sent, because the condition excludes the example message \
+                     (topic {topic}, payload {payload})"
+                );
+                Err(invalid("condition", reason))
             }
         }
     }

@@ -54,6 +54,10 @@ function list() {
         },
         { title: 'Waiting messages', class: 'number wide', cell: ({ lag }) => number(lag) },
       ],
+      noMatch: ({ textSearch }) => textSearch && [
+        ' A client with a clean session leaves this list when it disconnects. ',
+        link(['clients', textSearch], {}, 'Show the timeline of this client ID'),
+      ],
       empty: () => empty('No client has a session',
         h('p', 'Clients appear here when they connect. Persistent sessions stay while their client is offline.'),
         command(`mosquitto_sub ${brokerOptions()} -i my-client -t 'test/#' -v`)),

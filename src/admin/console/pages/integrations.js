@@ -22,7 +22,7 @@ const NEARLY_FULL = 80;
 
 export const integrations = ({ path }) => (path[1] ? details(path[1]) : [heading('Integrations'), list()]);
 
-const state = ({ status }) => {
+export const state = ({ status }) => {
   const [tone, text] = STATES[status?.state] ?? ['muted', 'Starting'];
   return badge(tone, text);
 };
@@ -87,9 +87,9 @@ function details(id) {
       heading(name,
         action('Edit', () => edit(integration, main.refresh)),
         enabled ? action('Pause', control('pause', 'Messages wait now'))
-          : action('Resume', control('resume', 'Messages are sent again')),
-        action('Send an example', control('test', 'The target has accepted an example message')),
-        action('Send again', () => rewind(path, main.refresh)),
+          : action('Resume', control('resume', 'Sending has resumed')),
+        configuration.topicFilters.length > 0 && action('Send an example', () => sendExample(path, configuration)),
+        action('Rewind…', () => rewind(path, main.refresh)),
         action('Delete', () => remove(path, name))),
       status?.error && notice(status.state === 'FAILED' ? 'error' : 'warning', status.error,
         status.nextAttempt && [h('br'), `Messages wait. The next attempt is in ${duration(status.nextAttempt - Date.now())}. `,
@@ -106,7 +106,7 @@ function details(id) {
         ['Sent per second', number(rates(integration))],
         ['Excluded by the settings', status?.skipped],
         ['Repeated requests', status?.retries],
-        ['Lost because of the limit', status?.lost],
+        ['Lost because of the limit since the start', status?.lost],
         ['Rejected', deadLetters]),
     ];
   });
@@ -138,7 +138,7 @@ function deadLetterList(path, onDone) {
     order: 'rejectedTime',
     refresh: 5,
     filters: [['textSearch', 'Reason, topic or client']],
-    actions: [action('Send all again', () => send({})), action('Delete all', forgetAll)],
+    actions: [action('Retry rejected messages', () => send({})), action('Delete all', forgetAll)],
     columns: [
       { title: 'Time', cell: ({ rejectedTime }) => ago(rejectedTime) },
       { title: 'Reason', cell: ({ reason }) => reason },
@@ -170,6 +170,18 @@ const remove = (path, name) => ask({
   },
 });
 
+const sendExample = (path, { topicFilters: [filter] }) => ask({
+  title: 'Send an example to the real target?',
+  content: h('p', 'The target receives invented data for the topic ', h('code', filter.replace(/[+#]/g, 'example')),
+    ', and treats it like a real message: it may store it, act on it, or replace a retained message with it.'),
+  submit: 'Send the example',
+  danger: true,
+  async run() {
+    await request('POST', `${path}/test`);
+    return 'The target has accepted an example message';
+  },
+});
+
 const HOURS = { 1: 'the last hour', 24: 'the last day', 168: 'the last 7 days', '': 'everything that is stored' };
 
 const rewind = (path, onDone) => ask({
@@ -178,7 +190,7 @@ const rewind = (path, onDone) => ask({
     h('p', 'The target receives these messages a second time, with the same IDs.'),
     field('Messages of', select('hours', HOURS, '1')),
   ],
-  submit: 'Send again',
+  submit: 'Rewind',
   async run(form) {
     const hours = form.get('hours');
     await request('POST', `${path}/rewind`, {}, { since: hours ? Date.now() - hours * 3_600_000 : 0 });

@@ -11,6 +11,7 @@ import {
   action, ago, badge, brokerOptions, button, clientLink, command, empty, facts, heading, icon, link, lookup,
   moment, notice, prose, tabs, topicLink,
 } from '../ui.js';
+import { state as integrationState } from './integrations.js';
 
 const SHOWN = 50;
 
@@ -41,6 +42,11 @@ function follow({ topic }) {
       get('retained-msg', { topicFilter: topic, pageSize: 1 }),
       get('dropped-messages', { topic, exact: true, sortProperty: 'lastTs', pageSize: SHOWN }),
     ]);
+    if (subscribers.data.some(integrationId)) {
+      // A broker has at most 100 integrations.
+      const { data } = await get('integrations', { pageSize: 100 });
+      for (const one of subscribers.data) one.integration = data.find(({ id }) => id === integrationId(one));
+    }
     return { subscribers, message: retainedOnes.data[0], drops: drops.data };
   };
   return [search, live(5, load, ({ subscribers, message, drops }) => [
@@ -65,17 +71,34 @@ function follow({ topic }) {
 }
 
 /** Integrations subscribe like clients. */
-function subscriberLink({ clientId }) {
+function integrationId({ clientId }) {
   const [prefix, id] = clientId.split('/');
-  return prefix === '$integration' && id ? link(['integrations', id], {}, 'Integration') : clientLink(clientId);
+  return prefix === '$integration' ? id : undefined;
+}
+
+function subscriberLink({ clientId, integration }) {
+  const id = integrationId({ clientId });
+  if (!id) return clientLink(clientId);
+  return link(['integrations', id], {}, integration ? `${integration.name} (integration)` : 'Integration');
+}
+
+function subscriberState({ connected, integration }) {
+  if (integration) return integrationState(integration);
+  return connected ? badge('ok', 'Connected') : badge('muted', 'Offline');
+}
+
+function receives({ connected, integration, qos, shared: isShared }) {
+  if (isShared) return 'its share of the messages';
+  if (connected || integration) return 'all messages';
+  return qos ? 'QoS 1 and 2 messages, when it reconnects' : 'nothing while it is offline';
 }
 
 const subscriberList = (subscribers) => grid([
   { title: 'Client', cell: subscriberLink },
-  { title: 'State', cell: ({ connected }) => (connected ? badge('ok', 'Connected') : badge('muted', 'Offline')) },
+  { title: 'State', cell: subscriberState },
   { title: 'Topic filter', cell: ({ topicFilter }) => h('span.id', topicFilter) },
   { title: 'QoS', class: 'wide', cell: ({ qos }) => qos },
-  { title: 'Receives', class: 'wide', cell: ({ shared: isShared }) => (isShared ? 'its share of the messages' : 'all messages') },
+  { title: 'Receives', class: 'wide', cell: receives },
 ], subscribers, ({ clientId, topicFilter }) => `${clientId} ${topicFilter}`);
 
 const drop = ({ reason, clientId, direction, count: messages, lastTs }) => h('li.warning', icon('warning'), h('div',
