@@ -136,7 +136,7 @@ pub(crate) async fn try_open(
     pipe: usize,
     rng: &mut Rng,
 ) -> Option<Accepted> {
-    let (stream, power) = sim.pick_host(rng).connect(pipe).await;
+    let (stream, power) = sim.pick_host(rng).await.connect(pipe).await;
     let (read, write) = tokio::io::split(stream);
     let (unread, unsent, level) = (Vec::new(), Vec::new(), connect.level);
     let mut connection =

@@ -55,6 +55,7 @@ async fn restart(sim: &Simulation, running: Running, rng: &mut Rng) -> Running {
         sim.hosts[0].stop(running).await
     } else {
         sim.trace.note(NAME, "loses power");
+        sim.history.lock().crashed();
         sim.hosts[0].crash(running)
     };
     sleep(rng.ms(0, 2000)).await;

@@ -107,6 +107,9 @@ pub(crate) struct History {
     pub(crate) sessions: Vec<Session>,
     /// How many times each publisher has connected.
     connections: BTreeMap<u32, u32>,
+    /// How often a single node has crashed while a member without a queue may have had a message. Each
+    /// time, it can return to its group again at QoS 1 ("After a crash" in shared-subscriptions.md).
+    extra_returns: BTreeMap<Key, u32>,
     /// Simulated time of the last receipt or acknowledgement.
     pub(crate) active_ms: u64,
 }
@@ -183,6 +186,16 @@ impl History {
         active.for_each(|subscription| subscription.until = Some(now));
     }
 
+    /// A single node has lost power.
+    pub(crate) fn crashed(&mut self) {
+        if !self.sessions.iter().any(|one| one.is_member() && !one.persistent) {
+            return;
+        }
+        for (key, _) in self.messages.iter().filter(|(_, message)| message.qos > 0) {
+            *self.extra_returns.entry(*key).or_default() += 1;
+        }
+    }
+
     pub(crate) fn received(&mut self, session: SessionNo, got: &Receipt) -> Result<(), String> {
         self.tick();
         let Some(message) = self.messages.get(&got.key) else {
@@ -197,6 +210,7 @@ impl History {
         if got.qos > message.qos {
             return Err(format!("{:?} was received with QoS {}", got.key, got.qos));
         }
+        let extra_returns = self.extra_returns.get(&got.key).copied().unwrap_or_default();
         let session = &mut self.sessions[session];
         if got.retain {
             return if message.retain {
@@ -212,6 +226,7 @@ impl History {
         count.all += 1;
         count.without_dup += u32::from(!got.dup);
         let max_count = if message.qos == 1 { message.attempts.len() as u32 } else { 1 };
+        let max_count = max_count + if is_shared { extra_returns } else { 0 };
         let once = got.qos != 1 && message.qos != 1;
         if count.without_dup > max_count || once && count.all > 1 {
             return Err(format!("{:?} was received too often: {count:?}, {message:?}", got.key));

@@ -97,7 +97,12 @@ impl Simulation {
     }
 
     /// The host of the next connection: in a cluster, any one that is running.
-    pub(crate) fn pick_host(&self, rng: &mut Rng) -> &Host {
+    pub(crate) async fn pick_host(&self, rng: &mut Rng) -> &Host {
+        while self.hosts.len() > 1 && !self.hosts.iter().any(Host::is_running) {
+            // The run must not end because its clients cannot connect.
+            self.record_activity();
+            sleep(Duration::from_millis(100)).await;
+        }
         let running: Vec<&Host> = self.hosts.iter().filter(|host| host.is_running()).collect();
         match running[..] {
             [] => &self.hosts[0],

@@ -69,6 +69,8 @@ pub(super) struct Decisions {
     /// Removed when both copies have been passed. Bounded by the size of one append.
     possible_duplicates: HashMap<GroupDecision, PossibleDuplicate>,
     moves: RecentMoves,
+    /// The log is routed below this offset.
+    pub(super) routed_offset: u64,
 }
 
 impl Decisions {
@@ -111,6 +113,7 @@ impl Decisions {
 
     /// All messages below `position` have been routed. Their decisions are not needed any more.
     pub(super) fn routed_below(&mut self, position: Position) {
+        self.routed_offset = position.offset;
         while self.recovered.first().is_some_and(|first| first.position < position) {
             self.recovered.pop_first();
         }

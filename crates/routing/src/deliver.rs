@@ -260,7 +260,7 @@ impl Dispatcher {
     /// Stores copies that go back to their shared groups.
     pub(super) async fn return_to_groups(&self, copies: &[DirectAppend]) {
         if !copies.is_empty() {
-            append_all(&*self.log, copies, None).await;
+            self.backlogs.move_appends.append(&*self.log, copies).await;
         }
     }
 

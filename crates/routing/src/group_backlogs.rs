@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use sluice_storage::{Committed, Position, QueueKey, StorageError};
 use tokio::sync::Notify;
 
@@ -21,8 +21,9 @@ use super::decisions::{Decisions, StoredDecisions};
 use super::dedup::Deduplicator;
 use super::denied_topics::DeniedTopics;
 use super::queue_fences::QueueFences;
+use super::recent_moves::MoveAppends;
 use super::replaced_members::ReplacedMembers;
-use super::rows::{decode_row, encode_row};
+use super::rows::{decode_leading_row, decode_row, encode_row};
 use super::unqueued_members::UnqueuedMembers;
 
 /// The value of [`Backlog::end`] while an append is in progress.
@@ -46,6 +47,7 @@ pub struct GroupBacklogs {
     pub(super) fences: Mutex<QueueFences>,
     /// From the state of the last run, until the dispatcher starts.
     pub(super) stored_decisions: Mutex<StoredDecisions>,
+    pub(super) move_appends: MoveAppends,
     pub(super) replaced_members: Mutex<ReplacedMembers>,
     pub(super) busy_members: BusyMembers,
     pub(super) denied_topics: DeniedTopics,
@@ -100,24 +102,12 @@ struct StateWithMessages<'a> {
     unacknowledged: Vec<(u64, &'a [u8])>,
 }
 
-/// What follows the [`State`] in a cluster.
-#[derive(Default, Serialize, Deserialize)]
-struct ClusterState {
+/// What a node needs after a restart to recognize late and repeated records. This row follows the
+/// [`State`], unless the log cannot contain such records.
+#[derive(Serialize, Deserialize)]
+struct EarlierRecords {
     fences: QueueFences,
     decisions: StoredDecisions,
-}
-
-#[derive(Serialize, Deserialize)]
-struct StateWithCluster<'a> {
-    #[serde(borrow)]
-    state: State<'a>,
-    /// Single nodes and earlier versions do not write this field.
-    #[serde(deserialize_with = "missing_as_empty")]
-    cluster: ClusterState,
-}
-
-fn missing_as_empty<'de, D: Deserializer<'de>>(from: D) -> Result<ClusterState, D::Error> {
-    Ok(ClusterState::deserialize(from).unwrap_or_default())
 }
 
 fn queue_key(filter: &Arc<str>, application: bool) -> QueueKey {
@@ -286,18 +276,21 @@ impl GroupBacklogs {
             Some((&**filter, backlog.incarnation?, backlog.application))
         });
         let state = State { dedup: &dedup, backlogs: begun.collect() };
-        if decisions.clustered {
-            let fences = self.fences.lock().clone();
-            let cluster = ClusterState { fences, decisions: decisions.to_stored() };
-            return [&[STATE], &encode_row(&StateWithCluster { state, cluster })[..]].concat();
-        }
         let unacknowledged = self.unqueued_members.encode();
-        if unacknowledged.is_empty() {
-            return [&[STATE], &encode_row(&state)[..]].concat();
+        let mut encoded = if unacknowledged.is_empty() {
+            [&[STATE], &encode_row(&state)[..]].concat()
+        } else {
+            let unacknowledged =
+                unacknowledged.iter().map(|(group, body)| (*group, &**body)).collect();
+            let state = StateWithMessages { state, unacknowledged };
+            [&[STATE_WITH_MESSAGES], &encode_row(&state)[..]].concat()
+        };
+        if decisions.clustered || self.move_appends.may_repeat_from(decisions.routed_offset) {
+            let fences = self.fences.lock().clone();
+            let earlier = EarlierRecords { fences, decisions: decisions.to_stored() };
+            encoded.extend_from_slice(&encode_row(&earlier));
         }
-        let unacknowledged = unacknowledged.iter().map(|(group, body)| (*group, &**body)).collect();
-        let state = StateWithMessages { state, unacknowledged };
-        [&[STATE_WITH_MESSAGES], &encode_row(&state)[..]].concat()
+        encoded
     }
 
     /// Decodes the state that an earlier run has committed. `log_end` is the end of the log.
@@ -305,21 +298,22 @@ impl GroupBacklogs {
         committed: &Committed,
         log_end: u64,
     ) -> Result<(Deduplicator, Self), StorageError> {
-        let backlogs = Self::default();
-        let state: State<'_> = match committed.state.split_first() {
-            Some((&STATE, state)) => {
-                let all: StateWithCluster<'_> = decode_row(state, "dispatcher state")?;
-                *backlogs.fences.lock() = all.cluster.fences;
-                *backlogs.stored_decisions.lock() = all.cluster.decisions;
-                all.state
-            }
+        const WHAT: &str = "dispatcher state";
+        let backlogs = Self { move_appends: MoveAppends::new(log_end), ..Self::default() };
+        let (state, rest) = match committed.state.split_first() {
+            Some((&STATE, state)) => decode_leading_row::<State<'_>>(state, WHAT)?,
             Some((&STATE_WITH_MESSAGES, state)) => {
-                let all: StateWithMessages<'_> = decode_row(state, "dispatcher state")?;
+                let (all, rest) = decode_leading_row::<StateWithMessages<'_>>(state, WHAT)?;
                 backlogs.unqueued_members.decode(all.unacknowledged)?;
-                all.state
+                (all.state, rest)
             }
             _ => return Ok((Deduplicator::decode(&committed.state)?, backlogs)),
         };
+        if !rest.is_empty() {
+            let earlier: EarlierRecords = decode_row(rest, WHAT)?;
+            *backlogs.fences.lock() = earlier.fences;
+            *backlogs.stored_decisions.lock() = earlier.decisions;
+        }
         let dedup = Deduplicator::decode(state.dedup)?;
         let mut by_filter = backlogs.backlogs.lock();
         for (filter, incarnation, application) in state.backlogs {

@@ -578,7 +578,7 @@ impl Dispatcher {
             self.queues.remove_entries(&from.queue, from.incarnation, &plan.dropped).await?;
         }
         if !plan.moves.is_empty() {
-            let last = append_all(&*self.log, &plan.into_appends(), None).await;
+            let last = self.backlogs.move_appends.append(&*self.log, &plan.into_appends()).await;
             self.progress.wait_stored(last.offset + 1).await;
         }
         Ok(has_effect)

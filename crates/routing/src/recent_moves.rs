@@ -3,6 +3,11 @@
 //! unknown, or when two nodes briefly coordinated the same shared group.
 
 use std::collections::{HashSet, VecDeque};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use sluice_storage::{Position, PublishLog};
+
+use super::direct_append::{DirectAppend, append_all};
 
 /// As many entries as one append of unknown outcome can contain.
 const MAX_ENTRIES: usize = 32_768;
@@ -34,6 +39,35 @@ impl RecentMoves {
     /// The last `count` moves, oldest first.
     pub(super) fn last(&self, count: usize) -> Vec<(u64, u64)> {
         self.order.range(self.order.len().saturating_sub(count)..).copied().collect()
+    }
+}
+
+/// Tracks the appends with which this node moves messages. A single node stores its recent moves
+/// only while the log may still repeat one of them.
+#[derive(Debug, Default)]
+pub(super) struct MoveAppends {
+    in_progress: AtomicUsize,
+    /// All finished appends are below this log offset.
+    end: AtomicU64,
+}
+
+impl MoveAppends {
+    pub(super) fn new(log_end: u64) -> Self {
+        Self { end: AtomicU64::new(log_end), ..Self::default() }
+    }
+
+    /// Stores the moves, and returns the position of the last one.
+    pub(super) async fn append(&self, log: &dyn PublishLog, moves: &[DirectAppend]) -> Position {
+        self.in_progress.fetch_add(1, Ordering::AcqRel);
+        let last = append_all(log, moves, None).await;
+        self.end.fetch_max(last.offset + 1, Ordering::AcqRel);
+        self.in_progress.fetch_sub(1, Ordering::AcqRel);
+        last
+    }
+
+    /// Whether a record at or above this offset may repeat an earlier move.
+    pub(super) fn may_repeat_from(&self, offset: u64) -> bool {
+        self.in_progress.load(Ordering::Acquire) > 0 || offset < self.end.load(Ordering::Acquire)
     }
 }
 

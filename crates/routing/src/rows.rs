@@ -103,8 +103,16 @@ pub fn encode_row(fields: &impl Serialize) -> Bytes {
 
 /// Decodes a row. `what` describes it in errors.
 pub fn decode_row<'a, T: Deserialize<'a>>(value: &'a [u8], what: &str) -> Result<T, StorageError> {
+    decode_leading_row(value, what).map(|(row, _)| row)
+}
+
+/// Like [`decode_row`], but also returns the bytes that follow the row.
+pub(super) fn decode_leading_row<'a, T: Deserialize<'a>>(
+    value: &'a [u8],
+    what: &str,
+) -> Result<(T, &'a [u8]), StorageError> {
     match value.split_first() {
-        Some((&VERSION, fields)) => postcard::from_bytes(fields)
+        Some((&VERSION, fields)) => postcard::take_from_bytes(fields)
             .map_err(|error| StorageError::Damaged(format!("invalid {what} row: {error}"))),
         Some((version, _)) => {
             Err(StorageError::Damaged(format!("{what} row with unknown version {version}")))
