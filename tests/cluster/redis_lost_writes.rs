@@ -90,6 +90,51 @@ async fn repeated_writes_restore_the_sequence_numbers() {
     assert_eq!(all(&*queues, &queue).await, before);
 }
 
+/// After a pause, a node repeats writes that its successor has made long ago. It cannot know their
+/// sequence numbers, so its replay continues the queue where it ends.
+#[tokio::test]
+async fn late_writes_keep_their_sequence_numbers() {
+    let mut server = RedisServer::with(&["--appendonly", "no"]);
+    let (successor, late) = (
+        Redis::connect(settings(&server)).await.unwrap(),
+        Redis::connect(settings(&server)).await.unwrap(),
+    );
+    let (queue, queues) = (client("c"), late.queues());
+    let entries = |from, to| records(std::slice::from_ref(&queue), from, to);
+    successor.queues().open_as(&queue, 1, 7).await.unwrap();
+    append(&*successor.queues(), &entries(0, 5)).await;
+    server.command(&["save"]);
+    append(&*successor.queues(), &entries(5, 10)).await;
+    append(&*queues, &entries(5, 7)).await;
+    let before = all(&*queues, &queue).await;
+    drop(successor);
+    server.kill();
+    server.run();
+    retry("the queue", async || queues.read(&queue, 1, 0, 50, 1 << 20).await).await;
+    assert_eq!(all(&*queues, &queue).await, before[..7]);
+}
+
+/// A connection uses the packet ids that an earlier one has reserved, so its node restores them.
+#[tokio::test]
+async fn packet_ids_of_an_earlier_connection_are_restored() {
+    let mut server = RedisServer::with(&["--appendonly", "no"]);
+    let (first, second) = (
+        Redis::connect(settings(&server)).await.unwrap(),
+        Redis::connect(settings(&server)).await.unwrap(),
+    );
+    let (queue, queues) = (client("c"), second.queues());
+    let (range, outcomes) = (id_range(1, 40, 16), Arc::new(AppendOutcomes::default()));
+    first.queues().open_as(&queue, 1, 7).await.unwrap();
+    first.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 1);
+    outcomes.stored(1).await;
+    drop(first);
+    assert_eq!(queues.open_as(&queue, 1, 8).await.unwrap().id_ranges, [range]);
+    server.kill();
+    server.run();
+    let state = retry("the queue", async || queues.open_as(&queue, 1, 9).await).await;
+    assert_eq!(state.id_ranges, [range]);
+}
+
 /// An idle queue has no recent writes to replay. It is recreated by the next append and continues
 /// its sequence numbers.
 #[tokio::test]

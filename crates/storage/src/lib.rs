@@ -13,6 +13,7 @@ mod peers;
 mod pending_append;
 mod queue_key;
 pub mod record;
+mod replay_start;
 mod retained;
 pub mod traits;
 
@@ -25,6 +26,7 @@ pub use peers::Peers;
 pub use pending_append::{PendingAppend, WarnOnFailure, pending_append};
 pub use queue_key::{INTEGRATION_PREFIX, QueueKey, is_integration};
 pub use record::{Batch, BatchBuilder, Kind, MessageRef, MessageView, Publisher};
+pub use replay_start::ReplayStart;
 pub use retained::{retained_message, retained_row};
 pub use traits::{
     AppendOutcome, AppendSink, Appended, ApplicationTopics, Backlog, BoxFuture, ClusterChange,

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::Cmd;
+use sluice_storage::ReplayStart;
 use sluice_telemetry::Throttle;
 use tokio::time::Instant;
 
@@ -107,17 +108,14 @@ impl RecentWrites {
 
 /// For each queue and incarnation, the sequence number at which its first write continues. A new
 /// master may not have the queue, or may have lost its end.
-pub(super) fn first_seqs(writes: &[(Instant, Arc<RecentWrite>)]) -> HashMap<(u128, u64), u64> {
+pub(super) fn first_seqs(
+    writes: &[(Instant, Arc<RecentWrite>)],
+) -> HashMap<(u128, u64), ReplayStart> {
     let mut first_seqs = HashMap::new();
     for (_, write) in writes.iter().rev() {
         let Some((incarnation, next_seq)) = write.queue else { continue };
-        let first_seq = first_seqs.entry((write.keys.tag, incarnation)).or_insert(next_seq);
-        *first_seq = match write.repeated {
-            // Another node may have stored the entries of later writes before this one.
-            0 => next_seq.min(*first_seq),
-            // These entries directly precede those of the following write.
-            repeated => first_seq.saturating_sub(repeated).max(1),
-        };
+        let start = first_seqs.entry((write.keys.tag, incarnation));
+        start.or_insert(ReplayStart::new(next_seq)).include(next_seq, write.repeated);
     }
     first_seqs
 }
@@ -162,7 +160,8 @@ mod tests {
                 Arc::new(RecentWrite { queue: Some((1, next_seq)), repeated, ..write(1) }),
             )
         };
-        let first_seq = |writes: &[_]| first_seqs(writes).into_values().next();
+        let first_seq =
+            |writes: &[_]| first_seqs(writes).into_values().next().map(|start| start.seq);
         assert_eq!(first_seq(&[appended(11, 3), appended(11, 5), appended(11, 0)]), Some(3));
         assert_eq!(first_seq(&[appended(11, 3), appended(11, 7)]), Some(1));
         assert_eq!(first_seq(&[appended(4, 0), appended(11, 5)]), Some(4));

@@ -495,11 +495,12 @@ async fn replay(
         for (_, write) in batch {
             // The queue may be missing, or may end before the first replayed write.
             if let Some((incarnation, _)) = write.queue
-                && let Some(next_seq) = first_seqs.remove(&(write.keys.tag, incarnation))
+                && let Some(start) = first_seqs.remove(&(write.keys.tag, incarnation))
             {
                 let mut restore = script_call(Script::Restore, &write.keys);
                 restore.arg(&write.keys.identity).arg(&incarnation.to_le_bytes());
-                restore.arg(next_seq).arg(write.keys.long_id.as_deref().unwrap_or_default());
+                restore.arg(start.seq).arg(write.keys.long_id.as_deref().unwrap_or_default());
+                restore.arg(u8::from(start.is_estimate));
                 pipeline.add_command(restore);
             }
             pipeline.add_command(write.command.clone());

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    Appended, Backlog, PacketIdRange, Page, QueueEntry, QueueKey, QueueState, StorageError,
+    Appended, Backlog, PacketIdRange, Page, QueueEntry, QueueKey, QueueState, ReplayStart,
+    StorageError,
 };
 use tokio::sync::Notify;
 
@@ -38,7 +39,7 @@ pub(super) enum Change {
     Reserve(PacketIdRange),
     Remove,
     /// Creates a lost queue again, or continues a truncated one at this sequence number.
-    Restore(u64),
+    Restore(ReplayStart),
 }
 
 #[derive(Clone, Debug)]
@@ -86,8 +87,8 @@ impl QueueServer {
         let term = state.term;
         match change {
             Change::Open => return state.open(key, incarnation, epoch),
-            Change::Restore(next_seq) => {
-                state.restore(key, incarnation, next_seq);
+            Change::Restore(start) => {
+                state.restore(key, incarnation, start);
                 return Reply::Done;
             }
             _ => {}
@@ -204,8 +205,9 @@ impl State {
         Reply::Opened(opened)
     }
 
-    fn restore(&mut self, key: QueueKey, incarnation: u64, next_seq: u64) {
-        if self.queues.get(&key).is_some_and(|queue| queue.incarnation > incarnation) {
+    fn restore(&mut self, key: QueueKey, incarnation: u64, start: ReplayStart) {
+        let existing = self.queues.get(&key).map(|queue| queue.incarnation);
+        if existing > Some(incarnation) || existing == Some(incarnation) && start.is_estimate {
             return;
         }
         let queue =
@@ -213,7 +215,7 @@ impl State {
         if queue.incarnation != incarnation {
             *queue = Arc::new(MemoryQueue::new(incarnation));
         }
-        Arc::make_mut(queue).continue_at(next_seq);
+        Arc::make_mut(queue).continue_at(start.seq);
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_storage::{
     AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, DurableQueues, PacketIdRange, Page,
-    Position, QueueAppend, QueueKey, QueueState, StorageError,
+    Position, QueueAppend, QueueKey, QueueState, ReplayStart, StorageError,
 };
 use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::task;
@@ -51,18 +51,12 @@ struct RecentWrite {
 }
 
 /// For each queue and incarnation, the sequence number at which its first write continues.
-fn first_seqs(writes: &VecDeque<RecentWrite>) -> BTreeMap<(QueueKey, u64), u64> {
+fn first_seqs(writes: &VecDeque<RecentWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
     let mut first_seqs = BTreeMap::new();
     for RecentWrite { write, next_seq, repeated, .. } in writes.iter().rev() {
         let Some(next_seq) = *next_seq else { continue };
         let queue = (write.queue.clone(), write.incarnation);
-        let first_seq = first_seqs.entry(queue).or_insert(next_seq);
-        *first_seq = match *repeated {
-            // Another node may have stored the entries of later writes before this one.
-            0 => next_seq.min(*first_seq),
-            // These entries directly precede those of the following write.
-            repeated => first_seq.saturating_sub(repeated).max(1),
-        };
+        first_seqs.entry(queue).or_insert(ReplayStart::new(next_seq)).include(next_seq, *repeated);
     }
     first_seqs
 }
@@ -132,8 +126,8 @@ impl NodeQueues {
             for RecentWrite { at, write, .. } in &mut *recent {
                 // The queue may be missing, or may end before its first write.
                 let queue = (write.queue.clone(), write.incarnation);
-                if let Some(next_seq) = first_seqs.remove(&queue) {
-                    let change = Change::Restore(next_seq);
+                if let Some(start) = first_seqs.remove(&queue) {
+                    let change = Change::Restore(start);
                     self.execute_write(&Write { epoch: 0, change, ..write.clone() });
                 }
                 self.execute_write(write);
@@ -198,7 +192,14 @@ impl NodeQueues {
         };
         drop(open);
         let mut recent = self.recent_writes.lock();
-        recent.push_back(RecentWrite { at: now, write, next_seq, repeated });
+        recent.push_back(RecentWrite { at: now, write: write.clone(), next_seq, repeated });
+        if let Reply::Opened(state) = reply {
+            // The connection that reserved these ids may have ended before a replica had them.
+            for range in &state.id_ranges {
+                let write = Write { change: Change::Reserve(*range), ..write.clone() };
+                recent.push_back(RecentWrite { at: now, write, next_seq: None, repeated: 0 });
+            }
+        }
         while recent.front().is_some_and(|first| now.duration_since(first.at) > REPLICA_LAG) {
             recent.pop_front();
         }
@@ -307,7 +308,8 @@ impl DurableQueues for NodeQueues {
         // Another node may have the queue open. A number above all earlier ones is safe for every
         // node.
         let known = self.open.lock().get(queue).map(|open| open.next_seq);
-        let restore = Change::Restore(known.unwrap_or_else(wall_ms));
+        let restore =
+            Change::Restore(ReplayStart { seq: known.unwrap_or_else(wall_ms), is_estimate: false });
         let reply = self.call(&self.sessions, self.change(queue, incarnation, 0, restore));
         Box::pin(async move { reply.await.map(|_| ()) })
     }

@@ -1,0 +1,30 @@
+//! Determines where a queue continues when a node replays its recent writes after a failover. The
+//! entries must get the same sequence numbers as before, because packet ids are derived from them.
+
+/// The sequence number of the first replayed entry. It is calculated from the newest write backwards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplayStart {
+    pub seq: u64,
+    /// This node has only repeated entries that the queue already had. Another node may have stored
+    /// more, so `seq` can be too high, and must be used only if the whole queue is lost.
+    pub is_estimate: bool,
+}
+
+impl ReplayStart {
+    /// `next_seq` is the next sequence number of the queue before the newest write.
+    pub fn new(next_seq: u64) -> Self {
+        Self { seq: next_seq, is_estimate: true }
+    }
+
+    /// Includes the next older write. `next_seq` is the next sequence number of the queue before it.
+    /// `repeated` is the number of its entries if the queue already had all of them, and otherwise 0.
+    pub fn include(&mut self, next_seq: u64, repeated: u64) {
+        if repeated == 0 {
+            // Another node may have stored the entries of later writes before this one.
+            *self = Self { seq: self.seq.min(next_seq), is_estimate: false };
+        } else {
+            // These entries directly precede those of the following write.
+            self.seq = self.seq.saturating_sub(repeated).max(1);
+        }
+    }
+}
