@@ -124,8 +124,8 @@ queue:
     default:
       # [name:value;name:value;…, default empty] Settings of all Kafka clients, mainly for TLS and
       # SASL. The names are those of librdkafka; `sasl.jaas.config` and `ssl.truststore.location` (a
-      # PEM file) also work. Write `\;` for a semicolon in a value. TLS needs a program that was
-      # built with `--features kafka-tls`, as in the Docker image.
+      # PEM file) also work. Write `\;` for a semicolon in a value. TLS needs a binary built with
+      # `--features kafka-tls`, as in the Docker image.
       config: "${TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG:}"
       consumer:
         # [name:value;name:value;…, default empty] Additional settings of all consumers.
@@ -284,7 +284,7 @@ listener:
   # [KB, 1 to 4194304, default 1280] A client is not writable while more data than this waits to be
   # sent to it. Its QoS 0 messages are then dropped and counted. QoS 1 and 2 messages wait: those of
   # persistent sessions in their queues, others in memory (`mqtt.flow-control`). Payloads above 1
-  # KiB count with the memory that is allocated for them.
+  # KiB count as the memory that is allocated for them.
   write_buffer_high_water_mark: "${NETTY_WRITE_BUFFER_HIGH_WATER_MARK:1280}"
   # [KB, 1 to 4194304, default 640] The client becomes writable again when less data than this
   # waits. Must not be above the high-water mark.
@@ -926,7 +926,7 @@ integrations:
     # write files.
     path: "${INTEGRATIONS_FILES_PATH:}"
 
-# The history of clients and of the administration, which the console and the REST API show.
+# The client history and audit log, which the console and the REST API show.
 history:
   # [events, 1 to 100000000, default 200000] How many events of clients are kept, and as many changes
   # by administrators. 100,000 events need about 20 MB of memory on each node.

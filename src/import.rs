@@ -24,7 +24,7 @@ pub struct ImportArgs {
     /// Only show what would be imported.
     #[arg(long, global = true)]
     dry_run: bool,
-    /// Replace users, sessions and retained messages that exist already.
+    /// Replace users, sessions and retained messages that already exist.
     #[arg(long, global = true)]
     overwrite: bool,
     #[command(subcommand)]

@@ -11,7 +11,7 @@
 //! * [`broker`] opens storage, starts all tasks and stops them in order
 //! * [`backup`] makes and restores backups on the command line
 //! * [`cluster_backup`] writes the tables of a running cluster into a backup
-//! * [`import`] takes over the data of another broker
+//! * [`import`] imports the data of another broker
 //!
 //! ARCHITECTURE.md describes all crates and modules, and how they may depend on each other.
 

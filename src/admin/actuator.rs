@@ -68,7 +68,7 @@ async fn info_reply(State(info): State<Info>) -> Json<Value> {
     }))
 }
 
-/// Counting open file descriptors can take long, so this runs on a thread that may block.
+/// Counting open file descriptors can be slow, so this runs on a thread that may block.
 async fn prometheus_reply() -> Response {
     match tokio::task::spawn_blocking(metrics::render).await {
         Ok(Ok(page)) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response(),

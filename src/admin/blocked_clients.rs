@@ -58,7 +58,7 @@ pub(super) struct BlockView {
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct OneBlock {
+struct BlockParams {
     #[param(value_type = String)]
     r#type: BlockType,
     value: String,
@@ -138,12 +138,12 @@ async fn block(
 }
 
 /// Deletes a block.
-#[utoipa::path(delete, path = "/api/blockedClient", tag = "blocked clients", params(OneBlock),
+#[utoipa::path(delete, path = "/api/blockedClient", tag = "blocked clients", params(BlockParams),
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn unblock(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(one): QueryParams<OneBlock>,
+    QueryParams(one): QueryParams<BlockParams>,
 ) -> Result<StatusCode, ApiError> {
     api.security.unblock(one.r#type, &one.value).await?;
     by.log_change("clients unblocked", &format!("{:?} {}", one.r#type, one.value));

@@ -21,7 +21,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct OneClient {
+struct ClientParams {
     client_id: String,
 }
 
@@ -75,12 +75,12 @@ impl From<ConnectionState> for ConnectionBody {
 }
 
 /// Returns the backlog, the flow control state and the rate limits of a client.
-#[utoipa::path(get, path = "/api/client-session/details", tag = "sessions", params(OneClient),
+#[utoipa::path(get, path = "/api/client-session/details", tag = "sessions", params(ClientParams),
     responses((status = 200, body = DetailsBody), (status = 404, body = ErrorBody)))]
 async fn details(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(OneClient { client_id }): QueryParams<OneClient>,
+    QueryParams(ClientParams { client_id }): QueryParams<ClientParams>,
 ) -> Result<Json<DetailsBody>, ApiError> {
     let state = api.sessions.delivery_state(&client_id).await;
     let state = state.ok_or_else(|| ApiError::not_found("session"))?;

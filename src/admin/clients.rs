@@ -123,15 +123,15 @@ impl SessionFilters {
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
 struct Search {
-    /// Only sessions whose client ID, user name, IP address or node contains this text. Upper and
-    /// lower case are equal.
+    /// Only sessions whose client ID, user name, IP address or node contains this text.
+    /// Case-insensitive.
     text_search: Option<String>,
 }
 
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct OneSession {
+struct SessionParams {
     client_id: String,
     /// Only this connection of the client.
     session_id: Option<String>,
@@ -331,12 +331,12 @@ fn session_error(error: SessionError, what: &str) -> ApiError {
 
 /// Disconnects a client with reason code 0x98. A persistent session is kept.
 #[utoipa::path(delete, path = "/api/client-session/disconnect", tag = "sessions",
-    params(OneSession),
+    params(SessionParams),
     responses((status = 200), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn disconnect(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(one): QueryParams<OneSession>,
+    QueryParams(one): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
     let session_id = number(one.session_id.as_ref())?;
     let disconnected = api.sessions.disconnect(&one.client_id, session_id).await;
@@ -348,12 +348,12 @@ async fn disconnect(
 /// Deletes a session with its waiting messages. A connected client is disconnected with reason code
 /// 0x98. Afterwards, any authenticated user may use the client id.
 #[utoipa::path(delete, path = "/api/client-session/remove", tag = "sessions",
-    params(OneSession),
+    params(SessionParams),
     responses((status = 200), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn remove(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(one): QueryParams<OneSession>,
+    QueryParams(one): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
     let session_id = number(one.session_id.as_ref())?;
     let removed = api.sessions.remove(&one.client_id, session_id).await;

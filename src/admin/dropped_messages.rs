@@ -35,7 +35,7 @@ pub(super) struct DroppedQuery {
     sort_property: Option<String>,
     /// `DESC` (default) or `ASC`.
     sort_order: Option<String>,
-    /// The reason as in the metric (MET-3). Upper and lower case are equal.
+    /// The reason as in the metric (MET-3). Case-insensitive.
     reason: Option<String>,
     /// A part of the client id.
     client_id: Option<String>,

@@ -20,7 +20,7 @@ pub(super) struct PageLink {
     pub(super) page_size: Option<usize>,
     /// The number of the page, starting at 0.
     pub(super) page: Option<usize>,
-    /// Only entries that contain this text. Upper and lower case are equal.
+    /// Only entries that contain this text. Case-insensitive.
     pub(super) text_search: Option<String>,
     /// The property to sort by.
     pub(super) sort_property: Option<String>,

@@ -78,7 +78,7 @@ struct ScanQuery {
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct OneTopic {
+struct TopicParams {
     topic_name: String,
 }
 
@@ -173,12 +173,12 @@ async fn scan(
 }
 
 /// Deletes the retained message of a topic.
-#[utoipa::path(delete, path = "/api/retained-msg", tag = "retained messages", params(OneTopic),
+#[utoipa::path(delete, path = "/api/retained-msg", tag = "retained messages", params(TopicParams),
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn delete(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(one): QueryParams<OneTopic>,
+    QueryParams(one): QueryParams<TopicParams>,
 ) -> Result<StatusCode, ApiError> {
     if api.sessions.retained(&one.topic_name).is_none() {
         return Err(ApiError::not_found("retained message"));

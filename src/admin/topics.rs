@@ -22,7 +22,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-struct OneTopic {
+struct TopicParams {
     topic: String,
     /// 1 to 1000. Default: 100.
     #[param(minimum = 1, maximum = 1000)]
@@ -50,12 +50,12 @@ struct SubscriberBody {
 }
 
 /// Returns the subscriptions that match a topic.
-#[utoipa::path(get, path = "/api/topics/subscribers", tag = "subscriptions", params(OneTopic),
+#[utoipa::path(get, path = "/api/topics/subscribers", tag = "subscriptions", params(TopicParams),
     responses((status = 200, body = SubscribersBody), (status = 400, body = ErrorBody)))]
 async fn subscribers(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(query): QueryParams<OneTopic>,
+    QueryParams(query): QueryParams<TopicParams>,
 ) -> Result<Json<SubscribersBody>, ApiError> {
     if let Err(error) = topic_str(&query.topic) {
         return Err(ApiError::invalid(format!("invalid topic: {error}")));

@@ -243,7 +243,7 @@ impl Broker {
     }
 
     /// Runs until `shutdown` resolves. Then stops the listeners, the connections, the dispatcher,
-    /// the storage engine and the administration, in this order.
+    /// the storage engine and the admin server, in this order.
     async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), BoxError> {
         tokio::select! {
             biased;

@@ -66,7 +66,7 @@ impl Node {
         &self.integrations
     }
 
-    /// Authentication, authorization, and the accounts of the administration.
+    /// Authentication, authorization, and the admin accounts.
     pub fn security(&self) -> &Arc<Security> {
         &self.security
     }

@@ -105,7 +105,7 @@ impl StorageEngine {
         }
     }
 
-    /// The store for the history of clients and of the administration.
+    /// The store for the client history and audit log.
     pub(super) fn events(&self, config: &Config) -> history::Stores {
         let max_events = config.history.max_events;
         match self {

@@ -110,7 +110,7 @@ fn mqtt_tls(r: &mut Reader<'_>, section: &str, is_enabled: bool) -> TlsConfig {
     tls
 }
 
-/// HTTPS for the administration.
+/// HTTPS for the admin server.
 pub(super) fn https(r: &mut Reader<'_>) -> Option<TlsConfig> {
     let tls = tls(r, "server.ssl");
     let is_enabled = r.flag("server.ssl.enabled");

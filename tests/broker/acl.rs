@@ -76,7 +76,7 @@ fn wildcard_filters_do_not_reveal_denied_topics() {
     assert!(broker.dropped("Not authorized") > 0);
 }
 
-/// ACL-2: the receiver's current rules decide about each delivery. Retained messages stay if their
+/// ACL-2: the receiver's current rules apply to each delivery. Retained messages stay if their
 /// publisher loses the permission later. Both also apply after a crash.
 #[test]
 fn changed_rules_apply_to_stored_messages() {

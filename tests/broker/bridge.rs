@@ -130,11 +130,11 @@ fn an_integration_sends_and_receives_without_loops() {
     }
 
     broker.kill();
-    remote.publish("in", "while Sluice was away", 1);
+    remote.publish("in", "while Sluice was down", 1);
     broker.start_again();
     let mut local = Client::connect(&broker, &Connect::v5("local").persistent());
     // The last messages may arrive again.
-    while local.take().payload() != "while Sluice was away" {}
+    while local.take().payload() != "while Sluice was down" {}
 }
 
 /// While clients move from one broker to another, a Mosquitto with two bridges exchanges all

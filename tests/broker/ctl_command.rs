@@ -329,7 +329,7 @@ fn ctl_asks_for_passwords_without_showing_them() {
     let ctl = Ctl::new(&broker);
     let (output, shown) = log_in_at_terminal(&ctl, &format!("{PASSWORD}\n"));
     assert!(output.status.success(), "{shown}");
-    assert_eq!(shown, format!("Password of admin at {}: \r\n", ctl.url));
+    assert_eq!(shown, format!("Password for admin at {}: \r\n", ctl.url));
     let (output, shown) = log_in_at_terminal(&ctl, "begun\u{3}");
     assert_eq!(output.status.signal(), Some(Signal::INT.as_raw()), "{shown}");
     assert!(!shown.contains("begun"), "{shown}");

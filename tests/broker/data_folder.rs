@@ -80,7 +80,7 @@ fn damage_in_the_middle_of_the_log_aborts_startup() {
         publisher.publish("t", format!("{number} {}", "x".repeat(1000)), 1);
     }
     broker.kill();
-    // The next segment exists already, but is empty.
+    // The next segment already exists, but is empty.
     let path = segments(&broker).swap_remove(0);
     let mut bytes = fs::read(&path).unwrap();
     let original = bytes.clone();

@@ -151,7 +151,7 @@ fn refused_retained_messages_use_no_memory() {
     assert!(grown < 32 * MIB, "{grown} KiB for 100 MB that were refused");
 }
 
-/// QTA-2: a client that sends too large packets and reconnects at once is told the reason each
+/// QTA-2: a client that sends oversized packets and reconnects at once is told the reason each
 /// time, until the connection rate limit refuses it.
 #[test]
 fn reconnecting_after_oversized_packets_is_rate_limited() {

@@ -120,8 +120,8 @@ fn responses_respect_the_clients_packet_size() {
 #[test]
 fn large_messages_are_accepted_by_default() {
     let mut broker = Broker::start();
-    let away = Connect::v5("away").persistent();
-    let mut client = Client::connect(&broker, &away);
+    let offline = Connect::v5("away").persistent();
+    let mut client = Client::connect(&broker, &offline);
     assert_eq!(client.connack.number(0x27), Some(10 << 20));
     client.subscribe("devices", 1);
     client.disconnect();
@@ -132,7 +132,7 @@ fn large_messages_are_accepted_by_default() {
     publisher.retain("devices", &payload);
     assert!(live.take().payload() == payload, "the live copy differs");
     broker.kill_and_restart();
-    let mut client = Client::connect(&broker, &away);
+    let mut client = Client::connect(&broker, &offline);
     assert!(client.take().payload() == payload, "the queued copy differs");
     let mut late = Client::connect(&broker, &Connect::v311("late"));
     late.subscribe("devices", 0);

@@ -196,7 +196,7 @@ fn resent_messages_are_not_rejected_by_the_quota() {
     assert_eq!(publish(&mut publisher, "t/y", 1), [0x97]);
 }
 
-/// QUO-1: without a plan or a setting, there is no quota. A plan needs a program that was built
+/// QUO-1: without a plan or a setting, there is no quota. A plan needs a binary built
 /// with a public key.
 #[test]
 fn without_a_plan_or_setting_there_is_no_quota() {

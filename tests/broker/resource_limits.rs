@@ -87,7 +87,7 @@ fn memory_limits_are_enabled_by_default() {
 }
 
 /// At the limit, each new filter is rejected with 0x97 (v3: 0x80). Existing subscriptions can be
-/// changed, and unsubscribing allows another one.
+/// changed, and unsubscribing frees capacity for a new one.
 #[test]
 fn the_number_of_subscriptions_per_client_is_limited() {
     let broker = Start::new().env("MQTT_SUBSCRIPTION_MAX_PER_CLIENT", 2).start();
@@ -154,8 +154,8 @@ fn the_number_of_packets_before_connack_is_limited() {
 }
 
 /// QTA-5: above the limit, new sessions are rejected with 0x97 (v3: 3), even if all clients
-/// connect at once. Clients with a session can always reconnect, and a session that ends allows
-/// another one.
+/// connect at once. Clients with a session can always reconnect, and ending a session frees
+/// capacity for a new one.
 #[test]
 fn the_number_of_sessions_is_limited() {
     let broker = Start::new().env("MQTT_SESSIONS_LIMIT", 20).start();

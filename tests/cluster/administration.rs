@@ -56,14 +56,14 @@ fn every_node_lists_all_sessions() {
     clients.values_mut().for_each(Client::ping);
     let connected = clients.len() as u64;
     // Of the other clients, those with persistent sessions remain.
-    let away = (0..24).filter(|number| number % 2 == 0 && (number + 2) % 4 < 2).count() as u64;
+    let offline = (0..24).filter(|number| number % 2 == 0 && (number + 2) % 4 < 2).count() as u64;
     for (node, operator) in nodes.iter().zip(&operators) {
         node.eventually("the lists are up to date", |_| {
             let totals = operator.get("/api/client-session/info").ok();
             let all = operator.get("/api/subscription/all?pageSize=1000").ok();
             let true_totals = totals["connectedCount"] == connected
-                && totals["disconnectedCount"] == away
-                && all["totalElements"] == connected + away;
+                && totals["disconnectedCount"] == offline
+                && all["totalElements"] == connected + offline;
             true_totals && sessions(operator) == sessions(&operators[0])
         });
         let one = operator.get("/api/client-session?clientId=c2").ok();

@@ -161,9 +161,9 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
 #[test]
 fn topics_of_ended_sessions_are_deleted() {
     let Some(nodes) = nodes("orphans.") else { return };
-    let mut away = Client::connect(&nodes[0], &app());
-    away.subscribe("t", 1);
-    away.disconnect();
+    let mut offline = Client::connect(&nodes[0], &app());
+    offline.subscribe("t", 1);
+    offline.disconnect();
     let plain = Connect::v5("plain").user("app").persistent();
     let mut there = Client::connect(&nodes[1], &plain);
     there.subscribe("t", 1);
@@ -202,8 +202,8 @@ fn topics_of_ended_sessions_are_deleted() {
         wanted.sort_unstable();
         left == wanted
     });
-    let mut away = Client::connect(&nodes[1], &self::app());
-    for client in [&mut away, &mut there] {
+    let mut offline = Client::connect(&nodes[1], &self::app());
+    for client in [&mut offline, &mut there] {
         for number in 0..20 {
             assert_eq!(client.take().payload(), number.to_string());
         }

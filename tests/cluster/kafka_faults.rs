@@ -176,7 +176,7 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
         .env("CACHE_PREFIX", PREFIX)
         .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
         .env("SECURITY_MQTT_BASIC_ENABLED", "true")
-        .allow_log("Kafka rejects a message")
+        .allow_log("Kafka rejected a message")
         .start();
     let operator = Operator::login(&broker);
     operator.credential("dev", &json!({ "userName": "dev" }));

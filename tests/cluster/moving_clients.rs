@@ -139,9 +139,9 @@ fn wills_are_published_when_clients_move() {
     let mut watcher = client(&nodes[1], "watcher");
     watcher.subscribe("w", 1);
     let absent = Connect::v5("absent").persistent();
-    let mut away = Client::connect(&nodes[1], &absent);
-    away.subscribe("w", 2);
-    away.disconnect();
+    let mut offline = Client::connect(&nodes[1], &absent);
+    offline.subscribe("w", 2);
+    offline.disconnect();
     let will = |text: &str| Will::new("w", text).qos(2);
     let at_once = Connect::v5("1").will(will("no session").delay(3600));
     Client::connect(&nodes[0], &at_once).reset();
@@ -175,8 +175,8 @@ fn wills_are_published_when_clients_move() {
         kept.is_some_and(|one| one.retain && one.payload() == "kept")
     });
 
-    let mut away = Client::connect(&nodes[0], &absent);
-    let all = payloads(&mut away, 5);
+    let mut offline = Client::connect(&nodes[0], &absent);
+    let all = payloads(&mut offline, 5);
     assert_eq!(all, ["no session", "a clean start", "asked for", "offline", "online"]);
 }
 

@@ -222,10 +222,10 @@ fn no_message_is_lost_when_a_node_is_killed() {
     let Some(mut nodes) = nodes(3, &allowed) else { return };
     let mut watcher = client(&nodes[1], "watcher");
     watcher.subscribe("w", 1);
-    let away = Connect::v5("away").persistent();
-    let mut client_away = Client::connect(&nodes[0], &away);
-    client_away.subscribe("q", 1);
-    client_away.disconnect();
+    let offline = Connect::v5("away").persistent();
+    let mut offline_client = Client::connect(&nodes[0], &offline);
+    offline_client.subscribe("q", 1);
+    offline_client.disconnect();
     let here = Connect::v5("here").persistent();
     let mut client_here =
         Client::connect(&nodes[0], &here.clone().will(Will::new("w", "gone").qos(1)));
@@ -251,13 +251,13 @@ fn no_message_is_lost_when_a_node_is_killed() {
     let got: Vec<String> = got[again..].iter().map(|one| one.payload()).collect();
     assert_eq!(got, numbers(50..120));
     back.ping();
-    let mut back = Client::connect(&nodes[1], &away);
+    let mut back = Client::connect(&nodes[1], &offline);
     assert!(back.session_present);
     assert_eq!(payloads(&mut back, 120), numbers(0..120));
     back.ping();
     back.expect_silence(Duration::from_millis(100));
     nodes[0].start_again();
-    let mut again = Client::connect(&nodes[0], &away);
+    let mut again = Client::connect(&nodes[0], &offline);
     publisher.publish("q", "after", 1);
     assert_eq!(again.take().payload(), "after");
 }

@@ -45,7 +45,7 @@ async fn sentinel_promotes_a_lagging_replica() {
     wait_until("a passing health check", async || redis.problem().is_none()).await;
 }
 
-/// Every master has queues. Calls of sessions reach the new master, too.
+/// Every master has queues. Calls from sessions reach the new master, too.
 #[tokio::test]
 async fn no_message_is_lost_when_a_cluster_master_fails() {
     let mut cluster = RedisCluster::start();

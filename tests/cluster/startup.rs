@@ -66,6 +66,6 @@ fn a_wrong_redis_password_aborts_the_start() {
             .env("REDIS_PASSWORD", password);
         let Err((status, log)) = start.try_start() else { panic!("{password:?} was accepted") };
         assert_eq!(status.code(), Some(1), "{log}");
-        assert!(log.contains("storage rejects this node: Redis"), "{log}");
+        assert!(log.contains("storage rejected this node: Redis"), "{log}");
     }
 }

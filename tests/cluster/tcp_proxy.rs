@@ -35,7 +35,7 @@ impl TcpProxy {
         self.state.is_blocked.store(true, Ordering::Relaxed);
     }
 
-    /// Continues with the bytes that wait.
+    /// Resumes forwarding, starting with the buffered bytes.
     pub(crate) fn unblock(&self) {
         self.state.is_blocked.store(false, Ordering::Relaxed);
     }

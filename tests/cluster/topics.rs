@@ -130,5 +130,5 @@ async fn a_start_without_kafka_fails_with_a_clear_error() {
         ..KafkaConfig::default()
     });
     let error = open(&settings).await.unwrap_err();
-    assert!(error.to_string().contains("no Kafka broker responds"), "{error}");
+    assert!(error.to_string().contains("no Kafka broker is responding"), "{error}");
 }

@@ -17,7 +17,7 @@ fn start() -> Option<Broker> {
         .allow_log("publish log cannot store messages")
         .allow_log("could not be stored")
         .allow_log("cannot store the state of a delivery")
-        .allow_log("checkpoints fail");
+        .allow_log("cannot write a checkpoint");
     on_lossy_disk(start).map(Start::start)
 }
 

@@ -163,8 +163,8 @@ fn lost_of_a_hundred(sync: &str) -> Option<usize> {
     broker.kill();
     disk.lose_unsynced(Loss::Everything, &mut random);
     broker.start_again();
-    let mut away = Client::connect(&broker, &connect);
-    Some(100 - away.drain(Duration::from_millis(300)).len())
+    let mut offline = Client::connect(&broker, &connect);
+    Some(100 - offline.drain(Duration::from_millis(300)).len())
 }
 
 /// INV-2: without syncs, the shim removes acknowledged messages, and with syncs it does not.

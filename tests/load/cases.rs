@@ -49,7 +49,7 @@ const fn short(name: &'static str, what: &'static str, steps: &'static [Step]) -
     Case { name, what, short: true, steps, settings: &[] }
 }
 
-/// Runs only if it is named, because it needs another program. After each replacement, all
+/// Runs only if it is named, because it needs another binary. After each replacement, all
 /// sessions move between the two releases.
 pub(crate) const UPGRADE: Case = case(
     "upgrade",

@@ -37,7 +37,7 @@ pub(crate) enum Action {
     /// SIGCONT.
     Cont,
     Start,
-    /// Starts a node with the program of another release.
+    /// Starts a node with the binary of another release.
     StartOther,
 }
 
@@ -53,7 +53,7 @@ struct Node {
 
 pub(crate) struct Cluster {
     program: PathBuf,
-    /// The program of another release, for rolling upgrades.
+    /// The binary of another release, for rolling upgrades.
     other_program: Option<PathBuf>,
     services: Services,
     settings: Vec<(String, String)>,

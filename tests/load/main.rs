@@ -1,13 +1,13 @@
-//! Load and fault tests of the cluster: three nodes of the release program with their default
+//! Load and fault tests of the cluster: three nodes of the release binary with their default
 //! settings, one Kafka and one Redis, while nodes, Kafka and Redis fail.
 //!
-//! `tests/run load` builds the release program and runs the short form, `tests/run load-faults`
+//! `tests/run load` builds the release binary and runs the short form, `tests/run load-faults`
 //! runs all cases of `cases.rs`. To run it directly, set these variables:
 //!
 //! * `SLUICE_LOAD`: `short`, `all`, or names of cases, separated by commas. Without it the test is
-//!   skipped, because `cargo test` only builds the debug program, which is too slow.
-//! * `SLUICE_BIN`: another program instead of `target/release/sluice`.
-//! * `SLUICE_OTHER_BIN`: the program of another release, for the case `upgrade`.
+//!   skipped, because `cargo test` only builds the debug binary, which is too slow.
+//! * `SLUICE_BIN`: another binary instead of `target/release/sluice`.
+//! * `SLUICE_OTHER_BIN`: the binary of another release, for the case `upgrade`.
 //! * `SLUICE_LOAD_RATE`: messages per second, instead of 70 % of the highest steady rate.
 //! * `SLUICE_LOAD_TRACE`: prints latency and connections every second.
 
@@ -71,9 +71,9 @@ fn program() -> PathBuf {
 /// CLU-1, INV-1, INV-3: at full load, and whatever fails, no acknowledged message is lost or
 /// reordered, latency returns to normal, no client is refused after that, and health reports it.
 #[test]
-fn the_cluster_keeps_its_promises_at_full_load() {
+fn the_cluster_survives_failures_at_full_load() {
     let Some(names) = std::env::var("SLUICE_LOAD").ok().filter(|names| !names.is_empty()) else {
-        eprintln!("SKIPPED: `tests/run load` builds the release program and runs these cases");
+        eprintln!("SKIPPED: `tests/run load` builds the release binary and runs these cases");
         return;
     };
     let (cases, program) = (selected(&names), program());
@@ -99,7 +99,7 @@ fn the_cluster_keeps_its_promises_at_full_load() {
         if !found.is_empty() {
             eprintln!("   logs of the nodes: {}", test_bed.cluster.keep_logs().display());
         }
-        // The next case needs a cluster without consequences of this one.
+        // The next case needs a cluster that this one has not affected.
         if !found.is_empty() || !case.settings.is_empty() {
             running = None;
         }

@@ -19,7 +19,7 @@ pub struct CtlArgs {
     pub(crate) command: Command,
 }
 
-/// Which broker to use. Without these arguments, it is the one of the last login.
+/// Which broker to use. Without these arguments, the last login determines it.
 #[derive(Debug, Args)]
 pub struct ConnectionArgs {
     /// Address of the broker's HTTP port, for example http://localhost:8083.

@@ -67,7 +67,7 @@ pub(crate) fn field(name: &'static str) -> impl Fn(&Value) -> String {
 fn log_in(client: &mut Client, args: LoginArgs, output: &Output) -> Result<()> {
     let password = match args.password {
         Some(password) => password,
-        None => read_password(&format!("Password of {} at {}", args.username, client.url()))?,
+        None => read_password(&format!("Password for {} at {}", args.username, client.url()))?,
     };
     client.log_in(&args.username, &password)?;
     output.done(&format!("logged in to {}", client.url()))
@@ -503,7 +503,7 @@ fn allow(operation: &str, filter: &str) -> Value {
 fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
     let password = match args.password {
         Some(password) => password,
-        None => read_password(&format!("Password of {}", args.name))?,
+        None => read_password(&format!("Password for {}", args.name))?,
     };
     // As soon as there is a rule, everything that no rule allows is denied.
     let all =

@@ -60,7 +60,7 @@ impl RestClient {
         let connection =
             ConnectionArgs { url: Some(url.to_owned()), token: None, context: None, ca };
         let mut client = Client::new(&connection, Contexts::default())?;
-        let password = read_password(&format!("Password of {username}"))?;
+        let password = read_password(&format!("Password for {username}"))?;
         client.log_in_once(username, &password)?;
         Ok(Self(client))
     }

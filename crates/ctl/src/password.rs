@@ -45,7 +45,7 @@ fn read_hidden(prompt: &str) -> io::Result<String> {
     String::from_utf8(line).map_err(io::Error::other)
 }
 
-/// Returns what the terminal sends at once, which is one line. `read_line` would wait for more if
+/// Reads from the terminal once, which returns one line. `read_line` would wait for more if
 /// it ends with Ctrl-C.
 fn read_entered(prompt: &str) -> io::Result<Vec<u8>> {
     write!(io::stderr(), "{prompt}: ")?;

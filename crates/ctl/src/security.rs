@@ -67,7 +67,7 @@ pub(crate) fn accounts(
             output.table(&page, &columns)
         }
         AccountsCommand::Save { username, role } => {
-            let password = read_password(&format!("New password of {username}"))?;
+            let password = read_password(&format!("New password for {username}"))?;
             let role = role.to_uppercase();
             client
                 .post(PATH, &json!({ "username": username, "password": password, "role": role }))?;

@@ -22,7 +22,7 @@ const PINGRESP: [u8; 2] = [0xd0, 0];
 
 /// A socket that counts its writer tasks.
 struct TestSocket {
-    near: Mutex<DuplexStream>,
+    broker_end: Mutex<DuplexStream>,
     started: AtomicUsize,
     running: AtomicUsize,
 }
@@ -32,7 +32,7 @@ struct WriteHalf(Arc<TestSocket>);
 impl Socket for TestSocket {
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut cx = Context::from_waker(Waker::noop());
-        match Pin::new(&mut *self.near.lock()).poll_write_vectored(&mut cx, slices) {
+        match Pin::new(&mut *self.broker_end.lock()).poll_write_vectored(&mut cx, slices) {
             Poll::Ready(written) => written,
             Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
         }
@@ -54,15 +54,15 @@ impl AsyncWrite for WriteHalf {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.0.near.lock()).poll_write(cx, buf)
+        Pin::new(&mut *self.0.broker_end.lock()).poll_write(cx, buf)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0.near.lock()).poll_flush(cx)
+        Pin::new(&mut *self.0.broker_end.lock()).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.0.near.lock()).poll_shutdown(cx)
+        Pin::new(&mut *self.0.broker_end.lock()).poll_shutdown(cx)
     }
 }
 
@@ -108,8 +108,9 @@ impl Fixture {
             permissions: None,
         };
         let queues = Memory::new(MemoryConfig::default()).stores().queues;
-        let (near, client) = tokio::io::duplex(SOCKET_BYTES);
-        let socket = TestSocket { near: Mutex::new(near), started: 0.into(), running: 0.into() };
+        let (broker_end, client) = tokio::io::duplex(SOCKET_BYTES);
+        let socket =
+            TestSocket { broker_end: Mutex::new(broker_end), started: 0.into(), running: 0.into() };
         let outbox = Outbox::new(settings, Arc::new(config), queues);
         Self { outbox, socket: Arc::new(socket), owner: Arc::default(), client }
     }

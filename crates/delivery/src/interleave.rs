@@ -23,7 +23,7 @@ use tokio::io::AsyncWrite;
 use super::tests::{batch, settings};
 use super::{ClientAck, Config, Outbox, Outgoing, Owner, SendLimits, Socket, write};
 
-/// Interleavings per scheduler. `SLUICE_TESTS_ORDERS` sets another number.
+/// Interleavings per scheduler. `SLUICE_TESTS_INTERLEAVINGS` sets another number.
 const INTERLEAVINGS: usize = 300;
 const DISPATCHERS: usize = 2;
 /// Messages per dispatcher, alternately at QoS 0 and QoS 1.
@@ -194,7 +194,7 @@ fn run_connection(direct: bool) {
     EXPLORING.set(true);
     let socket = Arc::new(TestSocket::default());
     let queues = Memory::new(MemoryConfig::default()).stores().queues;
-    // The marks are hardly larger than a message, so QoS 1 messages also wait for the socket.
+    // The watermarks are barely larger than a message, so QoS 1 messages also wait for the socket.
     let config = Config {
         write_buffer_high_bytes: 1500,
         write_buffer_low_bytes: 700,
@@ -241,7 +241,7 @@ fn explore(scheduler: impl Scheduler + 'static, direct: bool) {
 }
 
 fn interleavings() -> usize {
-    let setting = std::env::var("SLUICE_TESTS_ORDERS").ok();
+    let setting = std::env::var("SLUICE_TESTS_INTERLEAVINGS").ok();
     setting.and_then(|number| number.parse().ok()).unwrap_or(INTERLEAVINGS)
 }
 

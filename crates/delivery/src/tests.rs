@@ -94,9 +94,9 @@ impl Fixture {
         let state = queues.open(&queue, 1).await.expect("memory opens");
         let outbox = Outbox::new(settings(receive_maximum), config(), Arc::clone(&queues));
         // The socket holds only one message, so that the outbox fills up.
-        let (near, socket) = tokio::io::duplex(PAYLOAD);
+        let (broker_end, socket) = tokio::io::duplex(PAYLOAD);
         let writing = Arc::clone(&outbox);
-        task::spawn("writer", super::write(writing, near, Weak::<NoOwner>::new()));
+        task::spawn("writer", super::write(writing, broker_end, Weak::<NoOwner>::new()));
         outbox.attach_queue(queue.clone(), &state);
         Self { outbox, queues, queue, socket, unread: Vec::new(), log: 0, memory }
     }

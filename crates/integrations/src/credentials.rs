@@ -143,12 +143,12 @@ pub fn hide_private_settings(configuration: &mut Value) {
         *body = Value::Null;
     }
     if let Some(url) = configuration.pointer_mut("/clientConfiguration/restEndpointUrl") {
-        *url = url.as_str().map(only_server).into();
+        *url = url.as_str().map(redact_url).into();
     }
 }
 
 /// Returns the URL without user name, password, path and query.
-fn only_server(url: &str) -> String {
+fn redact_url(url: &str) -> String {
     let (server, path) = split_url(url);
     let (scheme, host) = server.split_once("://").unwrap_or(("http", server));
     let host = host.rsplit('@').next().unwrap_or_default();
@@ -229,7 +229,7 @@ mod tests {
         }});
         assert_eq!(configuration, expected);
         for url in ["https://example.com", "https://example.com/"] {
-            assert_eq!(only_server(url), "https://example.com/");
+            assert_eq!(redact_url(url), "https://example.com/");
         }
     }
 }

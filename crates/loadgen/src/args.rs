@@ -60,7 +60,7 @@ pub struct BenchArgs {
     /// Seconds of load before the measurement.
     #[arg(long, value_name = "SECONDS", default_value_t = 2)]
     pub warm: u64,
-    /// Seconds of the measurement.
+    /// Duration of the measurement, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub secs: u64,

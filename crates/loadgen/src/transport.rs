@@ -42,13 +42,14 @@ pub struct TransportArgs {
     /// Host name to request (SNI) and to verify [default: --host].
     #[arg(long)]
     pub server_name: Option<String>,
-    /// Accept any certificate of the broker.
+    /// Do not verify the broker's certificate.
     #[arg(long, conflicts_with = "ca_file")]
     pub insecure: bool,
     /// Use only this TLS version.
     #[arg(long, value_parser = ["1.2", "1.3"])]
     pub tls_version: Option<String>,
-    /// Resume TLS sessions if the broker supports it. By default, all handshakes are full.
+    /// Resume TLS sessions if the broker supports it. By default, each connection does a full
+    /// handshake.
     #[arg(long)]
     pub resume: bool,
 }
@@ -142,7 +143,7 @@ impl TransportArgs {
         } else {
             let system = rustls_native_certs::load_native_certs().certs;
             if roots.add_parsable_certificates(system).0 == 0 {
-                return Err("found no trusted authorities: use --ca-file".to_owned());
+                return Err("found no trusted CA certificates: use --ca-file".to_owned());
             }
         }
         Ok(roots)

@@ -1,4 +1,4 @@
-//! A client for one HTTP service of the operator.
+//! A client for one external HTTP service.
 //!
 //! The time and the response size of each request are limited. Connections are reused. The client
 //! does not follow redirects or store cookies, and its errors never contain a URL or a body.

@@ -1,4 +1,4 @@
-//! Connections to services of the operator: name resolution, TLS, and HTTP requests.
+//! Connections to external services: name resolution, TLS, and HTTP requests.
 
 mod connect;
 mod http;

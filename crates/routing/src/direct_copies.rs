@@ -163,7 +163,7 @@ impl Dispatcher {
     }
 
     /// Whether entries may be moved out of this queue. In a cluster, a move out of a session's
-    /// queue is ignored if a newer owner has fenced the queue before.
+    /// queue is ignored if a newer owner has already fenced the queue.
     fn may_move_from(&self, from: &SourceQueue, position: Position) -> bool {
         let Some(epoch) = from.epoch.filter(|_| self.cluster.is_some()) else { return true };
         self.backlogs.fences.lock().admit_move(from.incarnation, epoch, position)
@@ -328,7 +328,7 @@ impl Dispatcher {
     }
 
     /// Removes moved entries from their old queues. The copies must be stored in the new queues
-    /// before.
+    /// first.
     pub(super) async fn remove_moved(&self, writes: &[QueueWrite]) -> Result<(), StorageError> {
         for (from, seqs) in writes.iter().flat_map(|write| &write.removals) {
             self.queues.remove_entries(&from.queue, from.incarnation, seqs).await?;

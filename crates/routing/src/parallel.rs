@@ -1,4 +1,4 @@
-//! Shares the sending of a large batch among all worker threads (docs/decisions/027).
+//! Sends a large batch in parallel on all worker threads (docs/decisions/027).
 //!
 //! The dispatcher waits for all jobs before it continues, so batches never overtake each other.
 

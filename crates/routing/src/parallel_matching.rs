@@ -22,7 +22,7 @@ const SLOW_MATCHING: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(super) struct MatchingState {
     /// The time that all threads together have spent on the last batch. Waiting for a thread does
-    /// not count: on a busy machine, that would keep cheap batches parallel.
+    /// not count: on a busy machine, even cheap batches would then stay on several threads.
     pub(super) work: Duration,
     pub(super) buffers: Vec<MatchedCopies>,
 }
@@ -51,7 +51,8 @@ impl Dispatcher {
         let start_job = |part| {
             let (dispatcher, batch) = (self.clone(), Arc::clone(batch));
             let mut buffer = state.buffers.pop().unwrap_or_default();
-            // A part can take long, and the worker threads must keep serving their connections.
+            // Matching a part can be slow, and the worker threads must keep serving their
+            // connections.
             spawn_blocking(move || {
                 let started = Instant::now();
                 let messages = dispatcher.match_part(&batch, part, &mut buffer)?;

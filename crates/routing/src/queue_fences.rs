@@ -3,7 +3,7 @@
 //!
 //! A move can reach the log after the member has connected to another node, and a copy can reach it
 //! after the member's session has ended. All nodes must treat such a record in the same way. They
-//! cannot ask the sessions table, which is ahead of the dispatcher, above all after a restart. So
+//! cannot ask the sessions table, which is ahead of the dispatcher, especially after a restart. So
 //! the owner of the session writes a *fence* into the log, and the fences are part of the
 //! dispatcher's stored state.
 
@@ -18,7 +18,7 @@ use sluice_telemetry::clock;
 /// Above this, the queue that was used least recently is forgotten.
 const MAX_QUEUES: usize = 4096;
 
-/// Of two fences of a queue, the greater one counts.
+/// If a queue has two fences, the greater one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Fence {
     /// Moves with an earlier epoch have no effect.

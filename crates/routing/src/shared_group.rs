@@ -105,7 +105,7 @@ pub enum Selection<'a, K, E> {
     /// [`rendezvous`]), a member that joins or leaves changes only its own part of the keys.
     HighestScore(&'a dyn Fn(&Subscriber<K, E>) -> u64),
     /// The member with the lowest load. If the load of a member is unknown, the lowest load of the
-    /// others is assumed, so that it gets neither nothing nor everything.
+    /// others is assumed, so that it is neither always nor never picked.
     LeastLoad(&'a dyn Fn(&Subscriber<K, E>) -> Option<u64>),
 }
 
@@ -114,8 +114,7 @@ pub fn rendezvous(member: &str, key: &str) -> u64 {
     xxh3_64_with_seed(member.as_bytes(), xxh3_64(key.as_bytes()))
 }
 
-/// The member with the highest score so far, with its position. Of equal members, the first one
-/// stays.
+/// The member with the highest score so far, with its position. In a tie, the first member wins.
 struct Best<'a, K, E>(Option<(u64, usize, &'a Subscriber<K, E>)>);
 
 impl<'a, K, E> Best<'a, K, E> {

@@ -16,7 +16,7 @@ impl Dispatcher {
     /// subscriptions. The throughput quota does not apply.
     pub fn send_unlogged(&self, messages: Arc<Batch>) {
         let matches = self.match_unlogged(&messages);
-        // These messages have no position. The highest offset is never taken for a replay.
+        // These messages have no position. The highest offset is never mistaken for a replay.
         let end = Position { partition: 0, offset: u64::MAX };
         let items = vec![(end, LogItem::Publishes(messages))];
         let batch = LogBatch { incarnation: 0, changes: Vec::new(), items, end };

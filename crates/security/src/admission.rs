@@ -60,7 +60,7 @@ impl Security {
         attempt: &ConnectAttempt<'_>,
     ) -> Result<Option<Arc<Grant>>, AuthError> {
         let providers = self.enabled_providers();
-        if !providers.authenticate() {
+        if !providers.can_authenticate() {
             return self.check_anonymous(attempt.peer).map(|()| None);
         }
         let mut details = Vec::new();

@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     fn credential(topic: &str) -> Arc<Credential> {
-        // These rules take long to compile, so that both threads are active at the same time.
+        // These rules are slow to compile, so that both threads are active at the same time.
         let rules = (0..32).map(|number| format!("{topic}/([a-z]{{1,20}}/){{1,3}}{number}"));
         let rules = rules.chain([topic.to_owned()]).collect();
         Arc::new(Credential {

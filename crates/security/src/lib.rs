@@ -190,7 +190,7 @@ impl Security {
         }
     }
 
-    /// Applies changed credentials to existing connections. Compiling their rules can take long, so
+    /// Applies changed credentials to existing connections. Compiling their rules can be slow, so
     /// another thread does it.
     async fn apply_credential_changes(&self) {
         let credentials = Arc::clone(&self.credentials);

@@ -16,7 +16,7 @@ use super::management::ManageError;
 use super::providers::ConfiguredProvider;
 
 const KEY: &[u8] = b"authentication-providers";
-/// It has no place in the order, because clients choose it by name.
+/// SCRAM is not part of the provider order, because clients choose it by name.
 pub(super) const SCRAM: &str = "SCRAM";
 
 /// The enabled providers.
@@ -28,7 +28,7 @@ pub struct EnabledProviders {
 
 impl EnabledProviders {
     /// Whether clients can authenticate.
-    pub(super) fn authenticate(&self) -> bool {
+    pub(super) fn can_authenticate(&self) -> bool {
         !self.ordered.is_empty() || self.scram
     }
 
@@ -135,7 +135,7 @@ impl Security {
 
     /// Whether clients can authenticate.
     pub fn authenticates(&self) -> bool {
-        self.enabled_providers().authenticate()
+        self.enabled_providers().can_authenticate()
     }
 
     pub fn enabled_providers(&self) -> Arc<EnabledProviders> {

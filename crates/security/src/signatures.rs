@@ -33,7 +33,7 @@ fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>
 }
 
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>> {
-    // A public key must never be taken for a shared secret.
+    // A public key must never be mistaken for a shared secret.
     if !key.family().algorithms().contains(algorithm) {
         return Err(ErrorKind::InvalidKeyFormat.into());
     }

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// A search for a part of a text. Upper and lower case are equal.
+/// A case-insensitive substring search.
 #[derive(Debug)]
 pub struct TextSearch(Option<String>);
 
@@ -16,7 +16,7 @@ impl TextSearch {
         Self(text.filter(|text| !text.is_empty()).map(str::to_lowercase))
     }
 
-    /// Whether one of the strings contains the searched text.
+    /// Whether one of the strings contains the search text.
     pub fn matches(&self, texts: &[&str]) -> bool {
         let Some(wanted) = &self.0 else { return true };
         let is_lowercase = |byte: u8| byte.is_ascii() && !byte.is_ascii_uppercase();
@@ -27,7 +27,7 @@ impl TextSearch {
     }
 }
 
-/// Whether a filter in a query is missing, or `text` contains it. Upper and lower case are equal.
+/// Whether a filter in a query is missing, or `text` contains it. Case-insensitive.
 pub fn contains(text: &str, wanted: Option<&str>) -> bool {
     TextSearch::new(wanted).matches(&[text])
 }
@@ -94,7 +94,7 @@ impl Ranking {
     }
 }
 
-/// Joins the fields that identify an entry to a name for [`Ranking::offer`].
+/// Joins the fields that identify an entry into a name for [`Ranking::offer`].
 pub fn entry_name(fields: &[&str]) -> String {
     fields.join("\0")
 }

@@ -89,7 +89,7 @@ impl<'a> Reader<'a> {
         self.choice(key, &[("true", true), ("false", false)])
     }
 
-    /// The value that belongs to one of several names. Upper and lower case are equal.
+    /// The value that belongs to one of several names. Case-insensitive.
     pub fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)]) -> T {
         let names = choices.iter().map(|(name, _)| if name.is_empty() { "empty" } else { *name });
         let names = names.collect::<Vec<&str>>().join(", ");

@@ -108,7 +108,7 @@ impl CheckpointTrigger {
         self.stop.load(Ordering::Acquire)
     }
 
-    /// Waits until the next checkpoint is due, or until the stop.
+    /// Waits until the next checkpoint is due, or until shutdown.
     pub(super) async fn wait(&self, pauses: Pauses) {
         let started = Instant::now();
         while !self.stopped() {
@@ -178,11 +178,11 @@ impl Checkpointer {
             let can_write = result.is_ok() && self.wal.problem().is_none();
             backup.cancel_if_harmful(self.wal.end(), can_write);
         }
-        let text = result.as_ref().err().map(|error| format!("checkpoints fail: {error}"));
+        let text = result.as_ref().err().map(|error| format!("cannot write a checkpoint: {error}"));
         let mut problem = self.problem.lock();
         match (&*problem, &text) {
             (None, Some(text)) => tracing::error!("{text}"),
-            (Some(_), None) => tracing::info!("checkpoints succeed again"),
+            (Some(_), None) => tracing::info!("checkpoints are being written again"),
             (Some(_), Some(_)) | (None, None) => {}
         }
         *problem = text;

@@ -331,7 +331,7 @@ impl Queue {
         while let Some(end) = self.meta.extents.pop_above(max_bytes) {
             self.remove_history(end, &mut effect);
         }
-        self.tidy(&mut effect);
+        self.prune_metadata(&mut effect);
         effect
     }
 
@@ -370,7 +370,7 @@ impl Queue {
         }
         self.meta.sent_below = self.meta.sent_below.max(sent_below);
         self.meta.sent_below_exact = seqs.is_empty();
-        self.tidy(&mut effect);
+        self.prune_metadata(&mut effect);
         effect
     }
 
@@ -381,7 +381,7 @@ impl Queue {
             effect.damaged += u64::from(self.forget(seq, &mut effect));
             self.meta.received.remove(&seq);
         }
-        self.tidy(&mut effect);
+        self.prune_metadata(&mut effect);
         effect
     }
 
@@ -391,12 +391,12 @@ impl Queue {
         for &seq in seqs {
             self.forget(seq, &mut effect);
         }
-        self.tidy(&mut effect);
+        self.prune_metadata(&mut effect);
         effect
     }
 
     /// Removes packet id ranges, extents and PUBREC marks that are no longer needed.
-    fn tidy(&mut self, effect: &mut Effect) {
+    fn prune_metadata(&mut self, effect: &mut Effect) {
         self.drop_chunks(effect);
         let floor = self.floor();
         self.meta.extents.forget_below(floor);
@@ -557,7 +557,7 @@ impl Queue {
             }
         }
         while self.depth() > limit && self.trim(u64::MAX, &mut effect) {}
-        self.tidy(&mut effect);
+        self.prune_metadata(&mut effect);
         effect
     }
 

@@ -29,10 +29,10 @@ const COPY_BYTES: u64 = 2 << 20;
 /// Each checkpoint removes at least a sixteenth of the excess, so that the log does not grow faster
 /// than it shrinks.
 const EXCESS_DIVISOR: u64 = 16;
-/// Kept messages are checked again when this much was added since the last check, or as much as was
-/// needed then.
+/// The next sweep of kept messages starts when the bytes added since the last sweep reach both this
+/// value and the size of the messages that were still needed then.
 const SWEEP_BYTES: u64 = 64 << 20;
-/// How much of them one checkpoint checks.
+/// How many bytes of kept messages one checkpoint sweeps.
 const SWEEP_STEP: usize = 4 << 20;
 
 /// The progress of this work between checkpoints.

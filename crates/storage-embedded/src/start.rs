@@ -220,7 +220,8 @@ fn recover(
         if offset < applied && kind != FrameKind::Rows {
             return Ok(());
         }
-        // Of the frames that the projection covers, only rows for routing can be missing there.
+        // The projection contains everything from the frames that it covers, except possibly rows
+        // for routing.
         let below = offset < applied;
         replay(&tables, &queues, offset, kind, &metadata, &body, below)
     })?;

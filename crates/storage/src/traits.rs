@@ -30,7 +30,7 @@ pub enum StorageError {
     Unavailable(String),
     /// Invalid credentials, missing permissions or invalid settings. A retry does not help, so a
     /// starting node exits.
-    #[error("storage rejects this node: {0}")]
+    #[error("storage rejected this node: {0}")]
     Rejected(String),
     /// Stored data is not what was written. It must not be used.
     #[error("stored data is damaged: {0}")]

@@ -32,7 +32,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the import waits for the end of other nodes.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Stores everything, or nothing if some of it exists already and `overwrite` is not set.
+/// Stores everything, or nothing if some of it already exists and `overwrite` is not set.
 pub fn import(config: Config, import: Import, overwrite: bool) -> Result<(), BoxError> {
     check_queue_lengths(&config, &import)?;
     with_stores(config, async |config, stores| store(config, stores, import, overwrite).await)
@@ -225,7 +225,7 @@ fn refuse_existing<'a>(
     let existing: Vec<&str> = existing.collect();
     let Some(first) = existing.first() else { return Ok(()) };
     Err(format!(
-        "{} of the {what} exist already, for example {first:?}; nothing was imported; to replace \
+        "{} of the {what} already exist, for example {first:?}; nothing was imported; to replace \
          them, add --overwrite",
         existing.len()
     )

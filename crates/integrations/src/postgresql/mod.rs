@@ -162,7 +162,7 @@ impl PostgresqlTarget {
     }
 }
 
-/// Rows that exist already are skipped, because messages can be sent twice.
+/// Rows that already exist are skipped, because messages can be sent twice.
 fn insert_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> String {
     let quote = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
     let table = table.split('.').map(quote).collect::<Vec<_>>().join(".");

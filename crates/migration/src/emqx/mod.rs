@@ -41,7 +41,8 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     note_differences(&archive, &rules, &mut import);
 
     // EMQX lets everybody connect until an authenticator is enabled.
-    let allows_anonymous = users::allows_anonymous(&archive) && !rules.restrict_everybody();
+    let allows_anonymous =
+        users::allows_anonymous(&archive) && !rules.restricts_anonymous_clients();
     import.settings.push(("security.allow-anonymous".into(), allows_anonymous.to_string()));
     let has_users = !import.credentials.is_empty();
     import.settings.push(("security.mqtt.basic.enabled".into(), has_users.to_string()));
@@ -67,7 +68,7 @@ fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
             unknown.join(", ")
         ));
     }
-    if users::allows_anonymous(archive) && rules.restrict_everybody() {
+    if users::allows_anonymous(archive) && rules.restricts_anonymous_clients() {
         import.notes.push(
             "topic rules for clients without credentials: Sluice has none, so the settings above \
              refuse these clients"

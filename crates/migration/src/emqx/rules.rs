@@ -31,7 +31,7 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// Adds notes for the rules that Sluice cannot have.
+    /// Adds notes for the rules that Sluice does not support.
     pub(super) fn read(archive: &Archive, notes: &mut Vec<String>) -> Result<Self, String> {
         let config = &archive.config["authorization"];
         let allows_others = match config["no_match"].as_str() {
@@ -91,7 +91,7 @@ impl Rules {
     }
 
     /// Whether clients without a credential may use only some topics.
-    pub(super) fn restrict_everybody(&self) -> bool {
+    pub(super) fn restricts_anonymous_clients(&self) -> bool {
         self.of(None, None).is_some()
     }
 
@@ -118,7 +118,7 @@ fn version(text: &str) -> (u32, u32) {
 #[derive(Default)]
 struct Translation {
     rules: Vec<(Who, Rule)>,
-    /// Rules that Sluice cannot have, as in `acl.conf`.
+    /// Rules that Sluice does not support, as in `acl.conf`.
     refused: Vec<String>,
 }
 
@@ -160,7 +160,7 @@ fn table_row(row: &Term) -> Option<(Who, &[Term])> {
 }
 
 /// Translates `{Permission, all}`, `{Permission, Action, Topic}` or
-/// `{Permission, Condition, Action, Topics}`. `None`: Sluice cannot have this rule.
+/// `{Permission, Condition, Action, Topics}`. `None`: Sluice does not support this rule.
 fn translate(who: &Who, rule: &Term) -> Option<Vec<(Who, Rule)>> {
     let all = Term::Atom("all".into());
     let (permission, condition, action, topics) = match rule.as_tuple() {
@@ -283,9 +283,9 @@ mod tests {
     #[test]
     fn without_restrictions_there_are_no_rules() {
         let rules = "{allow, all}.";
-        assert!(!read(rules, "allow").0.restrict_everybody());
-        assert!(read("", "deny").0.restrict_everybody());
+        assert!(!read(rules, "allow").0.restricts_anonymous_clients());
+        assert!(read("", "deny").0.restricts_anonymous_clients());
         let open = read(r#"{deny, {user, "a"}, all, ["b"]}."#, "allow").0;
-        assert!(!open.restrict_everybody() && open.of(Some("a"), None).is_some());
+        assert!(!open.restricts_anonymous_clients() && open.of(Some("a"), None).is_some());
     }
 }

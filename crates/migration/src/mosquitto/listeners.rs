@@ -111,8 +111,8 @@ impl Listener {
     }
 }
 
-/// Adds the settings of all listeners to `import`, and notes for those that Sluice cannot have.
-/// `max_packet`: the largest packet, if it is configured.
+/// Adds the settings of all listeners to `import`, and notes for those that Sluice does not
+/// support. `max_packet`: the largest packet, if it is configured.
 pub(super) fn translate(listeners: Vec<Listener>, max_packet: Option<&str>, import: &mut Import) {
     let mut sections: Vec<&str> = Vec::new();
     for listener in listeners {

@@ -37,7 +37,7 @@ fn next<'a>(reader: &mut Reader<'a>) -> Result<Option<ForwardedProperty<'a>>, De
     }))
 }
 
-/// Appends a property. Fails without a change if a field is too long for MQTT. The caller must
+/// Appends a property. Fails and changes nothing if a field is too long for MQTT. The caller must
 /// ensure that only [`ForwardedProperty::User`] is repeated, that a response topic is a valid topic
 /// name, and that no text contains U+0000.
 pub fn put_forwarded_property(

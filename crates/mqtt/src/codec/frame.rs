@@ -1,5 +1,5 @@
-//! The fixed header (MQTT 5 section 2.1). As few bytes as possible are needed to check it, so that
-//! wrong or too large packets are rejected before their body is buffered (PRP-4, CON-7).
+//! The fixed header (MQTT 5 section 2.1). It is checked as soon as its first bytes arrive, so that
+//! invalid or oversized packets are rejected before their body is buffered (PRP-4, CON-7).
 
 use super::DecodeError;
 use crate::{ProtocolVersion, ReasonCode};
@@ -213,12 +213,11 @@ fn check_sender(
     }
 }
 
-/// Mosquitto bridges set this bit in the protocol level (option `try_private`). If the server
-/// rejects this level in the format of the level without the bit, the bridge connects again without
-/// it.
+/// Mosquitto bridges set this bit in the protocol level (option `try_private`). The bridge retries
+/// without the bit if the server rejects it with a CONNACK of the underlying MQTT version.
 const BRIDGE: u8 = 0x80;
 
-/// Returns the protocol level of a rejected CONNECT, without the bit of a bridge. If it is 5 or
+/// Returns the protocol level of a rejected CONNECT, without the bridge bit. If it is 5 or
 /// more, the answer must have the format of MQTT 5, otherwise that of v3.x. `None` if `buf` does
 /// not contain the level.
 pub fn peek_protocol_level(buf: &[u8]) -> Option<u8> {

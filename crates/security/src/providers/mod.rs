@@ -30,7 +30,7 @@ const PROVIDERS: &[Provider] = &[
     basic::PROVIDER, // client ids, user names and passwords
     x509::PROVIDER,  // client certificates
     jwt::PROVIDER,   // JSON Web Tokens
-    http::PROVIDER,  // a service of the operator
+    http::PROVIDER,  // an external HTTP service
 ];
 
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.

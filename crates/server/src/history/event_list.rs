@@ -144,7 +144,7 @@ mod tests {
     impl EventLog for MemoryLog {
         fn append(&self, events: Vec<String>) -> BoxFuture<'_, Result<(), StorageError>> {
             if *self.fails.lock() {
-                return Box::pin(async { Err(StorageError::Unavailable("away".into())) });
+                return Box::pin(async { Err(StorageError::Unavailable("down".into())) });
             }
             self.events.lock().extend(events);
             Box::pin(async { Ok(()) })

@@ -1,4 +1,4 @@
-//! The history of clients and of the administration: what happened, when and why.
+//! The client history and audit log: what happened, when and why.
 //!
 //! Recording an event only adds it to a list in memory. Once a second, a task stores new events,
 //! and reads those of all nodes. Every node can therefore answer all queries from memory.

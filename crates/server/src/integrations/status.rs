@@ -24,7 +24,7 @@ pub enum State {
     },
 }
 
-/// Shared by the tasks of one integration and the administration.
+/// Shared by the tasks of one integration and the REST API.
 #[derive(Debug)]
 pub(super) struct Status {
     /// `None`: the integration has not started yet.

@@ -3,7 +3,7 @@
 //!
 //! The session gets a stream of MQTT bytes and an `IncomingConnection`, which contains the client's
 //! address and its verified certificates. The listener itself never reads an MQTT packet. The
-//! broker binds and starts the listeners. This module also provides TLS for the administration and
+//! broker binds and starts the listeners. This module also provides TLS for the admin server and
 //! checks certificate files for the configuration.
 
 mod bind;

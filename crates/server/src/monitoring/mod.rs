@@ -67,7 +67,8 @@ impl Monitoring {
         self.recorder.lock().series(period, clock::wall_ms())
     }
 
-    /// Makes a node drain, or accept clients again. In a cluster, it follows when it next reports.
+    /// Makes a node drain, or accept clients again. In a cluster, this takes effect at the node's
+    /// next report.
     pub async fn set_draining(
         &self,
         node: &NodeReport,

@@ -51,8 +51,8 @@ impl Sessions {
         Ok(self.context.subscriptions.matching(&topic, 0).1 > 0)
     }
 
-    /// Appends a message to the log at once, like one of a client. The returned future waits until
-    /// it is stored.
+    /// Appends a message to the log at once, as if a client had published it. The returned future
+    /// waits until it is stored.
     pub(crate) fn append(
         &self,
         publisher: Arc<Publisher>,

@@ -178,8 +178,8 @@ async fn prepare_end(
 
 /// Returns the session when its client is not connected to another node, or at the deadline.
 ///
-/// If the client has just sent a DISCONNECT to that node, this packet decides about the Will and the
-/// session (MQTT-3.14.4-3), but its row may not be in the log yet.
+/// If the client has just sent a DISCONNECT to that node, this packet determines what happens to
+/// the Will and the session (MQTT-3.14.4-3), but its row may not be in the log yet.
 async fn wait_for_disconnect(
     directory: &Directory,
     client_id: &ClientId,

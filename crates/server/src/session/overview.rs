@@ -238,8 +238,8 @@ impl Sessions {
         });
     }
 
-    /// Ends the client's connection with 0x98. Fails if the client is not connected, or has another
-    /// connection than `session_id`.
+    /// Ends the client's connection with 0x98. Fails if the client is not connected, or has a
+    /// connection other than `session_id`.
     pub async fn disconnect(
         &self,
         client_id: &str,
@@ -259,8 +259,8 @@ impl Sessions {
     }
 
     /// Ends the session and deletes its data. A connected client is disconnected with 0x98 first.
-    /// Fails if the session does not exist, or has another connection than `session_id`. The session
-    /// of an integration is deleted with the integration.
+    /// Fails if the session does not exist, or has a connection other than `session_id`. The
+    /// session of an integration is deleted with the integration.
     pub async fn remove(
         &self,
         client_id: &str,

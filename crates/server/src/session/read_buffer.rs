@@ -132,21 +132,23 @@ mod tests {
     /// PAR-5, PRP-4: no byte is lost or changed, and an idle buffer holds no memory.
     #[tokio::test]
     async fn bytes_survive_small_and_large_reads() {
-        let (mut near, mut far) = tokio::io::duplex(300_000);
+        let (mut client_end, mut broker_end) = tokio::io::duplex(300_000);
         let mut buffer = ReadBuffer::default();
         let sent: Vec<u8> = (0..200_000_u32).map(|n| n as u8).collect();
-        near.write_all(&sent).await.expect("the pipe has space");
+        client_end.write_all(&sent).await.expect("the pipe has space");
         let mut got = Vec::new();
         while got.len() < sent.len() {
-            buffer.fill(&mut far, sent.len()).await.expect("the pipe is open");
+            buffer.fill(&mut broker_end, sent.len()).await.expect("the pipe is open");
             // Leave remainders of odd sizes.
             let taken = buffer.unread().len().min(70_001);
             got.extend_from_slice(&buffer.unread()[..taken]);
             buffer.consume(taken);
         }
         assert_eq!(got, sent);
-        let idle =
-            tokio::time::timeout(std::time::Duration::from_millis(10), buffer.fill(&mut far, 0));
+        let idle = tokio::time::timeout(
+            std::time::Duration::from_millis(10),
+            buffer.fill(&mut broker_end, 0),
+        );
         assert!(idle.await.is_err(), "no more bytes arrive");
         assert_eq!(buffer.bytes.len(), 0);
     }

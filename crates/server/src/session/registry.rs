@@ -255,8 +255,8 @@ impl Registry {
     }
 
     /// Locks the session after its connection has handled all received packets, or at `deadline`:
-    /// there may be a DISCONNECT, which decides about the Will and the session (MQTT-3.14.4-3).
-    /// Cancel safe: yes.
+    /// there may be a DISCONNECT, which determines what happens to the Will and the session
+    /// (MQTT-3.14.4-3). Cancel safe: yes.
     pub(super) async fn lock_caught_up(
         &self,
         client_id: &ClientId,

@@ -39,7 +39,7 @@ impl SessionCounter {
         Some(SessionPermit { totals: Arc::clone(&self.0), bytes: AtomicU64::new(0) })
     }
 
-    /// For sessions that exist already: they are counted even above the limit.
+    /// For sessions that already exist: they are counted even above the limit.
     pub(super) fn acquire(&self) -> SessionPermit {
         self.0.sessions.fetch_add(1, Ordering::Relaxed);
         SessionPermit { totals: Arc::clone(&self.0), bytes: AtomicU64::new(0) }

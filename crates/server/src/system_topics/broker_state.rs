@@ -38,7 +38,7 @@ impl BrokerState {
     /// Clients and subscriptions of the whole cluster.
     fn cluster_counts(&mut self) -> [(&'static str, u64); 7] {
         let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
-        // The first report is the one of this node, whose metric is more recent.
+        // The first report is from this node, whose metric is more recent.
         let others = self.monitoring.reports().into_iter().skip(1);
         let connected = count(metrics::CONNECTED_SESSIONS.get())
             + others.map(|report| report.load.connections).sum::<u64>();
@@ -69,7 +69,7 @@ impl BrokerState {
         ]
     }
 
-    /// The load of the whole cluster per minute, as an average of the last minutes.
+    /// The load of the whole cluster per minute, averaged over 1, 5 and 15 minutes.
     fn load(&self, minutes: u64) -> Vec<(String, String)> {
         let found = self.monitoring.series(Duration::from_secs(minutes * 60));
         let value = |(measure, values): (Measure, Vec<Option<f32>>)| {

@@ -75,7 +75,7 @@ pub(super) fn await_broker(
             (Ok(_), _) => return Ok(()),
             (Err(_), Some(rejection)) => return Err(rejection),
             (Err(error), None) if Instant::now() > deadline => {
-                return Err(unavailable("no Kafka broker responds", &error));
+                return Err(unavailable("no Kafka broker is responding", &error));
             }
             (Err(_), None) => {}
         }
@@ -97,7 +97,7 @@ impl TopicAdmin {
         self.client
             .inner()
             .fetch_metadata(topic, self.timeout)
-            .map_err(|error| unavailable("no Kafka broker responds", &error))
+            .map_err(|error| unavailable("no Kafka broker is responding", &error))
     }
 
     /// Whether a broker answers.
@@ -342,7 +342,7 @@ fn cannot_create(topic: &str, code: RDKafkaErrorCode) -> StorageError {
         )),
         RDKafkaErrorCode::InvalidConfig | RDKafkaErrorCode::PolicyViolation => {
             StorageError::Rejected(format!(
-                "cannot create topic {topic}: Kafka rejects its topic-properties ({code})"
+                "cannot create topic {topic}: Kafka rejected its topic-properties ({code})"
             ))
         }
         other => StorageError::Unavailable(format!("cannot create topic {topic}: {other}")),

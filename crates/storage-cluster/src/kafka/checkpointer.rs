@@ -63,7 +63,7 @@ struct ThreadState {
     row_writer: Option<TransactionalWriter>,
     /// The newest durable commit.
     committed: Commit,
-    /// Positions below which no node needs the log, with the time since when.
+    /// Positions below which no node needs the log, each with the time at which this became true.
     unneeded_below: VecDeque<(Instant, u64)>,
     last_maintenance: Instant,
     /// Nodes that have a commit in the state topic.

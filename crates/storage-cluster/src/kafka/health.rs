@@ -47,10 +47,10 @@ impl KafkaHealth {
         tracing::debug!(%error, reason, "kafka client error");
         match error.rdkafka_error_code() {
             Some(RDKafkaErrorCode::AllBrokersDown) => {
-                self.set_problem("no Kafka broker responds".to_owned());
+                self.set_problem("no Kafka broker is responding".to_owned());
             }
             Some(RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL) => {
-                let text = format!("Kafka rejects this node: {reason}");
+                let text = format!("Kafka rejected this node: {reason}");
                 *self.rejection.lock() = Some(text.clone());
                 self.set_problem(text);
             }
@@ -59,7 +59,7 @@ impl KafkaHealth {
     }
 }
 
-/// The callbacks of consumers and of the administration client.
+/// The callbacks of consumers and of the admin client.
 #[derive(Clone, Debug)]
 pub(super) struct HealthCallbacks(pub(super) Arc<KafkaHealth>);
 

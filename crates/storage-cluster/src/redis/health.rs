@@ -19,7 +19,7 @@ pub(super) struct RedisHealth {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Unavailable masters, with the time since when, and the reason.
+    /// Unavailable masters, each with the start of its outage and the reason.
     unavailable: BTreeMap<String, (Instant, String)>,
     /// All terms that were ever seen.
     terms: Vec<Term>,
@@ -47,7 +47,7 @@ impl RedisHealth {
             );
         }
         inner.unavailable.insert(master.to_owned(), (Instant::now(), error.to_string()));
-        metrics::REDIS_MASTERS_AWAY.set(inner.unavailable.len() as i64);
+        metrics::REDIS_MASTERS_UNAVAILABLE.set(inner.unavailable.len() as i64);
     }
 
     pub(super) fn master_available(&self, master: &str) {
@@ -57,7 +57,7 @@ impl RedisHealth {
             if inner.is_started {
                 tracing::info!(master, seconds, "a Redis master is available again");
             }
-            metrics::REDIS_MASTERS_AWAY.set(inner.unavailable.len() as i64);
+            metrics::REDIS_MASTERS_UNAVAILABLE.set(inner.unavailable.len() as i64);
         }
     }
 
@@ -65,7 +65,7 @@ impl RedisHealth {
     pub(super) fn retain(&self, masters: &[String]) {
         let mut inner = self.inner.lock();
         inner.unavailable.retain(|master, _| masters.contains(master));
-        metrics::REDIS_MASTERS_AWAY.set(inner.unavailable.len() as i64);
+        metrics::REDIS_MASTERS_UNAVAILABLE.set(inner.unavailable.len() as i64);
     }
 
     /// Describes an unavailable master, if there is one.

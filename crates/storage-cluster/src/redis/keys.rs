@@ -51,7 +51,7 @@ impl KeyKind {
 
 impl RedisKeys {
     pub(super) fn new(prefix: &str, queue: &QueueKey) -> Self {
-        // A long id has another kind than a short one.
+        // Long and short ids have different kind bytes.
         let (short_kind, long_kind, id) = match queue {
             QueueKey::Device(id) => (b'c', b'C', id.as_str().as_bytes()),
             QueueKey::DeviceGroup(name) => (b'g', b'G', name.as_bytes()),

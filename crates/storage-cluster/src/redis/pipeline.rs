@@ -1,4 +1,4 @@
-//! The calls of sessions to one Redis master.
+//! The calls from sessions to one Redis master.
 //!
 //! All waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
 //! An acknowledgement, a mark or a removal must not get lost, so it waits until a master has

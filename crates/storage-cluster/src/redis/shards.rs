@@ -2,7 +2,8 @@
 //!
 //! The cluster connection of the `redis` crate cannot replace this, because it reconnects by
 //! itself. After a failover, new writes would reach the new master before this node has replayed
-//! its recent ones there, and a WAIT could use another connection than the writes that it is for.
+//! its recent ones there, and a WAIT could use a different connection from the writes that it must
+//! confirm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,9 +41,9 @@ const REPLAY_BATCH: usize = 256;
 pub(super) enum Purpose {
     /// Large batches of new messages.
     Append,
-    /// Calls of sessions.
+    /// Calls from sessions.
     Session,
-    /// Calls of sessions that must have reached a replica.
+    /// Calls from sessions that must have reached a replica.
     Durable,
 }
 
@@ -119,7 +120,7 @@ impl Shard {
         self.address.as_ref().map_or_else(|| "master".to_owned(), ToString::to_string)
     }
 
-    /// The pipeline for calls of sessions.
+    /// The pipeline for calls from sessions.
     pub(super) fn pipeline(&self, purpose: Purpose) -> &CallPipeline {
         match purpose {
             Purpose::Durable => &self.durable,

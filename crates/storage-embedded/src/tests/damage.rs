@@ -94,7 +94,7 @@ async fn failed_checkpoints_are_reported_and_repeated() {
     engine.stores.queues.ack(&engine.queue, 1, &[1], 2);
     assert!(engine.embedded.checkpoint().is_err());
     let problem = engine.stores.log.problem().expect("a problem");
-    assert!(problem.contains("checkpoints fail"), "{problem}");
+    assert!(problem.contains("cannot write a checkpoint"), "{problem}");
     engine.publish(&["3"]).await;
     engine.route().await;
     assert!(engine.embedded.checkpoint().is_err());

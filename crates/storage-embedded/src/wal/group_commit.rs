@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After useless waits, at most this many syncs follow without one.
+/// The maximum number of syncs that skip the wait after a useless wait.
 const BACK_OFF_MAX: u32 = 1024;
 /// A wait that collects fewer durable frames is useless.
 const FRAMES_MIN: usize = 3;

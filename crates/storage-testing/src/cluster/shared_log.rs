@@ -177,7 +177,7 @@ impl SharedLog {
     // === tables ===
 
     /// The rows of a table that have taken effect below `end`, in the order of the log. `resolve`
-    /// decides about those that no node has read yet.
+    /// decides what happens to those that no node has read yet.
     pub(super) fn table(
         &self,
         table: Table,

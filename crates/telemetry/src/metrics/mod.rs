@@ -111,7 +111,7 @@ catalogue! {
         Gauge CREDENTIALS;
     "unauthorizedClients", "Clients in this node's list of unauthorized clients." =>
         Gauge UNAUTHORIZED_CLIENTS;
-    "adminLoginsRefused_total", "Failed logins to the administration." =>
+    "adminLoginsRefused_total", "Failed logins to the console and the REST API." =>
         Counter LOGINS_REFUSED;
 
     "incomingPublishMsg_published_total",
@@ -172,7 +172,7 @@ catalogue! {
         Counter DELIVERED_QOS1 ["qos" = "1"],
         Counter DELIVERED_QOS2 ["qos" = "2"];
     "redisMastersAway", "Redis masters that do not respond." =>
-        Gauge REDIS_MASTERS_AWAY;
+        Gauge REDIS_MASTERS_UNAVAILABLE;
     "redisMasterChanges_total",
     "Redis masters that were replaced. After each change, the nodes repeat their recent writes." =>
         Counter REDIS_MASTER_CHANGES;

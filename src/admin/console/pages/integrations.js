@@ -172,7 +172,7 @@ const remove = (path, name) => ask({
 
 const sendExample = (path, { topicFilters: [filter] }) => ask({
   title: 'Send an example to the real target?',
-  content: h('p', 'The target receives invented data for the topic ', h('code', filter.replace(/[+#]/g, 'example')),
+  content: h('p', 'The target receives sample data for the topic ', h('code', filter.replace(/[+#]/g, 'example')),
     ', and treats it like a real message: it may store it, act on it, or replace a retained message with it.'),
   submit: 'Send the example',
   danger: true,

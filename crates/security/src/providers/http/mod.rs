@@ -1,4 +1,4 @@
-//! Authenticates clients with an HTTP service of the operator. If the service is slow or
+//! Authenticates clients with an external HTTP service. If the service is slow or
 //! unavailable, this delays only the clients that it authenticates, and only for a limited time.
 
 mod request;

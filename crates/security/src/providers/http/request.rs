@@ -1,5 +1,5 @@
-//! Fills the values of a CONNECT into the URL and the body of a request. Each value is escaped, so
-//! that it cannot change the meaning of the text around it.
+//! Inserts the values of a CONNECT into the URL and the body of a request. Each value is escaped,
+//! so that it cannot change the meaning of the text around it.
 
 use hyper::Method;
 use hyper::header::HeaderValue;

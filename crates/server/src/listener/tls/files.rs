@@ -131,7 +131,7 @@ fn client_verifier(
         (ClientAuth::Off, _) => return None,
         (ClientAuth::Requested | ClientAuth::Required, Some(file)) => file,
         (ClientAuth::Requested | ClientAuth::Required, None) => {
-            let text = "client certificates need a file with trusted authorities".to_owned();
+            let text = "client certificates need a file with trusted CA certificates".to_owned();
             errors.push(TlsConfigError { setting: setting::CA, text });
             return None;
         }

@@ -1,4 +1,4 @@
-//! TLS for the HTTP server of the administration. The first read or write performs the handshake.
+//! TLS for the admin HTTP server. The first read or write performs the handshake.
 //! Accepting a connection therefore does not wait for it, and the server's read timeouts apply to
 //! it.
 

@@ -212,7 +212,7 @@ fn is_local(origin: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || address(host).is_some_and(|ip| ip.is_loopback())
 }
 
-/// Returns the last address that is not a trusted proxy. The client may have invented those before
+/// Returns the last address that is not a trusted proxy. The client may have forged those before
 /// it. `None` if there is no valid address.
 fn client_address(forwarded: &[String], trusted: &Networks) -> Option<IpAddr> {
     let mut client = None;

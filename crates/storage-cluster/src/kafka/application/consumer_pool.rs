@@ -141,7 +141,7 @@ impl ConsumerPool {
         let metadata = self
             .control
             .fetch_metadata(None, METADATA_TIMEOUT)
-            .map_err(|error| unavailable("no Kafka broker responds", &error))?;
+            .map_err(|error| unavailable("no Kafka broker is responding", &error))?;
         Ok(metadata.topics().iter().map(|topic| topic.name().to_owned()).collect())
     }
 

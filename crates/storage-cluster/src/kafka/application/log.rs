@@ -73,7 +73,7 @@ pub(super) struct ApplicationLog {
     read_ahead: tokio::sync::Mutex<ReadAhead>,
     /// Messages that retention has removed before they were delivered.
     pub(super) removed: AtomicU64,
-    /// The number and the size of all messages that were read, for the size of those that were not.
+    /// The number and the size of all messages that were read, to estimate the size of unread ones.
     read_messages: AtomicU64,
     read_bytes: AtomicU64,
     /// The limits of an integration that were applied to the topic.
@@ -306,7 +306,7 @@ impl ApplicationLog {
             kafka_topic = self.topic,
             topic = view.topic,
             bytes = view.payload.len(),
-            "Kafka rejects a message, dropping it"
+            "Kafka rejected a message, dropping it"
         );
         let reason = DropReason::DeliveryFailed;
         record_dropped(reason, Direction::Outbound, self.queue.name(), view.topic, 1);
