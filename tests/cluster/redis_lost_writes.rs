@@ -114,6 +114,29 @@ async fn late_writes_keep_their_sequence_numbers() {
     assert_eq!(all(&*queues, &queue).await, before[..7]);
 }
 
+/// Each node removes the entries that move to other queues. If it takes over the session later, it
+/// repeats their appends. A replay in this order must not bring them back.
+#[tokio::test]
+async fn moved_entries_do_not_come_back() {
+    let mut server = RedisServer::with(&["--appendonly", "no"]);
+    let (first, second) = (
+        Redis::connect(settings(&server)).await.unwrap(),
+        Redis::connect(settings(&server)).await.unwrap(),
+    );
+    let (queue, queues) = (client("c"), second.queues());
+    let records = records(std::slice::from_ref(&queue), 0, 5);
+    first.queues().open_as(&queue, 1, 7).await.unwrap();
+    append(&*first.queues(), &records).await;
+    queues.remove_entries(&queue, 1, &[2, 3]).await.unwrap();
+    append(&*queues, &records).await;
+    let before = all(&*queues, &queue).await;
+    drop(first);
+    server.kill();
+    server.run();
+    retry("the queue", async || queues.read(&queue, 1, 0, 50, 1 << 20).await).await;
+    assert_eq!((before.len(), all(&*queues, &queue).await), (3, before));
+}
+
 /// A connection uses the packet ids that an earlier one has reserved, so its node restores them.
 #[tokio::test]
 async fn packet_ids_of_an_earlier_connection_are_restored() {
@@ -125,6 +148,7 @@ async fn packet_ids_of_an_earlier_connection_are_restored() {
     let (queue, queues) = (client("c"), second.queues());
     let (range, outcomes) = (id_range(1, 40, 16), Arc::new(AppendOutcomes::default()));
     first.queues().open_as(&queue, 1, 7).await.unwrap();
+    append(&*first.queues(), &records(std::slice::from_ref(&queue), 0, 3)).await;
     first.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 1);
     outcomes.stored(1).await;
     drop(first);

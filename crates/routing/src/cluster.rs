@@ -234,13 +234,13 @@ impl ClusterRouting {
     fn update_pending_picks(&self, state: &mut State, has_moved: bool, taken_over: &mut TakenOver) {
         let State { members, pending_picks, joined, .. } = state;
         for mut pick in std::mem::take(pending_picks) {
-            let offset = pick.decision.position.offset;
+            // A successor picks the member only when it reaches the position of its take-over.
+            let due_at = pick.decision.position.offset.max(pick.since);
             let coordinator =
                 members.get(&pick.coordinator).filter(|member| member.run == pick.run);
             // An earlier run of this node may have picked the member without having reported it.
-            let picked_by_us = self.is_this_node(&pick.coordinator) && offset < self.picked_below;
-            let is_picked = |offset: u64| coordinator.is_some_and(|one| one.commit > offset);
-            if picked_by_us || is_picked(offset.max(pick.since)) {
+            let picked_by_us = self.is_this_node(&pick.coordinator) && due_at < self.picked_below;
+            if picked_by_us || coordinator.is_some_and(|member| member.commit > due_at) {
                 continue;
             }
             let is_alive = coordinator.is_some_and(|member| member.left_at.is_none());

@@ -261,8 +261,10 @@ impl GroupRedelivery {
     /// Returns the group messages in a member's queue. No connection may read the queue meanwhile.
     /// Returns `false` if some messages have to stay, because no other member can take them.
     pub async fn return_messages(&self, member: &MemberQueue) -> Result<bool, StorageError> {
-        if member.session_ended && self.dispatcher.cluster.is_some() {
-            self.close_queue(member).await?;
+        if self.dispatcher.cluster.is_some() {
+            if member.session_ended {
+                self.close_queue(member).await?;
+            }
             // Opening a queue that does not exist would create one, which may never be deleted.
             let slot = self.dispatcher.slot_of(&member.queue);
             if !member.queue.is_application() && slot.is_none_or(|slot| !slot.is_persistent()) {

@@ -421,6 +421,15 @@ pub struct QueueState {
     pub id_ranges: Vec<PacketIdRange>,
 }
 
+impl QueueState {
+    /// The newest reservation, if queued messages need it, and no message below `sent_below` proves
+    /// that it was durable.
+    pub fn unconfirmed_range(&self, sent_below: u64) -> Option<PacketIdRange> {
+        let unsent = sent_below..self.next_seq;
+        self.id_ranges.last().copied().filter(|range| unsent.contains(&range.first_seq))
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct QueuedMessage {
     pub seq: u64,

@@ -106,7 +106,14 @@ impl Appender {
             let (command, bytes) = self.command(&append.keys, append.append);
             pipeline.add_command(command.clone());
             let keys = Arc::clone(&append.keys);
-            writes.push(RecentWrite { keys, command, queue: None, repeated: 0, bytes });
+            writes.push(RecentWrite {
+                keys,
+                command,
+                queue: None,
+                repeated: 0,
+                is_removal: false,
+                bytes,
+            });
         }
         let values = match connection.run(pipeline.ignore_errors(), appends.len()).await {
             Ok(values) => values,

@@ -265,25 +265,9 @@ impl Call {
             command: command.clone(),
             queue: is_open.then_some((self.incarnation, 0)),
             repeated: 0,
+            is_removal: matches!(self.operation, Operation::Ack { cursor: Cursor::Unchanged, .. }),
             bytes,
         })
-    }
-
-    /// Returns writes that reserve the packet ids in the reply to `Open` again. The connection uses
-    /// these ids, although the earlier one may have ended before a replica had them.
-    fn inherited_reservations(&self, reply: &Value) -> Vec<RecentWrite> {
-        let (Operation::Open { .. }, Value::Array(fields)) = (&self.operation, reply) else {
-            return Vec::new();
-        };
-        let Some(Value::BulkString(id_ranges)) = fields.get(7) else { return Vec::new() };
-        let reserve = |range: &[u8]| {
-            let keys = Arc::clone(&self.keys);
-            let mut command = script_call(Script::Reserve, &keys);
-            command.arg(&keys.identity).arg(&self.incarnation.to_le_bytes());
-            command.arg(&self.epoch.to_be_bytes()).arg(range);
-            RecentWrite { keys, command, queue: None, repeated: 0, bytes: 0 }
-        };
-        id_ranges.chunks_exact(10).map(reserve).collect()
     }
 
     fn complete(self, value: Value, open_queues: &OpenQueues) {
@@ -468,11 +452,8 @@ async fn execute(
         commands.add_command(command);
     }
     let replies = connection.run(commands.ignore_errors(), calls.len()).await?;
-    let mut executed = Vec::with_capacity(calls.len());
-    for ((call, write), reply) in calls.iter().zip(writes).zip(&replies) {
-        executed.extend(write.and_then(|write| write.if_executed(reply)));
-        executed.extend(call.inherited_reservations(reply));
-    }
+    let executed =
+        writes.into_iter().zip(&replies).filter_map(|(write, reply)| write?.if_executed(reply));
     shards.record_writes(shard, connection, executed)?;
     if purpose == Purpose::Durable {
         wait_for_replica(connection).await?;

@@ -11,7 +11,7 @@ use sluice_storage::{
 use sluice_telemetry::DropReason;
 use sluice_telemetry::clock::wall_ms;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::append::Appender;
 use super::connection::unavailable;
@@ -104,6 +104,14 @@ impl RedisQueues {
             sent_below: number(4)?,
             id_ranges: parse_ranges(id_ranges)?,
         };
+        // The connection that reserved these ids may have ended before a replica had them.
+        if let Some(range) = state.unconfirmed_range(number(8)?) {
+            let reserve = Operation::Reserve { range };
+            let replicated = self.call(Arc::clone(&keys), incarnation, epoch, reserve);
+            timeout(self.shards.settings.read_timeout, receive(replicated))
+                .await
+                .map_err(|_| unavailable("no Redis replica is responding"))??;
+        }
         let has_final_cursor = number(6)? == 1;
         let unused_cursor = has_final_cursor.then(|| {
             let sent_below = state.sent_below;

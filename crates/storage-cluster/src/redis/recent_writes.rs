@@ -35,6 +35,8 @@ pub(super) struct RecentWrite {
     /// The number of entries, if the queue already contained all of them. Then its next sequence
     /// number does not tell theirs.
     pub(super) repeated: u64,
+    /// It removes entries that have moved to other queues.
+    pub(super) is_removal: bool,
     pub(super) bytes: usize,
 }
 
@@ -129,7 +131,14 @@ mod tests {
 
     fn write(bytes: usize) -> RecentWrite {
         let keys = Arc::new(RedisKeys::new("", &QueueKey::Device(ClientId::new("c"))));
-        RecentWrite { keys, command: Cmd::new(), queue: None, repeated: 0, bytes }
+        RecentWrite {
+            keys,
+            command: Cmd::new(),
+            queue: None,
+            repeated: 0,
+            is_removal: false,
+            bytes,
+        }
     }
 
     #[tokio::test(start_paused = true)]

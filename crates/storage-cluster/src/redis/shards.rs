@@ -491,6 +491,9 @@ async fn replay(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> Result<(), StorageError> {
     let mut first_seqs = first_seqs(writes);
+    // A node that takes over a session appends entries again that it has already removed.
+    let removals = writes.iter().filter(|(_, write)| write.is_removal);
+    let writes: Vec<_> = writes.iter().chain(removals).collect();
     for batch in writes.chunks(REPLAY_BATCH) {
         let mut pipeline = Pipeline::with_capacity(2 * batch.len());
         for (_, write) in batch {

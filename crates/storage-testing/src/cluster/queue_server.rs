@@ -50,7 +50,8 @@ pub(super) enum Read {
 
 #[derive(Debug)]
 pub(super) enum Reply {
-    Opened(QueueState),
+    /// With the position below which connections have reported messages as sent.
+    Opened(QueueState, u64),
     Appended(Appended),
     Page(Page),
     Backlog(Backlog),
@@ -200,9 +201,10 @@ impl State {
             *queue = MemoryQueue::new(incarnation);
             queue.fences(epoch);
         }
+        let reported = queue.sent_below;
         let opened = queue.attach();
         queue.mark_in_use();
-        Reply::Opened(opened)
+        Reply::Opened(opened, reported)
     }
 
     fn restore(&mut self, key: QueueKey, incarnation: u64, start: ReplayStart) {

@@ -13,7 +13,7 @@ use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::task;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::REPLICA_LAG;
 use super::journal::{self, Journal};
@@ -134,6 +134,12 @@ impl NodeQueues {
                 // It can be lost again.
                 *at = now;
             }
+            // A node that takes over a session appends entries again that it has already removed.
+            for RecentWrite { write, .. } in &*recent {
+                if matches!(write.change, Change::RemoveEntries(_)) {
+                    self.execute_write(write);
+                }
+            }
             *master = Master { term, since: now, last_reply: now };
         }
         term
@@ -170,7 +176,7 @@ impl NodeQueues {
             Request::Barrier => return,
         };
         let (next_seq, repeated) = match (&write.change, reply) {
-            (Change::Open, Reply::Opened(state)) => {
+            (Change::Open, Reply::Opened(state, _)) => {
                 let (epoch, next_seq) = (write.epoch, state.next_seq);
                 open.insert(write.queue.clone(), OpenQueue { epoch, next_seq });
                 (Some(next_seq), 0)
@@ -192,14 +198,7 @@ impl NodeQueues {
         };
         drop(open);
         let mut recent = self.recent_writes.lock();
-        recent.push_back(RecentWrite { at: now, write: write.clone(), next_seq, repeated });
-        if let Reply::Opened(state) = reply {
-            // The connection that reserved these ids may have ended before a replica had them.
-            for range in &state.id_ranges {
-                let write = Write { change: Change::Reserve(*range), ..write.clone() };
-                recent.push_back(RecentWrite { at: now, write, next_seq: None, repeated: 0 });
-            }
-        }
+        recent.push_back(RecentWrite { at: now, write, next_seq, repeated });
         while recent.front().is_some_and(|first| now.duration_since(first.at) > REPLICA_LAG) {
             recent.pop_front();
         }
@@ -265,12 +264,21 @@ impl DurableQueues for NodeQueues {
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
         let open = self.change(queue, incarnation, epoch, Change::Open);
         let reply = self.call(&self.sessions, open);
+        let queue = queue.clone();
         Box::pin(async move {
-            match reply.await? {
-                Reply::Opened(state) => Ok(state),
-                Reply::Fenced => Err(StorageError::Fenced),
-                other => Err(other.unexpected()),
+            let (state, reported_sent_below) = match reply.await? {
+                Reply::Opened(state, reported) => (state, reported),
+                Reply::Fenced => return Err(StorageError::Fenced),
+                other => return Err(other.unexpected()),
+            };
+            // The connection that reserved these ids may have ended before a replica had them.
+            if let Some(range) = state.unconfirmed_range(reported_sent_below) {
+                let reserve = self.change(&queue, incarnation, epoch, Change::Reserve(range));
+                let replicated = self.call(&self.durable, reserve);
+                let no_replica = |_| StorageError::Unavailable("no replica is responding".into());
+                timeout(TIMEOUT, replicated).await.map_err(no_replica)??;
             }
+            Ok(state)
         })
     }
 

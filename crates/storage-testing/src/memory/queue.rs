@@ -20,7 +20,7 @@ pub(crate) struct MemoryQueue {
     received: BTreeSet<u64>,
     /// Entries that the limit has removed while they were possibly in flight.
     trimmed: BTreeSet<u64>,
-    sent_below: u64,
+    pub(crate) sent_below: u64,
     sent_below_exact: bool,
     sent_floor: u64,
     pub(crate) closing: bool,

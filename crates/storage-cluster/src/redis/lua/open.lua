@@ -1,7 +1,8 @@
 -- ARGV: identity, incarnation, epoch, term, the full id if the identity is a hash (else empty),
 -- whether nodes may still replay writes after a failover. Returns 1, how many entries of an earlier
 -- session were deleted, how many trimmed entries are lost, next, sent below, depth, whether the
--- last cursor was final, reserved packet ids; or 0 if the caller is fenced.
+-- last cursor was final, reserved packet ids, sent below as last reported;
+-- or 0 if the caller is fenced.
 local m = load(true)
 local epoch, term, deleted = ARGV[3], ARGV[4], 0
 if m and fenced(m, epoch) then return { 0 } end
@@ -45,4 +46,4 @@ if not is_final then sent = math.max(sent, reserved) end
 -- From now on, the connection may send any entry that has a reserved packet id.
 m.id_ranges, m.trimmed, m.final_term = id_ranges, '', ZERO
 save(m)
-return { 1, deleted, lost, m.next, sent, m.depth, is_final and 1 or 0, id_ranges }
+return { 1, deleted, lost, m.next, sent, m.depth, is_final and 1 or 0, id_ranges, m.sent_below }

@@ -7,7 +7,11 @@ if count == 0 or first + count <= lowest_unacked(m) then return 0 end
 local place = 1
 for at = 1, #m.id_ranges, 10 do
   local start = unpack_at('<I6HH', m.id_ranges, at)
-  if start == first then return 0 end
+  if start == first then
+    -- Without a write, the caller would not wait for a replica.
+    save(m)
+    return 0
+  end
   if start < first then place = at + 10 end
 end
 m.id_ranges = sub(m.id_ranges, 1, place - 1) .. ARGV[4] .. sub(m.id_ranges, place)
