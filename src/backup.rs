@@ -3,16 +3,14 @@
 
 use std::fmt::Display;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, IsTerminal, Read, Write};
+use std::io::{self, BufReader, IsTerminal, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
 use sluice_ctl::{ConnectionArgs, CtlError, download, local_time};
-use sluice_storage::Row;
 use sluice_storage_embedded::{About, BackupReader, Contents};
 use tokio::time::Instant;
 
@@ -43,7 +41,7 @@ pub struct RestoreArgs {
     /// The backup; - is standard input.
     #[arg(value_name = "FILE")]
     backup: PathBuf,
-    /// Replace the data in the folder. Otherwise, the folder must be empty.
+    /// Replace the data in the folder or cluster. Otherwise, it must be empty.
     #[arg(long)]
     overwrite: bool,
 }
@@ -80,10 +78,14 @@ fn finish(result: Result<String>) -> ExitCode {
 }
 
 fn describe(contents: &Contents) -> String {
-    let Contents { bytes, sessions, retained_messages, credentials } = contents;
+    let Contents { bytes, sessions, retained_messages, credentials, queued_messages } = contents;
+    let queued = match queued_messages {
+        0 => String::new(),
+        count => format!(" with {count} waiting messages"),
+    };
     format!(
-        "{sessions} sessions, {retained_messages} retained messages, {credentials} credentials, \
-         {} MB",
+        "{sessions} sessions{queued}, {retained_messages} retained messages, \
+         {credentials} credentials, {} MB",
         bytes.div_ceil(1_000_000)
     )
 }
@@ -142,7 +144,7 @@ fn open(file: &Path) -> Result<Box<dyn Read>> {
 fn check(source: impl Read) -> Result<(About, Contents)> {
     let backup = BackupReader::open(source).map_err(failed)?;
     let about = backup.about().clone();
-    let mut progress = Progress::new(&about);
+    let mut progress = Progress::new(about.expected_bytes);
     let contents = backup.verify(&mut |bytes| progress.show(bytes));
     progress.end();
     Ok((about, contents.map_err(failed)?))
@@ -166,7 +168,7 @@ impl<R: Read, W: Write> Read for Tee<R, W> {
 
 fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, Contents)> {
     let backup = BackupReader::open(open(&args.backup)?).map_err(failed)?;
-    let mut progress = Progress::new(backup.about());
+    let mut progress = Progress::new(backup.about().expected_bytes);
     let folder = &config.storage.embedded.path;
     let contents = backup.restore(folder, args.overwrite, &mut |bytes| progress.show(bytes));
     progress.end();
@@ -174,18 +176,23 @@ fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, C
 }
 
 fn restore_into_cluster(args: &RestoreArgs, config: Config) -> Result<(String, Contents)> {
-    let backup = BackupReader::open(open(&args.backup)?).map_err(failed)?;
-    let mut progress = Progress::new(backup.about());
-    let mut rows = Vec::new();
-    let mut add = |table, key: &[u8], value: &[u8]| {
-        let (key, value) = (Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(value)));
-        rows.push(Row { table, key, value });
-    };
-    let contents = backup.read_tables(&mut add, &mut |bytes| progress.show(bytes));
+    let file = open_seekable(&args.backup)?;
+    let mut progress = Progress::new(file.metadata().map_err(failed)?.len());
+    let contents =
+        broker::restore_cluster(config, file, args.overwrite, &mut |bytes| progress.show(bytes));
     progress.end();
-    let contents = contents.map_err(failed)?;
-    broker::restore_tables(config, rows, args.overwrite).map_err(failed)?;
-    Ok(("the cluster".into(), contents))
+    Ok(("the cluster".into(), contents.map_err(failed)?))
+}
+
+/// Opens a backup so that it can be read twice. A pipe is copied to a temporary file.
+fn open_seekable(path: &Path) -> Result<File> {
+    if path != Path::new(STANDARD) && path.is_file() {
+        return File::open(path).map_err(file_error(path));
+    }
+    let (mut source, folder) = (open(path)?, std::env::temp_dir());
+    let mut copy = tempfile::tempfile_in(&folder).map_err(file_error(&folder))?;
+    io::copy(&mut source, &mut copy).and_then(|_| copy.rewind()).map_err(file_error(&folder))?;
+    Ok(copy)
 }
 
 // === progress ===
@@ -198,9 +205,9 @@ struct Progress {
 }
 
 impl Progress {
-    fn new(about: &About) -> Self {
+    fn new(expected_bytes: u64) -> Self {
         let is_terminal = io::stderr().is_terminal();
-        Self { expected_bytes: about.expected_bytes, shown: None, is_terminal }
+        Self { expected_bytes, shown: None, is_terminal }
     }
 
     fn show(&mut self, bytes: u64) {

@@ -22,7 +22,7 @@ use super::Api;
 use super::access::Administrator;
 use super::connection::{Origin, RequestGuard};
 use super::error::{ApiError, ErrorBody};
-use crate::cluster_backup::ClusterTables;
+use crate::cluster_backup::ClusterBackups;
 
 /// How many parts of up to 1 MiB wait for the connection.
 const WAITING_PARTS: usize = 2;
@@ -34,15 +34,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub enum BackupSource {
     Node(Backups),
-    Cluster(ClusterTables),
+    Cluster(ClusterBackups),
 }
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(create))
 }
 
-/// Returns a backup of all data, as it is now. In a cluster, it does not contain sessions and their
-/// messages. `sluice backup` stores and verifies it, and `sluice restore` restores it.
+/// Returns a backup of all data. `sluice backup` stores and verifies it, and `sluice restore`
+/// restores it.
 #[utoipa::path(get, path = "/api/backup", tag = "backup",
     responses((status = 200, description = "the backup", body = String,
             content_type = "application/octet-stream"),
@@ -58,9 +58,9 @@ async fn create(
             let backup = start(backups).await?;
             Box::new(move |out: &mut BodyWriter| backup.write(out)) as WriteBackup
         }
-        BackupSource::Cluster(tables) => {
-            tables.wait_until_processed().await.map_err(|error| unavailable(&error))?;
-            Box::new(move |out: &mut BodyWriter| tables.write(out))
+        BackupSource::Cluster(backups) => {
+            let write = backups.start().ok_or_else(busy)?;
+            Box::new(move |out: &mut BodyWriter| write(out))
         }
     };
     by.log_change("backup started", "all data");
@@ -80,10 +80,13 @@ fn unavailable(error: &StorageError) -> ApiError {
     ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("cannot make a backup: {error}"))
 }
 
+fn busy() -> ApiError {
+    ApiError::new(StatusCode::CONFLICT, "another backup is running")
+}
+
 async fn start(backups: Backups) -> Result<Backup, ApiError> {
     let started = tokio::task::spawn_blocking(move || backups.start()).await;
     let started = started.map_err(|_| ApiError::storage())?;
-    let busy = || ApiError::new(StatusCode::CONFLICT, "another backup is running");
     started.map_err(|error| unavailable(&error))?.ok_or_else(busy)
 }
 

@@ -11,8 +11,8 @@ use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaSettings, Redis};
 
 use super::startup::WaitingFor;
 use super::storage::{HealthCheck, blocking};
-use super::{BoxError, limits};
-use crate::cluster_backup::ClusterTables;
+use super::{BoxError, Node, limits};
+use crate::cluster_backup::ClusterBackups;
 use crate::config::Config;
 
 /// Maximum size of a Kafka record, in addition to the batch in it.
@@ -73,10 +73,15 @@ impl Cluster {
         self.kafka.peers().fenced().await
     }
 
-    /// The tables, for backups.
-    pub(super) fn tables(&self) -> ClusterTables {
-        let Self { kafka, .. } = self;
-        ClusterTables { log: kafka.log(), tables: kafka.tables(), peers: kafka.peers() }
+    pub(super) fn backups(&self, config: &Config, node: &Node) -> ClusterBackups {
+        let Self { kafka, applications, redis, .. } = self;
+        ClusterBackups {
+            export: kafka.export(applications, redis),
+            tables: kafka.tables(),
+            peers: kafka.peers(),
+            backlogs: Arc::clone(node.backlogs()),
+            replica_lag: config.storage.redis.replica_lag,
+        }
     }
 
     pub(super) fn queue_health(&self) -> HealthCheck {

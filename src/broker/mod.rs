@@ -32,7 +32,7 @@ use crate::config::{Config, Profile};
 use startup::Startup;
 use storage::StorageEngine;
 
-pub use import::{import, restore_tables};
+pub use import::{import, restore_cluster};
 pub use node::{LoadedNode, Node};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -170,7 +170,7 @@ impl Broker {
             plan,
             drop_stats: shared_drop_stats,
             topics,
-            backups: engine.backups(&config),
+            backups: engine.backups(&config, &node),
             storage: storage::name(config.storage.profile),
             measured_storage: match engine.node_reports() {
                 Some(redis) => MeasuredStorage::Redis(redis),

@@ -37,6 +37,7 @@ pub struct Node {
     security: Arc<Security>,
     slots: Arc<Slots>,
     limits: Arc<RateLimits>,
+    backlogs: Arc<GroupBacklogs>,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -76,6 +77,10 @@ impl Node {
         &self.slots
     }
 
+    pub fn backlogs(&self) -> &Arc<GroupBacklogs> {
+        &self.backlogs
+    }
+
     pub fn limits(&self) -> &RateLimits {
         &self.limits
     }
@@ -108,6 +113,7 @@ impl LoadedNode {
         let LoadedNode { sessions, integrations, security, dispatcher, log, committed, consumer } =
             self;
         let (slots, progress) = (Arc::clone(&dispatcher.slots), Arc::clone(&dispatcher.progress));
+        let backlogs = Arc::clone(&dispatcher.backlogs);
         let limits = Arc::clone(&dispatcher.limits);
         GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;
         let log_end = log.end(0).offset;
@@ -119,7 +125,7 @@ impl LoadedNode {
         sessions.restore_qos2_exchanges().await;
         tasks.extend(sessions.start());
         tasks.extend(security.start());
-        Node { sessions, integrations, security, slots, limits, tasks }
+        Node { sessions, integrations, security, slots, limits, backlogs, tasks }
     }
 }
 

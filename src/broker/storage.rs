@@ -13,10 +13,10 @@ use sluice_server::history;
 use sluice_storage::{ApplicationTopics, DropStats, EventLog, NodeReports, StorageError, Stores};
 use sluice_storage_embedded::{Embedded, EmbeddedSettings, EventFiles, STATE_FILES, SyncMode};
 
-use super::BoxError;
 #[cfg(feature = "cluster")]
 use super::cluster::Cluster;
 use super::startup::WaitingFor;
+use super::{BoxError, Node};
 use crate::admin::BackupSource;
 use crate::config::{Config, Profile};
 
@@ -122,13 +122,13 @@ impl StorageEngine {
         }
     }
 
-    pub(super) fn backups(&self, config: &Config) -> BackupSource {
+    pub(super) fn backups(&self, config: &Config, node: &Node) -> BackupSource {
         match self {
             StorageEngine::Embedded(embedded) => {
                 BackupSource::Node(embedded.backups(&config.storage.embedded.path))
             }
             #[cfg(feature = "cluster")]
-            StorageEngine::Cluster(cluster) => BackupSource::Cluster(cluster.tables()),
+            StorageEngine::Cluster(cluster) => BackupSource::Cluster(cluster.backups(config, node)),
         }
     }
 

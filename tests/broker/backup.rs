@@ -205,7 +205,7 @@ fn an_unusable_backup_changes_nothing() {
         ("not a backup", b"something else".to_vec()),
         ("newer", {
             let mut bytes = complete.clone();
-            bytes[8] = 2;
+            bytes[8] = 3;
             bytes
         }),
     ];

@@ -1,19 +1,30 @@
 //! `sluice backup` and `sluice restore` of a cluster.
 
+use std::collections::HashSet;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::ops::Range;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use serde_json::json;
 use tempfile::TempDir;
+use tokio::time::Instant;
 
+use crate::integrations::{Received, serve};
 use crate::operator::{Operator, PASSWORD};
 use crate::services::services;
-use crate::support::{Broker, Client, Connect, Start};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
 fn sluice(arguments: &[&str], settings: &[(String, String)]) -> Output {
+    command(arguments, settings).output().unwrap()
+}
+
+fn command(arguments: &[&str], settings: &[(String, String)]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
     let settings = settings.iter().map(|(name, value)| (name, value));
-    command.env_clear().args(arguments).envs(settings).output().unwrap()
+    command.env_clear().args(arguments).envs(settings);
+    command
 }
 
 #[track_caller]
@@ -24,19 +35,24 @@ fn check(output: &Output, is_success: bool, expected: &str) {
 }
 
 fn back_up(node: &Broker, file: &Path) -> Output {
+    backup_command(node, file.to_str().unwrap()).output().unwrap()
+}
+
+fn backup_command(node: &Broker, file: &str) -> Command {
     let url = format!("http://{}", node.http_address());
     let token = Operator::login(node).token.expect("a token");
-    sluice(&["backup", file.to_str().unwrap(), "--url", &url, "--token", &token], &[])
+    command(&["backup", file, "--url", &url, "--token", &token], &[])
 }
 
 /// STO-13: the backup of a running cluster contains credentials, accounts, settings and retained
-/// messages. A new cluster continues with them.
+/// messages. A new cluster continues with them. A backup of version 1 does not change sessions.
 #[test]
 fn the_tables_of_a_cluster_can_be_restored() {
     if services().is_none() {
         return;
     }
     let start = Start::new()
+        .env("REDIS_REPLICA_LAG_MS", 100)
         .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
         .env("SECURITY_MQTT_BASIC_ENABLED", true);
     let old = start.clone().start();
@@ -52,17 +68,26 @@ fn the_tables_of_a_cluster_can_be_restored() {
     let file = folder.path().join("backup");
     check(&back_up(&old, &file), true, "1 retained messages, 1 credentials");
 
+    // Without sessions, only the number distinguishes the versions.
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[8] = 1;
+    std::fs::write(&file, bytes).unwrap();
     let file = file.to_str().unwrap();
     let data = folder.path().join("data").display().to_string();
     let embedded = [("STORAGE_EMBEDDED_PATH".into(), data)];
     check(&sluice(&["restore", file], &embedded), false, "backup of a cluster");
     let mut new = start.start();
+    Operator::login(&new).credential("pump", &json!({ "userName": "pump", "password": "x" }));
+    let stays = Connect::v5("stays").user("pump").persistent();
+    Client::connect(&new, &stays.clone().password("x")).disconnect();
     new.stop();
-    let settings = new.storage_settings();
+    let mut settings = new.storage_settings();
+    settings.push(("REDIS_REPLICA_LAG_MS".into(), "100".into()));
     check(&sluice(&["restore", file], &settings), false, "--overwrite");
     check(&sluice(&["restore", file, "--overwrite"], &settings), true, "1 credentials");
 
     new.start_again();
+    assert!(Client::connect(&new, &stays.password("p")).session_present);
     let mut client = Client::connect(&new, &pump);
     client.subscribe("retained", 1);
     assert_eq!(client.take().payload(), "19");
@@ -71,4 +96,228 @@ fn the_tables_of_a_cluster_can_be_restored() {
     let mut other = Client::connect(&new, &Connect::v5("other").user("pump").password("p"));
     other.subscribe("retained", 1);
     assert_eq!(other.take().payload(), "new");
+}
+
+/// The nodes and commands that share a prefix in Kafka and Redis.
+struct Cluster(Vec<(String, String)>);
+
+impl Cluster {
+    fn new() -> Option<Self> {
+        let (prefix, mut settings) = (services()?.prefix(), services()?.settings());
+        let own = [
+            ("STORAGE_TYPE", "cluster"),
+            ("TB_KAFKA_PREFIX", &prefix),
+            ("CACHE_PREFIX", &prefix),
+            ("REDIS_REPLICA_LAG_MS", "100"),
+            ("SECURITY_ADMIN_PASSWORD", PASSWORD),
+            ("SECURITY_MQTT_BASIC_ENABLED", "true"),
+        ];
+        settings.extend(own.map(|(name, value)| (name.into(), value.into())));
+        Some(Self(settings))
+    }
+
+    fn node(&self, name: &str) -> Broker {
+        let start = Start::new().env("TB_SERVICE_ID", name);
+        let start = start.allow_log("missed its heartbeats").allow_log("backup failed");
+        let start = start.allow_log("stalled");
+        self.0.iter().fold(start, |start, (name, value)| start.env(name, value)).start()
+    }
+
+    /// Starts node `a`, and creates the users `dev` and `app`.
+    fn first_node(&self) -> Broker {
+        let node = self.node("a");
+        let operator = Operator::login(&node);
+        operator.credential("dev", &json!({ "userName": "dev" }));
+        let value = json!({ "userName": "app" });
+        let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
+        operator.post("/api/mqtt/client/credentials", &body).ok();
+        node
+    }
+
+    fn restore(&self, backup: &[u8], options: &[&str]) -> Output {
+        let mut command = command(&["restore", "-"], &self.0);
+        command.args(options).stdin(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        child.stdin.take().unwrap().write_all(backup).unwrap();
+        child.wait_with_output().unwrap()
+    }
+}
+
+/// The first three letters of the client id are the user.
+fn session(node: &Broker, id: &str) -> Client {
+    Client::connect(node, &Connect::v5(id).user(&id[..3]).persistent())
+}
+
+fn subscribe_offline(node: &Broker, id: &str, filter: &str) {
+    let mut client = session(node, id);
+    client.subscribe(filter, 1);
+    client.disconnect();
+}
+
+fn publisher(node: &Broker) -> Client {
+    Client::connect(node, &Connect::v5("publisher").user("dev"))
+}
+
+fn publish(publisher: &mut Client, topic: &str, numbers: Range<usize>) {
+    for some in Vec::from_iter(numbers).chunks(100) {
+        let packet = |(id, n)| wire::publish(Level::V5, 2, topic, id, &[], format!("{n:0100}"));
+        publisher.send(&Vec::from_iter((1..).zip(some).flat_map(packet)));
+        publisher.acknowledged_all(AckKind::Puback, 1..=some.len() as u16);
+    }
+}
+
+/// Expects the numbers from `first` on without a gap, and then `end`. Returns the next number.
+#[track_caller]
+fn take_numbers(client: &mut Client, first: usize) -> usize {
+    let mut next = first;
+    loop {
+        let payload = client.take().payload();
+        if payload == "end" {
+            return next;
+        }
+        assert_eq!(payload.parse(), Ok(next));
+        next += 1;
+    }
+}
+
+/// Leaves two QoS 2 exchanges open, of which the first has its PUBREC. Returns their packet ids.
+fn open_exchanges(node: &Broker, publisher: &mut Client, id: &str) -> [u16; 2] {
+    let mut client = session(node, id);
+    client.subscribe(id, 2);
+    for payload in ["complete", "received", "sent"] {
+        publisher.publish(id, payload, 2);
+    }
+    client.take();
+    let ids = [client.expect_publish().id, client.expect_publish().id];
+    client.send(&wire::ack(5, ids[0]));
+    client.acknowledged(AckKind::Pubrel, ids[0]);
+    client.disconnect();
+    ids
+}
+
+/// Creates an integration for the topic `out`, and returns its target, which does not answer.
+fn stalled_integration(node: &Broker) -> TcpListener {
+    let target = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/", target.local_addr().unwrap());
+    let client = json!({ "restEndpointUrl": url, "requestFormat": "JSON_LINES" });
+    let configuration = json!({ "topicFilters": ["out"], "clientConfiguration": client });
+    let integration = json!({ "name": "stalled", "type": "HTTP", "configuration": configuration });
+    Operator::login(node).post("/api/integration?check=false", &integration).ok();
+    target
+}
+
+/// STO-13: every kind of queue is restored in order, with its packet ids, even if its node had
+/// failed. Connected clients continue during the backup. With `SLUICE_TESTS_BACKUP_DEVICES=1000`,
+/// more than a million messages wait.
+#[test]
+fn a_new_cluster_delivers_what_every_session_was_owed() {
+    let devices = std::env::var("SLUICE_TESTS_BACKUP_DEVICES");
+    let (devices, owed) = (devices.map_or(3, |text| text.parse::<usize>().unwrap()), 1000);
+    let (Some(old), Some(new)) = (Cluster::new(), Cluster::new()) else { return };
+    let (a, mut b) = (old.first_node(), old.node("b"));
+    let mut offline: Vec<_> = (0..devices).map(|number| (format!("dev{number}"), "t")).collect();
+    let others = [("app", "t"), ("dev-member", "$share/d/t"), ("app-member", "$share/a/t")];
+    offline.extend(others.map(|(id, filter)| (id.to_owned(), filter)));
+    offline.iter().for_each(|(id, filter)| subscribe_offline(&b, id, filter));
+    let mut sender = publisher(&a);
+    let exchanges = ["dev-open", "app-open"].map(|id| (id, open_exchanges(&a, &mut sender, id)));
+    let mut online = ["dev-online", "app-online"].map(|id| session(&a, id));
+    online.iter_mut().for_each(|client| _ = client.subscribe("live", 1));
+    let target = stalled_integration(&a);
+    publish(&mut sender, "out", 0..100);
+    publish(&mut sender, "t", 0..owed - 100);
+    // The last messages are acknowledged, but no node queues them before the backup begins.
+    b.kill();
+    publish(&mut sender, "t", owed - 100..owed);
+    let (started, memory_before) = (Instant::now(), a.rss_kib());
+    let mut backup = backup_command(&a, "-");
+    let backup = std::thread::spawn(move || backup.output().unwrap());
+    for number in (owed..).take_while(|_| !backup.is_finished()) {
+        if number < owed + 200 {
+            sender.publish("t", number.to_string(), 1);
+        }
+        sender.publish("live", number.to_string(), 1);
+        for client in &mut online {
+            assert_eq!(client.take().payload(), number.to_string());
+        }
+    }
+    let backup = backup.join().unwrap();
+    check(&backup, true, &format!("{} sessions with", devices + 8));
+    eprint!("{:?}: {}", started.elapsed(), String::from_utf8_lossy(&backup.stderr));
+    eprintln!("memory of the node: {memory_before} KiB before, {} KiB after", a.rss_kib());
+    drop(a);
+
+    check(&new.restore(&backup.stdout[..backup.stdout.len() - 1], &[]), false, "incomplete");
+    let started = Instant::now();
+    check(&new.restore(&backup.stdout, &[]), true, "restored");
+    eprintln!("{:?}: restored", started.elapsed());
+    // Discards the requests of the old cluster.
+    target.set_nonblocking(true).unwrap();
+    while target.accept().is_ok() {}
+    target.set_nonblocking(false).unwrap();
+    let sent_out = Received::default();
+    serve(target, &sent_out);
+    let nodes = [new.node("a"), new.node("b")];
+    publisher(&nodes[0]).publish("t", "end", 1);
+    for ((id, _), node) in offline.iter().zip(nodes.iter().cycle()) {
+        let mut client = session(node, id);
+        assert!(client.session_present && take_numbers(&mut client, 0) >= owed, "{id}");
+    }
+    nodes[0].eventually("the integration has sent its backlog", |_| {
+        HashSet::<&String>::from_iter(&*sent_out.lock()).len() == 100
+    });
+    for (id, [received, sent]) in exchanges {
+        let mut client = session(&nodes[1], id);
+        client.acknowledged(AckKind::Pubrel, received);
+        let again = client.take();
+        assert_eq!((&*again.payload(), again.id, again.dup), ("sent", sent, true), "{id}");
+    }
+}
+
+/// STO-13: messages return to the backlog of their group after the backup has read it. With
+/// `--overwrite`, the backup replaces all sessions. A backup fails if it cannot read a queue.
+#[test]
+fn messages_that_move_during_a_backup_are_restored() {
+    let Some(cluster) = Cluster::new() else { return };
+    let mut node = cluster.first_node();
+    subscribe_offline(&node, "dev-stays", "$share/g/t");
+    let mut leaving = session(&node, "dev-leaves");
+    leaving.subscribe("$share/g/t", 1);
+    let mut sender = publisher(&node);
+    publish(&mut sender, "t", 0..10);
+    (0..10).for_each(|_| drop(leaving.expect_publish()));
+    // More than the connection can buffer, so the backup stalls before it reads the sessions' queues.
+    (0..400).for_each(|number| _ = sender.retain(format!("large/{number}"), vec![1; 60_000]));
+    let mut stalled = backup_command(&node, "-").stdout(Stdio::piped()).spawn().unwrap();
+    let (mut output, mut backup) = (stalled.stdout.take().unwrap(), vec![0; 100_000]);
+    output.read_exact(&mut backup).unwrap();
+    check(&back_up(&node, Path::new("-")), false, "another backup is running");
+    Client::connect(&node, &Connect::v5("dev-leaves").user("dev")).disconnect();
+    let mut later = session(&node, "dev-later");
+    later.subscribe("$share/g/t", 1);
+    (0..10).for_each(|_| drop(later.expect_publish()));
+    output.read_to_end(&mut backup).unwrap();
+    assert!(stalled.wait().unwrap().success());
+    sender.publish("t", "after the backup", 1);
+
+    node.stop();
+    check(&cluster.restore(&backup, &["--overwrite"]), true, "2 sessions with 10 waiting");
+    node.start_again();
+    assert!(!session(&node, "dev-later").session_present);
+    publisher(&node).publish("t", "end", 1);
+    assert_eq!(take_numbers(&mut session(&node, "dev-stays"), 0), 10);
+
+    subscribe_offline(&node, "dev", "lost");
+    publisher(&node).publish("lost", "lost", 1);
+    let port = services().unwrap().redis_ports()[0];
+    let mut redis = redis::Client::open(("127.0.0.1", port)).unwrap().get_connection().unwrap();
+    let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "CACHE_PREFIX").unwrap();
+    let mut reader = session(&node, "dev");
+    reader.expect_publish();
+    node.eventually("the list of the queue is deleted", |_| {
+        let pattern = format!("{prefix}*}}l");
+        let lists: Vec<String> = redis::cmd("KEYS").arg(pattern).query(&mut redis).unwrap();
+        !lists.is_empty() && redis::cmd("DEL").arg(lists).exec(&mut redis).is_ok()
+    });
+    check(&back_up(&node, Path::new("-")), false, "messages of a queue are missing");
 }

@@ -15,12 +15,17 @@ use crate::support::{AckKind, Client, Connect, Level, wire};
 
 const MESSAGES: usize = 1000;
 
-type Received = Arc<Mutex<Vec<String>>>;
+pub(crate) type Received = Arc<Mutex<Vec<String>>>;
 
 /// Starts an HTTP service that accepts everything. Returns its port.
 fn service(received: &Received) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
+    serve(listener, received);
+    port
+}
+
+pub(crate) fn serve(listener: TcpListener, received: &Received) {
     let received = Arc::clone(received);
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
@@ -28,7 +33,6 @@ fn service(received: &Received) -> u16 {
             std::thread::spawn(move || answer(BufReader::new(stream), &received));
         }
     });
-    port
 }
 
 fn answer(mut stream: BufReader<TcpStream>, received: &Received) -> Option<()> {

@@ -276,6 +276,22 @@ impl GroupBacklogs {
         self.has_denied.load(Ordering::Acquire)
     }
 
+    // === backups of a cluster ===
+
+    /// The queues of all backlogs, with their incarnations.
+    pub fn queues(&self) -> Vec<(QueueKey, u64)> {
+        self.all().into_iter().filter_map(|one| Some((one.queue, one.incarnation?))).collect()
+    }
+
+    /// Encodes a state of the dispatcher that contains only these backlogs.
+    pub fn restored_state(queues: &[(QueueKey, u64)]) -> Vec<u8> {
+        let dedup = Deduplicator::default().encode();
+        let backlogs =
+            queues.iter().map(|(key, number)| (key.name(), *number, key.is_application()));
+        let state = State { dedup: &dedup, backlogs: backlogs.collect() };
+        [&[STATE], &encode_row(&state)[..]].concat()
+    }
+
     // === the dispatcher's stored state ===
 
     /// Encodes the dispatcher's state, which includes that of the deduplicator.

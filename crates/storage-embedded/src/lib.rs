@@ -47,7 +47,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_storage::StorageError;
 
-pub use self::backup::{About, Backup, BackupError, BackupReader, Backups, Contents, TableBackup};
+pub use self::backup::{
+    About, Backup, BackupError, BackupReader, Backups, ClusterItem, Contents, TableBackup,
+};
 pub use self::driver::Driver;
 pub use self::event_files::EventFiles;
 pub use self::fjall_state::STATE_FILES;

@@ -1,6 +1,8 @@
 //! Stores the data of another broker in the configured storage. The broker, and all nodes of a
 //! cluster, must not be running.
 
+mod restore;
+mod restored_queues;
 mod writer;
 
 use std::collections::HashSet;
@@ -10,19 +12,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use sluice_migration::Import;
 use sluice_routing::SharedSubscriptions;
 use sluice_security::{ImportedCredential, Security};
-use sluice_storage::{Peers, Row, StorageError, Stores, Table};
+use sluice_storage::{Peers, QueueKey, StorageError, Stores, Table};
 use tokio::time::timeout;
 
 use super::startup::WaitingFor;
 use super::storage::StorageEngine;
 use super::{BoxError, Node};
-use crate::cluster_backup::TABLES;
 use crate::config::{Config, Profile};
-use writer::{Writer, independent_retained};
+use writer::Writer;
+
+pub use restore::restore_cluster;
 
 /// The name of this process in a cluster.
 const NODE_NAME: &str = "sluice-import";
@@ -34,13 +36,11 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stores everything, or nothing if some of it exists already and `overwrite` is not set.
 pub fn import(config: Config, import: Import, overwrite: bool) -> Result<(), BoxError> {
-    check_queue_lengths(&config, &import)?;
+    if let Some(longest) = import.sessions.iter().max_by_key(|session| session.queue.len()) {
+        let queue = QueueKey::Device(longest.client_id.clone());
+        check_queue_length(&config, &queue, longest.queue.len())?;
+    }
     with_stores(config, async |config, stores| store(config, stores, import, overwrite).await)
-}
-
-/// Replaces the tables that a backup of a cluster contains.
-pub fn restore_tables(config: Config, rows: Vec<Row>, overwrite: bool) -> Result<(), BoxError> {
-    with_stores(config, async |config, stores| replace(config, stores, rows, overwrite).await)
 }
 
 /// Opens the configured storage for `store`, and stops it afterwards.
@@ -83,18 +83,15 @@ fn change_owner(user: u32, group: u32, folder: &Path) -> io::Result<()> {
 }
 
 /// Queues drop their oldest messages above this limit.
-fn check_queue_lengths(config: &Config, import: &Import) -> Result<(), BoxError> {
-    let longest = import.sessions.iter().max_by_key(|session| session.queue.len());
+fn check_queue_length(config: &Config, queue: &QueueKey, length: usize) -> Result<(), BoxError> {
     let limit = config.storage.device_queue_messages;
-    let Some(longest) = longest.filter(|longest| longest.queue.len() > limit) else {
+    if length <= limit {
         return Ok(());
-    };
+    }
     Err(format!(
-        "{} messages are waiting for client {}, but \
+        "{length} messages are waiting for {queue}, but \
          mqtt.persistent-session.device.persisted-messages.limit is {limit}: increase it, so that \
-         no message is lost",
-        longest.queue.len(),
-        longest.client_id
+         no message is lost"
     )
     .into())
 }
@@ -176,33 +173,6 @@ async fn store(
         writer.store_sessions(sessions).await?;
     }
     writer.finish().await
-}
-
-async fn replace(
-    config: &Config,
-    stores: Stores,
-    rows: Vec<Row>,
-    overwrite: bool,
-) -> Result<(), BoxError> {
-    let restored: HashSet<(Table, Bytes)> =
-        rows.iter().map(|row| (row.table, row.key.clone())).collect();
-    let mut changes = Vec::new();
-    for table in TABLES {
-        let existing = stored_keys(&stores, table)?;
-        if !existing.is_empty() && !overwrite {
-            let text = "the cluster already contains data; add --overwrite to replace it";
-            return Err(text.into());
-        }
-        let existing = existing.into_iter().map(Bytes::from);
-        let removed = existing.filter(|key| !restored.contains(&(table, key.clone())));
-        changes.extend(removed.map(|key| Row { table, key, value: None }));
-    }
-    for row in rows {
-        changes.push(if row.table == Table::Retained { independent_retained(&row)? } else { row });
-    }
-    let mut writer = Writer::new(config, stores, HashSet::new());
-    writer.process_log().await?;
-    writer.put(changes).await
 }
 
 fn name_of(credential: &ImportedCredential) -> &str {

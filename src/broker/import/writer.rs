@@ -3,21 +3,23 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use sluice_migration::{InFlight, Message, QueuedMessage, Session};
 use sluice_mqtt::{ClientId, Delivery, PacketId};
-use sluice_routing::SubscriptionRow;
+use sluice_routing::{GroupBacklogs, SubscriptionRow};
 use sluice_security::owner_of_user;
 use sluice_server::session::OfflineSession;
 use sluice_storage::{
-    AppendOutcome, Appended, Batch, BatchBuilder, CopyOrigin, DirectCopy, Durability, Kind,
-    LogBatch, LogConsumer, LogItem, MessageRef, MessageView, NodeId, PacketIdRange, PendingAppend,
-    Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row, SourceId, StorageError, Stores,
-    Table, pending_append, retained_message, retained_row,
+    AppendOutcome, Appended, Batch, BatchBuilder, Committed, CopyOrigin, DirectCopy, Durability,
+    DurableQueues, Kind, LogBatch, LogConsumer, LogItem, MessageRef, MessageView, NodeId,
+    PacketIdRange, PendingAppend, Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row,
+    SourceId, StorageError, Stores, Table, pending_append, retained_message, retained_row,
 };
 use sluice_telemetry::clock;
+use tokio::time::Instant;
 
 use crate::broker::BoxError;
 use crate::config::Config;
@@ -27,6 +29,9 @@ const BATCH_BYTES: usize = 256 << 10;
 const BATCH_MESSAGES: usize = 1000;
 /// When this much is being stored, further appends wait.
 const PENDING_BYTES: usize = 8 << 20;
+/// How long Kafka and Redis may take to make everything durable.
+const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct Writer {
     stores: Stores,
@@ -46,21 +51,21 @@ pub(super) struct Writer {
 
 /// Appends that are being stored.
 #[derive(Default)]
-struct Pending {
+pub(super) struct Pending {
     appends: Vec<PendingAppend>,
     bytes: usize,
 }
 
 impl Pending {
     /// Waits until everything is stored.
-    async fn stored(&mut self) -> Result<(), BoxError> {
+    pub(super) async fn stored(&mut self) -> Result<(), BoxError> {
         self.bytes = 0;
         for mut append in self.appends.drain(..) {
             match append.outcome().await {
                 AppendOutcome::Stored(_) => {}
                 AppendOutcome::NotStored | AppendOutcome::InDoubt => {
                     return Err(
-                        "the data could not be stored; repeat the import with --overwrite".into()
+                        "the data could not be stored; repeat the command with --overwrite".into(),
                     );
                 }
             }
@@ -94,12 +99,86 @@ impl Writer {
                     return Err("a queue is missing".into());
                 }
             }
-            self.consumer.routed(batch.end);
-            let state = &self.state;
-            self.consumer.commit(batch.end, &mut || state.clone());
-            self.position = batch.end;
+            self.commit(batch.end);
         }
         Ok(())
+    }
+
+    fn commit(&mut self, position: Position) {
+        self.consumer.routed(position);
+        let state = &self.state;
+        self.consumer.commit(position, &mut || state.clone());
+        self.position = position;
+    }
+
+    /// Skips the messages that are still in the log of a cluster, and waits until no node would
+    /// read them again. Afterwards, the tables contain all rows.
+    pub(super) async fn discard_log(&mut self) -> Result<(), BoxError> {
+        let Some(peers) = self.stores.peers.clone() else { return Ok(()) };
+        // While a stopped node is a member, the next start begins at its commit, with its state.
+        self.skip_until(|| peers.members().names().count() == 1).await?;
+        let end = self.stores.log.end(0).offset;
+        self.skip_until(|| {
+            let members = peers.members();
+            members.get(peers.node()).is_some_and(|own| own.commit.min(own.tables) >= end)
+        })
+        .await
+    }
+
+    /// Waits until Kafka and Redis can no longer lose anything that was written.
+    pub(super) async fn wait_until_durable(&mut self) -> Result<(), BoxError> {
+        let (queues, written) = (Arc::clone(&self.stores.queues), Instant::now());
+        // The next commit contains the current state.
+        self.put_now(Vec::new()).await?;
+        self.discard_log().await?;
+        self.skip_until(|| queues.safe_before().is_some_and(|safe| safe >= written)).await
+    }
+
+    async fn skip_until(&mut self, is_done: impl Fn() -> bool) -> Result<(), BoxError> {
+        let deadline = Instant::now() + DURABLE_TIMEOUT;
+        while !is_done() {
+            if Instant::now() > deadline {
+                return Err("Kafka or Redis has not confirmed the data".into());
+            }
+            if self.stores.peers.as_ref().is_some_and(|peers| peers.members().alive().count() > 1) {
+                return Err("another node of the cluster has started".into());
+            }
+            if let Ok(batch) = tokio::time::timeout(POLL_INTERVAL, self.consumer.next()).await {
+                self.commit(batch?.end);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the backlogs of all shared groups. From the next commit on, the state of the
+    /// dispatcher contains only the new ones.
+    pub(super) fn replace_backlogs(&mut self, new: &[(QueueKey, u64)]) -> Result<(), BoxError> {
+        let state = std::mem::replace(&mut self.state, GroupBacklogs::restored_state(new));
+        let (_, old) = GroupBacklogs::decode(&Committed { state, ..Committed::default() }, 0)?;
+        for (queue, incarnation) in old.queues() {
+            self.stores.queues.remove(&queue, incarnation);
+        }
+        Ok(())
+    }
+
+    /// The first of the consecutive incarnations for [`Self::put_sessions`].
+    pub(super) fn next_incarnation(&self) -> u64 {
+        self.stores.log.end(0).offset.max(1)
+    }
+
+    /// Stores rows of sessions and subscriptions. Each session gets its own record, so that the end
+    /// of the log is above all incarnations: Kafka's offsets count records.
+    pub(super) async fn put_sessions(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
+        let (sessions, others): (Vec<Row>, _) =
+            rows.into_iter().partition(|row| row.table == Table::Sessions);
+        let mut pending = Pending::default();
+        for row in sessions {
+            let (sink, append) = pending_append();
+            self.stores.tables.put(vec![row], Durability::Durable, sink, 0);
+            pending.appends.push(append);
+        }
+        pending.stored().await?;
+        self.put(others).await
     }
 
     /// Stores rows in several steps, because a single record would be too large.
@@ -138,12 +217,11 @@ impl Writer {
 
     /// Stores sessions with their subscriptions, queues and packet ids.
     pub(super) async fn store_sessions(&mut self, sessions: &[Session]) -> Result<(), BoxError> {
-        // Each session adds more than a byte to the log, so its end is above all incarnations.
-        let first = self.stores.log.end(0).offset.max(1);
+        let first = self.next_incarnation();
         let numbered: Vec<(u64, &Session)> = (first..).zip(sessions).collect();
         let rows_of = |(number, session): &(u64, &Session)| self.session_rows(*number, session);
         let rows = numbered.iter().flat_map(rows_of).collect();
-        self.put(rows).await?;
+        self.put_sessions(rows).await?;
 
         let queues = Arc::clone(&self.stores.queues);
         let keys: Vec<QueueKey> = sessions.iter().map(queue_key).collect();
@@ -167,7 +245,9 @@ impl Writer {
         self.process_log().await?;
 
         for (number, session) in &numbered {
-            self.restore_packet_ids(*number, session, &mut pending);
+            let in_flight: Vec<InFlight> =
+                session.queue.iter().map_while(|one| one.in_flight).collect();
+            restore_packet_ids(&*queues, &queue_key(session), *number, &in_flight, &mut pending);
             if !session.unreleased.is_empty() {
                 self.unreleased.push(self.unreleased_batch(*number, session));
             }
@@ -181,6 +261,7 @@ impl Writer {
         let offline = OfflineSession {
             incarnation,
             expiry_s: *expiry_s,
+            application: false,
             offline_since_ms: offline_since_s.map_or(self.now_ms, |since_s| since_s * 1000),
             owner: username.as_ref().filter(is_known).map(|name| owner_of_user(name).into()),
         };
@@ -191,30 +272,6 @@ impl Writer {
             Row { table: Table::Subscriptions, key, value: Some(row.encode()) }
         }));
         rows
-    }
-
-    /// The client may have received the first messages of the queue. It gets them again with the
-    /// same packet ids.
-    fn restore_packet_ids(&self, incarnation: u64, session: &Session, pending: &mut Pending) {
-        let (queues, key) = (&self.stores.queues, queue_key(session));
-        let in_flight: Vec<InFlight> =
-            session.queue.iter().map_while(|one| one.in_flight).collect();
-        let mut first_seq = 1;
-        for run in in_flight.chunk_by(|one, next| one.packet_id.next() == next.packet_id) {
-            let (first_id, count) = (run[0].packet_id, run.len() as u16);
-            let range = PacketIdRange { first_seq, first_id, count };
-            let (sink, append) = pending_append();
-            queues.reserve_ids(&key, incarnation, range, sink, 0);
-            pending.appends.push(append);
-            first_seq += u64::from(count);
-        }
-        let received = (1..).zip(&in_flight).filter(|(_, one)| one.received);
-        let received: Vec<u64> = received.map(|(seq, _)| seq).collect();
-        if !received.is_empty() {
-            let (sink, append) = pending_append();
-            queues.mark_received(&key, incarnation, &received, sink, 0);
-            pending.appends.push(append);
-        }
     }
 
     fn unreleased_batch(&self, incarnation: u64, session: &Session) -> Arc<Batch> {
@@ -243,6 +300,33 @@ impl Writer {
             }
         }
         pending.stored().await
+    }
+}
+
+/// The client may have received the first messages of the queue. It gets them again with the same
+/// packet ids.
+pub(super) fn restore_packet_ids(
+    queues: &dyn DurableQueues,
+    key: &QueueKey,
+    incarnation: u64,
+    in_flight: &[InFlight],
+    pending: &mut Pending,
+) {
+    let mut first_seq = 1;
+    for run in in_flight.chunk_by(|one, next| one.packet_id.next() == next.packet_id) {
+        let (first_id, count) = (run[0].packet_id, run.len() as u16);
+        let range = PacketIdRange { first_seq, first_id, count };
+        let (sink, append) = pending_append();
+        queues.reserve_ids(key, incarnation, range, sink, 0);
+        pending.appends.push(append);
+        first_seq += u64::from(count);
+    }
+    let received = (1..).zip(in_flight).filter(|(_, one)| one.received);
+    let received: Vec<u64> = received.map(|(seq, _)| seq).collect();
+    if !received.is_empty() {
+        let (sink, append) = pending_append();
+        queues.mark_received(key, incarnation, &received, sink, 0);
+        pending.appends.push(append);
     }
 }
 

@@ -4,11 +4,12 @@
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, ProtocolVersion};
-use sluice_storage::{NodeId, Row};
+use sluice_storage::{NodeId, Row, StorageError};
+use sluice_telemetry::clock;
 
 use super::rows::{NEVER, SessionRow};
 
-/// A session from another broker.
+/// A session from another broker, or from a backup.
 #[derive(Clone, Debug)]
 pub struct OfflineSession {
     /// Higher than that of any earlier session of the client.
@@ -19,16 +20,31 @@ pub struct OfflineSession {
     pub offline_since_ms: u64,
     /// The only identity that may resume the session. `None`: any client may.
     pub owner: Option<Arc<str>>,
+    /// The session belongs to an APPLICATION client.
+    pub application: bool,
 }
 
 impl OfflineSession {
+    /// Reads a stored row, without its Will. A connected client counts as offline from now on.
+    pub fn from_row(value: &[u8]) -> Result<Self, StorageError> {
+        let row = SessionRow::decode(value)?;
+        Ok(Self {
+            incarnation: row.incarnation,
+            expiry_s: (row.expiry_s != NEVER).then_some(row.expiry_s),
+            offline_since_ms: row.offline_since_ms.unwrap_or_else(clock::wall_ms),
+            application: row.is_application(),
+            owner: row.owner,
+        })
+    }
+
     pub fn row(self, client_id: &ClientId, node: &NodeId) -> Row {
-        let Self { incarnation, expiry_s, offline_since_ms, owner } = self;
+        let Self { incarnation, expiry_s, offline_since_ms, owner, application } = self;
         // The next CONNECT replaces the protocol version.
         let version = ProtocolVersion::V311;
         let (expiry_s, since_ms) = (expiry_s.unwrap_or(NEVER), Some(offline_since_ms));
         SessionRow::new(incarnation, incarnation, &node.0, version, expiry_s, since_ms, None)
             .owned_by(owner)
+            .with_application(application)
             .row(client_id)
     }
 }

@@ -1,12 +1,13 @@
 //! `PublishLog` on one partition of a Kafka topic.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use sluice_storage::{
     AppendSink, Batch, Committed, DirectCopy, Durability, GroupDecision, LogConsumer, Position,
-    PublishLog, QueueKey,
+    PublishLog, QueueKey, ReturnedMessages,
 };
 
 use super::checkpointer::Checkpointer;
@@ -30,6 +31,8 @@ pub(super) struct KafkaLog {
     /// The end of the log when this node started.
     pub(super) end_at_start: u64,
     pub(super) has_consumer: AtomicBool,
+    /// Set while a backup runs.
+    pub(super) returned: Arc<Mutex<Weak<ReturnedMessages>>>,
 }
 
 impl PublishLog for KafkaLog {

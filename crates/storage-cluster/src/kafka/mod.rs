@@ -20,6 +20,7 @@ mod admin;
 mod application;
 mod checkpointer;
 mod consumer_queue;
+mod export;
 mod format;
 mod health;
 mod heartbeat;
@@ -41,10 +42,11 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
-use sluice_storage::{Peers, Position, PublishLog, StorageError, TableStore};
+use sluice_storage::{ClusterExport, Peers, Position, PublishLog, StorageError, TableStore};
 
 use self::heartbeat::Heartbeat;
 use self::log::KafkaLog;
+use crate::Redis;
 
 pub use application::ApplicationLogs;
 pub use settings::KafkaSettings;
@@ -89,6 +91,16 @@ impl Kafka {
 
     pub fn tables(&self) -> Arc<dyn TableStore> {
         Arc::<tables::Tables>::clone(&self.log.tables)
+    }
+
+    /// Access to the log and all queues, for backups. Call it inside a Tokio runtime.
+    pub fn export(&self, applications: &ApplicationLogs, redis: &Redis) -> Arc<dyn ClusterExport> {
+        Arc::new(export::Export {
+            log: Arc::clone(&self.log),
+            applications: applications.export(),
+            devices: redis.export(),
+            runtime: tokio::runtime::Handle::current(),
+        })
     }
 
     /// The nodes that share this log.

@@ -235,6 +235,7 @@ impl Startup {
             applied_at_start: tail.end,
             peers: Arc::clone(&peers),
             members: Mutex::new(committed.members.clone()),
+            returned: Arc::default(),
         };
         let checkpointer = Arc::new(Checkpointer {
             settings: Arc::clone(&self.settings),
@@ -260,6 +261,7 @@ impl Startup {
             decided: tail.decided,
             end_at_start: tail.end,
             has_consumer: AtomicBool::new(false),
+            returned: Arc::clone(&reader.returned),
         });
         let kafka = Kafka {
             log,

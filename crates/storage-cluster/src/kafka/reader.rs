@@ -3,7 +3,7 @@
 //! It passes messages to the dispatcher's queue, applies rows to the tables, and completes the
 //! appends of this node when it reads them back.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,7 +13,8 @@ use rdkafka::message::{BorrowedMessage, Message};
 use rdkafka::topic_partition_list::Offset;
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AppendOutcome, Batch, ClusterChange, Kind, LogItem, Peers, Position, Row, StorageError, Table,
+    AppendOutcome, Batch, ClusterChange, Kind, LogItem, Peers, Position, ReturnedMessages, Row,
+    StorageError, Table,
 };
 
 use super::consumer_queue::{ConsumerQueue, NewBatch};
@@ -41,6 +42,8 @@ pub(super) struct LogReader {
     pub(super) peers: Arc<Peers>,
     /// The cluster members at this thread's position in the log.
     pub(super) members: Mutex<Members>,
+    /// Set while a backup runs.
+    pub(super) returned: Arc<Mutex<Weak<ReturnedMessages>>>,
 }
 
 impl LogReader {
@@ -142,6 +145,11 @@ impl LogReader {
     fn read_messages(&self, at: Position, record: &StoredRecord<'_>) -> Result<(), StorageError> {
         let payload = record.payload.unwrap_or_default();
         let item = decode_messages(record.header.kind, payload)?;
+        if record.header.kind == RecordKind::Moved
+            && let Some(returned) = self.returned.lock().upgrade()
+        {
+            returned.add(&item);
+        }
         let unrouted_bytes = self.queue.add_lag(at.offset, &item);
         self.writer.set_unrouted_bytes(unrouted_bytes);
         let retained = if record.header.kind == RecordKind::Retaining {

@@ -266,6 +266,8 @@ impl Tables {
 
     /// Forgets rows below `position`, which another node has written to their topics.
     pub(super) fn discard_written_below(&self, position: u64) {
+        // A load may have read the topic before these rows were written. The next call forgets them.
+        let Some(_not_loading) = self.write_lock.try_lock() else { return };
         let mut unwritten = self.unwritten.lock();
         let UnwrittenRows { immediate, after_commit } = &mut *unwritten;
         for rows in [immediate, after_commit] {

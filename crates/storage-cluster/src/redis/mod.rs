@@ -10,6 +10,7 @@ mod connection;
 mod delivery_states;
 mod drop_stats;
 mod entry;
+mod export;
 mod health;
 mod keys;
 mod open_queues;
@@ -46,6 +47,7 @@ use self::shards::{Purpose, Shards, monitor};
 
 pub use self::delivery_states::DeliveryStateStore;
 pub(crate) use self::delivery_states::SessionRef;
+pub(crate) use self::export::RedisExport;
 
 /// The running backend. If it is dropped without [`Redis::stop`], pending calls are lost, as after
 /// a crash.
@@ -90,6 +92,10 @@ impl Redis {
 
     pub fn queues(&self) -> Arc<dyn DurableQueues> {
         Arc::<RedisQueues>::clone(&self.queues)
+    }
+
+    pub(crate) fn export(&self) -> RedisExport {
+        RedisExport(Arc::clone(&self.shards))
     }
 
     /// Describes an unavailable master for the health check, if there is one.

@@ -26,7 +26,7 @@ pub(super) struct RedisQueues {
     pub(super) appender: Appender,
 }
 
-fn unexpected() -> StorageError {
+pub(super) fn unexpected() -> StorageError {
     StorageError::Damaged("Redis sent an unexpected reply to a script".into())
 }
 
@@ -149,7 +149,7 @@ impl RedisQueues {
     }
 }
 
-fn parse_ranges(raw: &[u8]) -> Result<Vec<PacketIdRange>, StorageError> {
+pub(super) fn parse_ranges(raw: &[u8]) -> Result<Vec<PacketIdRange>, StorageError> {
     let range = |raw: &[u8]| {
         let mut first_seq = [0; 8];
         first_seq[..6].copy_from_slice(&raw[..6]);
@@ -166,7 +166,7 @@ fn parse_ranges(raw: &[u8]) -> Result<Vec<PacketIdRange>, StorageError> {
 /// Parses the entries of a page: first `parked` pairs of sequence number and entry, then the
 /// sequence number of the first entry of the list, and the entries from there on. Removed ones are
 /// empty.
-fn parse_page(
+pub(super) fn parse_page(
     fields: &mut impl Iterator<Item = Value>,
     parked: u64,
 ) -> Result<Vec<QueuedMessage>, StorageError> {

@@ -13,6 +13,7 @@ pub(super) enum Script {
     Remove,
     Restore,
     Backlog,
+    Export,
     Bucket,
     DeliveryState,
 }
@@ -25,7 +26,7 @@ macro_rules! queue_script {
 }
 
 /// All scripts, in the order of [`Script`].
-pub(super) const SCRIPTS: [(Script, &str); 11] = [
+pub(super) const SCRIPTS: [(Script, &str); 12] = [
     (Script::Open, queue_script!("lua/list.lua", "lua/open.lua")),
     (Script::Append, queue_script!("lua/append.lua", "lua/list.lua", "lua/append_trim.lua")),
     (Script::Read, queue_script!("lua/read.lua", "lua/list.lua", "lua/read_parked.lua")),
@@ -38,6 +39,7 @@ pub(super) const SCRIPTS: [(Script, &str); 11] = [
     (Script::Remove, queue_script!("lua/remove.lua")),
     (Script::Restore, queue_script!("lua/park.lua", "lua/restore.lua")),
     (Script::Backlog, queue_script!("lua/list.lua", "lua/backlog.lua")),
+    (Script::Export, queue_script!("lua/list.lua", "lua/export.lua")),
     (Script::Bucket, include_str!("lua/bucket.lua")),
     (Script::DeliveryState, include_str!("lua/delivery_state.lua")),
 ];

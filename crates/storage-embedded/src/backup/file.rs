@@ -7,6 +7,7 @@
 //! File:     path in the data folder; its contents follow as Data
 //! Keyspace: name; its contents follow as Rows
 //! Rows:     key length u32 · value length u32 · key · value, repeated
+//! Messages: like Rows, with a queue of a cluster as the key, and its next message as the value
 //! Failed:   why the broker could not finish the backup
 //! End:      the backup is complete
 //! ```
@@ -19,7 +20,10 @@ use bytes::BufMut;
 use sluice_storage::{DataFormat, FieldReader, StorageError};
 
 const MAGIC: [u8; 8] = *b"SluiceBk";
-const FORMAT_VERSION: u32 = 1;
+/// The version for single nodes. A cluster's backup of this version contains no sessions.
+pub(super) const FIRST_VERSION: u32 = 1;
+/// Adds the sessions and queues of a cluster.
+pub(super) const FORMAT_VERSION: u32 = 2;
 const FILE_HEADER_BYTES: usize = 12;
 const BLOCK_HEADER_BYTES: usize = 12;
 
@@ -55,10 +59,11 @@ pub(super) enum BlockKind {
     Rows,
     Failed,
     End,
+    Messages,
 }
 
 impl BlockKind {
-    const ALL: [BlockKind; 7] = [
+    const ALL: [BlockKind; 8] = [
         BlockKind::About,
         BlockKind::File,
         BlockKind::Data,
@@ -66,6 +71,7 @@ impl BlockKind {
         BlockKind::Rows,
         BlockKind::Failed,
         BlockKind::End,
+        BlockKind::Messages,
     ];
 }
 
@@ -119,9 +125,9 @@ pub(super) struct BlockWriter<'a> {
 }
 
 impl<'a> BlockWriter<'a> {
-    pub(super) fn new(out: &'a mut dyn Write) -> Result<Self, BackupError> {
+    pub(super) fn new(out: &'a mut dyn Write, version: u32) -> Result<Self, BackupError> {
         out.write_all(&MAGIC)?;
-        out.write_all(&FORMAT_VERSION.to_le_bytes())?;
+        out.write_all(&version.to_le_bytes())?;
         Ok(Self { out, crc: 0, block: Vec::new() })
     }
 
@@ -149,6 +155,7 @@ fn block_crc(previous: u32, header: &[u8; BLOCK_HEADER_BYTES], data: &[u8]) -> u
 #[derive(Debug)]
 pub(super) struct BlockReader<R> {
     source: R,
+    pub(super) version: u32,
     crc: u32,
     /// How many bytes were read.
     at: u64,
@@ -164,13 +171,13 @@ impl<R: Read> BlockReader<R> {
             return Err(BackupError::new("this is not a backup of Sluice"));
         };
         let version = u32::from_le_bytes(version);
-        if version != FORMAT_VERSION {
+        if !(FIRST_VERSION..=FORMAT_VERSION).contains(&version) {
             return Err(BackupError::new(format!(
                 "unsupported version {version} of the backup format (expected {FORMAT_VERSION}): \
                  restore the backup with the release that made it, or a newer one"
             )));
         }
-        Ok(Self { source, crc: 0, at: FILE_HEADER_BYTES as u64, data: Vec::new() })
+        Ok(Self { source, version, crc: 0, at: FILE_HEADER_BYTES as u64, data: Vec::new() })
     }
 
     pub(super) fn at(&self) -> u64 {

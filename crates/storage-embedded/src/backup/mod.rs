@@ -22,7 +22,7 @@ use std::sync::Arc;
 use sluice_storage::{DataFormat, StorageError};
 use sluice_telemetry::clock::wall_ms;
 
-use self::file::{BlockKind, BlockWriter, put_row};
+use self::file::{BlockKind, BlockWriter, FIRST_VERSION, put_row};
 use super::checkpoint::{BATCH_BYTES, CheckpointKind, Checkpointer};
 use super::fjall_state::keyspace_name;
 use super::projection::{Rows, Space};
@@ -30,7 +30,7 @@ use super::wal::SegmentInfo;
 
 pub use self::file::{About, BackupError};
 pub use self::read::{BackupReader, Contents};
-pub use self::tables::TableBackup;
+pub use self::tables::{ClusterItem, TableBackup};
 
 pub(super) use self::hold::LogHold;
 pub(super) use self::restore::finish_restore;
@@ -93,7 +93,7 @@ impl Backups {
 impl Backup {
     /// Writes the backup. Blocks while `out` does. If the backup fails, `out` receives the reason.
     pub fn write(self, out: &mut dyn Write) -> Result<(), BackupError> {
-        let mut out = BlockWriter::new(out)?;
+        let mut out = BlockWriter::new(out, FIRST_VERSION)?;
         let hold = Arc::clone(&self.hold);
         let written = self.write_blocks(&mut out);
         // After a cancellation, a segment may be missing. `check` returns the reason for that.

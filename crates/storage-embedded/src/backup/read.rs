@@ -4,7 +4,7 @@ use std::io::Read;
 
 use sluice_storage::{FieldReader, Table};
 
-use super::file::{About, BackupError, BlockKind, BlockReader, read_row};
+use super::file::{About, BackupError, BlockKind, BlockReader, FIRST_VERSION, read_row};
 use crate::fjall_state::space_of;
 use crate::projection::Space;
 
@@ -15,6 +15,8 @@ pub struct Contents {
     pub sessions: u64,
     pub retained_messages: u64,
     pub credentials: u64,
+    /// Counted only in the backup of a cluster.
+    pub queued_messages: u64,
 }
 
 /// Receives the contents of a backup in order.
@@ -23,6 +25,11 @@ pub(super) trait Target {
     fn file(&mut self, path: &str) -> Result<(), BackupError>;
     fn data(&mut self, bytes: &[u8]) -> Result<(), BackupError>;
     fn row(&mut self, space: Space, key: &[u8], value: &[u8]) -> Result<(), BackupError>;
+
+    /// A queued message of a cluster.
+    fn message(&mut self, _queue: &[u8], _message: &[u8]) -> Result<(), BackupError> {
+        Ok(())
+    }
 }
 
 /// Stores nothing. It is used to verify a backup.
@@ -63,6 +70,11 @@ impl<R: Read> BackupReader<R> {
         &self.about
     }
 
+    /// Whether this is the backup of a cluster with its sessions. Earlier releases have omitted them.
+    pub fn has_cluster_sessions(&self) -> bool {
+        self.blocks.version > FIRST_VERSION
+    }
+
     /// Reads the backup to its end, and checks that it is complete and not damaged. `progress`
     /// receives the number of bytes after each block.
     pub fn verify(self, progress: &mut dyn FnMut(u64)) -> Result<Contents, BackupError> {
@@ -87,6 +99,14 @@ impl<R: Read> BackupReader<R> {
                         let (key, value) = read_row(&mut rows)?;
                         target.row(space, key, value)?;
                         contents.count(space);
+                    }
+                }
+                (BlockKind::Messages, _) => {
+                    let mut rows = FieldReader::new("backup", data);
+                    while !rows.is_empty() {
+                        let (queue, message) = read_row(&mut rows)?;
+                        target.message(queue, message)?;
+                        contents.queued_messages += 1;
                     }
                 }
                 (BlockKind::Failed, _) => {

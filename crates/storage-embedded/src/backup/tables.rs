@@ -1,22 +1,23 @@
-//! Backups of tables that are not on this machine: those of a cluster. They have the same format as
-//! other backups, but contain no log.
+//! Backups of a cluster. They have the same format as other backups, but contain queued messages
+//! instead of a log.
 
 use std::io::{Read, Write};
 
-use sluice_storage::{DataFormat, Table};
+use sluice_storage::{DataFormat, StorageError, Table};
 use sluice_telemetry::clock::wall_ms;
 
-use super::file::{About, BackupError, BlockKind, BlockWriter, put_row};
+use super::file::{About, BackupError, BlockKind, BlockWriter, FORMAT_VERSION, put_row};
 use super::read::{BackupReader, Contents, Target};
 use crate::checkpoint::BATCH_BYTES;
 use crate::fjall_state::keyspace_name;
 use crate::projection::Space;
 
-/// Writes a backup that contains only tables.
+/// Writes the backup of a cluster.
 pub struct TableBackup<'a> {
     out: BlockWriter<'a>,
     /// Rows that are not written yet.
     block: Vec<u8>,
+    kind: BlockKind,
 }
 
 impl std::fmt::Debug for TableBackup<'_> {
@@ -29,9 +30,9 @@ impl<'a> TableBackup<'a> {
     pub fn start(out: &'a mut dyn Write) -> Result<Self, BackupError> {
         let format = DataFormat::current();
         let about = About { created_at_ms: wall_ms(), format, expected_bytes: 0 };
-        let mut out = BlockWriter::new(out)?;
+        let mut out = BlockWriter::new(out, FORMAT_VERSION)?;
         out.block(BlockKind::About, &about.encode())?;
-        Ok(Self { out, block: Vec::new() })
+        Ok(Self { out, block: Vec::new(), kind: BlockKind::Rows })
     }
 
     /// The next rows belong to this table.
@@ -41,13 +42,26 @@ impl<'a> TableBackup<'a> {
     }
 
     pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), BackupError> {
+        self.add(BlockKind::Rows, key, value)
+    }
+
+    /// Adds a message to the end of a queue.
+    pub fn message(&mut self, queue: &[u8], message: &[u8]) -> Result<(), BackupError> {
+        self.add(BlockKind::Messages, queue, message)
+    }
+
+    fn add(&mut self, kind: BlockKind, key: &[u8], value: &[u8]) -> Result<(), BackupError> {
+        if kind != self.kind {
+            self.write_rows()?;
+            self.kind = kind;
+        }
         put_row(&mut self.block, key, value);
         if self.block.len() < BATCH_BYTES { Ok(()) } else { self.write_rows() }
     }
 
     fn write_rows(&mut self) -> Result<(), BackupError> {
         if !self.block.is_empty() {
-            self.out.block(BlockKind::Rows, &self.block)?;
+            self.out.block(self.kind, &self.block)?;
             self.block.clear();
         }
         Ok(())
@@ -65,8 +79,15 @@ impl<'a> TableBackup<'a> {
     }
 }
 
-/// Passes on the rows of tables.
-struct Visitor<'a>(&'a mut dyn FnMut(Table, &[u8], &[u8]));
+/// A part of the backup of a cluster.
+#[derive(Clone, Copy, Debug)]
+pub enum ClusterItem<'a> {
+    Row { table: Table, key: &'a [u8], value: &'a [u8] },
+    Message { queue: &'a [u8], message: &'a [u8] },
+}
+
+/// Passes on rows and messages.
+struct Visitor<'a>(&'a mut dyn FnMut(ClusterItem<'_>) -> Result<(), StorageError>);
 
 fn of_single_node() -> BackupError {
     BackupError::new(
@@ -85,16 +106,19 @@ impl Target for Visitor<'_> {
 
     fn row(&mut self, space: Space, key: &[u8], value: &[u8]) -> Result<(), BackupError> {
         let Space::Table(table) = space else { return Err(of_single_node()) };
-        (self.0)(table, key, value);
-        Ok(())
+        Ok((self.0)(ClusterItem::Row { table, key, value })?)
+    }
+
+    fn message(&mut self, queue: &[u8], message: &[u8]) -> Result<(), BackupError> {
+        Ok((self.0)(ClusterItem::Message { queue, message })?)
     }
 }
 
 impl<R: Read> BackupReader<R> {
-    /// Reads a backup that contains only tables.
-    pub fn read_tables(
+    /// Reads the backup of a cluster.
+    pub fn read_cluster(
         self,
-        visit: &mut dyn FnMut(Table, &[u8], &[u8]),
+        visit: &mut dyn FnMut(ClusterItem<'_>) -> Result<(), StorageError>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Contents, BackupError> {
         self.about().format.check("the backup")?;
@@ -104,8 +128,6 @@ impl<R: Read> BackupReader<R> {
 
 #[cfg(test)]
 mod tests {
-    use sluice_storage::StorageError;
-
     use super::*;
 
     #[test]
@@ -120,11 +142,14 @@ mod tests {
         });
         backup.finish(written).expect("memory can be written");
         let mut rows = Vec::new();
-        let mut visit = |table, key: &[u8], value: &[u8]| {
-            rows.push((table, key.to_vec(), value.len()));
+        let mut visit = |item: ClusterItem<'_>| {
+            if let ClusterItem::Row { table, key, value } = item {
+                rows.push((table, key.to_vec(), value.len()));
+            }
+            Ok(())
         };
         let reader = BackupReader::open(&*file).expect("the backup is valid");
-        let contents = reader.read_tables(&mut visit, &mut |_| {}).expect("the backup is valid");
+        let contents = reader.read_cluster(&mut visit, &mut |_| {}).expect("the backup is valid");
         let row = |table, key: &[u8], length| (table, key.to_vec(), length);
         let expected = [
             row(Table::Credentials, b"a", BATCH_BYTES),

@@ -12,6 +12,7 @@
 mod append;
 mod consumer_pool;
 mod delivery_state;
+mod export;
 mod log;
 mod orphans;
 mod producer;
@@ -45,6 +46,8 @@ use super::health::KafkaHealth;
 use super::open::spawn_thread;
 use crate::TopicConfig;
 use crate::redis::{DeliveryStateStore, SessionRef};
+
+pub(super) use self::export::ApplicationExport;
 
 /// Shard number for the logs of APPLICATION clients, which are stored in Kafka. No Redis shard uses
 /// it.
@@ -123,6 +126,10 @@ impl ApplicationLogs {
     /// Access to the topics, to delete those of ended sessions.
     pub fn topics(&self) -> Arc<dyn ApplicationTopics> {
         Arc::new(KafkaApplicationTopics(Arc::clone(&self.inner)))
+    }
+
+    pub(super) fn export(&self) -> ApplicationExport {
+        ApplicationExport(Arc::clone(&self.inner))
     }
 
     pub fn queues(&self) -> Arc<dyn DurableQueues> {

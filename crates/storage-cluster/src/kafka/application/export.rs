@@ -1,0 +1,92 @@
+//! Reads logs for a backup, with a consumer of its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rdkafka::error::KafkaError;
+use rdkafka::message::Message;
+use rdkafka::topic_partition_list::Offset;
+use sluice_storage::{QueueKey, StorageError, VisitQueued};
+use tokio::time::Instant;
+
+use super::delivery_state::DeliveryState;
+use super::{Inner, record};
+use crate::kafka::scan::{is_permanent, open_consumer, unreadable};
+use crate::redis::SessionRef;
+
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(crate) struct ApplicationExport(pub(super) Arc<Inner>);
+
+impl ApplicationExport {
+    /// Blocks.
+    pub(crate) fn read_queue(
+        &self,
+        queue: &QueueKey,
+        incarnation: u64,
+        visit: &mut VisitQueued<'_>,
+    ) -> Result<(), StorageError> {
+        let Inner { settings, admin, context, .. } = &*self.0;
+        let config = self.0.topic_config(queue, incarnation);
+        let topic = settings.topic_name(&config);
+        if !context.consumers.topic_exists(&topic)? && !admin.topic_exists(&topic)? {
+            return Ok(());
+        }
+        let (mut state, end) = self.state(queue, incarnation, &topic)?;
+        let (sent, mut next) = (state.queue_state(incarnation, end), state.acked_below());
+        if next >= end {
+            return Ok(());
+        }
+        let from = Offset::Offset(next as i64 - 1);
+        let consumer =
+            open_consumer(&settings.consumer(&config), &Arc::default(), &topic, 1, from)?;
+        let mut last_record = Instant::now();
+        while next < end {
+            match consumer.poll(POLL_TIMEOUT) {
+                Some(Ok(found)) => {
+                    let seq = found.offset() as u64 + 1;
+                    let decoded = found.payload().map(|payload| record::decode(seq, payload));
+                    if let Some((source, mut message)) = decoded.transpose()?
+                        && let Some(is_received) = state.read(seq, source)
+                    {
+                        message.received = is_received;
+                        visit(queue, &message, sent.sent_id(seq))?;
+                        // Keeps this copy of the state small. It is never stored.
+                        state.ack(&[seq], 0);
+                    }
+                    (next, last_record) = (seq + 1, Instant::now());
+                }
+                Some(Err(KafkaError::PartitionEOF(_))) => break,
+                // The session has ended meanwhile.
+                Some(Err(_)) if !admin.topic_exists(&topic)? => break,
+                Some(Err(error)) if is_permanent(&error) => return Err(unreadable(&topic, &error)),
+                Some(Err(_)) | None if last_record.elapsed() > settings.config.command_timeout => {
+                    let text = format!("topic {topic} does not return its records");
+                    return Err(StorageError::Unavailable(text));
+                }
+                Some(Err(_)) | None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The state that a new connection would find, and the end of the log.
+    fn state(
+        &self,
+        queue: &QueueKey,
+        incarnation: u64,
+        topic: &str,
+    ) -> Result<(DeliveryState, u64), StorageError> {
+        let context = &self.0.context;
+        let session = SessionRef { queue: queue.clone(), incarnation, epoch: 0 };
+        let stored = context.runtime.block_on(context.states.read(&session))?;
+        let bounds = context.consumers.bounds(topic)?;
+        let state = stored.as_deref().map(DeliveryState::decode).transpose()?;
+        let mut state = state.unwrap_or_else(DeliveryState::new);
+        if stored.is_none() || !queue.is_integration() {
+            state.discard_below(bounds.committed.min(bounds.end));
+        }
+        state.discard_below(bounds.low);
+        Ok((state, bounds.end))
+    }
+}

@@ -1,0 +1,53 @@
+//! `ClusterExport` on Kafka and Redis.
+
+use std::sync::Arc;
+
+use sluice_storage::{ClusterExport, QueueKey, ReturnedMessages, StorageError, VisitQueued};
+use tokio::runtime::Handle;
+
+use super::application::ApplicationExport;
+use super::log::KafkaLog;
+use super::position;
+use crate::redis::RedisExport;
+
+pub(super) struct Export {
+    pub(super) log: Arc<KafkaLog>,
+    pub(super) applications: ApplicationExport,
+    pub(super) devices: RedisExport,
+    pub(super) runtime: Handle,
+}
+
+impl ClusterExport for Export {
+    fn log_end(&self) -> Result<u64, StorageError> {
+        let checkpointer = &self.log.checkpointer;
+        let (_, end) = checkpointer.admin.watermarks(&checkpointer.log_topic)?;
+        Ok(position(end).offset)
+    }
+
+    fn read_to(&self) -> u64 {
+        self.log.queue.read_to()
+    }
+
+    fn read_queues(
+        &self,
+        queues: &[(QueueKey, u64)],
+        visit: &mut VisitQueued<'_>,
+    ) -> Result<(), StorageError> {
+        let (applications, devices): (Vec<_>, Vec<_>) =
+            queues.iter().partition(|(queue, _)| queue.is_application());
+        self.devices.read_queues(&self.runtime, &devices, visit)?;
+        for (queue, incarnation) in applications {
+            self.applications.read_queue(queue, *incarnation, visit)?;
+        }
+        Ok(())
+    }
+
+    fn collect_returned(&self) -> Option<Arc<ReturnedMessages>> {
+        let mut current = self.log.returned.lock();
+        (current.strong_count() == 0).then(|| {
+            let returned = Arc::default();
+            *current = Arc::downgrade(&returned);
+            returned
+        })
+    }
+}

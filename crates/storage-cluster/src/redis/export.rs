@@ -1,0 +1,82 @@
+//! Reads queues for a backup.
+
+use std::sync::Arc;
+
+use redis::{Pipeline, Value};
+use sluice_storage::{QueueKey, QueueState, QueuedMessage, StorageError, VisitQueued};
+use sluice_telemetry::task;
+use tokio::runtime::Handle;
+
+use super::connection::unavailable;
+use super::keys::{KeyKind, RedisKeys};
+use super::queues::{parse_page, parse_ranges, unexpected};
+use super::script::Script;
+use super::shards::{Purpose, Shards};
+
+/// Small, because the calls of sessions wait while Redis reads a page.
+const PAGE_BYTES: usize = 64 << 10;
+
+#[derive(Clone)]
+pub(crate) struct RedisExport(pub(super) Arc<Shards>);
+
+impl RedisExport {
+    /// Blocks.
+    pub(crate) fn read_queues(
+        &self,
+        runtime: &Handle,
+        queues: &[&(QueueKey, u64)],
+        visit: &mut VisitQueued<'_>,
+    ) -> Result<(), StorageError> {
+        // Most queues have only one page, so the first pages are read at the same time.
+        let read_first = |queue: &&(QueueKey, u64)| {
+            let (this, (queue, incarnation)) = (self.clone(), (*queue).clone());
+            let read = async move { this.page(&queue, incarnation, 0).await };
+            task::spawn_on(runtime, "backup of a queue", read)
+        };
+        let first_pages: Vec<_> = queues.iter().map(read_first).collect();
+        for ((queue, incarnation), first) in queues.iter().zip(first_pages) {
+            let first = runtime.block_on(first).map_err(|_| unavailable("the node is stopping"))?;
+            let (state, mut messages) = first?;
+            while let Some(last) = messages.last().map(|message| message.seq) {
+                for message in messages.iter().filter(|message| message.seq < state.next_seq) {
+                    visit(queue, message, state.sent_id(message.seq))?;
+                }
+                if last + 1 >= state.next_seq {
+                    break;
+                }
+                (_, messages) = runtime.block_on(self.page(queue, *incarnation, last))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn page(
+        &self,
+        queue: &QueueKey,
+        incarnation: u64,
+        after: u64,
+    ) -> Result<(QueueState, Vec<QueuedMessage>), StorageError> {
+        let keys = RedisKeys::new(&self.0.settings.prefix, queue);
+        let mut call = Pipeline::new();
+        call.cmd("EVALSHA").arg(Script::Export.sha()).arg(3);
+        for kind in [KeyKind::Meta, KeyKind::List, KeyKind::Parked] {
+            call.arg(keys.key(kind));
+        }
+        call.arg(&keys.identity).arg(&incarnation.to_le_bytes());
+        call.arg(after).arg(PAGE_BYTES).ignore_errors();
+        let mut fields = match self.0.run_script(keys.slot, Purpose::Session, &call).await?.0 {
+            Value::Array(fields) => fields.into_iter(),
+            Value::Int(0) => return Ok((QueueState::default(), Vec::new())),
+            _ => return Err(unexpected()),
+        };
+        let (Some(Value::Int(next)), Some(Value::Int(sent)), Some(Value::BulkString(ids))) =
+            (fields.next(), fields.next(), fields.next())
+        else {
+            return Err(unexpected());
+        };
+        let (next_seq, sent_below, id_ranges) = (next as u64, sent as u64, parse_ranges(&ids)?);
+        let entries = fields.len() as u64 / 2;
+        let messages = parse_page(&mut fields, entries)?;
+        Ok((QueueState { incarnation, next_seq, sent_below, id_ranges }, messages))
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads the queues of a running cluster for a backup (docs/decisions/028).
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sluice_mqtt::PacketId;
+
+use super::group_copies::{CopyOrigin, SourceQueue};
+use super::queue_key::QueueKey;
+use super::record::MessageRef;
+use super::traits::{LogItem, QueueState, QueuedMessage, StorageError};
+
+/// If more returned messages wait for a backup, it fails.
+const RETURNED_BYTES: usize = 64 << 20;
+
+/// Receives a message of a queue, with its packet id if it may have been sent.
+pub type VisitQueued<'a> =
+    dyn FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), StorageError> + 'a;
+
+/// Reads the storage of a cluster without an effect on queues and connections.
+pub trait ClusterExport: Send + Sync {
+    /// All records that any node has stored so far are below this log offset. Blocks.
+    fn log_end(&self) -> Result<u64, StorageError>;
+
+    /// This node has read the log up to this offset.
+    fn read_to(&self) -> u64;
+
+    /// Visits the unacknowledged messages of each queue and incarnation in order, up to the end
+    /// that the queue had at its first read. A queue that does not exist is empty. One page of each
+    /// queue can be in memory at the same time. Blocks.
+    fn read_queues(
+        &self,
+        queues: &[(QueueKey, u64)],
+        visit: &mut VisitQueued<'_>,
+    ) -> Result<(), StorageError>;
+
+    /// Collects messages from the log until the result is dropped. Returns `None` while an earlier
+    /// result exists.
+    fn collect_returned(&self) -> Option<Arc<ReturnedMessages>>;
+}
+
+impl QueueState {
+    /// The packet id of an entry that may have been sent.
+    pub fn sent_id(&self, seq: u64) -> Option<PacketId> {
+        if seq >= self.sent_below {
+            return None;
+        }
+        self.id_ranges.iter().rev().find_map(|range| {
+            let index = seq.checked_sub(range.first_seq).filter(|at| *at < range.count.into())?;
+            let id = (u64::from(range.first_id.get()) - 1 + index) % u64::from(u16::MAX) + 1;
+            PacketId::new(id as u16)
+        })
+    }
+}
+
+/// Messages that members of shared groups have returned. They may have moved to a queue that a
+/// backup has already read.
+#[derive(Debug, Default)]
+pub struct ReturnedMessages(Mutex<Collected>);
+
+#[derive(Debug, Default)]
+struct Collected {
+    messages: Vec<(u64, MessageRef)>,
+    /// Several nodes can return the same entry.
+    entries: HashSet<(Arc<SourceQueue>, u64)>,
+    bytes: usize,
+}
+
+impl ReturnedMessages {
+    /// Adds the returned messages in a record of the log.
+    pub fn add(&self, item: &LogItem) {
+        let LogItem::Direct { batch, deliveries, .. } = item else { return };
+        let mut collected = self.0.lock();
+        for (index, copy) in deliveries.iter().enumerate() {
+            if let CopyOrigin::Moved(moved) = &copy.origin
+                && moved.from.queue.client().is_some()
+                && collected.bytes <= RETURNED_BYTES
+                && collected.entries.insert((Arc::clone(&moved.from), moved.seq))
+            {
+                let message = MessageRef::new(Arc::clone(batch), index).detached();
+                collected.bytes += message.batch().memory();
+                collected.messages.push((moved.group, message));
+            }
+        }
+    }
+
+    /// Removes the messages, each with the number of its group. Fails if some were not kept.
+    pub fn take(&self) -> Result<Vec<(u64, MessageRef)>, StorageError> {
+        let collected = std::mem::take(&mut *self.0.lock());
+        if collected.bytes > RETURNED_BYTES {
+            let text = "members of shared subscriptions return too many messages; try again later";
+            return Err(StorageError::Unavailable(text.into()));
+        }
+        Ok(collected.messages)
+    }
+}

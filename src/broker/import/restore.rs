@@ -1,0 +1,180 @@
+//! Restores the backup of a cluster. The file is read twice: first to check it and to load its
+//! tables, and then to store its messages.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io::{BufReader, Seek};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sluice_mqtt::ClientId;
+use sluice_routing::SubscriptionRow;
+use sluice_server::session::OfflineSession;
+use sluice_storage::{NodeId, QueueKey, Row, StorageError, Stores, Table, is_integration};
+use sluice_storage_embedded::{BackupReader, ClusterItem, Contents};
+
+use super::restored_queues::RestoredQueues;
+use super::writer::{Writer, independent_retained};
+use super::{NODE_NAME, STEP, check_queue_length, stored_keys, with_stores};
+use crate::broker::BoxError;
+use crate::cluster_backup::{TABLES, decode_message, decode_queue};
+use crate::config::Config;
+
+/// A backup without its messages.
+#[derive(Default)]
+struct Loaded {
+    /// The rows of [`TABLES`].
+    rows: Vec<Row>,
+    sessions: Vec<(ClientId, OfflineSession)>,
+    /// With the keys of their rows.
+    subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow)>>,
+    queue_lengths: HashMap<QueueKey, usize>,
+}
+
+impl Loaded {
+    fn add(&mut self, item: ClusterItem<'_>) -> Result<(), StorageError> {
+        match item {
+            ClusterItem::Message { queue, message } => {
+                decode_message(message)?;
+                *self.queue_lengths.entry(decode_queue(queue)?).or_default() += 1;
+            }
+            ClusterItem::Row { table: Table::Sessions, key, value } => {
+                self.sessions.push((client_id(key), OfflineSession::from_row(value)?));
+            }
+            ClusterItem::Row { table: Table::Subscriptions, key, value } => {
+                let (client_id, _) = SubscriptionRow::parse_key(key)?;
+                let row = (Bytes::copy_from_slice(key), SubscriptionRow::decode(value)?);
+                self.subscriptions.entry(client_id).or_default().push(row);
+            }
+            ClusterItem::Row { table, key, value } => {
+                let value = Some(Bytes::copy_from_slice(value));
+                let row = Row { table, key: Bytes::copy_from_slice(key), value };
+                let is_retained = table == Table::Retained;
+                self.rows.push(if is_retained { independent_retained(&row)? } else { row });
+            }
+        }
+        Ok(())
+    }
+}
+
+fn client_id(key: &[u8]) -> ClientId {
+    ClientId::new(&String::from_utf8_lossy(key))
+}
+
+/// Replaces the data of a cluster. A damaged backup changes nothing. `progress` receives the number
+/// of bytes that were checked.
+pub fn restore_cluster(
+    config: Config,
+    mut file: File,
+    overwrite: bool,
+    progress: &mut dyn FnMut(u64),
+) -> Result<Contents, BoxError> {
+    let backup = BackupReader::open(BufReader::new(&file))?;
+    let has_sessions = backup.has_cluster_sessions();
+    let mut loaded = Loaded::default();
+    let contents = backup.read_cluster(&mut |item| loaded.add(item), progress)?;
+    let devices = loaded.queue_lengths.iter().filter(|(queue, _)| !queue.is_application());
+    if let Some((queue, length)) = devices.max_by_key(|(_, length)| **length) {
+        check_queue_length(&config, queue, *length)?;
+    }
+    file.rewind()?;
+    with_stores(config, async |config, stores| {
+        if !overwrite {
+            refuse_data(&stores)?;
+        }
+        let mut writer = Writer::new(config, stores.clone(), HashSet::new());
+        if !has_sessions {
+            writer.process_log().await?;
+            return replace_tables(&mut writer, &stores, &TABLES, loaded.rows).await;
+        }
+        let restored = replace_all(&mut writer, &stores, loaded, file).await;
+        let advice = "the restore is incomplete, repeat it with --overwrite";
+        restored.map_err(|error| format!("{error}; {advice}").into())
+    })?;
+    Ok(contents)
+}
+
+fn refuse_data(stores: &Stores) -> Result<(), BoxError> {
+    for table in Table::ALL {
+        if !stored_keys(stores, table)?.is_empty() {
+            return Err("the cluster already contains data; add --overwrite to replace it".into());
+        }
+    }
+    Ok(())
+}
+
+async fn replace_tables(
+    writer: &mut Writer,
+    stores: &Stores,
+    tables: &[Table],
+    rows: Vec<Row>,
+) -> Result<(), BoxError> {
+    let restored: HashSet<(Table, Bytes)> =
+        rows.iter().map(|row| (row.table, row.key.clone())).collect();
+    let mut changes = Vec::new();
+    for &table in tables {
+        let existing = stored_keys(stores, table)?.into_iter().map(Bytes::from);
+        let removed = existing.filter(|key| !restored.contains(&(table, key.clone())));
+        changes.extend(removed.map(|key| Row { table, key, value: None }));
+    }
+    changes.extend(rows);
+    writer.put(changes).await
+}
+
+async fn replace_all(
+    writer: &mut Writer,
+    stores: &Stores,
+    mut loaded: Loaded,
+    file: File,
+) -> Result<(), BoxError> {
+    writer.discard_log().await?;
+    stores.tables.load(Table::Sessions, &mut |_, key, value| {
+        if let Ok(old) = OfflineSession::from_row(value) {
+            stores.queues.remove(&QueueKey::of(&client_id(key), old.application), old.incarnation);
+        }
+    })?;
+    replace_tables(writer, stores, &Table::ALL, std::mem::take(&mut loaded.rows)).await?;
+
+    let mut queues = RestoredQueues::new(Arc::clone(&stores.queues));
+    let groups = loaded.queue_lengths.keys().filter(|queue| queue.client().is_none());
+    let backlogs: Vec<_> = groups.map(|key| (key.clone(), writer.next_incarnation())).collect();
+    writer.replace_backlogs(&backlogs)?;
+    queues.create(&backlogs).await?;
+    // Sessions get higher incarnations than the backlogs.
+    writer.put(Vec::new()).await?;
+    for sessions in loaded.sessions.chunks(STEP) {
+        queues.create(&store_sessions(writer, sessions, &loaded).await?).await?;
+    }
+    queues.fill(file).await?;
+    writer.wait_until_durable().await?;
+    queues.check().await
+}
+
+/// Stores sessions and their subscriptions. Returns their queues with the new incarnations.
+async fn store_sessions(
+    writer: &mut Writer,
+    sessions: &[(ClientId, OfflineSession)],
+    loaded: &Loaded,
+) -> Result<Vec<(QueueKey, u64)>, BoxError> {
+    // With its old incarnation, an integration would send other messages with known IDs.
+    let repeats_ids = |(number, (id, old)): (u64, &(ClientId, OfflineSession))| {
+        is_integration(id.as_str()) && number == old.incarnation
+    };
+    let mut first = writer.next_incarnation();
+    while (first..).zip(sessions).any(repeats_ids) {
+        writer.put(Vec::new()).await?;
+        first = writer.next_incarnation();
+    }
+    let node = NodeId(NODE_NAME.into());
+    let (mut rows, mut queues) = (Vec::new(), Vec::new());
+    for (incarnation, (id, session)) in (first..).zip(sessions) {
+        queues.push((QueueKey::of(id, session.application), incarnation));
+        rows.push(OfflineSession { incarnation, ..session.clone() }.row(id, &node));
+        for (key, old) in loaded.subscriptions.get(id).into_iter().flatten() {
+            let value = SubscriptionRow { options: old.options, incarnation, since: None }.encode();
+            rows.push(Row { table: Table::Subscriptions, key: key.clone(), value: Some(value) });
+        }
+    }
+    writer.put_sessions(rows).await?;
+    Ok(queues)
+}

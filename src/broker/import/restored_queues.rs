@@ -1,0 +1,145 @@
+//! Fills new queues with the messages of a cluster's backup. They do not pass through the log.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::BufReader;
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use sluice_migration::InFlight;
+use sluice_mqtt::PacketId;
+use sluice_storage::{
+    DurableQueues, Position, QueueAppend, QueueEntry, QueueKey, QueuedMessage, SourceId,
+    StorageError,
+};
+use sluice_storage_embedded::{BackupReader, ClusterItem};
+use tokio::sync::mpsc;
+
+use super::writer::{Pending, restore_packet_ids};
+use crate::broker::BoxError;
+use crate::cluster_backup::{decode_message, decode_queue};
+
+/// Messages, and bytes, that are stored together.
+const PAGE_MESSAGES: usize = 900;
+const PAGE_BYTES: usize = 1 << 20;
+/// Queues that are opened or checked at the same time.
+const PARALLEL_QUEUES: usize = 32;
+
+type Page = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
+
+struct Queue {
+    incarnation: u64,
+    length: u64,
+    /// For the first messages, which the client may have received.
+    in_flight: Vec<InFlight>,
+}
+
+pub(super) struct RestoredQueues {
+    store: Arc<dyn DurableQueues>,
+    queues: HashMap<QueueKey, Queue>,
+}
+
+impl RestoredQueues {
+    pub(super) fn new(store: Arc<dyn DurableQueues>) -> Self {
+        Self { store, queues: HashMap::new() }
+    }
+
+    /// Creates empty queues with these incarnations.
+    pub(super) async fn create(&mut self, queues: &[(QueueKey, u64)]) -> Result<(), BoxError> {
+        for some in queues.chunks(PARALLEL_QUEUES) {
+            let opened = some.iter().map(|(key, number)| self.store.open_as(key, *number, *number));
+            match try_join_all(opened).await {
+                Ok(states) if states.iter().all(|state| state.next_seq == 1) => {}
+                Ok(_) | Err(StorageError::Fenced) => {
+                    return Err("Redis contains queues of another cluster: delete them".into());
+                }
+                Err(error) => return Err(error.into()),
+            }
+            for (key, incarnation) in some.iter().cloned() {
+                if key.is_application() {
+                    // Stops fetching from the topic.
+                    self.store.ack(&key, incarnation, &[], 0);
+                }
+                self.queues.insert(key, Queue { incarnation, length: 0, in_flight: Vec::new() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores all messages of the backup, with their packet ids.
+    pub(super) async fn fill(&mut self, backup: File) -> Result<(), BoxError> {
+        let (sender, mut pages) = mpsc::channel(1);
+        let reading = tokio::task::spawn_blocking(move || read_pages(backup, &sender));
+        while let Some(page) = pages.recv().await {
+            self.append(page).await?;
+        }
+        reading.await??;
+        for some in Vec::from_iter(&self.queues).chunks(PARALLEL_QUEUES) {
+            let mut pending = Pending::default();
+            for (key, Queue { incarnation, in_flight, .. }) in some {
+                restore_packet_ids(&*self.store, key, *incarnation, in_flight, &mut pending);
+            }
+            pending.stored().await?;
+        }
+        Ok(())
+    }
+
+    async fn append(&mut self, page: Page) -> Result<(), BoxError> {
+        let mut appends: HashMap<QueueKey, QueueAppend> = HashMap::new();
+        for (key, (queued, packet_id)) in page {
+            let queue = self.queues.get_mut(&key).ok_or("the backup has an unknown queue")?;
+            if let Some(packet_id) = packet_id
+                && queue.in_flight.len() as u64 == queue.length
+            {
+                queue.in_flight.push(InFlight { packet_id, received: queued.received });
+            }
+            queue.length += 1;
+            // No log has the incarnation 0, so later messages do not look like repetitions.
+            let position = Position { partition: 0, offset: queue.length };
+            let source = SourceId { incarnation: 0, position, index: 0 };
+            let QueuedMessage { message, delivery, subscription_ids, expires_at_ms, group, .. } =
+                queued;
+            let entry =
+                QueueEntry { source, message, delivery, subscription_ids, expires_at_ms, group };
+            let incarnation = queue.incarnation;
+            let new =
+                |key: &QueueKey| QueueAppend { queue: key.clone(), incarnation, entries: vec![] };
+            appends.entry(key).or_insert_with_key(new).entries.push(entry);
+        }
+        self.store.append(appends.into_values().collect()).await?;
+        Ok(())
+    }
+
+    /// Fails if a queue has not kept all its messages.
+    pub(super) async fn check(&self) -> Result<(), BoxError> {
+        let filled: Vec<_> = self.queues.iter().filter(|(_, queue)| queue.length > 0).collect();
+        for some in filled.chunks(PARALLEL_QUEUES) {
+            let found = some.iter().map(|(key, queue)| self.store.backlog(key, queue.incarnation));
+            for ((key, queue), found) in some.iter().zip(try_join_all(found).await?) {
+                let (stored, length) = (found.messages, queue.length);
+                if stored < length {
+                    return Err(format!("{key} has only {stored} of {length} messages").into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Blocks.
+fn read_pages(backup: File, pages: &mpsc::Sender<Page>) -> Result<(), BoxError> {
+    let cancelled = |_| StorageError::Unavailable("the restore was cancelled".into());
+    let (mut page, mut bytes) = (Page::new(), 0);
+    let mut add = |item: ClusterItem<'_>| {
+        let ClusterItem::Message { queue, message } = item else { return Ok(()) };
+        page.push((decode_queue(queue)?, decode_message(message)?));
+        bytes += message.len();
+        if page.len() == PAGE_MESSAGES || bytes > PAGE_BYTES {
+            bytes = 0;
+            pages.blocking_send(std::mem::take(&mut page)).map_err(cancelled)?;
+        }
+        Ok(())
+    };
+    BackupReader::open(BufReader::new(backup))?.read_cluster(&mut add, &mut |_| {})?;
+    Ok(pages.blocking_send(page).map_err(cancelled)?)
+}

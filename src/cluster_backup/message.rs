@@ -1,0 +1,70 @@
+//! A queued message in the backup of a cluster. It contains no positions in Kafka or Redis.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
+use sluice_routing::{decode_row, encode_row};
+use sluice_storage::{Batch, MessageRef, QueueKey, QueuedMessage, StorageError};
+
+#[derive(Serialize, Deserialize)]
+struct Fields<'a> {
+    qos: u8,
+    retain: bool,
+    subscription_ids: Vec<u32>,
+    expires_at_ms: Option<u64>,
+    group: Option<u64>,
+    /// 0: the message was not sent.
+    packet_id: u16,
+    received: bool,
+    /// A batch with one message.
+    batch: &'a [u8],
+}
+
+pub(super) fn encode_queue(queue: &QueueKey) -> Bytes {
+    encode_row(&(queue.client().is_some(), queue.is_application(), queue.name()))
+}
+
+pub(crate) fn decode_queue(key: &[u8]) -> Result<QueueKey, StorageError> {
+    let (is_client, is_application, name): (bool, bool, &str) = decode_row(key, "queue")?;
+    Ok(match (is_client, is_application) {
+        (true, _) => QueueKey::of(&ClientId::new(name), is_application),
+        (false, true) => QueueKey::ApplicationGroup(name.into()),
+        (false, false) => QueueKey::DeviceGroup(name.into()),
+    })
+}
+
+pub(super) fn encode_message(queued: &QueuedMessage, packet_id: Option<PacketId>) -> Bytes {
+    encode_row(&Fields {
+        qos: queued.delivery.qos.bits(),
+        retain: queued.delivery.retain,
+        subscription_ids: queued.subscription_ids.to_vec(),
+        expires_at_ms: queued.expires_at_ms,
+        group: queued.group,
+        packet_id: packet_id.map_or(0, PacketId::get),
+        received: queued.received,
+        batch: queued.message.detached().batch().body(),
+    })
+}
+
+/// Returns the message with the sequence number 0, and its packet id if it may have been sent.
+pub(crate) fn decode_message(
+    value: &[u8],
+) -> Result<(QueuedMessage, Option<PacketId>), StorageError> {
+    let fields: Fields<'_> = decode_row(value, "queued message")?;
+    let batch = Batch::parse(Bytes::copy_from_slice(fields.batch))?;
+    let Some(qos) = QoS::from_bits(fields.qos).filter(|_| batch.len() == 1) else {
+        return Err(StorageError::Damaged("the backup has an invalid message".into()));
+    };
+    let queued = QueuedMessage {
+        seq: 0,
+        message: MessageRef::new(Arc::new(batch), 0),
+        delivery: Delivery { qos, retain: fields.retain },
+        subscription_ids: fields.subscription_ids.into(),
+        expires_at_ms: fields.expires_at_ms,
+        group: fields.group,
+        received: fields.received,
+    };
+    Ok((queued, PacketId::new(fields.packet_id)))
+}

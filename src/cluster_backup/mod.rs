@@ -1,0 +1,228 @@
+//! Backups of a running cluster: its tables, and the messages in its queues. The order of the steps
+//! makes sure that no message is missed (docs/decisions/028).
+
+mod message;
+
+use std::collections::HashMap;
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_mqtt::{ClientId, Delivery};
+use sluice_routing::{GroupBacklogs, SubscriptionRow};
+use sluice_server::session::OfflineSession;
+use sluice_storage::{
+    ClusterExport, Peers, QueueKey, QueuedMessage, ReturnedMessages, StorageError, Table,
+    TableStore,
+};
+use sluice_storage_embedded::{BackupError, TableBackup};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
+
+pub(crate) use self::message::{decode_message, decode_queue};
+use self::message::{encode_message, encode_queue};
+
+/// The tables that do not belong to sessions.
+pub const TABLES: [Table; 5] =
+    [Table::Credentials, Table::Blocked, Table::Settings, Table::Integrations, Table::Retained];
+
+/// How long a backup waits for a node that is behind.
+const PROCESSING_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Queues that are read at the same time.
+const PARALLEL_QUEUES: usize = 32;
+
+/// The queue and the incarnation of each session.
+type SessionQueues = HashMap<ClientId, (QueueKey, u64)>;
+/// The backlog of each shared group, by the number of the group.
+type GroupQueues = HashMap<u64, QueueKey>;
+
+/// Makes backups of a cluster.
+#[derive(Clone)]
+pub struct ClusterBackups {
+    pub export: Arc<dyn ClusterExport>,
+    pub tables: Arc<dyn TableStore>,
+    pub peers: Arc<Peers>,
+    pub backlogs: Arc<GroupBacklogs>,
+    /// Every commit waits this long for the replicas of Redis.
+    pub replica_lag: Duration,
+}
+
+impl std::fmt::Debug for ClusterBackups {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterBackups")
+    }
+}
+
+impl ClusterBackups {
+    /// Starts a backup, and returns the function that writes it, which blocks. Returns `None` if
+    /// another backup is running on this node.
+    pub fn start(self) -> Option<impl FnOnce(&mut dyn Write) -> Result<(), BackupError>> {
+        let returned = self.export.collect_returned()?;
+        Some(move |out: &mut dyn Write| {
+            let mut out = TableBackup::start(out)?;
+            let written = self.write(&mut out, &returned);
+            drop(returned);
+            out.finish(written)
+        })
+    }
+
+    fn write(
+        &self,
+        out: &mut TableBackup<'_>,
+        returned: &ReturnedMessages,
+    ) -> Result<(), BackupError> {
+        self.wait_until_queued()?;
+        // Messages of shared groups pass through the log a second time.
+        let mut queued_below = self.wait_until_queued()?;
+        let backlogs = self.backlogs.queues();
+        if !backlogs.is_empty() {
+            backlogs.chunks(PARALLEL_QUEUES).try_for_each(|some| self.write_queues(out, some))?;
+            // Messages that have left a backlog must have arrived in the queues of the members.
+            queued_below = self.wait_until_queued()?;
+        }
+        let sessions = self.write_sessions(out, queued_below)?;
+        let mut groups = self.write_subscriptions(out, &sessions)?;
+        groups.extend(backlogs.into_iter().map(|(queue, _)| (group_number(queue.name()), queue)));
+        for table in TABLES {
+            self.write_table(out, table, |_, _| Ok(true))?;
+        }
+        for some in Vec::from_iter(sessions.into_values()).chunks(PARALLEL_QUEUES) {
+            self.write_queues(out, some)?;
+            write_returned(out, returned, &groups)?;
+        }
+        let end = self.export.log_end()?;
+        self.wait_for(|| (self.export.read_to() < end).then(|| self.peers.node().to_string()))?;
+        write_returned(out, returned, &groups)
+    }
+
+    /// Waits until all nodes have committed the current end of the log, and returns it. A node
+    /// that has failed counts until others have done its work.
+    fn wait_until_queued(&self) -> Result<u64, StorageError> {
+        let end = self.export.log_end()?;
+        self.wait_for(|| {
+            let members = self.peers.members();
+            let is_behind = |node: &&str| members.get(node).is_some_and(|one| one.commit < end);
+            members.names().find(is_behind).map(str::to_owned)
+        })?;
+        Ok(end)
+    }
+
+    fn wait_for(&self, node_behind: impl Fn() -> Option<String>) -> Result<(), StorageError> {
+        let deadline = Instant::now() + PROCESSING_TIMEOUT + self.replica_lag;
+        while let Some(node) = node_behind() {
+            if Instant::now() > deadline {
+                let text = format!("node {node} has not queued its messages; try again later");
+                return Err(StorageError::Unavailable(text));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn write_table(
+        &self,
+        out: &mut TableBackup<'_>,
+        table: Table,
+        mut include: impl FnMut(&[u8], &[u8]) -> Result<bool, StorageError>,
+    ) -> Result<(), BackupError> {
+        out.table(table)?;
+        let mut write = |key: &[u8], value: &[u8]| match include(key, value)? {
+            true => out.row(key, value),
+            false => Ok(()),
+        };
+        let mut written = Ok(());
+        self.tables.load(table, &mut |_, key, value| {
+            if written.is_ok() {
+                written = write(key, value);
+            }
+        })?;
+        written
+    }
+
+    /// Writes the persistent sessions that began below a committed offset. The subscriptions of
+    /// later ones may not be in their table yet.
+    fn write_sessions(
+        &self,
+        out: &mut TableBackup<'_>,
+        below: u64,
+    ) -> Result<SessionQueues, BackupError> {
+        let mut sessions = SessionQueues::new();
+        self.write_table(out, Table::Sessions, |key, value| {
+            let session = OfflineSession::from_row(value)?;
+            // An earlier release of `sluice import` has numbered sessions beyond the log.
+            let is_new = (below..self.export.read_to()).contains(&session.incarnation);
+            if is_new || session.expiry_s == Some(0) {
+                return Ok(false);
+            }
+            let client_id = ClientId::new(&String::from_utf8_lossy(key));
+            let queue = QueueKey::of(&client_id, session.application);
+            sessions.insert(client_id, (queue, session.incarnation));
+            Ok(true)
+        })?;
+        Ok(sessions)
+    }
+
+    fn write_subscriptions(
+        &self,
+        out: &mut TableBackup<'_>,
+        sessions: &SessionQueues,
+    ) -> Result<GroupQueues, BackupError> {
+        let mut groups = GroupQueues::new();
+        self.write_table(out, Table::Subscriptions, |key, value| {
+            let (client_id, filter) = SubscriptionRow::parse_key(key)?;
+            let Some((queue, incarnation)) = sessions.get(&client_id) else { return Ok(false) };
+            let is_current = SubscriptionRow::decode(value)?.incarnation == *incarnation;
+            if is_current && filter.is_shared() {
+                let (number, name) = (group_number(filter.as_str()), filter.as_str().into());
+                if queue.is_application() {
+                    groups.insert(number, QueueKey::ApplicationGroup(name));
+                } else {
+                    groups.entry(number).or_insert(QueueKey::DeviceGroup(name));
+                }
+            }
+            Ok(is_current)
+        })?;
+        Ok(groups)
+    }
+
+    fn write_queues(
+        &self,
+        out: &mut TableBackup<'_>,
+        queues: &[(QueueKey, u64)],
+    ) -> Result<(), BackupError> {
+        let mut written = Ok(());
+        let read = self.export.read_queues(queues, &mut |queue, message, packet_id| {
+            written = out.message(&encode_queue(queue), &encode_message(message, packet_id));
+            written.as_ref().copied().map_err(|error| StorageError::Unavailable(error.to_string()))
+        });
+        written.and(read.map_err(BackupError::from))
+    }
+}
+
+fn group_number(filter: &str) -> u64 {
+    xxh3_64(filter.as_bytes())
+}
+
+/// Adds the messages that members have returned to the backlogs of their groups.
+fn write_returned(
+    out: &mut TableBackup<'_>,
+    returned: &ReturnedMessages,
+    groups: &GroupQueues,
+) -> Result<(), BackupError> {
+    for (group, message) in returned.take()? {
+        let Some(backlog) = groups.get(&group) else { continue };
+        let view = message.view();
+        let queued = QueuedMessage {
+            seq: 0,
+            delivery: Delivery { qos: view.qos, retain: view.retain },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: message.expires_at_ms(),
+            group: Some(group),
+            received: false,
+            message,
+        };
+        out.message(&encode_queue(backlog), &encode_message(&queued, None))?;
+    }
+    Ok(())
+}
