@@ -11,6 +11,7 @@ mod limits;
 mod node;
 mod open_files;
 mod plan;
+mod restore_marker;
 mod startup;
 mod storage;
 mod systemd;
@@ -124,6 +125,11 @@ impl Broker {
         let node_config = config.clone();
         let loaded =
             tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
+        if loaded.has_incomplete_restore() {
+            // Otherwise, the restore would have to wait until this node is declared dead.
+            engine.stop(config.service.drain_timeout).await?;
+            return Err("a restore is incomplete: repeat `sluice restore` with --overwrite".into());
+        }
         let node = loaded.start().await;
 
         let mut background = Vec::new();

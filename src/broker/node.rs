@@ -17,6 +17,7 @@ use sluice_storage::{Committed, LogConsumer, NodeId, PublishLog, Stores};
 use tokio::task::JoinHandle;
 
 use super::BoxError;
+use super::restore_marker::RestoreMarker;
 use crate::config::Config;
 
 /// A node that has loaded the stored data, but has not started its tasks.
@@ -28,6 +29,7 @@ pub struct LoadedNode {
     log: Arc<dyn PublishLog>,
     committed: Committed,
     consumer: Box<dyn LogConsumer>,
+    restore_marker: Arc<RestoreMarker>,
 }
 
 /// A running node, which can serve connections.
@@ -47,7 +49,8 @@ impl Node {
         let (committed, consumer) = stores.log.consumer(0);
         let dispatcher = dispatcher(config, stores, &committed)?;
         let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
-        security.load(Arc::clone(dispatcher.subscriptions.shared()) as _)?;
+        let restore_marker = RestoreMarker::new(Arc::clone(dispatcher.subscriptions.shared()) as _);
+        security.load(Arc::clone(&restore_marker) as _)?;
         let sessions = Sessions::new(handles(config, stores, &dispatcher, &security));
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
         let integrations = Integrations::load(
@@ -56,7 +59,16 @@ impl Node {
             Arc::clone(&stores.tables),
         )?;
         let log = Arc::clone(&stores.log);
-        Ok(LoadedNode { sessions, integrations, security, dispatcher, log, committed, consumer })
+        Ok(LoadedNode {
+            sessions,
+            integrations,
+            security,
+            dispatcher,
+            log,
+            committed,
+            consumer,
+            restore_marker,
+        })
     }
 
     pub fn sessions(&self) -> Sessions {
@@ -107,11 +119,23 @@ impl Node {
 }
 
 impl LoadedNode {
+    pub(super) fn has_incomplete_restore(&self) -> bool {
+        self.restore_marker.exists()
+    }
+
     /// Starts all tasks. Returns when the messages that the last run left in the log are routed, so
     /// that clients see their effects.
     pub async fn start(self) -> Node {
-        let LoadedNode { sessions, integrations, security, dispatcher, log, committed, consumer } =
-            self;
+        let LoadedNode {
+            sessions,
+            integrations,
+            security,
+            dispatcher,
+            log,
+            committed,
+            consumer,
+            ..
+        } = self;
         let (slots, progress) = (Arc::clone(&dispatcher.slots), Arc::clone(&dispatcher.progress));
         let backlogs = Arc::clone(&dispatcher.backlogs);
         let limits = Arc::clone(&dispatcher.limits);

@@ -15,7 +15,7 @@ use sluice_storage::{
     ClusterExport, Peers, QueueKey, QueuedMessage, ReturnedMessages, StorageError, Table,
     TableStore,
 };
-use sluice_storage_embedded::{BackupError, TableBackup};
+use sluice_storage_embedded::{BackupError, ClusterBackupWriter};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -59,9 +59,11 @@ impl ClusterBackups {
     /// another backup is running on this node.
     pub fn start(self) -> Option<impl FnOnce(&mut dyn Write) -> Result<(), BackupError>> {
         let returned = self.export.collect_returned()?;
+        let redis_terms = self.export.redis_terms();
         Some(move |out: &mut dyn Write| {
-            let mut out = TableBackup::start(out)?;
-            let written = self.write(&mut out, &returned);
+            let mut out = ClusterBackupWriter::start(out)?;
+            let written =
+                self.write(&mut out, &returned).and_then(|()| self.check_redis(redis_terms));
             drop(returned);
             out.finish(written)
         })
@@ -69,7 +71,7 @@ impl ClusterBackups {
 
     fn write(
         &self,
-        out: &mut TableBackup<'_>,
+        out: &mut ClusterBackupWriter<'_>,
         returned: &ReturnedMessages,
     ) -> Result<(), BackupError> {
         self.wait_until_queued()?;
@@ -94,6 +96,15 @@ impl ClusterBackups {
         let end = self.export.log_end()?;
         self.wait_for(|| (self.export.read_to() < end).then(|| self.peers.node().to_string()))?;
         write_returned(out, returned, &groups)
+    }
+
+    /// A new Redis master may have lost queues, and a lost queue looks like an empty one.
+    fn check_redis(&self, terms_at_start: usize) -> Result<(), BackupError> {
+        if self.export.redis_terms() == terms_at_start {
+            return Ok(());
+        }
+        let text = "Redis has restarted or failed over during the backup; try again";
+        Err(StorageError::Unavailable(text.into()).into())
     }
 
     /// Waits until all nodes have committed the current end of the log, and returns it. A node
@@ -122,7 +133,7 @@ impl ClusterBackups {
 
     fn write_table(
         &self,
-        out: &mut TableBackup<'_>,
+        out: &mut ClusterBackupWriter<'_>,
         table: Table,
         mut include: impl FnMut(&[u8], &[u8]) -> Result<bool, StorageError>,
     ) -> Result<(), BackupError> {
@@ -144,7 +155,7 @@ impl ClusterBackups {
     /// later ones may not be in their table yet.
     fn write_sessions(
         &self,
-        out: &mut TableBackup<'_>,
+        out: &mut ClusterBackupWriter<'_>,
         below: u64,
     ) -> Result<SessionQueues, BackupError> {
         let mut sessions = SessionQueues::new();
@@ -165,7 +176,7 @@ impl ClusterBackups {
 
     fn write_subscriptions(
         &self,
-        out: &mut TableBackup<'_>,
+        out: &mut ClusterBackupWriter<'_>,
         sessions: &SessionQueues,
     ) -> Result<GroupQueues, BackupError> {
         let mut groups = GroupQueues::new();
@@ -188,7 +199,7 @@ impl ClusterBackups {
 
     fn write_queues(
         &self,
-        out: &mut TableBackup<'_>,
+        out: &mut ClusterBackupWriter<'_>,
         queues: &[(QueueKey, u64)],
     ) -> Result<(), BackupError> {
         let mut written = Ok(());
@@ -206,7 +217,7 @@ fn group_number(filter: &str) -> u64 {
 
 /// Adds the messages that members have returned to the backlogs of their groups.
 fn write_returned(
-    out: &mut TableBackup<'_>,
+    out: &mut ClusterBackupWriter<'_>,
     returned: &ReturnedMessages,
     groups: &GroupQueues,
 ) -> Result<(), BackupError> {

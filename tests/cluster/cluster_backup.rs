@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::integrations::{Received, serve};
 use crate::operator::{Operator, PASSWORD};
+use crate::redis_server::RedisServer;
 use crate::services::services;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
@@ -117,10 +118,14 @@ impl Cluster {
     }
 
     fn node(&self, name: &str) -> Broker {
+        self.node_settings(name).start()
+    }
+
+    fn node_settings(&self, name: &str) -> Start {
         let start = Start::new().env("TB_SERVICE_ID", name);
         let start = start.allow_log("missed its heartbeats").allow_log("backup failed");
         let start = start.allow_log("stalled");
-        self.0.iter().fold(start, |start, (name, value)| start.env(name, value)).start()
+        self.0.iter().fold(start, |start, (name, value)| start.env(name, value))
     }
 
     /// Starts node `a`, and creates the users `dev` and `app`.
@@ -206,6 +211,15 @@ fn stalled_integration(node: &Broker) -> TcpListener {
     target
 }
 
+/// A restore into a new Kafka fails halfway if Redis still contains the queues of the old cluster.
+fn no_node_starts_after_a_failed_restore(old: &Cluster, backup: &[u8]) {
+    let mut mixed = Cluster::new().unwrap();
+    mixed.0.extend(old.0.iter().filter(|(name, _)| name == "CACHE_PREFIX").cloned());
+    check(&mixed.restore(backup, &[]), false, "queues of another cluster");
+    let (_, log) = mixed.node_settings("a").try_start().err().expect("the node must not start");
+    assert!(log.contains("restore is incomplete"), "{log}");
+}
+
 /// STO-13: every kind of queue is restored in order, with its packet ids, even if its node had
 /// failed. Connected clients continue during the backup. With `SLUICE_TESTS_BACKUP_DEVICES=1000`,
 /// more than a million messages wait.
@@ -249,8 +263,11 @@ fn a_new_cluster_delivers_what_every_session_was_owed() {
 
     check(&new.restore(&backup.stdout[..backup.stdout.len() - 1], &[]), false, "incomplete");
     let started = Instant::now();
-    check(&new.restore(&backup.stdout, &[]), true, "restored");
-    eprintln!("{:?}: restored", started.elapsed());
+    std::thread::scope(|scope| {
+        scope.spawn(|| no_node_starts_after_a_failed_restore(&old, &backup.stdout));
+        check(&new.restore(&backup.stdout, &[]), true, "restored");
+        eprintln!("{:?}: restored", started.elapsed());
+    });
     // Discards the requests of the old cluster.
     target.set_nonblocking(true).unwrap();
     while target.accept().is_ok() {}
@@ -300,6 +317,7 @@ fn messages_that_move_during_a_backup_are_restored() {
     assert!(stalled.wait().unwrap().success());
     sender.publish("t", "after the backup", 1);
 
+    check(&cluster.restore(&backup, &["--overwrite"]), false, "node a is running");
     node.stop();
     check(&cluster.restore(&backup, &["--overwrite"]), true, "2 sessions with 10 waiting");
     node.start_again();
@@ -320,4 +338,20 @@ fn messages_that_move_during_a_backup_are_restored() {
         !lists.is_empty() && redis::cmd("DEL").arg(lists).exec(&mut redis).is_ok()
     });
     check(&back_up(&node, Path::new("-")), false, "messages of a queue are missing");
+}
+
+/// STO-13: a queue that Redis has lost looks like an empty one.
+#[test]
+fn a_backup_fails_if_redis_restarts() {
+    let Some(cluster) = Cluster::new() else { return };
+    let mut redis = RedisServer::with(&["--appendonly", "no"]);
+    let node =
+        cluster.node_settings("a").env("REDIS_PORT", redis.port()).allow_log("Redis").start();
+    let mut backup = backup_command(&node, "-");
+    // Without Redis, the node cannot commit, so the backup waits.
+    redis.kill();
+    let backup = backup.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    node.eventually("the backup has started", |node| node.log().contains("backup started"));
+    redis.run();
+    check(&backup.wait_with_output().unwrap(), false, "Redis has restarted");
 }

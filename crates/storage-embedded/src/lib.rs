@@ -48,7 +48,7 @@ use parking_lot::Mutex;
 use sluice_storage::StorageError;
 
 pub use self::backup::{
-    About, Backup, BackupError, BackupReader, Backups, ClusterItem, Contents, TableBackup,
+    About, Backup, BackupError, BackupReader, Backups, ClusterBackupWriter, ClusterItem, Contents,
 };
 pub use self::driver::Driver;
 pub use self::event_files::EventFiles;

@@ -26,6 +26,9 @@ pub trait ClusterExport: Send + Sync {
     /// This node has read the log up to this offset.
     fn read_to(&self) -> u64;
 
+    /// Increases when this node notices a restart or failover of Redis.
+    fn redis_terms(&self) -> usize;
+
     /// Visits the unacknowledged messages of each queue and incarnation in order, up to the end
     /// that the queue had at its first read. A queue that does not exist is empty. One page of each
     /// queue can be in memory at the same time. Blocks.

@@ -25,6 +25,7 @@ pub struct Peers {
     /// Whether this run has read its own `Joined` record. From then on, not being a member means
     /// that it is fenced.
     joined: AtomicBool,
+    has_seen_other_heartbeat: AtomicBool,
     /// What this node's next heartbeat reports.
     commit: AtomicU64,
     tables: AtomicU64,
@@ -49,6 +50,7 @@ impl Peers {
             failures: Mutex::new(FailureDetector::new(timeout_ms, OWN_HEARTBEAT_MS)),
             started: Instant::now(),
             joined: AtomicBool::new(false),
+            has_seen_other_heartbeat: AtomicBool::new(false),
             commit: AtomicU64::new(0),
             tables: AtomicU64::new(0),
             decided_below,
@@ -108,6 +110,11 @@ impl Peers {
         self.fenced.borrow().is_some()
     }
 
+    /// Whether another node has sent a heartbeat since this one started.
+    pub fn has_seen_other_heartbeat(&self) -> bool {
+        self.has_seen_other_heartbeat.load(Ordering::Acquire)
+    }
+
     // === called by the log ===
 
     /// Sets the members found at startup. They include this node, unless the other nodes have
@@ -132,6 +139,9 @@ impl Peers {
         match run == self.run {
             true => self.failures.lock().received_own(now_ms),
             false => self.failures.lock().received(run, now_ms),
+        }
+        if run != self.run && matches!(record, MembershipRecord::Heartbeat { .. }) {
+            self.has_seen_other_heartbeat.store(true, Ordering::Release);
         }
         let mut members = Members::clone(&self.members.borrow());
         if members.apply(position, run, record) {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use sluice_migration::Import;
 use sluice_routing::SharedSubscriptions;
 use sluice_security::{ImportedCredential, Security};
+use sluice_storage::cluster::Members;
 use sluice_storage::{Peers, QueueKey, StorageError, Stores, Table};
 use tokio::time::timeout;
 
@@ -100,8 +101,12 @@ fn check_queue_length(config: &Config, queue: &QueueKey, length: usize) -> Resul
 async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     let open_storage = async || StorageEngine::open(config, &WaitingFor::default()).await;
     let (engine, stores) = open_storage().await?;
-    if let Some(peers) = &stores.peers {
-        wait_until_alone(peers).await?;
+    if let Some(peers) = &stores.peers
+        && let Err(error) = wait_until_alone(peers).await
+    {
+        // Until this process has left, the nodes expect it to do a part of their work.
+        engine.stop(STOP_TIMEOUT).await?;
+        return Err(error);
     }
     if stores.log.lag().0 == 0 {
         return Ok((engine, stores));
@@ -117,11 +122,15 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
 /// until it is declared failed.
 async fn wait_until_alone(peers: &Peers) -> Result<(), BoxError> {
     let mut members = peers.watch();
-    let alone =
-        members.wait_for(|members| members.alive().all(|(name, _)| name == &**peers.node()));
-    match timeout(FAILURE_TIMEOUT, alone).await {
-        Ok(_) => Ok(()),
-        Err(_) => Err("other nodes of the cluster are running; stop them first".into()),
+    let is_other = |name: &&str| *name != &**peers.node();
+    let other =
+        |members: &Members| members.alive().map(|(name, _)| name).find(is_other).map(str::to_owned);
+    let known =
+        members.wait_for(|members| other(members).is_none() || peers.has_seen_other_heartbeat());
+    drop(timeout(FAILURE_TIMEOUT, known).await);
+    match other(&peers.members()) {
+        None => Ok(()),
+        Some(node) => Err(format!("node {node} is running; stop all nodes first").into()),
     }
 }
 

@@ -17,6 +17,7 @@ use super::restored_queues::RestoredQueues;
 use super::writer::{Writer, independent_retained};
 use super::{NODE_NAME, STEP, check_queue_length, stored_keys, with_stores};
 use crate::broker::BoxError;
+use crate::broker::restore_marker::RestoreMarker;
 use crate::cluster_backup::{TABLES, decode_message, decode_queue};
 use crate::config::Config;
 
@@ -127,6 +128,9 @@ async fn replace_all(
     mut loaded: Loaded,
     file: File,
 ) -> Result<(), BoxError> {
+    writer.append_rows(vec![RestoreMarker::row()]).await?;
+    // The marker must stay when the tables are replaced.
+    loaded.rows.push(RestoreMarker::row());
     writer.discard_log().await?;
     stores.tables.load(Table::Sessions, &mut |_, key, value| {
         if let Ok(old) = OfflineSession::from_row(value) {
@@ -141,13 +145,14 @@ async fn replace_all(
     writer.replace_backlogs(&backlogs)?;
     queues.create(&backlogs).await?;
     // Sessions get higher incarnations than the backlogs.
-    writer.put(Vec::new()).await?;
+    writer.advance_log().await?;
     for sessions in loaded.sessions.chunks(STEP) {
         queues.create(&store_sessions(writer, sessions, &loaded).await?).await?;
     }
     queues.fill(file).await?;
     writer.wait_until_durable().await?;
-    queues.check().await
+    queues.check().await?;
+    writer.put(vec![RestoreMarker::deletion()]).await
 }
 
 /// Stores sessions and their subscriptions. Returns their queues with the new incarnations.
@@ -156,13 +161,14 @@ async fn store_sessions(
     sessions: &[(ClientId, OfflineSession)],
     loaded: &Loaded,
 ) -> Result<Vec<(QueueKey, u64)>, BoxError> {
-    // With its old incarnation, an integration would send other messages with known IDs.
+    // The ID of an integration's message contains the incarnation. With the old one, the target
+    // could discard new messages as duplicates.
     let repeats_ids = |(number, (id, old)): (u64, &(ClientId, OfflineSession))| {
         is_integration(id.as_str()) && number == old.incarnation
     };
     let mut first = writer.next_incarnation();
     while (first..).zip(sessions).any(repeats_ids) {
-        writer.put(Vec::new()).await?;
+        writer.advance_log().await?;
         first = writer.next_incarnation();
     }
     let node = NodeId(NODE_NAME.into());

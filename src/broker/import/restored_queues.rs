@@ -51,7 +51,9 @@ impl RestoredQueues {
             match try_join_all(opened).await {
                 Ok(states) if states.iter().all(|state| state.next_seq == 1) => {}
                 Ok(_) | Err(StorageError::Fenced) => {
-                    return Err("Redis contains queues of another cluster: delete them".into());
+                    let text = "Redis contains queues of another cluster: use an empty Redis or \
+                                another CACHE_PREFIX";
+                    return Err(text.into());
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -39,7 +39,7 @@ pub(super) struct Writer {
     /// The imported users, who own their sessions.
     users: HashSet<String>,
     consumer: Box<dyn LogConsumer>,
-    /// The state of the dispatcher, which an import does not change.
+    /// The state of the dispatcher. Only a restore changes it.
     state: Vec<u8>,
     /// Everything below is processed.
     position: Position,
@@ -129,7 +129,7 @@ impl Writer {
     pub(super) async fn wait_until_durable(&mut self) -> Result<(), BoxError> {
         let (queues, written) = (Arc::clone(&self.stores.queues), Instant::now());
         // The next commit contains the current state.
-        self.put_now(Vec::new()).await?;
+        self.advance_log().await?;
         self.discard_log().await?;
         self.skip_until(|| queues.safe_before().is_some_and(|safe| safe >= written)).await
     }
@@ -159,6 +159,11 @@ impl Writer {
             self.stores.queues.remove(&queue, incarnation);
         }
         Ok(())
+    }
+
+    /// Appends an empty record, which increases the next incarnation and causes a commit.
+    pub(super) async fn advance_log(&mut self) -> Result<(), BoxError> {
+        self.put_now(Vec::new()).await
     }
 
     /// The first of the consecutive incarnations for [`Self::put_sessions`].
@@ -196,10 +201,15 @@ impl Writer {
     }
 
     async fn put_now(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
+        self.append_rows(rows).await?;
+        self.process_log().await
+    }
+
+    /// Stores rows in one record, without processing the log.
+    pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (sink, append) = pending_append();
         self.stores.tables.put(rows, Durability::Durable, sink, 0);
-        Pending { appends: vec![append], bytes: 0 }.stored().await?;
-        self.process_log().await
+        Pending { appends: vec![append], bytes: 0 }.stored().await
     }
 
     pub(super) async fn store_retained(

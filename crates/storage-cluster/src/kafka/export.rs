@@ -28,6 +28,10 @@ impl ClusterExport for Export {
         self.log.queue.read_to()
     }
 
+    fn redis_terms(&self) -> usize {
+        self.devices.terms()
+    }
+
     fn read_queues(
         &self,
         queues: &[(QueueKey, u64)],

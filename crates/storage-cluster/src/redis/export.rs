@@ -20,6 +20,10 @@ const PAGE_BYTES: usize = 64 << 10;
 pub(crate) struct RedisExport(pub(super) Arc<Shards>);
 
 impl RedisExport {
+    pub(crate) fn terms(&self) -> usize {
+        self.0.health.terms()
+    }
+
     /// Blocks.
     pub(crate) fn read_queues(
         &self,

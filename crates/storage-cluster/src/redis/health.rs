@@ -99,6 +99,11 @@ impl RedisHealth {
         tracing::warn!("Redis has a new master; replaying recent writes that it may have lost");
     }
 
+    /// The number of terms that this node has seen.
+    pub(super) fn terms(&self) -> usize {
+        self.inner.lock().terms.len()
+    }
+
     /// Whether another node may still have to replay its writes after a failover.
     pub(super) fn is_recovering(&self) -> bool {
         let last_change = self.inner.lock().last_master_change;

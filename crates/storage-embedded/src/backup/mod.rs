@@ -30,7 +30,7 @@ use super::wal::SegmentInfo;
 
 pub use self::file::{About, BackupError};
 pub use self::read::{BackupReader, Contents};
-pub use self::tables::{ClusterItem, TableBackup};
+pub use self::tables::{ClusterBackupWriter, ClusterItem};
 
 pub(super) use self::hold::LogHold;
 pub(super) use self::restore::finish_restore;

@@ -13,20 +13,20 @@ use crate::fjall_state::keyspace_name;
 use crate::projection::Space;
 
 /// Writes the backup of a cluster.
-pub struct TableBackup<'a> {
+pub struct ClusterBackupWriter<'a> {
     out: BlockWriter<'a>,
     /// Rows that are not written yet.
     block: Vec<u8>,
     kind: BlockKind,
 }
 
-impl std::fmt::Debug for TableBackup<'_> {
+impl std::fmt::Debug for ClusterBackupWriter<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("TableBackup")
+        f.write_str("ClusterBackupWriter")
     }
 }
 
-impl<'a> TableBackup<'a> {
+impl<'a> ClusterBackupWriter<'a> {
     pub fn start(out: &'a mut dyn Write) -> Result<Self, BackupError> {
         let format = DataFormat::current();
         let about = About { created_at_ms: wall_ms(), format, expected_bytes: 0 };
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn tables_are_read_as_they_were_written() {
         let mut file = Vec::new();
-        let mut backup = TableBackup::start(&mut file).expect("memory can be written");
+        let mut backup = ClusterBackupWriter::start(&mut file).expect("memory can be written");
         let value = vec![7; BATCH_BYTES];
         let written = [Table::Credentials, Table::Settings].into_iter().try_for_each(|table| {
             backup.table(table)?;
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn a_failed_backup_contains_the_reason() {
         let mut file = Vec::new();
-        let backup = TableBackup::start(&mut file).expect("memory can be written");
+        let backup = ClusterBackupWriter::start(&mut file).expect("memory can be written");
         let unavailable = StorageError::Unavailable("no Kafka".into());
         assert!(backup.finish(Err(unavailable.into())).is_err());
         let read = BackupReader::open(&*file).expect("the start is valid").verify(&mut |_| {});
