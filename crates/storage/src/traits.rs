@@ -422,10 +422,10 @@ pub struct QueueState {
 }
 
 impl QueueState {
-    /// The newest reservation, if queued messages need it, and no message below `sent_below` proves
-    /// that it was durable.
-    pub fn unconfirmed_range(&self, sent_below: u64) -> Option<PacketIdRange> {
-        let unsent = sent_below..self.next_seq;
+    /// The newest reservation, if queued messages need it, and no connection has reported using it,
+    /// which would prove that it is durable.
+    pub fn unconfirmed_range(&self, reported_sent_below: u64) -> Option<PacketIdRange> {
+        let unsent = reported_sent_below..self.next_seq;
         self.id_ranges.last().copied().filter(|range| unsent.contains(&range.first_seq))
     }
 }

@@ -111,7 +111,7 @@ impl Appender {
                 command,
                 queue: None,
                 repeated: 0,
-                is_removal: false,
+                removes_entries: false,
                 bytes,
             });
         }

@@ -265,7 +265,10 @@ impl Call {
             command: command.clone(),
             queue: is_open.then_some((self.incarnation, 0)),
             repeated: 0,
-            is_removal: matches!(self.operation, Operation::Ack { cursor: Cursor::Unchanged, .. }),
+            removes_entries: matches!(
+                self.operation,
+                Operation::Ack { cursor: Cursor::Unchanged, .. }
+            ),
             bytes,
         })
     }

@@ -104,15 +104,23 @@ impl RedisQueues {
             sent_below: number(4)?,
             id_ranges: parse_ranges(id_ranges)?,
         };
+        let has_final_cursor = number(6)? == 1;
         // The connection that reserved these ids may have ended before a replica had them.
         if let Some(range) = state.unconfirmed_range(number(8)?) {
             let reserve = Operation::Reserve { range };
             let replicated = self.call(Arc::clone(&keys), incarnation, epoch, reserve);
-            timeout(self.shards.settings.read_timeout, receive(replicated))
-                .await
-                .map_err(|_| unavailable("no Redis replica is responding"))??;
+            let no_replica = |_| unavailable("no Redis replica is responding");
+            let replicated = timeout(self.shards.settings.read_timeout, receive(replicated)).await;
+            if let Err(error) = replicated.map_err(no_replica).flatten() {
+                // Nothing was sent, so the cursor of the last connection is still valid.
+                if has_final_cursor {
+                    let (sent_below, cursor) = (state.sent_below, Cursor::Final);
+                    let operation = Operation::Ack { seqs: Vec::new(), sent_below, cursor };
+                    self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::None });
+                }
+                return Err(error);
+            }
         }
-        let has_final_cursor = number(6)? == 1;
         let unused_cursor = has_final_cursor.then(|| {
             let sent_below = state.sent_below;
             UnusedCursor { queue, incarnation, sent_below }

@@ -36,7 +36,7 @@ pub(super) struct RecentWrite {
     /// number does not tell theirs.
     pub(super) repeated: u64,
     /// It removes entries that have moved to other queues.
-    pub(super) is_removal: bool,
+    pub(super) removes_entries: bool,
     pub(super) bytes: usize,
 }
 
@@ -136,7 +136,7 @@ mod tests {
             command: Cmd::new(),
             queue: None,
             repeated: 0,
-            is_removal: false,
+            removes_entries: false,
             bytes,
         }
     }

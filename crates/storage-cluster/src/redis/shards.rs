@@ -491,8 +491,9 @@ async fn replay(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> Result<(), StorageError> {
     let mut first_seqs = first_seqs(writes);
-    // A node that takes over a session appends entries again that it has already removed.
-    let removals = writes.iter().filter(|(_, write)| write.is_removal);
+    // A node that takes over a session repeats the appends of entries that it has already removed.
+    // So the removals run a second time, at the end.
+    let removals = writes.iter().filter(|(_, write)| write.removes_entries);
     let writes: Vec<_> = writes.iter().chain(removals).collect();
     for batch in writes.chunks(REPLAY_BATCH) {
         let mut pipeline = Pipeline::with_capacity(2 * batch.len());

@@ -134,7 +134,7 @@ impl NodeQueues {
                 // It can be lost again.
                 *at = now;
             }
-            // A node that takes over a session appends entries again that it has already removed.
+            // After a take-over, an append can follow the removal of its entries: remove them again.
             for RecentWrite { write, .. } in &*recent {
                 if matches!(write.change, Change::RemoveEntries(_)) {
                     self.execute_write(write);
