@@ -1,6 +1,7 @@
 //! Shows and controls integrations.
 
 use std::path::Path;
+use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
@@ -74,18 +75,35 @@ fn control(client: &mut Client, name: &str, action: &str, body: &Value) -> Resul
 }
 
 fn list(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
-    let page = client.get("/api/integrations", &[("pageSize", &limit.limit.to_string())])?;
+    let mut load = || client.get("/api/integrations", &[("pageSize", &limit.limit.to_string())]);
+    let earlier = load()?;
+    output.value(&earlier, |output| {
+        thread::sleep(Duration::from_secs(1));
+        show_list(&load()?, &earlier, output)
+    })
+}
+
+/// `earlier` is the same page one second before.
+fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
+    let per_second = |one: &Value| text(&json!(sent_since(one, earlier)));
     let status = |name: &'static str| move |one: &Value| text(&one["status"][name]);
-    let columns: [Column<'_>; 7] = [
+    let columns: [Column<'_>; 8] = [
         ("NAME", &field("name")),
         ("TYPE", &field("type")),
         ("STATE", &status("state")),
         ("SENT", &status("sent")),
+        ("SENT/S", &per_second),
         ("WAITING", &status("lagMessages")),
         ("REJECTED", &field("deadLetters")),
         ("ERROR", &status("error")),
     ];
-    output.table(&page, &columns)
+    output.table(page, &columns)
+}
+
+/// Returns `None` if the integration is new, or if its counter has started again.
+fn sent_since(integration: &Value, earlier: &Value) -> Option<u64> {
+    let before = earlier["data"].as_array()?.iter().find(|one| one["id"] == integration["id"])?;
+    integration["status"]["sent"].as_u64()?.checked_sub(before["status"]["sent"].as_u64()?)
 }
 
 fn show(integration: &Value, output: &Output) -> Result<()> {
@@ -160,4 +178,18 @@ fn dead_letters(
         ("REASON", &field("reason")),
     ];
     output.table(&page, &columns)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_is_unknown_for_new_and_restarted_integrations() {
+        let integration = |id: &str, sent: u64| json!({ "id": id, "status": { "sent": sent } });
+        let earlier = json!({ "data": [integration("a", 5), integration("b", 100)] });
+        assert_eq!(sent_since(&integration("b", 130), &earlier), Some(30));
+        assert_eq!(sent_since(&integration("b", 7), &earlier), None);
+        assert_eq!(sent_since(&integration("c", 7), &earlier), None);
+    }
 }
