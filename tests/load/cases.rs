@@ -51,36 +51,40 @@ const fn short(name: &'static str, what: &'static str, steps: &'static [Step]) -
 
 /// Runs only if it is named, because it needs another binary. After each replacement, all
 /// sessions move between the two releases.
-pub(crate) const UPGRADE: Case = case(
-    "upgrade",
-    "one node after another is replaced with SLUICE_OTHER_BIN, and back again",
-    &[
-        Do(Term, Node(0)),
-        Do(StartOther, Node(0)),
-        AwaitListening(Node(0)),
-        ReconnectAll(3),
-        Do(Term, Node(1)),
-        Do(StartOther, Node(1)),
-        AwaitListening(Node(1)),
-        ReconnectAll(3),
-        Do(Term, Node(2)),
-        Do(StartOther, Node(2)),
-        AwaitListening(Node(2)),
-        ReconnectAll(3),
-        Do(Term, Node(0)),
-        Do(Start, Node(0)),
-        AwaitListening(Node(0)),
-        ReconnectAll(3),
-        Do(Term, Node(1)),
-        Do(Start, Node(1)),
-        AwaitListening(Node(1)),
-        ReconnectAll(3),
-        Do(Term, Node(2)),
-        Do(Start, Node(2)),
-        AwaitListening(Node(2)),
-        ReconnectAll(3),
-    ],
-);
+pub(crate) const UPGRADE: Case = Case {
+    // Some subscribers are offline for the whole minute, and would exceed the default limit.
+    settings: &[("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000")],
+    ..case(
+        "upgrade",
+        "one node after another is replaced with SLUICE_OTHER_BIN, and back again",
+        &[
+            Do(Term, Node(0)),
+            Do(StartOther, Node(0)),
+            AwaitListening(Node(0)),
+            ReconnectAll(3),
+            Do(Term, Node(1)),
+            Do(StartOther, Node(1)),
+            AwaitListening(Node(1)),
+            ReconnectAll(3),
+            Do(Term, Node(2)),
+            Do(StartOther, Node(2)),
+            AwaitListening(Node(2)),
+            ReconnectAll(3),
+            Do(Term, Node(0)),
+            Do(Start, Node(0)),
+            AwaitListening(Node(0)),
+            ReconnectAll(3),
+            Do(Term, Node(1)),
+            Do(Start, Node(1)),
+            AwaitListening(Node(1)),
+            ReconnectAll(3),
+            Do(Term, Node(2)),
+            Do(Start, Node(2)),
+            AwaitListening(Node(2)),
+            ReconnectAll(3),
+        ],
+    )
+};
 
 pub(crate) const CASES: &[Case] = &[
     short(
