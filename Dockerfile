@@ -3,13 +3,13 @@
 FROM rust:1.95.0-bookworm AS build
 WORKDIR /src
 COPY . .
-# The cache keeps the compiled dependencies. Cargo compares dates to find out what has changed, and the
-# cache may be of another checkout: `touch` lets it compile the crates of this repository each time.
+# The cache keeps the compiled dependencies. Cargo detects changes by timestamp, and the cache may come from
+# another checkout, so `touch` forces it to rebuild this repository's crates.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     find . -path ./target -prune -o -type f -exec touch {} + \
     && cargo build --profile dist --locked --features kafka-tls,postgresql \
     && install -D target/dist/sluice /image/usr/local/bin/sluice
-# The image contains the program, the libraries that it needs, and the certificate authorities. Any user
+# The image contains the binary, the libraries that it needs, and the CA certificates. Any user
 # can write to /data, because OpenShift chooses the user.
 RUN strip /image/usr/local/bin/sluice \
     && ldd /image/usr/local/bin/sluice | grep -o '/lib[^ ]*' | xargs cp --parents -L -t /image \

@@ -23,7 +23,7 @@ x-kafka: &kafka
   logging: *logging
   mem_limit: 1500m
   healthcheck:
-    # Kafka's own tools start a JVM each time, which takes more of the processor than an idle broker.
+    # Kafka's own tools start a JVM each time, which uses more CPU than an idle broker.
     test: ["CMD", "bash", "-c", ": </dev/tcp/localhost/9092"]
     interval: 5s
     timeout: 3s

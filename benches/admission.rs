@@ -1,4 +1,4 @@
-//! Cost of limits for an incoming PUBLISH, and of a dropped message in the statistics.
+//! Measures the cost of rate-limiting an incoming PUBLISH and of recording a dropped message.
 //!
 //! `cargo bench --bench admission`: `off` is the cost without limits. `all on` has a message and a
 //! byte limit per client and the throughput quota, without subscribers. The others add a lookup of
@@ -89,7 +89,7 @@ fn main() {
     let cases = [
         ("off", &RateLimits::default(), subscribed(0, "none"), 1),
         ("all on", &on, subscribed(0, "none"), 1),
-        ("all on, other topics each time", &on, subscribed(1000, "other/+"), 1000),
+        ("all on, varying topics", &on, subscribed(1000, "other/+"), 1000),
         ("all on, fan-out of 1000", &on, subscribed(1000, "site/#"), 1),
     ];
     for (name, limits, subscriptions, topics) in cases {

@@ -1,10 +1,10 @@
 //! A TLS server that only uses rustls. `benches/listeners` compares the broker's handshakes with
 //! it.
 //!
-//! `cargo bench --bench bare_tls -- CERTIFICATE KEY` prints its port and process id, and ends with
-//! its standard input.
+//! `cargo bench --bench bare_tls -- CERTIFICATE KEY` prints its port and process id, and exits when
+//! its standard input is closed.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a bench prints, and may end")]
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark may print and panic")]
 
 use std::io::Read;
 use std::net::{TcpListener, TcpStream};

@@ -1,5 +1,5 @@
-//! Time from `submit` to the acknowledgement of one frame, with a real folder (the system's
-//! temporary one) and the allocator of the server.
+//! Time from `submit` to the acknowledgement of one frame, using the system's temporary directory
+//! and the server's allocator.
 //!
 //! `batch` is the number of messages (300 bytes each) in a frame, and `in_flight` the number of
 //! frames that are not acknowledged yet: 1 shows the latency of a single publisher, 64 the effect
@@ -34,7 +34,7 @@ impl AppendSink for Settled {
     }
 }
 
-/// Counts groups, and keeps the folder small.
+/// Counts group commits.
 struct Groups(Arc<AtomicU64>);
 
 impl Applier for Groups {

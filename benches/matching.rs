@@ -23,7 +23,7 @@ use sluice_routing::{Retained, SubscriptionIndex};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The value of a subscription in the broker.
+/// The data that the broker stores for each subscription.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     _options: SubscriptionOptions,
@@ -99,7 +99,7 @@ fn lookup(index: &Index, topic: &str) -> usize {
 }
 
 fn resident_bytes() -> f64 {
-    let text = std::fs::read_to_string("/proc/self/statm").expect("Linux has it");
+    let text = std::fs::read_to_string("/proc/self/statm").expect("/proc is mounted");
     let pages: f64 = text.split(' ').nth(1).and_then(|n| n.parse().ok()).expect("a number");
     pages * 4096.0
 }
@@ -171,7 +171,7 @@ fn report_index(what: &str, filter: impl Fn(usize) -> String) {
     for _ in 0..COUNT {
         let n = random.below(COUNT);
         let filter = parse_filter(&filter(n));
-        index.unsubscribe(&filter, &(n as u32)).expect("it is there");
+        index.unsubscribe(&filter, &(n as u32)).expect("subscribed");
         index.subscribe(&filter, n as u32, entry());
     }
     println!(
@@ -180,7 +180,7 @@ fn report_index(what: &str, filter: impl Fn(usize) -> String) {
     );
     let start = Instant::now();
     for n in 0..COUNT {
-        index.unsubscribe(&parse_filter(&filter(n)), &(n as u32)).expect("it is there");
+        index.unsubscribe(&parse_filter(&filter(n)), &(n as u32)).expect("subscribed");
     }
     println!("unsubscribe, emptying                        {:>10.0} /s", rate(COUNT, start));
     println!(
@@ -218,7 +218,7 @@ fn report_one_filter() {
     let start = Instant::now();
     for _ in 0..COUNT {
         let key = random.below(COUNT as usize) as u32;
-        index.unsubscribe(&news, &key).expect("it is there");
+        index.unsubscribe(&news, &key).expect("subscribed");
         index.subscribe(&news, key, entry());
     }
     println!(

@@ -25,9 +25,9 @@ const OUTBOXES: usize = 500;
 const RUN: usize = 16;
 
 #[derive(Default)]
-struct Drain(AtomicU64);
+struct NullSocket(AtomicU64);
 
-impl Socket for Drain {
+impl Socket for NullSocket {
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -39,7 +39,7 @@ impl Socket for Drain {
     }
 }
 
-impl Owner for Drain {
+impl Owner for NullSocket {
     fn all_written(&self) {}
 }
 
@@ -61,7 +61,7 @@ fn batch() -> Arc<Batch> {
     builder.finish()
 }
 
-fn outboxes(drain: &Arc<Drain>) -> Vec<Arc<Outbox>> {
+fn outboxes(socket: &Arc<NullSocket>) -> Vec<Arc<Outbox>> {
     let queues = Memory::new(MemoryConfig::default()).stores().queues;
     let config = Arc::new(Config {
         write_buffer_high_bytes: 64 << 10,
@@ -86,7 +86,7 @@ fn outboxes(drain: &Arc<Drain>) -> Vec<Arc<Outbox>> {
             permissions: None,
         };
         let outbox = Outbox::new(settings, Arc::clone(&config), Arc::clone(&queues));
-        outbox.attach_socket(Arc::clone(drain) as _, Weak::<Drain>::new());
+        outbox.attach_socket(Arc::clone(socket) as _, Weak::<NullSocket>::new());
         outbox
     };
     (0..OUTBOXES).map(outbox).collect()
@@ -95,8 +95,8 @@ fn outboxes(drain: &Arc<Drain>) -> Vec<Arc<Outbox>> {
 fn offer(c: &mut Criterion) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     let _guard = runtime.enter();
-    let (drain, batch) = (Arc::<Drain>::default(), batch());
-    let outboxes = outboxes(&drain);
+    let (socket, batch) = (Arc::<NullSocket>::default(), batch());
+    let outboxes = outboxes(&socket);
     let mut group = c.benchmark_group("qos 0 copy to an outbox, 256 B");
     for (name, run) in [("one message per write", 1), ("runs of 16", RUN)] {
         group.throughput(Throughput::Elements((OUTBOXES * run) as u64));
@@ -119,7 +119,7 @@ fn offer(c: &mut Criterion) {
         });
     }
     group.finish();
-    assert!(drain.0.load(Ordering::Relaxed) > 0, "nothing was written");
+    assert!(socket.0.load(Ordering::Relaxed) > 0, "nothing was written");
 }
 
 criterion_group!(benches, offer);

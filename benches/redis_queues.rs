@@ -2,8 +2,8 @@
 //! append it, read it in a page, and acknowledge it.
 //!
 //! Starts its own redis-server on a free port of 127.0.0.1. In each round, `clients` queues receive
-//! `batch` messages of 256 bytes. Kafka, client sockets and the disk are not measured. Redis writes
-//! its journal, and syncs it every second.
+//! `batch` messages of 256 bytes. Kafka, client sockets and the disk are not measured. Redis syncs
+//! its append-only file every second.
 
 #![allow(clippy::print_stdout, reason = "this program prints a table")]
 
@@ -58,8 +58,8 @@ impl Server {
 
     /// CPU time of Redis in seconds.
     fn cpu(&self) -> f64 {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).expect("it runs");
-        stream.write_all(b"INFO cpu\r\n").expect("it reads");
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).expect("connects");
+        stream.write_all(b"INFO cpu\r\n").expect("the command is sent");
         let mut reader = BufReader::new(stream);
         let mut length = String::new();
         reader.read_line(&mut length).expect("a reply");
@@ -161,7 +161,7 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
                     tokio::task::yield_now().await;
                 }
             }
-            // A call after an acknowledgement returns after it.
+            // This read completes only after the acknowledgements before it.
             queues.read(&key(0), 1, u64::MAX >> 12, 1, 1).await.expect("reads");
         });
         for (at, phase) in [appended, read, acked.await].into_iter().enumerate() {

@@ -74,7 +74,7 @@ fn connect(port: u16, id: &str) -> TcpStream {
             assert_eq!(connack[3], 0, "CONNECT was refused");
             return stream;
         }
-        assert!(Instant::now() < deadline, "the broker does not listen");
+        assert!(Instant::now() < deadline, "the broker is not listening");
         std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -1,6 +1,6 @@
 //! Storage above the log: loading a million subscriptions, queues of persistent subscribers, and
-//! reading batches for routing. It uses a real folder (the system's temporary one) and the
-//! allocator of the server. The log itself (see `log_append`) and topic matching are not measured.
+//! reading batches for routing. It uses the system's temporary directory and the server's
+//! allocator. The log itself (see `log_append`) and topic matching are not measured.
 
 use std::sync::Arc;
 use std::time::Duration;

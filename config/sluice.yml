@@ -1,11 +1,11 @@
-# All settings of Sluice, with their defaults. Your own file (`sluice --config FILE`) needs only the
+# All Sluice settings, with their defaults. Your own file (`sluice --config FILE`) needs only the
 # keys that you change.
 #
 # * `"${NAME:value}"` is the value of the environment variable NAME, or `value` if NAME is not set.
 #   If your own file contains a value without `${…}`, the environment cannot change it.
 # * The brackets contain the unit, the allowed values and the default. KB means 1024 bytes.
-# * Keys and variables have the same names as in TBMQ where TBMQ has the same feature. Configuration
-#   files of TBMQ work unchanged: a warning lists the keys that have no effect.
+# * Keys and variables have the same names as in TBMQ where TBMQ has the same feature. TBMQ
+#   configuration files work unchanged: a warning lists the keys that have no effect.
 # * `sluice check-config --config FILE` shows all errors or, if there are none, the values that
 #   differ from these defaults.
 
@@ -56,8 +56,8 @@ management:
   endpoints:
     web:
       exposure:
-        # [names out of health, info, prometheus, or *, default health,info,prometheus] Enabled
-        # endpoints below `/actuator`. The others return 404.
+        # [any of health, info, prometheus, or *, default health,info,prometheus] Enabled
+        # endpoints under `/actuator`. The others return 404.
         include: "${METRICS_ENDPOINTS_EXPOSE:health,info,prometheus}"
   endpoint:
     health:
@@ -89,7 +89,7 @@ storage:
     # syncs them together, which saves CPU time and disk operations. Acknowledgements still wait for
     # the sync. 0 syncs as soon as possible.
     group-commit-ms: "${STORAGE_EMBEDDED_GROUP_COMMIT_MS:1}"
-    # [bytes, 1048576 to 4294967296, default 67108864] Size of one file of the message log. Disk
+    # [bytes, 1048576 to 4294967296, default 67108864] Size of each message log segment file. Disk
     # space is allocated and freed in this unit. A message that is larger gets a larger file.
     segment-bytes: "${STORAGE_EMBEDDED_SEGMENT_BYTES:67108864}"
     # [ms, 10 to 600000, default 1000] How often Sluice saves its tables and queues. A longer
@@ -106,9 +106,9 @@ queue:
   # stored.
   append-timeout-ms: "${QUEUE_APPEND_TIMEOUT_MS:30000}"
   dispatch-lag:
-    # [bytes, 1 to 1125899906842624, default 1073741824] Publishers wait while more than this amount
-    # of stored messages has not been routed. Metrics, health status and log show it. No message is
-    # dropped.
+    # [bytes, 1 to 1125899906842624, default 1073741824] Publishers are paused while the stored
+    # messages awaiting routing exceed this size. The metrics, health status and log report the
+    # pause. No message is dropped.
     max-bytes: "${QUEUE_DISPATCH_LAG_MAX_BYTES:1073741824}"
     # [s, 1 to 86400, default 5] Publishers wait while the oldest message that has not been routed,
     # or not been stored in its queues, is older than this.
@@ -116,26 +116,26 @@ queue:
   # Kafka, for `storage.type: cluster`.
   kafka:
     bootstrap:
-      # [host:port, several with commas, default localhost:9092] Addresses of all Kafka brokers.
+      # [host:port,host:port,…, default localhost:9092] Addresses of all Kafka brokers.
       servers: "${TB_KAFKA_SERVERS:localhost:9092}"
     # [letters, digits, dot, _ and -, default empty] Prefix for the names of all topics, consumer
     # groups and transactional IDs, so that several clusters can share Kafka.
     kafka-prefix: "${TB_KAFKA_PREFIX:}"
     default:
-      # [name:value;name:value;…, default empty] Settings of all Kafka clients, mainly for TLS and
+      # [name:value;name:value;…, default empty] Settings for all Kafka clients, mainly for TLS and
       # SASL. The names are those of librdkafka; `sasl.jaas.config` and `ssl.truststore.location` (a
       # PEM file) also work. Write `\;` for a semicolon in a value. TLS needs a binary built with
       # `--features kafka-tls`, as in the Docker image.
       config: "${TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG:}"
       consumer:
-        # [name:value;name:value;…, default empty] Additional settings of all consumers.
+        # [name:value;name:value;…, default empty] Additional settings for all consumers.
         config: "${TB_KAFKA_DEFAULT_CONSUMER_CONFIG:}"
       producer:
-        # [name:value;name:value;…, default empty] Additional settings of all producers. Settings
+        # [name:value;name:value;…, default empty] Additional settings for all producers. Settings
         # that could lose messages, such as `acks` and `enable.idempotence`, cannot be changed.
         config: "${TB_KAFKA_DEFAULT_PRODUCER_CONFIG:}"
     admin:
-      # [name:value;name:value;…, default empty] Additional settings of the client that creates
+      # [name:value;name:value;…, default empty] Additional settings for the client that creates
       # topics.
       config: "${TB_KAFKA_ADMIN_CONFIG:}"
       # [s, 1 to 3600, default 30] How long startup, shutdown and administrative requests wait for
@@ -148,14 +148,14 @@ queue:
       # digits, the name contains its SHA-256 hash instead.
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_TOPIC:tbmq.msg.app}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
-      # Settings with which Sluice creates these topics. They always have one partition.
-      # `retention.bytes` and `retention.ms` limit the messages that wait for an APPLICATION client,
-      # even with embedded storage. -1 means no limit.
+      # Settings used to create these topics. They always have one partition. `retention.bytes` and
+      # `retention.ms` limit the messages that wait for an APPLICATION client, even with embedded
+      # storage. -1 means no limit.
       topic-properties: "${TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES:retention.ms:604800000;retention.bytes:1048576000}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of these
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of these
       # topics.
       additional-consumer-config: "${TB_KAFKA_APP_PERSISTED_MSG_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producer of these
+      # [name:value;name:value;…, default empty] Additional settings for the producer of these
       # topics.
       additional-producer-config: "${TB_KAFKA_APP_PERSISTED_MSG_ADDITIONAL_PRODUCER_CONFIG:}"
     app-persisted-msg-shared:
@@ -165,118 +165,135 @@ queue:
       # and the number of the group.
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC:tbmq.msg.app.shared}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
-      # Settings with which Sluice creates these topics. They always have one partition.
-      # `retention.bytes` and `retention.ms` limit the messages that wait for the group, even with
-      # embedded storage. -1 means no limit.
+      # Settings used to create these topics. They always have one partition. `retention.bytes` and
+      # `retention.ms` limit the messages that wait for the group, even with embedded storage. -1
+      # means no limit.
       topic-properties: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC_PROPERTIES:retention.ms:604800000;retention.bytes:1048576000}"
     msg-all:
       # [letters, digits, dot, _ and -, default tbmq.msg.all] Topic for all published messages and
-      # all changes of tables, in one order. It always has one partition. Sluice deletes records
+      # all table changes, in a single sequence. It always has one partition. Sluice deletes records
       # when no node needs them any more, not by age or size.
       topic: "${TB_KAFKA_MSG_ALL_TOPIC:tbmq.msg.all}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
-      # `linger.ms` (3 by default) is the usual time between two requests to Kafka.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic. `linger.ms` (3 by default) is the usual time between two requests to Kafka.
       additional-producer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG:}"
     retained-msg:
       # [letters, digits, dot, _ and -, default tbmq.msg.retained] Topic for retained messages
       # (compacted).
       topic: "${TB_KAFKA_RETAINED_MSG_TOPIC:tbmq.msg.retained}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_RETAINED_MSG_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_RETAINED_MSG_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic.
       additional-producer-config: "${TB_KAFKA_RETAINED_MSG_ADDITIONAL_PRODUCER_CONFIG:}"
     client-session:
       # [letters, digits, dot, _ and -, default tbmq.client.session] Topic for sessions (compacted).
       topic: "${TB_KAFKA_CLIENT_SESSION_TOPIC:tbmq.client.session}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_CLIENT_SESSION_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_CLIENT_SESSION_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic.
       additional-producer-config: "${TB_KAFKA_CLIENT_SESSION_ADDITIONAL_PRODUCER_CONFIG:}"
     client-subscriptions:
       # [letters, digits, dot, _ and -, default tbmq.client.subscriptions] Topic for subscriptions
       # (compacted).
       topic: "${TB_KAFKA_CLIENT_SUBSCRIPTIONS_TOPIC:tbmq.client.subscriptions}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_CLIENT_SUBSCRIPTIONS_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_CLIENT_SUBSCRIPTIONS_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic.
       additional-producer-config: "${TB_KAFKA_CLIENT_SUBSCRIPTIONS_ADDITIONAL_PRODUCER_CONFIG:}"
     client-credentials:
       # [letters, digits, dot, _ and -, default tbmq.client.credentials] Topic for credentials
       # (compacted).
       topic: "${TB_KAFKA_CLIENT_CREDENTIALS_TOPIC:tbmq.client.credentials}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_CLIENT_CREDENTIALS_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_CLIENT_CREDENTIALS_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic.
       additional-producer-config: "${TB_KAFKA_CLIENT_CREDENTIALS_ADDITIONAL_PRODUCER_CONFIG:}"
     blocked-client:
       # [letters, digits, dot, _ and -, default tbmq.client.blocked] Topic for blocked clients
       # (compacted).
       topic: "${TB_KAFKA_BLOCKED_CLIENT_TOPIC:tbmq.client.blocked}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_BLOCKED_CLIENT_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_BLOCKED_CLIENT_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic.
       additional-producer-config: "${TB_KAFKA_BLOCKED_CLIENT_ADDITIONAL_PRODUCER_CONFIG:}"
     settings:
       # [letters, digits, dot, _ and -, default tbmq.sys.settings] Topic for settings that are
       # changed at run time (compacted).
       topic: "${TB_KAFKA_SETTINGS_TOPIC:tbmq.sys.settings}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_SETTINGS_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_SETTINGS_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic.
       additional-producer-config: "${TB_KAFKA_SETTINGS_ADDITIONAL_PRODUCER_CONFIG:}"
     integrations:
       # [letters, digits, dot, _ and -, default tbmq.sys.integrations] Topic for integrations and
       # for messages that their targets have rejected (compacted).
       topic: "${TB_KAFKA_INTEGRATIONS_TOPIC:tbmq.sys.integrations}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_INTEGRATIONS_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_INTEGRATIONS_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic.
       additional-producer-config: "${TB_KAFKA_INTEGRATIONS_ADDITIONAL_PRODUCER_CONFIG:}"
     state:
       # [letters, digits, dot, _ and -, default tbmq.sys.state] Topic for the progress of each node,
       # and for the number of partitions at the first start (compacted).
       topic: "${TB_KAFKA_STATE_TOPIC:tbmq.sys.state}"
-      # [name:value;name:value;…, default empty] Settings with which Sluice creates the topic,
+      # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
       # replica per Kafka broker, but at most three.
       topic-properties: "${TB_KAFKA_STATE_TOPIC_PROPERTIES:}"
-      # [name:value;name:value;…, default empty] Additional settings of the consumers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the consumers of this
+      # topic.
       additional-consumer-config: "${TB_KAFKA_STATE_ADDITIONAL_CONSUMER_CONFIG:}"
-      # [name:value;name:value;…, default empty] Additional settings of the producers of this topic.
+      # [name:value;name:value;…, default empty] Additional settings for the producers of this
+      # topic.
       additional-producer-config: "${TB_KAFKA_STATE_ADDITIONAL_PRODUCER_CONFIG:}"
 
 # MQTT connections.
@@ -286,29 +303,30 @@ listener:
   # persistent sessions in their queues, others in memory (`mqtt.flow-control`). Payloads above 1
   # KiB count as the memory that is allocated for them.
   write_buffer_high_water_mark: "${NETTY_WRITE_BUFFER_HIGH_WATER_MARK:1280}"
-  # [KB, 1 to 4194304, default 640] The client becomes writable again when less data than this
-  # waits. Must not be above the high-water mark.
+  # [KB, 1 to 4194304, default 640] The client becomes writable again when less data than this is
+  # pending. Must not be above the high-water mark.
   write_buffer_low_water_mark: "${NETTY_WRITE_BUFFER_LOW_WATER_MARK:640}"
-  # [KB, 0 to 1048576, default 0] Receive buffer of the kernel for each MQTT connection
-  # (`SO_RCVBUF`). 0 lets the system decide.
+  # [KB, 0 to 1048576, default 0] Kernel receive buffer for each MQTT connection (`SO_RCVBUF`). 0
+  # lets the system decide.
   so_receive_buffer: "${NETTY_SO_RECEIVE_BUFFER:0}"
-  # [KB, 0 to 1048576, default 0] Send buffer of the kernel for each MQTT connection (`SO_SNDBUF`).
+  # [KB, 0 to 1048576, default 0] Kernel send buffer for each MQTT connection (`SO_SNDBUF`).
   # It holds data in addition to the high-water mark. 0 lets the system decide.
   so_send_buffer: "${NETTY_SO_SEND_BUFFER:0}"
-  # [messages, 1 to 1000000, default 1000] Messages of one connection that are received, but not
-  # stored yet. At this limit, Sluice stops reading from the connection for a while. No message is
-  # dropped.
+  # [messages, 1 to 1000000, default 1000] Maximum number of messages per connection that have been
+  # received but not yet stored. At this limit, Sluice stops reading from the connection for a
+  # while. No message is dropped.
   read_ahead: "${LISTENER_READ_AHEAD:1000}"
   # [bytes, 1024 to 1073741824, default 262144] The same limit in bytes. A single larger packet is
-  # always possible.
+  # always allowed.
   read_ahead_bytes: "${LISTENER_READ_AHEAD_BYTES:262144}"
   # [bytes, 1048576 to 1099511627776, default 268435456] The same limit in bytes for all connections
-  # together. At this limit, Sluice reads from the connections in turn. Packets above 64 KiB that
-  # have not arrived completely can use the same amount in addition.
+  # together. At this limit, Sluice reads from the connections in turn. Partially received packets
+  # above 64 KiB have a separate budget of the same size.
   inbound_budget_bytes: "${LISTENER_INBOUND_BUDGET_BYTES:268435456}"
-  # [connections, 0 to 10000000, default 0] MQTT connections to this node. Further clients wait
-  # until another connection ends. 0 means as many as the limit of open files allows (`ulimit -Hn`,
-  # minus 512 for storage and HTTP). Higher values are reduced to that, with a warning.
+  # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections to this node. Further
+  # clients wait until another connection ends. 0 means as many as the open file limit allows
+  # (`ulimit -Hn`, minus 512 for storage and HTTP). Higher values are reduced to that, with a
+  # warning.
   max_connections: "${LISTENER_MAX_CONNECTIONS:0}"
   connection-rate:
     # [true or false, default false] Limit how many clients can connect per second. Connections
@@ -321,13 +339,13 @@ listener:
     # from one IPv4 address, or from one IPv6 /64 network. All of them apply. If empty, there is no
     # limit.
     per-ip-config: "${LISTENER_CONNECTION_RATE_PER_IP_CONFIG:100:1}"
-  # [connections, 0 to 10000000, default 0] MQTT connections from one address. Further connections
-  # are closed. Behind a proxy that sends the address of the client, that address counts. 0 means no
-  # limit.
+  # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections from one address.
+  # Further connections are closed. Behind a proxy that sends the address of the client, that
+  # address counts. 0 means no limit.
   max_connections_per_address: "${LISTENER_MAX_CONNECTIONS_PER_ADDRESS:0}"
-  # [connections, 1 to 1000000, default 2048] Connections that have not sent a complete CONNECT, but
-  # at most half of `max_connections`. At this limit, a new connection replaces the oldest one if
-  # that is older than one second. Otherwise, it waits.
+  # [connections, 1 to 1000000, default 2048] Maximum number of connections that have not yet sent a
+  # complete CONNECT, capped at half of `max_connections`. At this limit, a new connection replaces
+  # the oldest one if that is older than one second. Otherwise, it waits.
   max_handshakes: "${LISTENER_MAX_HANDSHAKES:2048}"
   # [true or false, default false] Expect a PROXY protocol header (version 1 or 2) at the start of
   # each connection. Connections without a header, or from outside the trusted networks, are closed.
@@ -353,8 +371,8 @@ listener:
     # [loopback, true, false or empty, default empty] Whether clients without credentials can
     # connect to this listener. If empty, `security.allow-anonymous` applies.
     allow_anonymous: "${LISTENER_TCP_ALLOW_ANONYMOUS:}"
-    # [connections, 0 to 10000000, default 0] Connections to this listener. Further clients wait
-    # until another connection ends. 0 means no limit for this listener.
+    # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
+    # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_TCP_MAX_CONNECTIONS:0}"
     netty:
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
@@ -380,8 +398,8 @@ listener:
     # [loopback, true, false or empty, default empty] Whether clients without credentials can
     # connect to this listener. If empty, `security.allow-anonymous` applies.
     allow_anonymous: "${LISTENER_SSL_ALLOW_ANONYMOUS:}"
-    # [connections, 0 to 10000000, default 0] Connections to this listener. Further clients wait
-    # until another connection ends. 0 means no limit for this listener.
+    # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
+    # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_SSL_MAX_CONNECTIONS:0}"
     config:
       # [TLSv1.2 or TLSv1.3, default TLSv1.2] Lowest TLS version that clients can use.
@@ -403,8 +421,8 @@ listener:
           # file and those below when they change. If a new file is invalid, it logs a warning and
           # continues with the previous one.
           cert_file: "${LISTENER_SSL_PEM_CERT:mqttserver.pem}"
-          # [file, default mqttserver_key.pem] Private key of the certificate: PKCS#8, also
-          # encrypted, PKCS#1 or SEC1.
+          # [file, default mqttserver_key.pem] Private key of the certificate: PKCS#8 (optionally
+          # encrypted), PKCS#1 or SEC1.
           key_file: "${LISTENER_SSL_PEM_KEY:mqttserver_key.pem}"
           # [text, default server_key_password] Password of the private keys. It is used only for
           # encrypted keys.
@@ -412,10 +430,9 @@ listener:
           # [cert:key,cert:key,…, default empty] More certificates with their private keys, for
           # clients that request another host name (SNI).
           more_certs: "${LISTENER_SSL_PEM_MORE_CERTS:}"
-          # [text, default empty] Certificates of the authorities that issue the certificates of
-          # clients.
+          # [text, default empty] CA certificates used to verify client certificates.
           ca_file: "${LISTENER_SSL_PEM_CA:}"
-          # [text, default empty] Revocation lists of these authorities, in PEM, or a single one in
+          # [text, default empty] Revocation lists for these CAs, in PEM, or a single one in
           # DER. If empty, no certificate is revoked.
           crl_file: "${LISTENER_SSL_PEM_CRL:}"
     netty:
@@ -442,8 +459,8 @@ listener:
     # [loopback, true, false or empty, default empty] Whether clients without credentials can
     # connect to this listener. If empty, `security.allow-anonymous` applies.
     allow_anonymous: "${LISTENER_WS_ALLOW_ANONYMOUS:}"
-    # [connections, 0 to 10000000, default 0] Connections to this listener. Further clients wait
-    # until another connection ends. 0 means no limit for this listener.
+    # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
+    # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_WS_MAX_CONNECTIONS:0}"
     # [true or false, default false] Read the address of the client from `X-Forwarded-For`, or else
     # `X-Real-IP`, if the request comes from a trusted network.
@@ -454,7 +471,7 @@ listener:
     # everyone.
     allowed_origins: "${LISTENER_WS_ALLOWED_ORIGINS:}"
     netty:
-      # [names out of mqtt, mqttv3.1, or *, default mqttv3.1,mqtt] Accepted WebSocket subprotocols.
+      # [any of mqtt, mqttv3.1, or *, default mqttv3.1,mqtt] Accepted WebSocket subprotocols.
       # Clients that offer both use `mqtt`. Clients that offer neither are refused with 400.
       sub_protocols: "${WS_NETTY_SUB_PROTOCOLS:mqttv3.1,mqtt}"
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
@@ -480,8 +497,8 @@ listener:
     # [loopback, true, false or empty, default empty] Whether clients without credentials can
     # connect to this listener. If empty, `security.allow-anonymous` applies.
     allow_anonymous: "${LISTENER_WSS_ALLOW_ANONYMOUS:}"
-    # [connections, 0 to 10000000, default 0] Connections to this listener. Further clients wait
-    # until another connection ends. 0 means no limit for this listener.
+    # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
+    # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_WSS_MAX_CONNECTIONS:0}"
     # [true or false, default false] Read the address of the client from `X-Forwarded-For`, or else
     # `X-Real-IP`, if the request comes from a trusted network.
@@ -511,8 +528,8 @@ listener:
           # this file and those below when they change. If a new file is invalid, it logs a warning
           # and continues with the previous one.
           cert_file: "${LISTENER_WSS_PEM_CERT:ws_mqtt_server.pem}"
-          # [file, default ws_mqtt_server_key.pem] Private key of the certificate: PKCS#8, also
-          # encrypted, PKCS#1 or SEC1.
+          # [file, default ws_mqtt_server_key.pem] Private key of the certificate: PKCS#8
+          # (optionally encrypted), PKCS#1 or SEC1.
           key_file: "${LISTENER_WSS_PEM_KEY:ws_mqtt_server_key.pem}"
           # [text, default server_key_password] Password of the private keys. It is used only for
           # encrypted keys.
@@ -520,14 +537,13 @@ listener:
           # [cert:key,cert:key,…, default empty] More certificates with their private keys, for
           # clients that request another host name (SNI).
           more_certs: "${LISTENER_WSS_PEM_MORE_CERTS:}"
-          # [text, default empty] Certificates of the authorities that issue the certificates of
-          # clients.
+          # [text, default empty] CA certificates used to verify client certificates.
           ca_file: "${LISTENER_WSS_PEM_CA:}"
-          # [text, default empty] Revocation lists of these authorities, in PEM, or a single one in
+          # [text, default empty] Revocation lists for these CAs, in PEM, or a single one in
           # DER. If empty, no certificate is revoked.
           crl_file: "${LISTENER_WSS_PEM_CRL:}"
     netty:
-      # [names out of mqtt, mqttv3.1, or *, default mqttv3.1,mqtt] Accepted WebSocket subprotocols.
+      # [any of mqtt, mqttv3.1, or *, default mqttv3.1,mqtt] Accepted WebSocket subprotocols.
       # Clients that offer both use `mqtt`. Clients that offer neither are refused with 400.
       sub_protocols: "${WSS_NETTY_SUB_PROTOCOLS:mqttv3.1,mqtt}"
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
@@ -543,11 +559,11 @@ listener:
     # [true or false, default false] Accept MQTT over a UNIX socket, for clients on the same
     # machine.
     enabled: "${LISTENER_UNIX_ENABLED:false}"
-    # [file, default mqtt.sock] File of the socket. If the file exists from an earlier run, Sluice
-    # replaces it.
+    # [file, default mqtt.sock] Path of the socket file. If the file exists from an earlier run,
+    # Sluice replaces it.
     path: "${LISTENER_UNIX_PATH:mqtt.sock}"
-    # [permission bits, 000 to 777, default 660] Permissions of the file. They decide who can
-    # connect.
+    # [permission bits, 000 to 777, default 660] Permissions of the socket file, which determine who
+    # can connect.
     mode: "${LISTENER_UNIX_MODE:660}"
     # [true, false or empty, default empty] Expect a PROXY protocol header on this listener, from
     # any client. If empty, `listener.proxy_enabled` applies.
@@ -555,8 +571,8 @@ listener:
     # [loopback, true, false or empty, default empty] Whether clients without credentials can
     # connect to this listener. If empty, `security.allow-anonymous` applies.
     allow_anonymous: "${LISTENER_UNIX_ALLOW_ANONYMOUS:}"
-    # [connections, 0 to 10000000, default 0] Connections to this listener. Further clients wait
-    # until another connection ends. 0 means no limit for this listener.
+    # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
+    # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_UNIX_MAX_CONNECTIONS:0}"
     # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT 5
     # clients learn this limit from CONNACK. A larger packet ends the connection (MQTT 5: with
@@ -570,19 +586,19 @@ actors:
     # work. 0 ends them at once. Acknowledged messages are safe in both cases.
     disconnect-wait-timeout-ms: "${ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS:15000}"
     # [clients per second, 0 to 1000000, default 500] At shutdown, a cluster node disconnects its
-    # clients at this rate, or faster if it would take longer than 10 seconds. So they do not all
-    # connect to the other nodes at once. An administrator can also drain a node, which always
-    # happens at this rate. 0 disconnects all clients at once.
+    # clients at this rate, or faster if it would take longer than 10 seconds. This keeps them from
+    # all reconnecting to the other nodes at once. Draining a node always uses this rate. 0
+    # disconnects all clients at once.
     disconnects-per-second: "${ACTORS_SYSTEM_DISCONNECTS_PER_SECOND:500}"
 
 # The MQTT protocol. MQTT 3.x means 3.1 and 3.1.1.
 mqtt:
   connect:
-    # [ms, 100 to 600000, default 10000] Time from the start of a connection to a complete CONNECT.
-    # Slower connections are closed.
+    # [ms, 100 to 600000, default 10000] Time allowed for a new connection to send a complete
+    # CONNECT. Slower connections are closed.
     timeout-ms: "${MQTT_CONNECT_TIMEOUT_MS:10000}"
-    # [ms, 1 to 600000, default 5000] Time from CONNECT until the session is ready. If it takes
-    # longer, the client is refused with 0x88 (MQTT 3.x: return code 3).
+    # [ms, 1 to 600000, default 5000] Time allowed from CONNECT until the session is ready. If it
+    # takes longer, the client is refused with 0x88 (MQTT 3.x: return code 3).
     claim-timeout-ms: "${MQTT_CONNECT_CLAIM_TIMEOUT_MS:5000}"
   pre-connect-queue:
     # [packets, 0 to 65535, default 1000] Packets that a client can send before it receives CONNACK.
@@ -593,19 +609,20 @@ mqtt:
   # has acknowledged them (Receive Maximum). MQTT 5 clients that send more are disconnected with
   # 0x93.
   max-in-flight-msgs: "${MQTT_MAX_IN_FLIGHT_MSGS:1000}"
-  # [sessions, 0 to 4294967295, default 0] Sessions in the cluster, connected or not. Further
-  # clients are refused with 0x97 (MQTT 3.x: return code 3). 0 means no limit.
+  # [sessions, 0 to 4294967295, default 0] Maximum number of sessions in the cluster, connected or
+  # not. Further clients are refused with 0x97 (MQTT 3.x: return code 3). 0 means no limit.
   sessions-limit: "${MQTT_SESSIONS_LIMIT:0}"
-  # [bytes, 0 to 1125899906842624, or auto, default auto] Estimated memory of all sessions and
-  # subscriptions on this node. At this limit, new sessions are refused with 0x97 (MQTT 3.x: return
-  # code 3), and new subscriptions with 0x97 (MQTT 3.x: 0x80). `auto` means a quarter of the memory
-  # (docs/limits.md). 0 means no limit.
+  # [bytes, 0 to 1125899906842624, or auto, default auto] Limit on the estimated memory of all
+  # sessions and subscriptions on this node. At this limit, new sessions are refused with 0x97 (MQTT
+  # 3.x: return code 3), and new subscriptions with 0x97 (MQTT 3.x: 0x80). `auto` means a quarter of
+  # the memory (docs/limits.md). 0 means no limit.
   sessions-max-bytes: "${MQTT_SESSIONS_MAX_BYTES:auto}"
-  # [clients, 0 to 4294967295, default 0] Persistent APPLICATION clients in the cluster, connected
-  # or not. Further ones are refused with 0x97 (MQTT 3.x: return code 3). 0 means no limit.
+  # [clients, 0 to 4294967295, default 0] Maximum number of persistent APPLICATION clients in the
+  # cluster, connected or not. Further ones are refused with 0x97 (MQTT 3.x: return code 3). 0 means
+  # no limit.
   application-clients-limit: "${MQTT_APPLICATION_CLIENTS_LIMIT:0}"
   sys-topics:
-    # [s, 0 to 3600, default 10] How often the state of the broker is published below `$SYS/broker`
+    # [s, 0 to 3600, default 10] How often the state of the broker is published under `$SYS/broker`
     # (docs/sys-topics.md). 0 means never.
     interval-seconds: "${MQTT_SYS_TOPICS_INTERVAL_SECONDS:10}"
   dropped-msg:
@@ -635,29 +652,29 @@ mqtt:
     # [bytes, 0 to 1099511627776, default 268435456] The same limit in bytes for all sessions
     # together. Messages that fit below the high-water mark of their connection do not count.
     delayed-queue-total-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_TOTAL_BYTES:268435456}"
-    # [messages, 1 to 65535, default 65535] Unacknowledged messages that Sluice sends to an MQTT
-    # 3.x client. MQTT 5 clients choose this limit themselves (Receive Maximum).
+    # [messages, 1 to 65535, default 65535] Maximum number of unacknowledged messages that Sluice
+    # sends to an MQTT 3.x client. MQTT 5 clients choose this limit themselves (Receive Maximum).
     mqtt3x-receive-max: "${MQTT_FLOW_CONTROL_MQTT_3X_RECEIVE_MAX:65535}"
   keep-alive:
     # [s, 0 to 65535, default 600] Longest keep-alive interval of MQTT 5 clients. Clients that
     # request a longer one, or none, are told to use this value. 0 means no limit.
     max-keep-alive: "${MQTT_KEEP_ALIVE_MAX_KEEP_ALIVE_SEC:600}"
   topic:
-    # [levels, 0 to 65535, default 0] Levels of a topic name or topic filter. Topics with more
-    # levels are refused. 0 means no limit.
+    # [levels, 0 to 65535, default 0] Maximum number of levels in a topic name or topic filter.
+    # Topics with more levels are refused. 0 means no limit.
     max-segments-count: "${MQTT_TOPIC_MAX_SEGMENTS_COUNT:0}"
     # [aliases, 0 to 65535, default 10] Topic aliases per connection in each direction. 0 disables
     # them.
     alias-max: "${MQTT_TOPIC_ALIAS_MAX:10}"
-    # [bytes, 0 to 65535, default 50] Sluice uses aliases for topics that have at least this length
-    # when it sends messages.
+    # [bytes, 0 to 65535, default 50] Minimum topic length at which Sluice uses an alias in outgoing
+    # messages.
     min-length-for-alias-replacement: "${MQTT_TOPIC_MIN_LENGTH_FOR_ALIAS_REPLACEMENT:50}"
   subscription:
     # [true or false, default true] Allow clients to subscribe to `#`. If `false`, such
     # subscriptions are refused.
     allow-root-multi-level-wildcard: "${MQTT_SUBSCRIPTION_ROOT_MULTI_LVL_WILDCARD:true}"
-    # [subscriptions, 0 to 4294967295, default 0] Subscriptions of one client. Further ones are
-    # refused with 0x97 (MQTT 3.x: 0x80). 0 means no limit.
+    # [subscriptions, 0 to 4294967295, default 0] Maximum number of subscriptions per client.
+    # Further ones are refused with 0x97 (MQTT 3.x: 0x80). 0 means no limit.
     max-per-client: "${MQTT_SUBSCRIPTION_MAX_PER_CLIENT:0}"
   shared-subscriptions:
     # [true or false, default true] Allow shared subscriptions. If `false`, MQTT 5 clients that try
@@ -687,13 +704,13 @@ mqtt:
     # [ms, 100 to 86400000, default 60000] How often Sluice deletes expired retained messages. It
     # never sends expired messages, even if they are not deleted yet.
     expiry-processing-period-ms: "${MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS:60000}"
-    # [messages, 0 to 1125899906842624, or auto, default auto] Retained messages. At this limit,
-    # messages for further topics are refused with 0x97 (MQTT 3.x: the connection is closed). `auto`
-    # means one per 2 KiB of memory (docs/limits.md). 0 means no limit.
+    # [messages, 0 to 1125899906842624, or auto, default auto] Maximum number of retained messages.
+    # At this limit, messages for further topics are refused with 0x97 (MQTT 3.x: the connection is
+    # closed). `auto` means one per 2 KiB of memory (docs/limits.md). 0 means no limit.
     max-count: "${MQTT_RETAIN_MSG_MAX_COUNT:auto}"
-    # [bytes, 0 to 1125899906842624, or auto, default auto] Size of all retained messages, with
-    # topics and properties. At this limit, larger ones are refused in the same way. `auto` means an
-    # eighth of the memory (docs/limits.md). 0 means no limit.
+    # [bytes, 0 to 1125899906842624, or auto, default auto] Maximum total size of retained messages,
+    # including topics and properties. At this limit, larger ones are refused in the same way.
+    # `auto` means an eighth of the memory (docs/limits.md). 0 means no limit.
     max-bytes: "${MQTT_RETAIN_MSG_MAX_BYTES:auto}"
   client-session-expiry:
     # [s, 0 to 4294967294, default 604800] Longest Session Expiry Interval of MQTT 5 clients.
@@ -714,12 +731,12 @@ mqtt:
   persistent-session:
     device:
       persisted-messages:
-        # [messages, 1 to 100000000, default 10000] Messages in the queue of one persistent session.
-        # When the queue is full, the oldest messages are dropped and counted as `Queue limit
-        # exceeded`.
+        # [messages, 1 to 100000000, default 10000] Maximum number of messages in the queue of one
+        # persistent session. When the queue is full, the oldest messages are dropped and counted as
+        # `Queue limit exceeded`.
         limit: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT:10000}"
-        # [s, 1 to 4294967295, default 604800] How long a message stays in the queue. A Message
-        # Expiry Interval of the publisher replaces this value.
+        # [s, 1 to 4294967295, default 604800] How long a message stays in the queue. If the
+        # publisher sets a Message Expiry Interval, it overrides this value.
         ttl: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_TTL:604800}"
   # Rate limits. The shorter keys `rate-limits.…`, without `mqtt.`, also work.
   rate-limits:
@@ -729,16 +746,16 @@ mqtt:
       # clients are disconnected.
       enabled: "${MQTT_INCOMING_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,bytes:bytes:seconds,…, default 10:1,300:60] Limits for the messages from
-      # one client. All pairs apply, at most four. After `bytes:`, a pair limits the bytes of
-      # topics, properties and payloads instead of messages.
+      # one client. Up to four pairs are allowed, and all of them apply. After `bytes:`, a pair
+      # limits the bytes of topics, properties and payloads instead of messages.
       client-config: "${MQTT_INCOMING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     outgoing-publish:
       # [true or false, default false] Limit the QoS 0 messages to each subscriber. Above the limit,
       # they are dropped and counted.
       enabled: "${MQTT_OUTGOING_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,bytes:bytes:seconds,…, default 10:1,300:60] Limits for the messages to one
-      # subscriber. All pairs apply, at most four. After `bytes:`, a pair limits the bytes of
-      # topics, properties and payloads instead of messages.
+      # subscriber. Up to four pairs are allowed, and all of them apply. After `bytes:`, a pair
+      # limits the bytes of topics, properties and payloads instead of messages.
       client-config: "${MQTT_OUTGOING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     device-persisted-messages:
       # [true or false, default false] Limit the messages that are added to the queues of all
@@ -802,8 +819,8 @@ security:
       # [text, default empty] URL of a JSON Web Key Set, `http://` or `https://`. Sluice also loads
       # it when a token names an unknown key, but at most every 5 seconds. If empty, there is none.
       jwks-url: "${SECURITY_MQTT_JWT_JWKS_URL:}"
-      # [text, default empty] PEM file with the authorities that issue the certificate of the
-      # server. If empty, Sluice uses those of the system.
+      # [text, default empty] PEM file with the CA certificates used to verify the server. If empty,
+      # Sluice uses the system trust store.
       jwks-ca-file: "${SECURITY_MQTT_JWT_JWKS_CA_FILE:}"
       # [text, default empty] PEM file with a client certificate for this server, followed by its
       # chain.
@@ -814,14 +831,14 @@ security:
       jwks-username: "${SECURITY_MQTT_JWT_JWKS_USERNAME:}"
       # [secret, default empty] Password for this server.
       jwks-password: "${SECURITY_MQTT_JWT_JWKS_PASSWORD:}"
-      # [name:value;name:value;…, default empty] Additional headers of each request.
+      # [name:value;name:value;…, default empty] Additional headers for each request.
       jwks-headers: "${SECURITY_MQTT_JWT_JWKS_HEADERS:}"
       # [ms, 1000 to 86400000, default 300000] How often Sluice loads the key set. If the server is
       # unavailable, it continues with the keys that it has.
       jwks-refresh-ms: "${SECURITY_MQTT_JWT_JWKS_REFRESH_MS:300000}"
-      # [text, default empty] Required value of the claim `iss`. If empty, any value is accepted.
+      # [text, default empty] Required value of the `iss` claim. If empty, any value is accepted.
       issuer: "${SECURITY_MQTT_JWT_ISSUER:}"
-      # [text, default empty] Value that the claim `aud` must contain. If empty, any value is
+      # [text, default empty] Value that the `aud` claim must contain. If empty, any value is
       # accepted.
       audience: "${SECURITY_MQTT_JWT_AUDIENCE:}"
       # [text, default empty] Claim that must be equal to the client ID. If empty, there is none.
@@ -852,15 +869,15 @@ security:
       # [text, default application/json] Content type of the body. Sluice escapes the values for
       # JSON and for forms, but not for other types.
       content-type: "${SECURITY_MQTT_HTTP_CONTENT_TYPE:application/json}"
-      # [name:value;name:value;…, default empty] Additional headers of each request. Write `\;` for
+      # [name:value;name:value;…, default empty] Additional headers for each request. Write `\;` for
       # a semicolon in a value.
       headers: "${SECURITY_MQTT_HTTP_HEADERS:}"
       # [text, default empty] User name for the service. If empty, Sluice sends none.
       username: "${SECURITY_MQTT_HTTP_USERNAME:}"
       # [secret, default empty] Password for the service.
       password: "${SECURITY_MQTT_HTTP_PASSWORD:}"
-      # [text, default empty] PEM file with the authorities that issue the certificate of the
-      # server. If empty, Sluice uses those of the system.
+      # [text, default empty] PEM file with the CA certificates used to verify the server. If empty,
+      # Sluice uses the system trust store.
       ca-file: "${SECURITY_MQTT_HTTP_CA_FILE:}"
       # [text, default empty] PEM file with a client certificate for this server, followed by its
       # chain.
@@ -868,22 +885,23 @@ security:
       # [text, default empty] PEM file with the private key of the client certificate.
       key-file: "${SECURITY_MQTT_HTTP_KEY_FILE:}"
       # [ms, 10 to 60000, default 5000] Time limit for a request. After three failed requests in a
-      # row, Sluice does not call the service for one second, and refuses its clients with 0x88
-      # (MQTT 3.x: return code 3).
+      # row, Sluice does not call the service for one second, and refuses clients that depend on it
+      # with 0x88 (MQTT 3.x: return code 3).
       read-timeout-ms: "${SECURITY_MQTT_HTTP_READ_TIMEOUT_MS:5000}"
-      # [requests, 1 to 10000, default 100] Requests at the same time. Up to 4096 further clients
-      # wait, at most half of them from one address, for up to 10 seconds. Others are refused with
-      # 0x89 (MQTT 3.x: return code 3).
+      # [requests, 1 to 10000, default 100] Maximum number of concurrent requests. Up to 4096
+      # further clients wait, at most half of them from one address, for up to 10 seconds. Others
+      # are refused with 0x89 (MQTT 3.x: return code 3).
       max-parallel-requests: "${SECURITY_MQTT_HTTP_MAX_PARALLEL_REQUESTS:100}"
-      # [KB, 1 to 1024, default 64] Largest response. Sluice ignores larger ones, as if the service
-      # had not answered.
+      # [KB, 1 to 1024, default 64] Maximum response size. Sluice ignores larger responses, as if
+      # the service had not answered.
       max-response-size-kb: "${SECURITY_MQTT_HTTP_MAX_RESPONSE_SIZE_KB:64}"
-      # [ms, 0 to 86400000, default 30000] How long Sluice remembers the decision for a client with
-      # the same credentials, for up to 10,000 clients. 0 means that it always asks.
+      # [ms, 0 to 86400000, default 30000] How long Sluice caches the decision for a client with
+      # the same credentials, for up to 10,000 clients. 0 disables the cache.
       cache-ttl-ms: "${SECURITY_MQTT_HTTP_CACHE_TTL_MS:30000}"
   # Password checks use Argon2id and separate threads, so that they do not delay connected clients.
-  # Up to 4096 checks can wait, for up to 10 seconds, and addresses take turns. When the queue is
-  # full, the address with the most checks is refused with 0x89 (MQTT 3.x: return code 3).
+  # Up to 4096 checks can wait, for up to 10 seconds, and client addresses are served round-robin.
+  # When the queue is full, the address with the most checks is refused with 0x89 (MQTT 3.x: return
+  # code 3).
   password-hashing:
     # [threads, 0 to 64, default 0] Threads that check passwords and signatures. 0 means one fewer
     # than there are processors, but at least one.
@@ -913,23 +931,23 @@ security:
     refreshTokenExpTime: "${JWT_REFRESH_TOKEN_EXPIRATION_TIME:604800}"
     # [secret, default empty] Key that signs the tokens of administrators: base64 of at least 64
     # bytes. If empty, Sluice generates a key at the first start, and stores it. (It ignores
-    # `tokenSigningKey` of TBMQ, which has a public default.)
+    # TBMQ's `tokenSigningKey`, which has a public default.)
     signing-key: "${SECURITY_JWT_SIGNING_KEY:}"
 
 # Integrations, which send messages to other systems (docs/integrations.md).
 integrations:
   # [true or false, default true] Whether integrations may connect to this machine and to private
-  # networks. With `false`, everybody who can create an integration can only reach public addresses.
+  # networks. With `false`, integrations can reach only public addresses.
   allow-local-network-hosts: "${INTEGRATIONS_ALLOW_LOCAL_NETWORK_HOSTS:true}"
   files:
-    # [text, default empty] Folder below which integrations may write files. If empty, they cannot
+    # [text, default empty] Folder under which integrations may write files. If empty, they cannot
     # write files.
     path: "${INTEGRATIONS_FILES_PATH:}"
 
 # The client history and audit log, which the console and the REST API show.
 history:
-  # [events, 1 to 100000000, default 200000] How many events of clients are kept, and as many changes
-  # by administrators. 100,000 events need about 20 MB of memory on each node.
+  # [events, 1 to 100000000, default 200000] Maximum number of client events to keep. The same limit
+  # applies to audit log entries. 100,000 events need about 20 MB of memory on each node.
   max-events: "${HISTORY_MAX_EVENTS:200000}"
   # [days, 1 to 365, default 7] Older events are not shown.
   ttl-days: "${HISTORY_TTL_DAYS:7}"
@@ -937,9 +955,9 @@ history:
 # The log, on standard error. `RUST_LOG` selects what is logged, for example `info` or
 # `info,sluice_server::session=debug`.
 logging:
-  # [text or json, default text] `text`: for people, with colours in a terminal unless `NO_COLOR` is
-  # set. `json`: one object per line, with `timestamp`, `level`, `target`, `message` and the fields
-  # of the event.
+  # [text or json, default text] `text`: human-readable, with colours in a terminal unless
+  # `NO_COLOR` is set. `json`: one object per line, with `timestamp`, `level`, `target`, `message`
+  # and the fields of the event.
   format: "${LOGGING_FORMAT:text}"
   # [lines, 0 to 60000, default 600] How many disconnected clients are logged per minute, each with
   # the reason. If there are more, the next line contains the number of omitted ones. 0 means none.
@@ -947,7 +965,7 @@ logging:
 
 # Totals in the log.
 stats:
-  # [true or false, default true] Regularly log the total number of clients, subscriptions and
+  # [true or false, default true] Periodically log the total number of clients, subscriptions and
   # messages.
   enabled: "${STATS_ENABLED:true}"
   # [ms, 1000 to 86400000, default 60000] How often the totals are logged.
@@ -957,7 +975,7 @@ stats:
 redis:
   connection:
     # [standalone, sentinel or cluster, default standalone] `standalone`: a single Redis server.
-    # `sentinel`: the master that Redis Sentinel names. `cluster`: a Redis Cluster.
+    # `sentinel`: the master that Redis Sentinel reports. `cluster`: a Redis Cluster.
     type: "${REDIS_CONNECTION_TYPE:standalone}"
   standalone:
     # [text, default localhost] Host of a single Redis server.
@@ -1000,16 +1018,16 @@ redis:
     # [true or false, default false] Use TLS for connections to Redis and its Sentinels.
     enabled: "${REDIS_SSL_ENABLED:false}"
     credentials:
-      # [text, default empty] PEM file with the authorities that issue the certificate of Redis. If
-      # empty, Sluice uses those of the system.
+      # [text, default empty] PEM file with the CA certificates used to verify Redis. If
+      # empty, Sluice uses the system trust store.
       cert_file: "${REDIS_SSL_CERT_FILE:}"
-      # [text, default empty] PEM file with the client certificate of Sluice, for mutual TLS.
+      # [text, default empty] PEM file with Sluice's client certificate, for mutual TLS.
       user_cert_file: "${REDIS_SSL_USER_CERT_FILE:}"
       # [text, default empty] PEM file with the private key of this certificate.
       user_key_file: "${REDIS_SSL_USER_KEY_FILE:}"
   # [ms, 0 to 86400000, default 5000] How long Redis can still lose a write after it has
   # acknowledged it. Set it higher than the replication delay and the interval at which the
-  # append-only file is synced. After a failover, each node repeats its writes of this period.
+  # append-only file is synced. After a failover, each node replays its writes from this period.
   replica-lag-ms: "${REDIS_REPLICA_LAG_MS:5000}"
 
 cache:

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use sluice_ctl::{ConnectionArgs, CtlError, download, local_time};
-use sluice_storage_embedded::{About, BackupReader, Contents};
+use sluice_storage_embedded::{BackupInfo, BackupReader, Contents};
 use tokio::time::Instant;
 
 use crate::broker;
@@ -20,7 +20,7 @@ use crate::config::{Config, Profile};
 const READ_BYTES: usize = 1 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// As a file name, it stands for standard output or standard input.
-const STANDARD: &str = "-";
+const STDIO: &str = "-";
 
 type Result<T> = std::result::Result<T, CtlError>;
 
@@ -100,16 +100,16 @@ fn file_error(path: &Path) -> impl Fn(io::Error) -> CtlError {
 
 // === backup ===
 
-fn create(connection: &ConnectionArgs, file: &Path) -> Result<(About, Contents)> {
+fn create(connection: &ConnectionArgs, file: &Path) -> Result<(BackupInfo, Contents)> {
     // Renaming the backup to this name would replace a device or a link.
     if fs::symlink_metadata(file).is_ok_and(|existing| !existing.is_file()) {
         return Err(CtlError::Other(format!(
-            "{}: not a regular file; to write to standard output, use {STANDARD}",
+            "{}: not a regular file; to write to standard output, use {STDIO}",
             file.display()
         )));
     }
     let source = download(connection, "/api/backup")?;
-    if file == Path::new(STANDARD) {
+    if file == Path::new(STDIO) {
         return check(Tee { source, copy: io::stdout() });
     }
     let mut part = file.as_os_str().to_owned();
@@ -123,25 +123,25 @@ fn create(connection: &ConnectionArgs, file: &Path) -> Result<(About, Contents)>
         Ok(made)
     });
     if made.is_err() {
-        // The error of the backup is more important.
+        // Report the backup error rather than a failed cleanup.
         let _removed = fs::remove_file(&part);
     }
     made
 }
 
-fn verify(file: &Path) -> Result<(About, Contents)> {
+fn verify(file: &Path) -> Result<(BackupInfo, Contents)> {
     check(open(file)?)
 }
 
 fn open(file: &Path) -> Result<Box<dyn Read>> {
-    if file == Path::new(STANDARD) {
+    if file == Path::new(STDIO) {
         return Ok(Box::new(io::stdin()));
     }
     let opened = File::open(file).map_err(file_error(file))?;
     Ok(Box::new(BufReader::with_capacity(READ_BYTES, opened)))
 }
 
-fn check(source: impl Read) -> Result<(About, Contents)> {
+fn check(source: impl Read) -> Result<(BackupInfo, Contents)> {
     let backup = BackupReader::open(source).map_err(failed)?;
     let about = backup.about().clone();
     let mut progress = Progress::new(about.expected_bytes);
@@ -186,7 +186,7 @@ fn restore_into_cluster(args: &RestoreArgs, config: Config) -> Result<(String, C
 
 /// Opens a backup so that it can be read twice. A pipe is copied to a temporary file.
 fn open_seekable(path: &Path) -> Result<File> {
-    if path != Path::new(STANDARD) && path.is_file() {
+    if path != Path::new(STDIO) && path.is_file() {
         return File::open(path).map_err(file_error(path));
     }
     let (mut source, folder) = (open(path)?, std::env::temp_dir());

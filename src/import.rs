@@ -18,7 +18,7 @@ const EXIT_FAILURE: u8 = 1;
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// YAML file with the settings of Sluice. It determines where the data is stored.
+    /// YAML file with Sluice's settings. It determines where the data is stored.
     #[arg(long, value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
     /// Only show what would be imported.
@@ -43,7 +43,7 @@ enum Source {
     /// Import users, topic rules, sessions, and retained and queued messages from the files of
     /// Mosquitto 1.6 or later. Stop Mosquitto and Sluice first.
     Mosquitto {
-        /// Configuration file of Mosquitto.
+        /// Mosquitto's configuration file.
         #[arg(value_name = "FILE", default_value = "/etc/mosquitto/mosquitto.conf")]
         file: PathBuf,
     },
@@ -57,13 +57,14 @@ struct TbmqArgs {
     /// Address of TBMQ's web console, for example http://localhost:8083.
     #[arg(value_name = "URL")]
     url: String,
-    /// Administrator of TBMQ. The command asks for the password, or reads it from standard input.
+    /// User name of a TBMQ administrator. The command prompts for the password, or reads it from
+    /// standard input.
     #[arg(long, default_value = "sysadmin@thingsboard.org")]
     username: String,
     /// PEM file with the CA certificates to trust.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// File with TBMQ's table of credentials, one JSON object in each line. TBMQ 2.2 and later do
+    /// File with TBMQ's credentials table, one JSON object per line. TBMQ 2.2 and later do
     /// not return password hashes.
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
@@ -142,7 +143,7 @@ fn report(import: &Import, dry_run: bool) -> String {
     for (count, what) in counts {
         let _written = writeln!(text, "  {what}: {count}");
     }
-    text.push_str("\nSettings for the configuration file of Sluice:\n\n");
+    text.push_str("\nSettings for Sluice's configuration file:\n\n");
     text.push_str(&yaml(import.settings.iter().cloned().collect()));
     if !import.notes.is_empty() {
         text.push_str("\nDifferent in Sluice, or not imported:\n");

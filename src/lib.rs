@@ -10,7 +10,7 @@
 //! * [`config`] combines the settings into the configuration of each module
 //! * [`broker`] opens storage, starts all tasks and stops them in order
 //! * [`backup`] makes and restores backups on the command line
-//! * [`cluster_backup`] writes the tables of a running cluster into a backup
+//! * [`cluster_backup`] writes the tables and queues of a running cluster into a backup
 //! * [`import`] imports the data of another broker
 //!
 //! ARCHITECTURE.md describes all crates and modules, and how they may depend on each other.

@@ -58,7 +58,7 @@ enum Command {
     Plan(PlanArgs),
     /// Make a backup of a running broker, or check an existing one.
     Backup(BackupArgs),
-    /// Write a backup into the data folder of a stopped broker.
+    /// Restore a backup into a stopped broker or cluster.
     Restore {
         #[command(flatten)]
         args: RestoreArgs,

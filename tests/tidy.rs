@@ -100,7 +100,7 @@ fn every_cited_design_decision_exists() {
 }
 
 #[test]
-fn links_between_documents_lead_somewhere() {
+fn links_between_documents_resolve() {
     assert_none(links::relative_links(&tracked_files()));
 }
 

@@ -1,7 +1,8 @@
 # Settings that differ from the defaults. `man sluice` shows where all settings are described.
 #
 # Check changes with `sluice check-config --config /etc/sluice/sluice.yml`, and apply them with
-# `systemctl restart sluice`. Passwords can be in /etc/default/sluice, as environment variables.
+# `systemctl restart sluice`. You can put passwords in /etc/default/sluice, as environment
+# variables.
 
 storage:
   embedded:

@@ -74,9 +74,9 @@ pub(super) struct JsonBody<T>(pub(super) T);
 /// A query string. Errors are returned as an [`ApiError`].
 pub(super) struct QueryParams<T>(pub(super) T);
 
-/// Reads the whole request before it is handled. Meanwhile, its connection is closed for a new one
-/// only if all other connections are handling requests, too.
-pub(super) async fn whole_request(
+/// Reads the whole request before it is handled. While it is being handled, its connection is
+/// evicted for a new one only if all other connections are handling requests, too.
+pub(super) async fn buffer_request(
     ConnectInfo(origin): ConnectInfo<Origin>,
     request: Request,
     next: Next,

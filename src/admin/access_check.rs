@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use sluice_security::{AccessQuestion, Operation};
+use sluice_security::{AccessQuery, Operation};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -58,13 +58,13 @@ async fn check(
         CheckedOperation::Publish => Operation::Publish,
         CheckedOperation::Subscribe => Operation::Subscribe,
     };
-    let question = AccessQuestion {
+    let query = AccessQuery {
         client_id: &body.client_id,
         username: body.username.as_deref().filter(|name| !name.is_empty()),
         operation,
         topic: &body.topic,
     };
-    let answer = api.security.explain_access(&question).map_err(ApiError::invalid)?;
+    let answer = api.security.explain_access(&query).map_err(ApiError::invalid)?;
     Ok(Json(CheckReply {
         allowed: answer.allowed,
         credential: answer.credential,

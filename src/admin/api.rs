@@ -30,15 +30,15 @@ static LISTS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
 /// The path of the OpenAPI document.
 const OPENAPI_PATH: &str = "/v3/api-docs";
 
-/// Scripts and styles only from this server, and no other site may show the console in a frame. So
-/// HTML in a client id or a payload can do nothing, even if a page showed it by mistake.
+/// Allows scripts and styles only from this server, and forbids framing the console. This makes
+/// HTML in a client ID or payload harmless, even if a page showed it by mistake.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; form-action 'self'; base-uri 'none'; \
     frame-ancestors 'none'";
 
 pub(super) fn router(api: Api) -> Router {
     let (router, mut document) = documented_routes().split_for_parts();
-    complete(&mut document);
+    add_required_fields(&mut document);
     let document: Arc<str> = Arc::from(document.to_json().unwrap_or_default());
     let served = get(document_reply).with_state(document);
     router
@@ -66,7 +66,7 @@ async fn add_security_headers(mut response: Response) -> Response {
 
 /// Adds the parts that OpenAPI requires and the handlers do not define: a description of every
 /// response, and a unique id for every operation.
-fn complete(document: &mut OpenApi) {
+fn add_required_fields(document: &mut OpenApi) {
     for item in document.paths.paths.values_mut() {
         let operations = [&mut item.get, &mut item.post, &mut item.put, &mut item.delete];
         for operation in operations.into_iter().flatten() {
@@ -98,7 +98,7 @@ async fn unknown_path(uri: Uri) -> Response {
 }
 
 fn documented_routes() -> OpenApiRouter<Arc<Api>> {
-    OpenApiRouter::with_openapi(head())
+    OpenApiRouter::with_openapi(base_document())
         .merge(auth::routes())
         .merge(certificates::routes())
         .merge(credentials::routes())
@@ -124,7 +124,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Api>> {
         .merge(backup::routes())
 }
 
-fn head() -> OpenApi {
+fn base_document() -> OpenApi {
     let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).bearer_format("JWT").build();
     let mut components = Components::new();
     components.add_security_scheme("bearer", SecurityScheme::Http(bearer));

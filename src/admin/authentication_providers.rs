@@ -32,10 +32,10 @@ struct ProviderBody {
     #[serde(rename = "type")]
     kind: &'static str,
     enabled: bool,
-    /// Whether the settings of this node enable it. They have no effect after a selection.
+    /// Whether the settings of this node enable it. A selection made at run time overrides them.
     #[serde(rename = "enabledBySettings")]
     enabled_by_settings: bool,
-    /// The place in the order in which the enabled providers are asked, beginning with 0.
+    /// The zero-based position in the order in which the enabled providers are tried.
     position: u64,
 }
 
@@ -87,7 +87,7 @@ async fn select(
     Ok(StatusCode::OK)
 }
 
-/// Returns to the authentication providers in the settings of each node.
+/// Reverts to the authentication providers in the settings of each node.
 #[utoipa::path(delete, path = "/api/mqtt/auth/providers", tag = "providers",
     responses((status = 200)))]
 async fn reset(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusCode, ApiError> {

@@ -24,7 +24,7 @@ use super::connection::{Origin, RequestGuard};
 use super::error::{ApiError, ErrorBody};
 use crate::cluster_backup::ClusterBackups;
 
-/// How many parts of up to 1 MiB wait for the connection.
+/// How many chunks of up to 1 MiB are buffered for the connection.
 const WAITING_PARTS: usize = 2;
 /// The backup is cancelled if the client reads nothing for this long. Until then, the disk
 /// keeps old data for it.

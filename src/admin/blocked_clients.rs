@@ -143,10 +143,10 @@ async fn block(
 async fn unblock(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(one): QueryParams<BlockParams>,
+    QueryParams(params): QueryParams<BlockParams>,
 ) -> Result<StatusCode, ApiError> {
-    api.security.unblock(one.r#type, &one.value).await?;
-    by.log_change("clients unblocked", &format!("{:?} {}", one.r#type, one.value));
+    api.security.unblock(params.r#type, &params.value).await?;
+    by.log_change("clients unblocked", &format!("{:?} {}", params.r#type, params.value));
     Ok(StatusCode::OK)
 }
 

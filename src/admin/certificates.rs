@@ -37,7 +37,7 @@ struct CertificateBody {
     not_after: u64,
 }
 
-/// Returns the certificates of the TLS listeners of the node that answers.
+/// Returns the certificates of the TLS listeners of the node that handles the request.
 #[utoipa::path(get, path = "/api/certificates", tag = "certificates",
     responses((status = 200, body = CertificatesBody)))]
 async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<CertificatesBody>, ApiError> {

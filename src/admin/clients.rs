@@ -18,7 +18,8 @@ use utoipa_axum::routes;
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
 use super::page::{
-    PageData, PageLink, Pager, ScanLink, ScanPage, SortKey, TextSearch, contains, entry_name, lists,
+    PageData, PageLink, Pager, ScanLink, ScanPage, SortKey, TextSearch, contains, entry_name,
+    is_listed,
 };
 use super::shares::{self, GroupBody};
 use super::{Api, blocking};
@@ -105,7 +106,7 @@ struct SessionFilters {
     connected_status_list: Option<String>,
     /// `DEVICE` or `APPLICATION`.
     client_type_list: Option<String>,
-    /// A part of the IP address of connected clients.
+    /// A substring of the IP address of connected clients.
     client_ip_address: Option<String>,
 }
 
@@ -113,8 +114,8 @@ impl SessionFilters {
     fn matches(&self, view: &SessionView) -> bool {
         let address = view.address.as_deref().unwrap_or_default();
         contains(view.client_id.as_str(), self.client_id.as_deref())
-            && lists(self.connected_status_list.as_deref(), state(view.connected))
-            && lists(self.client_type_list.as_deref(), view.client_type.name())
+            && is_listed(self.connected_status_list.as_deref(), state(view.connected))
+            && is_listed(self.client_type_list.as_deref(), view.client_type.name())
             && contains(address, self.client_ip_address.as_deref())
     }
 }
@@ -317,7 +318,7 @@ async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<SessionTo
     Ok(Json(SessionTotals { connected_count, disconnected_count, total_count }))
 }
 
-fn number(session_id: Option<&String>) -> Result<Option<u64>, ApiError> {
+fn parse_session_id(session_id: Option<&String>) -> Result<Option<u64>, ApiError> {
     let parse = |text: &String| text.parse::<u64>().map_err(|_| ApiError::not_found("session"));
     session_id.map(parse).transpose()
 }
@@ -336,12 +337,12 @@ fn session_error(error: SessionError, what: &str) -> ApiError {
 async fn disconnect(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(one): QueryParams<SessionParams>,
+    QueryParams(params): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
-    let session_id = number(one.session_id.as_ref())?;
-    let disconnected = api.sessions.disconnect(&one.client_id, session_id).await;
+    let session_id = parse_session_id(params.session_id.as_ref())?;
+    let disconnected = api.sessions.disconnect(&params.client_id, session_id).await;
     disconnected.map_err(|error| session_error(error, "connection"))?;
-    by.log_change("client disconnected", &one.client_id);
+    by.log_change("client disconnected", &params.client_id);
     Ok(StatusCode::OK)
 }
 
@@ -353,12 +354,12 @@ async fn disconnect(
 async fn remove(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(one): QueryParams<SessionParams>,
+    QueryParams(params): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
-    let session_id = number(one.session_id.as_ref())?;
-    let removed = api.sessions.remove(&one.client_id, session_id).await;
+    let session_id = parse_session_id(params.session_id.as_ref())?;
+    let removed = api.sessions.remove(&params.client_id, session_id).await;
     removed.map_err(|error| session_error(error, "session"))?;
-    by.log_change("session removed", &one.client_id);
+    by.log_change("session removed", &params.client_id);
     Ok(StatusCode::OK)
 }
 

@@ -103,8 +103,8 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// The number of complete requests that are being handled, and when it changed. A response without
-/// an end counts until the client closes it.
+/// The number of complete requests that are being handled, and when it changed. A streaming
+/// response counts until the client closes it.
 pub(super) struct Activity(Mutex<(u32, Instant)>);
 
 impl Default for Activity {

@@ -24,7 +24,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct ImportBody {
-    /// CSV with one credential in each line, and at most 1000 lines. Fields can be quoted. Spaces
+    /// CSV with one credential per line, and at most 1000 lines. Fields can be quoted. Spaces
     /// around fields without quotation marks are ignored.
     file: String,
     mapping: Mapping,
@@ -92,11 +92,11 @@ struct ImportResult {
 
 /// Creates or changes credentials of type MQTT_BASIC. The name identifies a credential; without a
 /// name, it consists of the user name and the client ID. If several lines have the same name, the
-/// last one counts. Empty fields do not change existing values, except for regular expressions,
+/// last one wins. Empty fields do not change existing values, except for regular expressions,
 /// where they allow all topics. If a line is invalid, nothing is imported.
 ///
-/// Each password takes some milliseconds, so do not send more than 100 at once. `sluice ctl
-/// credentials import` splits large files.
+/// Each password takes several milliseconds to hash, so do not send more than 100 at once.
+/// `sluice ctl credentials import` splits large files.
 #[utoipa::path(post, path = "/api/mqtt/client/credentials/bulk_import", tag = "credentials",
     request_body = ImportBody,
     responses((status = 200, body = ImportResult), (status = 400, body = ErrorBody)))]

@@ -20,7 +20,7 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey, contains, lists};
+use super::page::{PageData, PageLink, Pager, SortKey, contains, is_listed};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -297,8 +297,8 @@ impl Filters {
         contains(&credential.name, self.name.as_deref())
             && contains(client_id.unwrap_or_default(), self.client_id.as_deref())
             && contains(username.unwrap_or_default(), self.username.as_deref())
-            && lists(self.client_type_list.as_deref(), credential.client_type.name())
-            && lists(self.credentials_type_list.as_deref(), credentials_type)
+            && is_listed(self.client_type_list.as_deref(), credential.client_type.name())
+            && is_listed(self.credentials_type_list.as_deref(), credentials_type)
     }
 }
 

@@ -37,11 +37,11 @@ pub(super) struct DroppedQuery {
     sort_order: Option<String>,
     /// The reason as in the metric (MET-3). Case-insensitive.
     reason: Option<String>,
-    /// A part of the client id.
+    /// A substring of the client id.
     client_id: Option<String>,
-    /// A part of the topic.
+    /// A substring of the topic.
     topic: Option<String>,
-    /// `clientId` and `topic` are complete values, not parts.
+    /// `clientId` and `topic` must match exactly, not as substrings.
     #[param(required = false)]
     exact: bool,
     direction: Option<String>,

@@ -1,4 +1,4 @@
-//! What happened to clients, and what administrators changed.
+//! The client event history and the audit log.
 
 use std::sync::Arc;
 

@@ -25,7 +25,7 @@ use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageLink, Pager, SortKey};
 
-/// The beginning of a payload that a list of dead letters contains.
+/// Payloads in the list of dead letters are truncated to this size.
 const SHOWN_PAYLOAD_BYTES: usize = 4 << 10;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -118,7 +118,7 @@ struct StatusBody {
     state: &'static str,
     /// Why the last request failed, or why the integration cannot run.
     error: Option<String>,
-    /// When the request is repeated, in milliseconds since 1970-01-01 UTC.
+    /// When the request will be retried, in milliseconds since 1970-01-01 UTC.
     next_attempt: Option<u64>,
     /// Messages that the target has accepted since the node started.
     sent: u64,
@@ -126,11 +126,11 @@ struct StatusBody {
     skipped: u64,
     /// Messages that the target has rejected.
     rejected: u64,
-    /// Requests that were repeated.
+    /// Requests that were retried.
     retries: u64,
     /// Messages that were dropped before they were sent, because of the limits in `retention`.
     lost: u64,
-    /// Messages that wait.
+    /// Messages waiting to be sent.
     lag_messages: u64,
     /// The age of the oldest of them, in milliseconds.
     lag_ms: u64,
@@ -162,12 +162,12 @@ impl From<StatusView> for StatusBody {
     }
 }
 
-/// Where to start again.
+/// The point in time to rewind to.
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RewindBody {
     /// In milliseconds since 1970-01-01 UTC. All messages that were received since then are sent
-    /// again, as far as they are stored.
+    /// again, if they are still stored.
     since: u64,
 }
 
@@ -237,7 +237,7 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     }
 }
 
-/// The same without the parts that can contain secrets, unless the account may change them.
+/// Like [`view`], but omits the parts that can contain secrets, unless the account may change them.
 fn view_for(by: &Viewer, api: &Api, mut integration: Integration) -> IntegrationView {
     if by.0.role != Role::Viewer {
         return view(api, integration);
@@ -250,7 +250,7 @@ fn view_for(by: &Viewer, api: &Api, mut integration: Integration) -> Integration
     shown
 }
 
-/// Cuts an error after the HTTP status code. The body of a response can repeat secrets of the
+/// Truncates an error after the HTTP status code. The response body can echo secrets from the
 /// request.
 pub(super) fn without_response_body(error: &str) -> &str {
     let Some(start) = error.find("responded with status ") else { return error };
@@ -277,7 +277,7 @@ async fn save(
     Ok(Json(view(&api, saved)))
 }
 
-/// Lists integrations with what they do at the moment.
+/// Lists integrations with their current status.
 #[utoipa::path(get, path = "/api/integrations", tag = "integrations", params(PageLink),
     responses((status = 200, body = PageData<IntegrationView>), (status = 400, body = ErrorBody)))]
 async fn list(
@@ -335,7 +335,7 @@ async fn show(
     Ok(Json(view_for(&by, &api, found)))
 }
 
-/// Starts an integration again, without waiting for its next attempt.
+/// Restarts an integration, without waiting for its next attempt.
 #[utoipa::path(post, path = "/api/integration/{id}", tag = "integrations",
     params(("id" = String, Path)),
     responses((status = 200), (status = 404, body = ErrorBody)))]
@@ -394,7 +394,7 @@ async fn pause(
     Ok(StatusCode::OK)
 }
 
-/// Resumes a paused integration, beginning with the messages that have waited.
+/// Resumes a paused integration, beginning with its backlog.
 #[utoipa::path(post, path = "/api/integration/{id}/resume", tag = "integrations",
     params(("id" = String, Path)),
     responses((status = 200), (status = 404, body = ErrorBody)))]
@@ -408,7 +408,7 @@ async fn resume(
     Ok(StatusCode::OK)
 }
 
-/// Sends all messages again that were received since a point in time.
+/// Resends all messages that were received since a point in time.
 #[utoipa::path(post, path = "/api/integration/{id}/rewind", tag = "integrations",
     params(("id" = String, Path)),
     request_body = RewindBody, responses((status = 200), (status = 404, body = ErrorBody)))]

@@ -1,4 +1,4 @@
-//! Publishes messages of administrators, and shows messages while they are routed.
+//! Publishes messages on behalf of administrators, and streams messages as they are routed.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use super::error::{ApiError, ErrorBody};
 
 /// Live messages per second. Further ones are only counted.
 const LIVE_PER_SECOND: u32 = 50;
-/// The beginning of a payload that a live message contains.
+/// Payloads of live messages are truncated to this size.
 const LIVE_PAYLOAD_BYTES: usize = 16 << 10;
 /// The reason code `No matching subscribers`.
 const NO_SUBSCRIBERS: u8 = 0x10;
@@ -95,7 +95,7 @@ struct PublishReply {
     reason_code: u8,
 }
 
-/// Publishes a message. It is stored when the response arrives.
+/// Publishes a message. The response is sent once the message is stored.
 #[utoipa::path(post, path = "/api/mqtt/publish", tag = "messages", request_body = PublishBody,
     responses((status = 200, body = PublishReply),
         (status = 202, description = "no client has a matching subscription", body = PublishReply),
@@ -238,7 +238,7 @@ impl Live {
         }
         if Instant::now() >= self.end {
             (self.end, self.left) = (Instant::now() + Duration::from_secs(1), LIVE_PER_SECOND);
-            // Only once a second: while a topic is fast, there are always new ones.
+            // Report only once a second: on a busy topic, messages are skipped continuously.
             let skipped = self.messages.take_skipped();
             if skipped > 0 {
                 return Some(event("skipped", &json!({ "count": skipped })));

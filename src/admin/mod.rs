@@ -168,7 +168,7 @@ impl Admin {
             router = router.merge(api::router(api));
         }
         let router = router
-            .layer(middleware::from_fn(access::whole_request))
+            .layer(middleware::from_fn(access::buffer_request))
             .layer(DefaultBodyLimit::max(limits::ADMIN_BODY_BYTES));
         Ok(Admin { listener, encryption, router })
     }

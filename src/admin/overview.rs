@@ -46,7 +46,7 @@ struct OverviewBody {
     problems: Vec<ProblemBody>,
     /// `embedded` or `cluster`.
     storage: &'static str,
-    /// All nodes, beginning with the one that has answered.
+    /// All nodes, beginning with the one that handled the request.
     #[schema(value_type = Vec<Object>)]
     nodes: Vec<NodeReport>,
     /// The node that also writes the table topics and deletes old records. In all other respects,
@@ -76,7 +76,7 @@ struct TotalsBody {
     dropped_per_second: f64,
 }
 
-/// Returns the state of all nodes, and their load together. It is updated every five seconds.
+/// Returns the state of all nodes, and their combined load. It is updated every five seconds.
 #[utoipa::path(get, path = "/api/overview", tag = "monitoring",
     responses((status = 200, body = OverviewBody)))]
 async fn overview(State(api): State<Arc<Api>>, _: Viewer) -> Json<OverviewBody> {
@@ -93,7 +93,7 @@ async fn live(
     viewer: StreamViewer,
     ConnectInfo(origin): ConnectInfo<Origin>,
 ) -> Response {
-    // Without the request, the connection would be closed as idle.
+    // Without the request guard, the connection would be closed as idle.
     let start = (Arc::clone(&api), origin.start_request(), Instant::now());
     let events = unfold(start, |(api, request, due)| async move {
         sleep_until(due).await;

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 use sluice_limits::{PAGE_ENTRIES, PAGED_ENTRIES_MAX};
 use sluice_server::listing::Ranking;
-pub(super) use sluice_server::listing::{SortKey, TextSearch, contains, entry_name, lists};
+pub(super) use sluice_server::listing::{SortKey, TextSearch, contains, entry_name, is_listed};
 use utoipa::{IntoParams, ToSchema};
 
 use super::error::ApiError;
@@ -83,7 +83,7 @@ impl ScanLink {
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ScanPage<T> {
-    /// Can be empty although more entries follow.
+    /// Can be empty even if more entries follow.
     pub(super) data: Vec<T>,
     /// Null at the end of the list.
     pub(super) next_cursor: Option<String>,

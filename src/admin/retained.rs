@@ -178,14 +178,14 @@ async fn scan(
 async fn delete(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(one): QueryParams<TopicParams>,
+    QueryParams(params): QueryParams<TopicParams>,
 ) -> Result<StatusCode, ApiError> {
-    if api.sessions.retained(&one.topic_name).is_none() {
+    if api.sessions.retained(&params.topic_name).is_none() {
         return Err(ApiError::not_found("retained message"));
     }
-    if !api.sessions.delete_retained(&one.topic_name).await {
+    if !api.sessions.delete_retained(&params.topic_name).await {
         return Err(ApiError::storage());
     }
-    by.log_change("retained message deleted", &one.topic_name);
+    by.log_change("retained message deleted", &params.topic_name);
     Ok(StatusCode::OK)
 }

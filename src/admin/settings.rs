@@ -37,7 +37,7 @@ struct SettingBody {
     description: String,
 }
 
-/// Returns all settings of the node that answers, with the sources of their values.
+/// Returns all settings of the node that handles the request, with the sources of their values.
 #[utoipa::path(get, path = "/api/settings", tag = "settings",
     responses((status = 200, body = SettingsBody)))]
 async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<SettingsBody> {

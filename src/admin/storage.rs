@@ -37,7 +37,7 @@ struct StorageBody {
 }
 
 /// Returns the size of the data folder, and the free space on its disk. In a cluster, returns the
-/// memory of all Redis masters together; the disks of Kafka are not included.
+/// combined memory of all Redis masters; Kafka's disk usage is not included.
 #[utoipa::path(get, path = "/api/storage", tag = "monitoring",
     responses((status = 200, body = StorageBody), (status = 503, body = ErrorBody)))]
 async fn storage_use(

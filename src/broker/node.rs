@@ -1,4 +1,4 @@
-//! A node without storage engine and listeners. The broker runs it, and so does the simulation.
+//! A node without its storage engine and listeners. The broker runs it, and so does the simulation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Loads the stored data. Blocks.
+    /// Loads the stored data. This function blocks.
     pub fn load(config: &Config, stores: &Stores) -> Result<LoadedNode, BoxError> {
         let (committed, consumer) = stores.log.consumer(0);
         let dispatcher = dispatcher(config, stores, &committed)?;
@@ -97,7 +97,7 @@ impl Node {
         &self.limits
     }
 
-    /// Disconnects the clients in steps, so that they connect to other nodes.
+    /// Disconnects the clients gradually, so that they connect to other nodes.
     pub async fn move_clients(&self, per_second: usize) {
         self.sessions.move_clients(per_second).await;
     }

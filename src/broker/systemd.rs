@@ -35,7 +35,7 @@ pub(super) fn watchdog_interval() -> Option<Duration> {
     number("WATCHDOG_USEC").filter(|_| !is_other).map(|us| Duration::from_micros(us / 2))
 }
 
-/// Notifies systemd as long as the runtime, which serves the clients, works.
+/// Notifies systemd as long as the runtime that serves clients is responsive.
 pub(super) async fn run_watchdog(interval: Duration) {
     loop {
         notify(WATCHDOG);

@@ -44,7 +44,7 @@ pub struct ClusterBackups {
     pub tables: Arc<dyn TableStore>,
     pub peers: Arc<Peers>,
     pub backlogs: Arc<GroupBacklogs>,
-    /// Every commit waits this long for the replicas of Redis.
+    /// Every commit waits this long for the Redis replicas.
     pub replica_lag: Duration,
 }
 
@@ -79,7 +79,7 @@ impl ClusterBackups {
         let mut queued_below = self.wait_until_queued()?;
         let backlogs = self.backlogs.queues();
         if !backlogs.is_empty() {
-            backlogs.chunks(PARALLEL_QUEUES).try_for_each(|some| self.write_queues(out, some))?;
+            backlogs.chunks(PARALLEL_QUEUES).try_for_each(|chunk| self.write_queues(out, chunk))?;
             // Messages that have left a backlog must have arrived in the queues of the members.
             queued_below = self.wait_until_queued()?;
         }
@@ -89,8 +89,8 @@ impl ClusterBackups {
         for table in TABLES {
             self.write_table(out, table, |_, _| Ok(true))?;
         }
-        for some in Vec::from_iter(sessions.into_values()).chunks(PARALLEL_QUEUES) {
-            self.write_queues(out, some)?;
+        for chunk in Vec::from_iter(sessions.into_values()).chunks(PARALLEL_QUEUES) {
+            self.write_queues(out, chunk)?;
             write_returned(out, returned, &groups)?;
         }
         let end = self.export.log_end()?;
@@ -161,7 +161,8 @@ impl ClusterBackups {
         let mut sessions = SessionQueues::new();
         self.write_table(out, Table::Sessions, |key, value| {
             let session = OfflineSession::from_row(value)?;
-            // An earlier release of `sluice import` has numbered sessions beyond the log.
+            // An earlier release of `sluice import` assigned incarnations beyond the end of the
+            // log.
             let is_new = (below..self.export.read_to()).contains(&session.incarnation);
             if is_new || session.expiry_s == Some(0) {
                 return Ok(false);

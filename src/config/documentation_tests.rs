@@ -48,7 +48,7 @@ const GROUPS: [(&str, &[Section]); 6] = [
     (
         "Security",
         &[
-            ("Authentication of clients", &["security"]),
+            ("Client authentication", &["security"]),
             ("JSON Web Tokens", &["security.mqtt.jwt"]),
             ("HTTP authentication service", &["security.mqtt.http"]),
             ("Administrators", &["security.admin", "security.jwt"]),

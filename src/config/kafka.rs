@@ -5,14 +5,10 @@ use sluice_storage_cluster::{KafkaConfig, TopicConfig, Topics};
 
 pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
     KafkaConfig {
-        servers: r.read(
-            "queue.kafka.bootstrap.servers",
-            "host:port, several with commas",
-            |text| {
-                let are_servers = items(text).all(|server| host_and_port(server).is_some());
-                (!text.is_empty() && are_servers).then(|| text.to_owned())
-            },
-        ),
+        servers: r.read("queue.kafka.bootstrap.servers", "host:port,host:port,…", |text| {
+            let are_servers = items(text).all(|server| host_and_port(server).is_some());
+            (!text.is_empty() && are_servers).then(|| text.to_owned())
+        }),
         prefix: name(r, "queue.kafka.kafka-prefix"),
         common: r.pairs("queue.kafka.default.config"),
         consumer: r.pairs("queue.kafka.default.consumer.config"),
@@ -50,7 +46,7 @@ fn topic(r: &mut Reader<'_>, section: &str) -> TopicConfig {
     }
 }
 
-/// The name of a topic, or the beginning of one.
+/// A topic name or prefix.
 fn name(r: &mut Reader<'_>, key: &str) -> String {
     r.read(key, "letters, digits, dot, _ and -", |text| {
         let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');

@@ -277,7 +277,7 @@ fn check(r: &mut Reader<'_>, config: &Config) {
         );
     }
     if config.storage.profile == Profile::Cluster
-        && let Some((name, value)) = config.storage.kafka.lacking_openssl()
+        && let Some((name, value)) = config.storage.kafka.setting_needing_openssl()
     {
         r.errors.push(format!(
             "the Kafka setting {name}:{value} needs OpenSSL, which this program was built without: \

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sluice_settings::{Reader, host_and_port, items};
 use sluice_storage_cluster::{RedisAddress, RedisKind, RedisSettings, RedisTls, Secret};
 
-/// The caller adds the limits of queues, which are other settings.
+/// The caller adds the queue limits, which come from other sections.
 pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
     let defaults = RedisSettings::default();
     let client_name = r.text("redis.standalone.clientName").map(str::to_owned);

@@ -52,5 +52,5 @@ fn key_bytes(text: &str, prefix: &[u8]) -> Result<[u8; 32], PlanError> {
     let bytes =
         STANDARD.decode(base64).map_err(|error| PlanError::InvalidKey(error.to_string()))?;
     let key = bytes.strip_prefix(prefix).unwrap_or(&bytes);
-    key.try_into().map_err(|_| PlanError::InvalidKey("it does not have 32 bytes".into()))
+    key.try_into().map_err(|_| PlanError::InvalidKey("expected 32 bytes".into()))
 }

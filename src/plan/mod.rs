@@ -32,7 +32,7 @@ pub enum PlanError {
     #[error("cannot read {0}")]
     Unreadable(String),
     #[error(
-        "this program supports no plans, because it was built without a public key \
+        "this binary does not support plans, because it was built without a public key \
          (SLUICE_PLAN_PUBLIC_KEY)"
     )]
     NoPublicKey,

@@ -317,7 +317,7 @@ fn all_sessions_and_retained_messages_can_be_scanned() {
     operator.get("/api/retained-msg/scan?cursor=%2B").refused(400);
 }
 
-/// Returns a field of all entries.
+/// Follows the cursor through all pages, and returns `field` of each entry.
 fn scan(operator: &Operator, path: &str, field: &str) -> Vec<String> {
     let (mut found, mut cursor) = (Vec::new(), String::new());
     loop {
@@ -410,7 +410,7 @@ fn the_rest_api_supports_https_and_certificate_reload() {
     let health = health_command(&authority, https, "server.pem");
     assert!(health.status.success(), "{health:?}");
     let health = health_command(&authority, https, "ca.pem");
-    assert!(!health.status.success(), "the server has another certificate");
+    assert!(!health.status.success(), "the server has a different certificate");
     let login = json!({ "username": "admin", "password": PASSWORD }).to_string();
     let (status, body) = ask(&authority, "POST", "/api/auth/login", "", &login).unwrap();
     let body: Value = serde_json::from_str(&body).unwrap();

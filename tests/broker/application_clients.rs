@@ -1,5 +1,5 @@
-//! APPLICATION clients (APP-1 to APP-3): their persistent sessions have separate queues, which only
-//! the retention settings limit.
+//! APPLICATION clients (APP-1 to APP-3): their persistent sessions have separate queues that are
+//! limited only by the retention settings.
 
 use std::time::Duration;
 
@@ -71,8 +71,8 @@ fn lag(operator: &Operator, id: &str) -> u64 {
     session["lag"].as_u64().expect("a lag")
 }
 
-/// Waits until the broker has routed everything that was published before. It routes messages in
-/// order, so another client then receives a last message.
+/// Waits until the broker has routed everything published so far. Messages are routed in order, so
+/// it is enough to wait for a marker message.
 fn wait_until_routed(broker: &Broker, publisher: &mut Client) {
     let mut subscriber = Client::connect(broker, &Connect::v5("marker").user("dev"));
     subscriber.subscribe("marker", 1);
@@ -123,7 +123,7 @@ fn application_clients_receive_all_missed_messages() {
 }
 
 /// APP-2: after a reconnect, a restart or a crash, unacknowledged messages are sent
-/// again with DUP and the same packet ID. The following messages come without a gap.
+/// again with DUP and the same packet ID. Later messages follow without a gap.
 #[test]
 fn only_unacknowledged_messages_are_sent_again() {
     let (mut broker, _) = start_broker(operator::start_basic());
@@ -184,8 +184,8 @@ fn only_unacknowledged_messages_are_sent_again() {
     assert!(unacknowledged.all(|number| rest.contains(&number)), "{rest:?}");
 }
 
-/// APP-2, MQTT-4.3.3: after a crash, the broker continues each QoS 2 exchange where it was. After
-/// PUBREC it sends only PUBREL.
+/// APP-2, MQTT-4.3.3: after a crash, the broker resumes each QoS 2 exchange where it left off.
+/// After PUBREC it sends only PUBREL.
 #[test]
 fn qos_2_exchanges_continue_after_a_crash() {
     let (mut broker, _) = start_broker(operator::start_basic());
@@ -236,7 +236,7 @@ fn a_client_that_does_not_read_delays_no_others() {
 #[test]
 fn retention_drops_and_counts_the_oldest_messages() {
     if !crate::services().is_empty() {
-        // Kafka removes whole segments, and not at once.
+        // Kafka removes only whole segments, and does so lazily.
         return;
     }
     let name = "TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES";
@@ -326,7 +326,7 @@ fn no_message_is_lost_when_the_client_type_changes() {
 }
 
 /// QTA-5: above the limit, new persistent APPLICATION clients are rejected with 0x97 (v3: 3).
-/// Known clients and other kinds of clients are not. Removing a session allows another one.
+/// Known clients and other kinds of clients are not. Removing a session frees its slot.
 #[test]
 fn the_number_of_application_clients_is_limited() {
     let start = operator::start_basic().env("MQTT_APPLICATION_CLIENTS_LIMIT", 2);

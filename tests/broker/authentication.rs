@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use crate::operator::{self, Operator};
 use crate::support::{Broker, Client, Connect, Level, Packet, Start, prop, wire};
 
-/// Expects that the broker answers a CONNECT with this code and closes the connection.
+/// Expects the broker to answer CONNECT with `code` and close the connection.
 #[track_caller]
 pub(crate) fn refused(broker: &Broker, connect: &Connect, code: u8) {
     let mut client = Client::open(broker, connect.level);
@@ -103,20 +103,20 @@ fn deleting_a_credential_disconnects_its_clients() {
     let first = operator.credential("first", &json!({ "userName": "a", "password": "p" }));
     let second = operator.credential("second", &json!({ "userName": "b", "password": "p" }));
     let connect = |level, id, user| Connect::new(level, id).user(user).password("p");
-    let mut of_first = Client::connect(&broker, &connect(Level::V5, "1", "a"));
-    let mut v3_of_first = Client::connect(&broker, &connect(Level::V311, "2", "a"));
-    let mut of_second = Client::connect(&broker, &connect(Level::V5, "3", "b"));
+    let mut first_client = Client::connect(&broker, &connect(Level::V5, "1", "a"));
+    let mut first_v3_client = Client::connect(&broker, &connect(Level::V311, "2", "a"));
+    let mut second_client = Client::connect(&broker, &connect(Level::V5, "3", "b"));
     operator.delete(&format!("/api/mqtt/client/credentials/{first}")).ok();
-    of_first.expect_refusal(&[0x87]);
-    v3_of_first.expect_refusal(&[]);
-    of_second.ping();
+    first_client.expect_refusal(&[0x87]);
+    first_v3_client.expect_refusal(&[]);
+    second_client.ping();
     operator.change(&second, "another name", &json!({ "userName": "b" }));
-    of_second.ping();
+    second_client.ping();
     operator.change(&second, "another name", &json!({ "userName": "b", "password": "q" }));
-    of_second.expect_refusal(&[0x87]);
+    second_client.expect_refusal(&[0x87]);
 }
 
-/// Changes of the file apply after a restart. An invalid file aborts startup.
+/// Changes to the file apply after a restart. An invalid file aborts startup.
 #[test]
 fn the_credentials_file_is_loaded_at_each_start() {
     let folder = tempfile::TempDir::new().unwrap();
@@ -154,7 +154,7 @@ fn the_credentials_file_is_loaded_at_each_start() {
     assert!(!log.contains("secret-"), "no password in the log: {log}");
 }
 
-/// A request with the body of TBMQ's console. Fields can be quoted.
+/// The request body that TBMQ's console sends for a CSV import. Fields can be quoted.
 fn csv(file: &str, columns: &[&str]) -> Value {
     let columns: Vec<Value> = columns.iter().map(|column| json!({ "type": column })).collect();
     json!({ "file": file, "mapping": {
@@ -194,7 +194,7 @@ fn credentials_can_be_imported() {
     let mut check = csv(file, &columns);
     check["checkOnly"] = json!(true);
     assert_eq!(counts(&operator.post(PATH, &check).ok()), [2, 0, 0, 0]);
-    assert_eq!(counts(&import(file, &columns)), [2, 0, 0, 0], "the last line of b counts");
+    assert_eq!(counts(&import(file, &columns)), [2, 0, 0, 0], "the last line for b wins");
     let connect = |user, password| Connect::v5(user).user(user).password(password);
     let mut a = Client::connect(&broker, &connect("a", "p"));
     assert_eq!(a.publish("m/a/t", "m", 1), 0);
@@ -281,8 +281,8 @@ fn own_address() -> Option<std::net::IpAddr> {
     Some(socket.local_addr().ok()?.ip()).filter(|address| !address.is_loopback())
 }
 
-/// By default, the broker accepts anonymous clients of this machine, rejects others, and logs which
-/// setting changes this.
+/// By default, the broker accepts anonymous clients from this machine, rejects others, and logs
+/// which setting changes this.
 #[test]
 fn anonymous_access_is_limited_to_local_clients_by_default() {
     let everywhere = || Start::new().env("LISTENER_TCP_BIND_ADDRESS", "0.0.0.0");
@@ -318,7 +318,7 @@ fn clients_with_wrong_credentials_are_never_anonymous() {
 }
 
 /// SEC-2: if a credential exists for a client ID, its password is required and its rules apply,
-/// although anonymous access is enabled.
+/// even if anonymous access is enabled.
 #[test]
 fn client_id_credentials_take_precedence_over_anonymous_access() {
     let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
@@ -338,7 +338,7 @@ fn client_id_credentials_take_precedence_over_anonymous_access() {
 // --- blocked clients
 
 /// A client can be blocked by ID, user name, address or regular expression. Blocks apply to
-/// connected clients, and stay after a crash, until they are deleted or expire.
+/// connected clients, and persist across crashes until they are deleted or expire.
 #[test]
 fn blocked_clients_are_rejected_and_disconnected() {
     let mut broker = operator::start_basic().start();

@@ -160,8 +160,8 @@ fn paused_connections_are_always_read_again() {
 }
 
 /// IN-5, OUT-4, INV-10: the broker stops reading from a client that does not read its
-/// responses, and does not count this time for the keep alive. When the client has read them, it
-/// continues.
+/// responses, and does not count that time against the keep alive. It resumes once the client has
+/// read them.
 #[test]
 fn the_keep_alive_timer_stops_while_a_connection_is_paused() {
     let broker = low_watermarks().start();
@@ -205,8 +205,8 @@ fn a_paused_client_that_disconnects_is_noticed() {
 }
 
 /// OUT-1, OUT-2, OUT-3, MET-1: above the high watermark, the broker drops and counts messages of
-/// QoS 0 and those for non-persistent subscribers that may not wait in memory. The gauge counts
-/// unwritable connections until they recover or close. Other subscribers are not affected.
+/// QoS 0 and those for non-persistent subscribers if buffering in memory is disabled. The gauge
+/// counts unwritable connections until they recover or close. Other subscribers are not affected.
 #[test]
 fn messages_for_unwritable_connections_are_dropped_and_counted() {
     const MESSAGES: usize = 200;
@@ -278,7 +278,7 @@ fn slow_subscribers_use_limited_memory() {
 }
 
 /// DEV-1, DEV-2, invariants 2 and 4: a slow persistent subscriber receives every message once and
-/// in order, although the broker crashes in between.
+/// in order, even if the broker crashes in between.
 #[test]
 fn slow_persistent_subscribers_receive_everything() {
     const MESSAGES: usize = 400;

@@ -1,5 +1,5 @@
-//! `sluice backup` and `sluice restore`: a backup that was made under load contains everything that
-//! the sessions were owed.
+//! `sluice backup` and `sluice restore`: a backup that was made under load contains every message
+//! that was queued for a session.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -72,8 +72,8 @@ fn publish_group(publisher: &mut Client, session: usize, from: usize) {
     publisher.acknowledged_all(AckKind::Puback, 1..=GROUP as u16);
 }
 
-/// Takes the messages of a session up to the one with the payload `end`. They must be complete and
-/// in order. Returns their number.
+/// Receives the messages of a session up to the one with the payload `end`. They must be complete
+/// and in order. Returns the count.
 fn take_all(broker: &Broker, number: usize) -> usize {
     let mut client = Client::connect(broker, &session(number));
     assert!(client.session_present, "session {number} is missing");
@@ -88,10 +88,10 @@ fn take_all(broker: &Broker, number: usize) -> usize {
     unreachable!("the range has no end")
 }
 
-/// STO-13: the restored broker has everything that was acknowledged before the backup began, and of the
-/// later messages only the first ones. The original broker continues meanwhile.
+/// STO-13: the restored broker has everything that was acknowledged before the backup began, plus a
+/// prefix of the later messages. The original broker keeps running throughout.
 #[test]
-fn a_backup_under_load_contains_what_every_session_is_owed() {
+fn a_backup_under_load_contains_all_queued_messages() {
     let total = messages();
     let start = operator::start_basic()
         .env("SECURITY_ALLOW_ANONYMOUS", "true")
@@ -127,18 +127,19 @@ fn a_backup_under_load_contains_what_every_session_is_owed() {
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("backup");
     let is_complete = AtomicBool::new(false);
-    let owed = std::thread::scope(|scope| {
+    let queued_before = std::thread::scope(|scope| {
         let load = scope.spawn(|| {
             while !is_complete.load(Ordering::Relaxed) {
                 publish_to_all();
             }
         });
-        let owed: Vec<usize> = published.iter().map(|one| one.load(Ordering::Relaxed)).collect();
+        let queued_before: Vec<usize> =
+            published.iter().map(|one| one.load(Ordering::Relaxed)).collect();
         let made = back_up(&broker, &file);
         is_complete.store(true, Ordering::Relaxed);
         load.join().unwrap();
         succeeds(&made);
-        owed
+        queued_before
     });
 
     let data = folder.path().join("data");
@@ -149,7 +150,7 @@ fn a_backup_under_load_contains_what_every_session_is_owed() {
         publisher.publish(format!("device/{number}"), "end", 1);
         let received = take_all(&restored, number);
         let published = published[number].load(Ordering::Relaxed);
-        let expected = owed[number]..=published;
+        let expected = queued_before[number]..=published;
         assert!(expected.contains(&received), "session {number}: {received} of {expected:?}");
     }
     publisher.subscribe("retained", 1);
@@ -165,7 +166,8 @@ fn a_backup_under_load_contains_what_every_session_is_owed() {
     assert_eq!(take_all(&broker, 0), published[0].load(Ordering::Relaxed));
 }
 
-/// Incomplete and damaged backups are refused, and existing data is replaced only if this is wanted.
+/// Incomplete and damaged backups are refused, and existing data is replaced only with
+/// `--overwrite`.
 #[test]
 fn an_unusable_backup_changes_nothing() {
     let mut broker = operator::start().start();
@@ -202,7 +204,7 @@ fn an_unusable_backup_changes_nothing() {
             bytes[complete.len() / 2] ^= 1;
             bytes
         }),
-        ("not a backup", b"something else".to_vec()),
+        ("not a Sluice backup", b"something else".to_vec()),
         ("newer", {
             let mut bytes = complete.clone();
             bytes[8] = 3;
@@ -224,8 +226,8 @@ fn an_unusable_backup_changes_nothing() {
     assert_eq!(take_all(&broker, 0), 1);
 }
 
-/// INV-4: a client that starts a backup and does not receive it affects neither publishers nor the
-/// shutdown. There is only one backup at a time.
+/// INV-4: a client that starts a backup and then stops reading it affects neither publishers nor
+/// the shutdown. There is only one backup at a time.
 #[test]
 fn a_stalled_backup_affects_no_client() {
     let start = operator::start().allow_log("backup failed").allow_log("did not finish in time");
@@ -234,7 +236,7 @@ fn a_stalled_backup_affects_no_client() {
     client.subscribe("device/0", 1);
     client.disconnect();
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
-    // More than the buffers of the connection can take.
+    // Enough data to fill the socket buffers.
     let large = "x".repeat(100_000);
     for _ in 0..300 {
         publisher.publish("device/0", &large, 1);

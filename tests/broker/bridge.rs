@@ -18,8 +18,8 @@ fn start_bridge(broker: &Broker, settings: &str) -> Option<Mosquitto> {
     Mosquitto::start(TempDir::new().unwrap(), &bridge)
 }
 
-/// CLI-10: bridges set bit 7 of the protocol level. They try again without it if the broker rejects
-/// it with a CONNACK of their protocol version.
+/// CLI-10: bridges set bit 7 of the protocol level. They retry without that bit if the broker
+/// rejects them with a CONNACK in their protocol version.
 #[test]
 fn the_bridge_bit_is_rejected_with_the_connack_of_its_version() {
     let broker = Broker::start();

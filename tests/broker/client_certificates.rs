@@ -8,8 +8,8 @@ use crate::certificate_authority::{Authority, Certificate};
 use crate::operator::{self, Operator};
 use crate::support::{Broker, Client, Connect, Level, Start, free_port};
 
-/// A broker with client certificates. Drops the broker first, because it watches the files of the
-/// authority.
+/// A broker with client certificates. The broker must be dropped first, because it watches the
+/// authority's files.
 struct TlsBroker {
     broker: Broker,
     authority: Authority,

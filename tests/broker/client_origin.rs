@@ -33,7 +33,7 @@ fn connect_code(
     client.send(&connect.bytes());
     match client.recv() {
         Packet::Connack { code, .. } => code,
-        other => panic!("{other:?} in place of CONNACK"),
+        other => panic!("expected CONNACK, got {other:?}"),
     }
 }
 
@@ -52,7 +52,7 @@ fn upgrade(stream: &mut TcpStream, header: &str) -> String {
     head.split(' ').nth(1).unwrap_or("closed").to_owned()
 }
 
-/// Connects over such a WebSocket, and returns the code in CONNACK.
+/// Sends CONNECT over an upgraded connection, and returns the code in CONNACK.
 fn connack(stream: &mut TcpStream, connect: &Connect) -> u8 {
     let connect = connect.bytes();
     let mut frame = vec![0x82, 0x80 | connect.len() as u8, 0, 0, 0, 0];
@@ -64,8 +64,8 @@ fn connack(stream: &mut TcpStream, connect: &Connect) -> u8 {
     connack[5]
 }
 
-/// On every listener, the address from the PROXY protocol header is in the list of sessions and of
-/// refused clients, and counts for blocked addresses and for the limit of connections per address.
+/// On every listener, the address from the PROXY protocol header appears in the lists of sessions
+/// and refused clients. It is also used for address blocks and the per-address connection limit.
 #[test]
 fn the_address_from_the_proxy_protocol_is_used_everywhere() {
     let start = operator::start_basic()

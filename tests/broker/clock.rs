@@ -10,7 +10,8 @@ use crate::support::{Client, Connect, Start, prop, wire};
 
 const DAY: u32 = 24 * 3600;
 
-/// Replaces a function of the C library. Adds the seconds in the file `CLOCK_OFFSET` to the time.
+/// Overrides `clock_gettime` to shift the wall clock by the number of seconds in the file that
+/// `CLOCK_OFFSET` names.
 const CLOCK_GETTIME: &str = r#"
 #define _GNU_SOURCE
 #include <fcntl.h>

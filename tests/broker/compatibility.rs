@@ -1,4 +1,4 @@
-//! Behaviour that widespread client software relies on: home automation hubs, Sparkplug, Tasmota
+//! Behaviour that popular client software relies on: home automation hubs, Sparkplug, Tasmota
 //! and AWS IoT (CLI).
 
 use std::time::Duration;

@@ -9,8 +9,8 @@ use crate::support::{Client, Connect, prop};
 
 const CLIENT: &str = "sensor-17 <img src=x onerror=alert(1)>";
 
-/// ADM-10: an administrator finds a client, sees why it was disconnected and what its messages wait
-/// for, and disconnects it; publishes a message and sees it arrive; deletes a retained message;
+/// ADM-10: an administrator finds a client, sees why it was disconnected and why its messages are
+/// waiting, and disconnects it; publishes a message and sees it arrive; deletes a retained message;
 /// creates and imports credentials; enables an authentication provider; drains the node. HTML in a
 /// client id is shown as text, and the browser reports no errors.
 #[test]

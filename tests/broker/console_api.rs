@@ -12,13 +12,13 @@ use crate::authentication::refused;
 use crate::operator::{self, Operator, PASSWORD};
 use crate::support::{Client, Connect, Level, TIMEOUT, prop};
 
-/// A field of all entries of a list.
+/// Returns `field` of each entry in a list response.
 fn column<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
     let entries = list["data"].as_array().expect("a list");
     entries.iter().map(|entry| entry[field].as_str().unwrap_or_default()).collect()
 }
 
-/// ADM-1: the history of a client tells why it was refused or disconnected. Events that were shown
+/// ADM-1: the history of a client shows why it was refused or disconnected. Events that were shown
 /// are still there after a crash.
 #[test]
 fn the_history_of_clients_survives_a_crash() {
@@ -220,7 +220,7 @@ fn messages_can_be_published_through_the_rest_api() {
 
 /// ADM-4: a viewer sees no more messages after its account was deleted.
 #[test]
-fn live_messages_end_with_the_account() {
+fn the_live_stream_ends_when_the_account_is_deleted() {
     let broker = operator::start().start();
     let operator = Operator::login(&broker);
     let account = json!({ "username": "v", "password": "p", "role": "VIEWER" });
@@ -236,7 +236,7 @@ fn live_messages_end_with_the_account() {
 
 /// ADM-4: a stream does not extend a login.
 #[test]
-fn live_messages_end_with_the_token() {
+fn the_live_stream_ends_when_the_token_expires() {
     let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
     let mut operator = Operator::login(&broker);
     // The broker's own tokens are valid for at least a minute.
@@ -257,7 +257,7 @@ fn live_messages_end_with_the_token() {
     assert!(stream.join().unwrap());
 }
 
-/// ADM-10: other sites cannot embed a page or use a login, and browsers store no data of the API.
+/// ADM-10: other sites cannot embed a page or use a login, and browsers do not cache API responses.
 #[test]
 fn all_responses_have_security_headers() {
     let broker = operator::start().start();
@@ -320,7 +320,7 @@ fn topics_show_their_subscribers_and_rules() {
     check("PUBLISH", "a/#").refused(400);
 }
 
-/// Lists look up these values for all entries only if they are sorted by them.
+/// The broker looks up these values for every entry only when they are the sort key.
 #[test]
 fn lists_can_be_sorted_by_subscriptions_and_qos() {
     let broker = operator::start().start();
@@ -337,10 +337,10 @@ fn lists_can_be_sorted_by_subscriptions_and_qos() {
     assert_eq!(column(&subscriptions, "topicFilter"), ["z", "x", "y"]);
 }
 
-/// ADM-12: the details of a client show what its messages wait for: its acknowledgements, its
-/// network, or its next connection.
+/// ADM-12: the details of a client show why its messages are waiting: the client has not
+/// acknowledged earlier ones, is reading slowly, or is offline.
 #[test]
-fn the_details_of_a_client_show_what_its_messages_wait_for() {
+fn client_details_show_why_messages_are_waiting() {
     let broker = operator::start()
         .env("MQTT_INCOMING_RATE_LIMITS_ENABLED", "true")
         .env("MQTT_INCOMING_RATE_LIMITS_CLIENT_CONFIG", "10000:1,bytes:900000000:1")

@@ -79,7 +79,7 @@ impl Ctl {
     }
 }
 
-/// ADM-8: each command works for people and, with `--json`, for scripts.
+/// ADM-8: each command prints human-readable output, or JSON with `--json`.
 #[test]
 fn ctl_shows_and_controls_a_broker() {
     let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
@@ -155,8 +155,8 @@ fn ctl_shows_and_controls_a_broker() {
     });
 }
 
-/// SEC-11: `credentials import` accepts files of any size, checks them first, and can continue at a
-/// line.
+/// SEC-11: `credentials import` accepts files of any size, checks them first, and can resume from a
+/// given line.
 #[test]
 fn ctl_imports_credentials_from_a_file() {
     let broker = operator::start_basic().start();
@@ -322,7 +322,7 @@ fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
     (output, String::from_utf8(shown).unwrap())
 }
 
-/// ADM-8: the terminal does not show passwords, but it shows further input, even after Ctrl-C.
+/// ADM-8: the terminal does not echo passwords, and echo is restored afterwards, even after Ctrl-C.
 #[test]
 fn ctl_asks_for_passwords_without_showing_them() {
     let broker = operator::start().start();

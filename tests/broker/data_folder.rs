@@ -7,7 +7,7 @@ use std::process::ExitStatus;
 
 use crate::support::{Broker, Client, Connect, Start};
 
-/// Expects that the broker does not start, and logs these words.
+/// Expects startup to fail, and the log to contain all of `words`.
 #[track_caller]
 fn expect_startup_error(result: Result<Broker, (ExitStatus, String)>, words: &[&str]) {
     let Err((status, log)) = result else { panic!("the broker started") };

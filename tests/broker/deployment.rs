@@ -45,7 +45,7 @@ fn the_health_command_checks_the_local_node() {
     assert!(text.starts_with(&format!("sluice: no response from {address}")), "{text}");
 }
 
-/// `${NAME:-default}` as compose reads it where NAME is not set.
+/// Expands `${NAME:-default}` as Compose does when NAME is unset.
 fn resolved(value: &Value) -> String {
     let text = value.as_str().expect("the value is quoted").to_owned();
     let variable = text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}'));
@@ -90,8 +90,8 @@ fn the_dockerfile_can_build_the_program() {
         copy.args(["-r", "--parents", path]).arg(folder.path()).current_dir(repository());
         assert!(copy.status().unwrap().success(), "cannot copy {path}");
     }
-    // `cargo metadata` does not notice missing files. This finds no binary, but only after all
-    // targets.
+    // `cargo metadata` does not notice missing files. Building a nonexistent binary does: Cargo
+    // resolves all targets before it reports the unknown name.
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let arguments = ["build", "--offline", "--bin", "missing"];
     let output = Command::new(cargo).args(arguments).current_dir(folder.path()).output().unwrap();

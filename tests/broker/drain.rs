@@ -13,7 +13,7 @@ fn health(broker: &Broker) -> (u16, Value) {
 }
 
 /// ADM-11: a drained node refuses new clients, disconnects the others, and reports that it is not
-/// ready, until it is resumed or restarted. The only node is drained only if this is forced.
+/// ready, until it is resumed or restarted. Draining the last node requires `force`.
 #[test]
 fn a_drained_node_has_no_clients() {
     let mut broker = operator::start().start();
@@ -40,7 +40,7 @@ fn a_drained_node_has_no_clients() {
         let node = node();
         (&node["draining"], &node["connections"]) == (&json!(true), &json!(0))
     });
-    assert_eq!(node()["status"], "UP", "a node that is draining has no problem");
+    assert_eq!(node()["status"], "UP", "a draining node is still healthy");
     request(&id, "resume").ok();
     has_health(200, "UP");
     for connect in &connects {

@@ -40,7 +40,7 @@ fn publish_fast(broker: &Broker, count: usize) {
     publish_fast_padded(broker, count, 1);
 }
 
-/// The same, with payloads of at least this length.
+/// Like `publish_fast`, but pads each payload to `length`.
 fn publish_fast_padded(broker: &Broker, count: usize, length: usize) {
     let mut client = Client::connect(broker, &Connect::v5("fast"));
     for start in (0..count).step_by(500) {

@@ -20,7 +20,7 @@ use crate::support::TIMEOUT;
 pub(crate) struct HttpRequest {
     /// `POST /path HTTP/1.1`.
     pub(crate) line: String,
-    /// With names in lower case.
+    /// Header names are in lower case.
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: String,
 }
@@ -54,7 +54,7 @@ impl HttpService {
         HttpService::serve(0, None, Box::new(respond))
     }
 
-    /// On this port, which another server used before.
+    /// Starts the server on a port that a previous server has used.
     pub(crate) fn start_at(
         port: u16,
         respond: impl Fn(&HttpRequest) -> (u16, String) + Send + Sync + 'static,
@@ -62,7 +62,7 @@ impl HttpService {
         HttpService::serve(port, None, Box::new(respond))
     }
 
-    /// Over TLS. It requires a client certificate of the same authority.
+    /// Starts an HTTPS server that requires a client certificate issued by `authority`.
     pub(crate) fn start_tls(
         authority: &Authority,
         respond: impl Fn(&HttpRequest) -> (u16, String) + Send + Sync + 'static,
@@ -70,7 +70,7 @@ impl HttpService {
         HttpService::start_tls_at(0, authority, respond)
     }
 
-    /// The same on a port that another server used before.
+    /// Like `start_tls`, but on a port that a previous server has used.
     pub(crate) fn start_tls_at(
         port: u16,
         authority: &Authority,

@@ -77,8 +77,8 @@ fn status(operator: &Operator, path: &str, field: &str) -> Value {
     operator.get(path).ok()["status"][field].clone()
 }
 
-/// INT-1: every message arrives although the service fails at random and is down for some time, and
-/// the broker crashes twice. Messages of one publisher and topic arrive in order.
+/// INT-1: every message arrives even though the service fails at random and is down for some time,
+/// and the broker crashes twice. Messages of one publisher and topic arrive in order.
 #[test]
 fn integrations_lose_nothing_in_crashes() {
     const ROUNDS: usize = 8;
@@ -132,7 +132,7 @@ fn integrations_lose_nothing_in_crashes() {
         }
     }
     let operator = Operator::login(&broker);
-    broker.eventually("nothing waits", |_| status(&operator, &path, "lagMessages") == 0);
+    broker.eventually("the backlog is empty", |_| status(&operator, &path, "lagMessages") == 0);
 }
 
 /// INT-2: a paused integration keeps its messages, of all QoS levels. After a rewind, it sends them
@@ -158,7 +158,7 @@ fn integrations_can_be_paused_and_rewound() {
     broker.eventually("it is paused", |_| status(&operator, &path, "state") == "PAUSED");
     publisher.publish("a/b", "while paused", 0);
     publisher.ping();
-    broker.eventually("a message waits", |_| status(&operator, &path, "lagMessages") == 1);
+    broker.eventually("one is queued", |_| status(&operator, &path, "lagMessages") == 1);
     assert_eq!(received.payloads(), first);
     operator.post(&format!("{path}/resume"), &json!({})).ok();
     let all = [&first[..], &["while paused"]].concat();
@@ -172,7 +172,7 @@ fn integrations_can_be_paused_and_rewound() {
     assert_eq!(received.ids(), [&ids[..], &ids].concat());
 }
 
-/// INT-2: a rewind only moves back. Messages that still wait are sent in any case.
+/// INT-2: a rewind only moves back. It never skips messages that are still waiting.
 #[test]
 fn a_rewind_skips_no_waiting_messages() {
     let received = Received::default();
@@ -223,7 +223,7 @@ fn rejected_messages_are_kept() {
     broker.kill_and_restart();
     let operator = Operator::login(&broker);
     // The last messages may be sent again, and rejected again.
-    broker.eventually("nothing waits", |_| {
+    broker.eventually("the backlog is empty", |_| {
         let status = operator.get(&path).ok()["status"].clone();
         status["state"] == "RUNNING" && status["lagMessages"] == 0
     });
@@ -342,7 +342,7 @@ fn the_limit_removes_few_messages_after_a_crash() {
     assert!(dropped <= 20, "{dropped}");
 }
 
-/// INT-5: viewers can neither read nor search the responses of a target, which may repeat secrets.
+/// INT-5: viewers can neither read nor search the responses of a target, which may echo secrets.
 #[test]
 fn viewers_do_not_see_the_responses_of_a_target() {
     let service = HttpService::start(|request| {
@@ -372,9 +372,9 @@ fn viewers_do_not_see_the_responses_of_a_target() {
     assert_eq!(viewer.get(&search).ok()["totalElements"], 0);
 }
 
-/// INT-5: wrong settings are reported with their names. Passwords are never shown, and stay when
-/// other settings change. Viewers cannot change anything. The session of an integration is not a
-/// client's.
+/// INT-5: invalid settings are reported by name. Passwords are never shown, and are kept when
+/// other settings change. Viewers cannot change anything. An integration's session is not listed as
+/// a client session, and no client can take it over.
 #[test]
 fn integrations_are_managed_safely() {
     let received = Received::default();
@@ -449,7 +449,7 @@ fn integrations_are_managed_safely() {
     });
 }
 
-/// INT-5: a test sends one message, and reports the answer of the target.
+/// INT-5: a test sends one message, and reports the target's response.
 #[test]
 fn an_integration_can_be_tested_with_one_message() {
     let received = Received::default();
@@ -505,10 +505,10 @@ fn messages_are_sent_over_tls() {
     broker.eventually("the message has arrived", |_| received.payloads() == ["secret"]);
 }
 
-/// INT-6: integrations that connect to their own broker, in either direction, repeat no message
-/// endlessly.
+/// INT-6: integrations that connect to their own broker, in either direction, do not create a
+/// message loop.
 #[test]
-fn bridges_to_their_own_broker_stop() {
+fn bridges_to_their_own_broker_do_not_loop() {
     let broker = operator::start().start();
     let operator = Operator::login(&broker);
     let bridge = |name: &str, sent: Value, received: Value| {
@@ -523,7 +523,7 @@ fn bridges_to_their_own_broker_stop() {
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.subscribe("#", 1);
     client.publish("sent", "1", 1);
-    // Each bridge sends the message, and the copy of the other one.
+    // Each bridge sends the message, and the copy that the other bridge made.
     broker.eventually("the copies are skipped", |_| {
         senders.iter().all(|path| {
             let status = operator.get(path).ok()["status"].clone();

@@ -92,8 +92,9 @@ fn is_accepted(broker: &Broker, token: String) -> bool {
     matches!(client.recv(), Packet::Connack { code: 0, .. })
 }
 
-/// For every algorithm, only tokens of the right key are accepted: not those of another key, not
-/// those that use the public key as a shared secret, and none without a signature.
+/// For every algorithm, only tokens signed with the right key are accepted. The broker rejects
+/// tokens that are unsigned, signed with another key, or signed with the public key as an HMAC
+/// secret.
 #[test]
 fn tokens_are_verified_with_the_public_key() {
     let folder = tempfile::tempdir().unwrap();
@@ -244,8 +245,8 @@ fn key_sets_are_loaded_only_from_a_trusted_server() {
     // A broker that starts now has no key set.
     let broker = start.clone().env("SECURITY_MQTT_JWT_JWKS_URL", &url).start();
     refused(&broker, &connect_with(forged.token(&claims)), 0x88);
-    let why = |broker: &Broker| broker.log().contains("invalid peer certificate");
-    broker.eventually("the reason is logged", why);
+    let is_logged = |broker: &Broker| broker.log().contains("invalid peer certificate");
+    broker.eventually("the reason is logged", is_logged);
     let missing = start.env("SECURITY_MQTT_JWT_JWKS_URL", &url);
     let missing = missing.env("SECURITY_MQTT_JWT_JWKS_CA_FILE", "missing.pem");
     let Err((status, log)) = missing.try_start() else { panic!("the broker started") };

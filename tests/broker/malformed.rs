@@ -146,7 +146,7 @@ fn bad_publish_flags_end_the_connection() {
     assert_eq!(everything.take().payload(), "good");
 }
 
-/// PAR-9, section 4.7.2: a PUBLISH to a topic that begins with `$` is refused or treated as any
+/// PAR-9, section 4.7.2: a PUBLISH to a topic that begins with `$` is refused or treated like any
 /// other, and affects nobody else.
 #[test]
 fn publishing_to_reserved_topics_does_no_harm() {
@@ -180,7 +180,7 @@ fn assert_refused_or_plain(first_packet: Option<&Packet>, topic: &str) {
     assert!([0, 0x10, 0x81, 0x82, 0x87, 0x90].contains(&code), "{topic}: {code:#x}");
 }
 
-/// PAR-9: a thousand refused CONNECTs with properties leave no memory behind.
+/// PAR-9: a thousand refused CONNECTs with properties leak no memory.
 #[test]
 fn refused_connects_do_not_leak_memory() {
     let broker = Broker::start();
@@ -226,19 +226,20 @@ fn packets_may_arrive_byte_by_byte() {
 #[test]
 fn removing_many_filters_does_not_delay_other_clients() {
     const FILTERS: usize = 40_000;
-    const AT_ONCE: usize = 2000;
+    const BATCH_SIZE: usize = 2000;
     let broker = Broker::start();
     let mut canary = Client::connect(&broker, &Connect::v5("canary"));
     canary.subscribe("canary", 1);
     let mut greedy = Client::connect(&broker, &Connect::v5("greedy"));
     let filters: Vec<Vec<u8>> = (0..FILTERS).map(|n| format!("f/{n}").into_bytes()).collect();
     let start = broker.cpu_ticks();
-    for some in filters.chunks(AT_ONCE) {
-        let asked: Vec<(&[u8], u8)> = some.iter().map(|filter| (filter.as_slice(), 1)).collect();
-        assert!(greedy.subscribe_with(&asked, &[]).iter().all(|code| *code == 1));
+    for some in filters.chunks(BATCH_SIZE) {
+        let requested: Vec<(&[u8], u8)> =
+            some.iter().map(|filter| (filter.as_slice(), 1)).collect();
+        assert!(greedy.subscribe_with(&requested, &[]).iter().all(|code| *code == 1));
     }
     let added = broker.cpu_ticks() - start;
-    for some in filters.chunks(AT_ONCE) {
+    for some in filters.chunks(BATCH_SIZE) {
         let named: Vec<&[u8]> = some.iter().map(Vec::as_slice).collect();
         assert!(greedy.unsubscribe(&named).iter().all(|code| *code == 0));
         canary.publish("canary", "alive", 1);

@@ -43,16 +43,16 @@ fn every_metric_on_the_path_of_a_message_changes() {
     publisher.retain("kept", "value");
     live.subscribe("kept", 0);
     live.take();
-    let mut back = Client::connect(&broker, &Connect::v5("offline").persistent().resume());
-    back.take();
-    back.take();
+    let mut resumed = Client::connect(&broker, &Connect::v5("offline").persistent().resume());
+    resumed.take();
+    resumed.take();
     let page = broker.scrape();
-    let of = |series: &str| {
+    let value_of = |series: &str| {
         let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("no {series}")).parse::<f64>().unwrap()
     };
     // The retained message is the second one at QoS 0.
-    let delivered = |qos: u8| of(&format!("deliveredMsgs_total{{qos=\"{qos}\"}}"));
+    let delivered = |qos: u8| value_of(&format!("deliveredMsgs_total{{qos=\"{qos}\"}}"));
     assert_eq!([delivered(0), delivered(1), delivered(2)], [2.0, 2.0, 2.0]);
     let changed = [
         "sentBytes_total",
@@ -68,7 +68,7 @@ fn every_metric_on_the_path_of_a_message_changes() {
         "deviceProcessor_total{consumerId=\"0\",statsName=\"successfulMsgs\"}",
     ];
     for series in changed {
-        assert!(of(series) > 0.0, "{series} did not change:\n{page}");
+        assert!(value_of(series) > 0.0, "{series} did not change:\n{page}");
     }
 }
 

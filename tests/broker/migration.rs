@@ -1,4 +1,4 @@
-//! `sluice import`: moves from other brokers, which really run.
+//! `sluice import`: migration from a real Mosquitto installation.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -11,7 +11,7 @@ use crate::mosquitto::Mosquitto;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
 use crate::third_party_clients::{skipped, text};
 
-/// The user and group of services without files.
+/// The user and group ID of `nobody`.
 const NOBODY: u32 = 65_534;
 
 const ACL: &str = "topic read public/#
@@ -67,10 +67,10 @@ pub(crate) fn run_import(
         .unwrap()
 }
 
-/// Every session gets what it was owed, users keep their passwords and rules, and nothing is
+/// Every session receives its queued messages, users keep their passwords and rules, and nothing is
 /// overwritten.
 #[test]
-fn everything_moves_from_mosquitto() {
+fn everything_is_imported_from_mosquitto() {
     let folder = TempDir::new().unwrap();
     if !create_users(folder.path()) {
         return skipped("mosquitto_passwd");
@@ -188,9 +188,9 @@ fn check_settings(shown: &str) {
     assert!(notes.contains("retain_available: no counterpart"), "{notes}");
 }
 
-/// The printed settings are a valid configuration file. Returns them and the notes.
+/// Checks that the printed settings are a valid configuration file. Returns them and the notes.
 pub(crate) fn check_printed_settings(shown: &str) -> (&str, &str) {
-    let (_, rest) = shown.split_once("configuration file of Sluice:\n\n").unwrap();
+    let (_, rest) = shown.split_once("Sluice's configuration file:\n\n").unwrap();
     let (settings, notes) = rest.split_once("\nDifferent in Sluice").unwrap();
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("sluice.yml");
@@ -207,15 +207,15 @@ fn check_access(broker: &Broker) {
     client.send(&wrong.bytes());
     client.expect_connect_refused(&[0x86]);
 
-    let mut of_pump = Client::connect(broker, &pump(Connect::v5("p")));
-    let mut of_office = Client::connect(broker, &office(Connect::v5("o")));
-    assert_eq!(of_pump.publish("plant/secret/x", "", 1), 0x87);
-    assert_eq!(of_pump.publish("own/office/o/x", "", 1), 0x87);
-    assert_eq!(of_office.publish("plant/x", "", 1), 0x87);
+    let mut pump_client = Client::connect(broker, &pump(Connect::v5("p")));
+    let mut office_client = Client::connect(broker, &office(Connect::v5("o")));
+    assert_eq!(pump_client.publish("plant/secret/x", "", 1), 0x87);
+    assert_eq!(pump_client.publish("own/office/o/x", "", 1), 0x87);
+    assert_eq!(office_client.publish("plant/x", "", 1), 0x87);
     // As in Mosquitto, a client may subscribe to more topics than it may read.
-    assert_eq!(of_pump.subscribe("#", 1), 1);
-    assert!(of_office.publish("own/office/o/x", "not for pump", 1) < 0x80);
-    assert!(of_pump.publish("plant/x", "for pump", 1) < 0x80);
-    assert_eq!(of_pump.take().payload(), "retained");
-    assert_eq!(of_pump.take().payload(), "for pump");
+    assert_eq!(pump_client.subscribe("#", 1), 1);
+    assert!(office_client.publish("own/office/o/x", "not for pump", 1) < 0x80);
+    assert!(pump_client.publish("plant/x", "for pump", 1) < 0x80);
+    assert_eq!(pump_client.take().payload(), "retained");
+    assert_eq!(pump_client.take().payload(), "for pump");
 }

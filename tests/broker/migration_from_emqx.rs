@@ -9,7 +9,7 @@ use crate::migration::{check_printed_settings, run_import};
 use crate::support::{Broker, Client, Connect, Level, Start};
 use crate::third_party_clients::text;
 
-/// What the dashboard of EMQX writes.
+/// A configuration file as written by the EMQX dashboard.
 const CONFIG: &str = r##"authentication = [
   {
     backend = built_in_database
@@ -74,7 +74,7 @@ fn map<const N: usize>(pairs: [(&str, Encoded); N]) -> Encoded {
     [vec![116, 0, 0, 0, N as u8], pairs.concat()].concat()
 }
 
-/// The backup of a table: a file of Erlang's `disk_log`.
+/// The backup of a table: a file in Erlang's `disk_log` format.
 fn table<const N: usize>(rows: [Encoded; N]) -> Vec<u8> {
     let header = tuple([atom("log_header"), atom("backup_log")]);
     let schema = tuple([atom("schema"), atom("table"), list([])]);
@@ -155,7 +155,7 @@ fn export(folder: &Path) -> PathBuf {
 
 /// Users keep their passwords and rules, and banned clients stay blocked.
 #[test]
-fn everything_moves_from_an_export_of_emqx() {
+fn everything_is_imported_from_an_emqx_export() {
     let folder = TempDir::new().unwrap();
     let archive = export(folder.path());
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();

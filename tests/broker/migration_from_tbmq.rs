@@ -63,7 +63,8 @@ fn credentials() -> Vec<Value> {
     values.map(credential).into()
 }
 
-/// Responds with one element in each page. `hides_passwords`: as TBMQ 2.2 and later.
+/// Responds with one element per page. With `hides_passwords`, it omits password hashes, as TBMQ
+/// 2.2 and later do.
 fn respond(request: &HttpRequest, hides_passwords: bool) -> (u16, String) {
     let path = request.line.split(' ').nth(1).unwrap();
     if path == "/api/auth/login" {
@@ -132,7 +133,7 @@ fn import(broker: &Broker, service: &HttpService, password: &str, options: &[&st
 
 /// Credentials of all types keep their passwords and rules, and blocked clients stay blocked.
 #[test]
-fn everything_moves_from_the_rest_api_of_tbmq() {
+fn everything_is_imported_from_the_tbmq_rest_api() {
     let service = HttpService::start(|request| respond(request, false));
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
     broker.stop();
@@ -164,7 +165,7 @@ fn everything_moves_from_the_rest_api_of_tbmq() {
     Client::connect(&broker, &Connect::v5("open")).disconnect();
 }
 
-/// A credential whose password hash is missing would let everybody in. The hashes can come from
+/// A credential whose password hash is missing would accept any password. The hashes can come from
 /// TBMQ's database.
 #[test]
 fn credentials_without_their_password_hash_are_not_imported() {

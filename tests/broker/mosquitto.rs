@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::support::{Client, ClientStream, Connect, TIMEOUT, Transport, free_port};
 
-/// A process with one listener.
+/// A Mosquitto process with one listener.
 pub(crate) struct Mosquitto {
     child: Child,
     port: u16,
@@ -18,11 +18,12 @@ pub(crate) struct Mosquitto {
 }
 
 impl Mosquitto {
-    /// Starts it with these further settings. Returns `None` if Mosquitto is not installed.
+    /// Starts Mosquitto with additional settings. Returns `None` if it is not installed.
     pub(crate) fn start(folder: TempDir, settings: &str) -> Option<Mosquitto> {
         let port = free_port();
         let file = folder.path().join("mosquitto.conf");
-        // As another user, it could not use the folder if the tests run as root.
+        // Without `user root`, a Mosquitto started as root drops privileges and cannot access the
+        // folder.
         let text = format!("user root\nlistener {port} 127.0.0.1\nlog_dest stderr\n{settings}\n");
         std::fs::write(&file, text).unwrap();
         let mut command = Command::new("mosquitto");
@@ -43,7 +44,7 @@ impl Mosquitto {
         Client::over(ClientStream::over(stream, Transport::Tcp), connect.level).handshake(connect)
     }
 
-    /// Ends it, so that it writes its database.
+    /// Stops Mosquitto cleanly, so that it writes its database.
     pub(crate) fn stop(&mut self) {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         self.child.wait().unwrap();

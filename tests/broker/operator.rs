@@ -29,7 +29,7 @@ pub(crate) fn start() -> Start {
     Start::new().env("SECURITY_ADMIN_PASSWORD", PASSWORD)
 }
 
-/// The same with basic authentication.
+/// Like `start`, with basic authentication enabled.
 pub(crate) fn start_basic() -> Start {
     start().env("SECURITY_MQTT_BASIC_ENABLED", "true")
 }

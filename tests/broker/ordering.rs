@@ -1,5 +1,5 @@
-//! Order of messages (ORD): messages of one publisher arrive in order, also from a queue and when
-//! they are sent again.
+//! Order of messages (ORD): messages of one publisher arrive in order, including queued and resent
+//! messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -190,7 +190,7 @@ fn acknowledgements_and_deliveries_are_in_packet_order() {
     }
 }
 
-/// ORD-1: several threads send the copies of a message with this many subscribers.
+/// ORD-1: order is preserved when the fan-out is large enough to be split across threads.
 #[test]
 fn a_large_fan_out_keeps_the_order() {
     const MESSAGES: usize = 20;

@@ -48,7 +48,7 @@ pub(crate) struct Console {
 }
 
 impl Console {
-    /// `None`: a program is missing, and the test is skipped.
+    /// Returns `None`, and reports the test as skipped, if a program is missing.
     pub(crate) fn find() -> Option<Self> {
         let packages = "require.resolve('playwright-core'), require.resolve('axe-core')";
         let chromium = chromium().filter(|_| succeeds(&"node".into(), &["-e", packages]));

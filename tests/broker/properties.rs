@@ -48,12 +48,12 @@ fn messages_above_the_clients_packet_size_are_dropped() {
     assert_eq!(large.drain(QUIET).len(), 12);
     clients.iter_mut().for_each(|client| assert_eq!(sizes(client), fits));
     assert_eq!(broker.dropped("Packet too large"), 12);
-    let [client, sleeper] = clients;
-    sleeper.disconnect();
+    let [client, persistent_client] = clients;
+    persistent_client.disconnect();
     client.disconnect();
     publish_round(&mut publisher);
-    let mut sleeper = Client::connect(&broker, &queued);
-    assert_eq!(sizes(&mut sleeper), fits[2..], "QoS 0 is not queued");
+    let mut persistent_client = Client::connect(&broker, &queued);
+    assert_eq!(sizes(&mut persistent_client), fits[2..], "QoS 0 is not queued");
     assert_eq!(broker.dropped("Packet too large"), 12 + 4);
     for (total, topic) in [(90, "r/fits"), (200, "r/large"), (90, "r/last")] {
         publisher.retain(topic, "x".repeat(total - 20));
@@ -65,7 +65,8 @@ fn messages_above_the_clients_packet_size_are_dropped() {
     late.ping();
 }
 
-/// PRP-1: topic, Subscription Identifiers, topic aliases and properties count for the packet size.
+/// PRP-1: topic, Subscription Identifiers, topic aliases and properties count towards the packet
+/// size.
 #[test]
 fn the_packet_size_includes_topic_and_properties() {
     let broker = Broker::start();
@@ -140,7 +141,7 @@ fn large_messages_are_accepted_by_default() {
 }
 
 /// PRP-4, section 3.2.2.3.6: CONNACK announces the maximum packet size. A packet above it is
-/// refused when its length is known, and uses no memory.
+/// refused as soon as its length is known, and uses no memory.
 #[test]
 fn oversized_packets_are_refused_before_they_are_read() {
     let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 65_536).start();
@@ -173,8 +174,8 @@ fn oversized_packets_are_refused_before_they_are_read() {
 }
 
 /// PRP-5, MQTT-3.3.2-7, -8, -9, -12: topic aliases are valid until the connection ends, and can be
-/// changed. An unknown alias is a protocol error; 0 and too large ones are answered with 0x94.
-/// Messages are stored with their topic.
+/// changed. An unknown alias is a protocol error; 0 and aliases above the maximum are answered with
+/// 0x94. Messages are stored with their topic.
 #[test]
 fn inbound_topic_aliases_are_resolved() {
     let broker = Broker::start();

@@ -136,7 +136,7 @@ fn a_resumed_publish_gets_one_pubrec() {
     }
 }
 
-/// QOS-6, MQTT-4.3.3-12, section 4.1: completed deliveries are stored soon. After a crash, no
+/// QOS-6, MQTT-4.3.3-12, section 4.1: completed deliveries are stored promptly. After a crash, no
 /// completed QoS 2 message is repeated, only the latest QoS 1 messages are, and none is lost.
 #[test]
 fn completed_deliveries_stay_completed_after_a_kill() {
@@ -154,7 +154,7 @@ fn completed_deliveries_stay_completed_after_a_kill() {
             .flat_map(|id| wire::publish(Level::V311, 2, "t", id, &[], id.to_string()))
             .collect();
         // A message is delivered at QoS 2 only if it was published at QoS 2.
-        let many = if qos == 1 { many } else { qos2_of(MESSAGES) };
+        let many = if qos == 1 { many } else { qos2_packets(MESSAGES) };
         publisher.send(&many);
         let kind = if qos == 1 { AckKind::Puback } else { AckKind::Pubrec };
         publisher.acknowledged_all(kind, 1..=MESSAGES as u16);
@@ -179,16 +179,16 @@ fn completed_deliveries_stay_completed_after_a_kill() {
 }
 
 fn await_stored_acknowledgements(broker: &Broker) {
-    let checkpoints = || broker.metric("checkpoint_seconds_count").expect("it is counted");
+    let checkpoints = || broker.metric("checkpoint_seconds_count").expect("the metric exists");
     match checkpoints() {
-        // A cluster has none: it writes to Redis.
+        // A cluster has no checkpoints: it writes to Redis.
         0.0 => std::thread::sleep(Duration::from_millis(400)),
-        // The next one may have begun before the last acknowledgement.
+        // The next checkpoint may have begun before the last acknowledgement.
         count => broker.eventually("two checkpoints", |_| checkpoints() >= count + 2.0),
     }
 }
 
-fn qos2_of(count: usize) -> Vec<u8> {
+fn qos2_packets(count: usize) -> Vec<u8> {
     let publish = |id: u16| wire::publish(Level::V311, QOS2, "t", id, &[], id.to_string());
     (1..=count as u16).flat_map(publish).collect()
 }
@@ -278,8 +278,8 @@ fn acknowledgements_carry_success_codes_only() {
     }
 }
 
-/// QOS-12, MQTT-3.3.4-7: a client that repeats one PUBLISH endlessly and reads no responses is no
-/// longer read, and uses no memory.
+/// QOS-12, MQTT-3.3.4-7: if a client repeats one PUBLISH endlessly and reads no responses, the
+/// broker stops reading from it, and memory stays bounded.
 #[test]
 fn endless_repeats_of_one_id_use_no_memory() {
     let broker = Broker::start();
@@ -298,7 +298,7 @@ fn endless_repeats_of_one_id_use_no_memory() {
     assert_receives(&mut sub, &["fine"]);
 }
 
-/// QOS-13: PUBCOMP ends the state of a QoS 2 exchange.
+/// QOS-13: PUBCOMP frees the state of a QoS 2 exchange.
 #[test]
 fn completed_exchanges_release_their_state() {
     const WINDOW: u16 = 500;
@@ -308,7 +308,7 @@ fn completed_exchanges_release_their_state() {
     let mut clients: Vec<Client> = names.iter().map(connect).collect();
     let round = |clients: &mut Vec<Client>| {
         for client in clients.iter_mut() {
-            client.send(&qos2_v5_of(WINDOW));
+            client.send(&qos2_v5_packets(WINDOW));
             client.acknowledged_all(AckKind::Pubrec, 1..=WINDOW);
             let releases: Vec<u8> = (1..=WINDOW).flat_map(|id| wire::ack(6, id)).collect();
             client.send(&releases);
@@ -332,6 +332,6 @@ fn completed_exchanges_release_their_state() {
     }
 }
 
-fn qos2_v5_of(count: u16) -> Vec<u8> {
+fn qos2_v5_packets(count: u16) -> Vec<u8> {
     (1..=count).flat_map(|id| wire::publish(Level::V5, QOS2, "x", id, &[], "payload")).collect()
 }

@@ -11,7 +11,7 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Start, Wi
 /// Time to wait for messages that must not arrive.
 const QUIET: Duration = Duration::from_millis(150);
 
-/// Log line of an exceeded quota.
+/// The log message when the quota is exceeded.
 const REACHED: &str = "throughput quota exceeded";
 
 /// A broker with this number of tokens.
@@ -177,8 +177,8 @@ fn a_rejected_publish_sets_the_quota_indicator() {
     assert_eq!(quota_state(&broker)["reached"], true);
 }
 
-/// A repeated QoS 2 message costs nothing, and the quota does not reject what a resumed session
-/// sends again (docs/decisions/015).
+/// A repeated QoS 2 message costs nothing, and the quota does not reject messages that a resumed
+/// session resends (docs/decisions/015).
 #[test]
 fn resent_messages_are_not_rejected_by_the_quota() {
     let broker = with_tokens(2).start();

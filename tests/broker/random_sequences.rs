@@ -64,7 +64,7 @@ impl RandomTest {
         }
     }
 
-    /// Waits for messages on their way first, because the model does not know which member of a
+    /// Waits for in-flight messages first, because the model does not know which member of a
     /// group receives them.
     fn unsubscribe(&mut self, at: usize) {
         self.check();
@@ -133,8 +133,8 @@ impl RandomTest {
         self.compare();
     }
 
-    /// Every plain subscription received its messages, and the remaining ones are exactly those of
-    /// the groups.
+    /// Checks that every plain subscription received its messages, and the remaining ones are
+    /// exactly those of the groups.
     fn compare(&mut self) {
         let mut remaining: BTreeMap<String, usize> = BTreeMap::new();
         let difference = self.difference();

@@ -69,8 +69,8 @@ fn v5_clients_are_told_of_each_publish_over_the_limit() {
         client.ping();
     }
     let got = take_until_end(&broker, &mut subscriber);
-    let of = |topic: &str| got.iter().filter(|one| one.topic() == topic).count();
-    assert_eq!((of("t/1"), of("t/2"), of("t/0")), (10, 10, 10));
+    let count = |topic: &str| got.iter().filter(|one| one.topic() == topic).count();
+    assert_eq!((count("t/1"), count("t/2"), count("t/0")), (10, 10, 10));
     assert_eq!(broker.dropped("Rate limits"), 270);
     assert_eq!(broker.metric("rateLimited_total"), Some(270.0));
 }
@@ -125,8 +125,8 @@ fn messages_and_bytes_are_limited_together() {
     assert_eq!(codes, [0, 0, 0x87, 0, 0x87, 0], "each topic counts as 3 bytes");
 }
 
-/// A repeated QoS 2 message is answered before any limit is checked, and what a resumed session
-/// sends again is not rejected (docs/decisions/015). New messages are.
+/// A repeated QoS 2 message is answered before any limit is checked, and messages that a resumed
+/// session resends are not rejected (docs/decisions/015). New messages are.
 #[test]
 fn resent_messages_are_not_limited() {
     let broker = start_limited("2:3600");
@@ -185,8 +185,8 @@ fn outgoing_qos_0_messages_are_limited_per_subscriber() {
     }
     for client in [&mut non_persistent, &mut persistent] {
         let got = take_until_end(&broker, client);
-        let of = |topic: &str| got.iter().filter(|one| one.topic() == topic).count();
-        assert_eq!((of("t/0"), of("t/1")), (5, 20));
+        let count = |topic: &str| got.iter().filter(|one| one.topic() == topic).count();
+        assert_eq!((count("t/0"), count("t/1")), (5, 20));
     }
     assert_eq!(broker.dropped("Rate limits"), 30);
 }

@@ -203,7 +203,7 @@ fn check_session_expiry(stop: fn(&mut Broker), start: fn(&mut Broker)) {
         client.session_present
     };
     assert!(!present("short"), "it expired while the broker was stopped");
-    // On a slow machine, the session can have expired already.
+    // On a slow machine, the session may already have expired.
     let in_time = dropped.elapsed() < 5 * SECOND;
     assert!(present("resumed") || !in_time, "it expired too early");
     sleep((dropped + 7 * SECOND).saturating_duration_since(Instant::now()));

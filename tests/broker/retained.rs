@@ -246,14 +246,14 @@ fn a_replaced_retained_message_does_not_expire_with_the_old_one() {
     }
 }
 
-/// RET-10, MQTT-3.3.2-5: retained and queued messages keep their expiry time during a restart.
+/// RET-10, MQTT-3.3.2-5: retained and queued messages keep their expiry time across a restart.
 #[test]
 fn message_expiry_survives_a_restart() {
     let mut broker = Broker::start();
     let session = Connect::v5("s").persistent();
-    let mut sleeper = Client::connect(&broker, &session);
-    sleeper.subscribe("queued/#", 1);
-    sleeper.disconnect();
+    let mut offline = Client::connect(&broker, &session);
+    offline.subscribe("queued/#", 1);
+    offline.disconnect();
     let mut publisher = publisher(&broker);
     for (seconds, name) in [(2, "short"), (60, "long")] {
         publisher.publish_with(format!("r/{name}"), "r", 3, &prop::four(2, seconds));
@@ -274,7 +274,7 @@ fn message_expiry_survives_a_restart() {
 }
 
 /// RET-11, MQTT-3.3.1-9: a wildcard subscription receives all matching retained messages, however
-/// many there are, at every QoS, and also if the client reads slowly.
+/// many there are, at every QoS, and even if the client reads slowly.
 #[test]
 fn a_wildcard_returns_every_retained_message() {
     const TOPICS: usize = 12_000;
@@ -310,7 +310,7 @@ fn a_wildcard_returns_every_retained_message() {
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }
 
-/// RET-11, DEV-5: retained messages remove neither each other nor live messages from a session's
+/// RET-11, DEV-5: retained messages evict neither each other nor live messages from a session's
 /// queue, even if the queue is short.
 #[test]
 fn retained_messages_do_not_displace_queued_ones() {
@@ -362,7 +362,7 @@ fn one_retained_lookup_at_a_time_runs_for_a_blocked_client() {
     });
     let before = lookups();
     std::thread::sleep(QUIET);
-    // One lookup can have been running.
+    // One lookup may already have been running.
     assert!(lookups() <= before + 1.0, "lookups for a disconnected client");
 }
 
@@ -479,7 +479,7 @@ fn updates_replace_the_retained_message() {
 }
 
 /// RET-15, MQTT-4.7.1-1, -2, MQTT-4.7.2-1: filters match retained messages in the same way as live
-/// ones, and as the reference implementation.
+/// ones, and agree with the reference implementation.
 #[test]
 fn retained_lookup_matches_like_live_routing() {
     let broker = Broker::start();
@@ -522,8 +522,8 @@ fn retained_lookup_matches_like_live_routing() {
 
 const END: &str = "z/the/last/of/all";
 
-/// The topics that arrive before the last message has arrived `ends` times. With 0, the topics that
-/// arrive at once.
+/// Collects topics until the `END` marker has arrived `ends` times. If `ends` is 0, collects only
+/// the messages that have already been sent.
 fn topics_until_end(client: &mut Client, ends: usize) -> Vec<String> {
     let (mut got, mut seen) = (BTreeSet::new(), 0);
     if ends == 0 {

@@ -19,7 +19,7 @@ fn close_with(mut client: Client, bytes: &[u8]) {
     client.expect_close();
 }
 
-/// Whether a session exists. The check ends it.
+/// Whether a session exists. As a side effect, this ends the session.
 #[track_caller]
 fn is_present(broker: &Broker, id: &str) -> bool {
     let client = Client::connect(broker, &Connect::v5(id).resume());
@@ -169,7 +169,7 @@ fn a_resumed_session_receives_missed_messages() {
 }
 
 /// SES-7, MQTT-3.2.2-2, -3 (v5), MQTT-3.2.2-1, -2 (3.1.1): Session Present is 1 only if a session
-/// is resumed, also one without subscriptions.
+/// is resumed, even one without subscriptions.
 #[test]
 fn session_present_is_correct() {
     let broker = Broker::start();

@@ -20,7 +20,7 @@ fn connect(level: Level, user: &str) -> Connect {
     Connect::new(level, "c").user(user).password("p")
 }
 
-/// Expects that CONNECT is answered with Not authorized.
+/// Expects CONNECT to be answered with Not authorized.
 #[track_caller]
 pub(crate) fn refused(broker: &Broker, connect: &Connect) {
     let mut client = Client::open(broker, connect.level);
@@ -34,7 +34,7 @@ pub(crate) fn refused(broker: &Broker, connect: &Connect) {
 }
 
 /// SEC-10: a client with the client id of another user is refused. The other connection stays, and
-/// so does the queue, even after a crash. The administration lists the refused client, and can
+/// so does the queue, even after a crash. The REST API lists the refused client, and can
 /// remove the session.
 #[test]
 fn another_user_cannot_take_over_a_session() {

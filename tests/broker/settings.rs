@@ -35,8 +35,8 @@ fn each_setting_at(value: &str) {
     }
 }
 
-/// Sends a message at QoS 0 and one at QoS 1. The setting can prevent them, but the broker must not
-/// crash.
+/// Sends a message at QoS 0 and one at QoS 1. The setting may prevent their delivery, but the
+/// broker must not crash.
 fn exchange_messages(broker: &mut Broker, name: &str, value: &str) {
     let mut client = Client::open(broker, Level::V5);
     client.try_send(&Connect::v5("client").keep_alive(60).bytes());

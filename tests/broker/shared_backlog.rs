@@ -73,13 +73,13 @@ impl Received {
         *self.all.entry((topic, number)).or_default() += 1;
     }
 
-    /// Receives until this number of different messages has arrived.
+    /// Receives until `total` distinct messages have arrived.
     pub(crate) fn collect(&mut self, members: &mut [Client], total: usize) {
         self.collect_until(members, total, |got| got.all.len());
     }
 
-    /// Receives until this number of copies has arrived.
-    #[allow(dead_code, reason = "the tests of one node don't need it")]
+    /// Receives until `total` copies have arrived.
+    #[allow(dead_code, reason = "only the cluster tests use it")]
     pub(crate) fn collect_copies(&mut self, members: &mut [Client], total: usize) {
         self.collect_until(members, total, |got| got.all.values().sum());
     }
@@ -273,7 +273,7 @@ fn the_group_backlog_survives_crashes_during_delivery() {
 }
 
 /// SHR-19, SHR-5: when a member disconnects, messages that were not sent to it go to the
-/// others. Those that were sent wait for its return.
+/// others. Those that were sent wait until it reconnects.
 #[test]
 fn unsent_messages_of_a_disconnected_member_go_to_the_others() {
     let broker = Broker::start();
@@ -432,7 +432,7 @@ fn the_first_members_receive_the_backlog_of_an_application_group() {
     members[0].expect_silence(QUIET);
 }
 
-/// SHR-15: messages are delivered although members reconnect all the time.
+/// SHR-15: messages are delivered even if members reconnect constantly.
 #[test]
 fn constantly_reconnecting_members_lose_nothing() {
     const MESSAGES: usize = 1500;

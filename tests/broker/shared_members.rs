@@ -89,8 +89,8 @@ fn a_hundred_members_share_evenly_while_some_come_and_go() {
     got.collect(&mut all, MESSAGES + 500);
 }
 
-/// SHR-5: messages that are on their way to a member without a persistent session go to the others
-/// when a new connection replaces it.
+/// SHR-5: messages in flight to a member without a persistent session go to the others when a new
+/// connection replaces it.
 #[test]
 fn a_take_over_of_a_non_persistent_member_loses_nothing() {
     const ROUNDS: usize = 10;
@@ -192,7 +192,7 @@ fn messages_that_a_member_does_not_read_are_delivered_later() {
         not_reading.reset();
         let mut got = Received::default();
         if persistent {
-            // Messages that were sent to it wait for its return.
+            // Messages that were sent to it wait until it reconnects.
             others.push(Client::connect(&broker, &connect));
         }
         // Returned messages can arrive after newer ones (docs/decisions/010).

@@ -40,7 +40,7 @@ fn entity(operator: &Operator, filter: &str, processing_type: Option<&str>) -> V
 }
 
 /// Receives `total` messages, and returns the topics and payloads of each member. (Messages of a
-/// group can arrive after those of plain subscriptions, so no last message marks the end.)
+/// group can arrive after those of plain subscriptions, so an end marker would not work.)
 #[track_caller]
 fn receive_all(members: &mut [Client], total: usize) -> Vec<Vec<(String, String)>> {
     let mut got = vec![Vec::new(); members.len()];
@@ -58,7 +58,7 @@ fn receive_all(members: &mut [Client], total: usize) -> Vec<Vec<(String, String)
 }
 
 /// SHR-4: entities can be created, read, listed, changed and deleted. Errors contain the name of
-/// the wrong field.
+/// the invalid field.
 #[test]
 fn shared_subscription_entities_can_be_managed() {
     let (mut broker, operator) = start_with_users(operator::start_basic());
@@ -197,14 +197,17 @@ fn a_group_uses_its_processing_type() {
     assert_eq!(counts(&round(&mut members)), [60, 0, 0], "sticky");
     let created = entity(&operator, "t/+", Some("HASH_TOPIC"));
     let got = round(&mut members);
-    let mut of_topic: BTreeMap<&str, BTreeSet<usize>> = BTreeMap::new();
+    let mut members_by_topic: BTreeMap<&str, BTreeSet<usize>> = BTreeMap::new();
     for (member, got) in got.iter().enumerate() {
-        got.iter().for_each(|(topic, _)| _ = of_topic.entry(topic).or_default().insert(member));
+        got.iter()
+            .for_each(|(topic, _)| _ = members_by_topic.entry(topic).or_default().insert(member));
         let numbers: Vec<u32> = got.iter().map(|(_, text)| text.parse().unwrap()).collect();
         assert!(numbers.is_sorted(), "in order");
     }
     assert_eq!(counts(&got).iter().sum::<usize>(), 60);
-    assert!(of_topic.len() == 20 && of_topic.values().all(|members| members.len() == 1));
+    assert!(
+        members_by_topic.len() == 20 && members_by_topic.values().all(|members| members.len() == 1)
+    );
     let set_processing_type = |processing_type: &str| {
         let change = json!({ "id": created["id"], "name": "n", "topicFilter": "t/+",
             "processingType": processing_type });
@@ -254,7 +257,7 @@ fn the_least_loaded_member_gets_the_next_message() {
 }
 
 /// An APPLICATION group can have any number of members, with and without an entity,
-/// whatever its partitions. Each message goes to one of them.
+/// regardless of the entity's partition count. Each message goes to one of them.
 #[test]
 fn every_member_of_an_application_group_gets_its_share() {
     let (broker, operator) = start_with_users(operator::start_basic());
@@ -291,8 +294,8 @@ fn every_member_of_an_application_group_gets_its_share() {
     }
 }
 
-/// SHR-4: an APPLICATION member that does not read keeps its turns, and its messages wait in its
-/// log. With a setting, it leaves the group until it reads again.
+/// SHR-4: an APPLICATION member that does not read stays in the rotation, and its messages wait in
+/// its log. With a setting, it leaves the group until it reads again.
 #[test]
 fn a_blocked_application_member_stays_in_its_group_or_leaves() {
     const OWN: usize = 1500;
@@ -323,11 +326,11 @@ fn a_blocked_application_member_stays_in_its_group_or_leaves() {
         for number in 0..20 {
             publisher.publish("t", number.to_string(), 1);
         }
-        let of_fast = if leaves { 20 } else { 10 };
-        (0..of_fast).for_each(|_| assert_eq!(fast.take().topic(), "t"));
-        let rest: Vec<String> = (of_fast..OWN + 20).map(|_| slow.take().topic()).collect();
+        let fast_count = if leaves { 20 } else { 10 };
+        (0..fast_count).for_each(|_| assert_eq!(fast.take().topic(), "t"));
+        let rest: Vec<String> = (fast_count..OWN + 20).map(|_| slow.take().topic()).collect();
         let own = rest.iter().filter(|topic| *topic == "own").count();
-        assert_eq!((own, rest.len()), (OWN, OWN + 20 - of_fast), "leaves: {leaves}");
+        assert_eq!((own, rest.len()), (OWN, OWN + 20 - fast_count), "leaves: {leaves}");
         slow.ping();
         if leaves {
             // The member reads again, and is back in the group.
@@ -360,7 +363,7 @@ fn entities_do_not_affect_plain_subscriptions() {
 /// it in order, before live messages.
 #[test]
 fn the_backlog_of_an_application_group_is_limited_only_by_retention() {
-    const WAIT: usize = 300;
+    const BACKLOG: usize = 300;
     let limit = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
     let (mut broker, _) = start_with_users(operator::start_basic().env(limit, 5));
     for id in ["a", "b"] {
@@ -369,15 +372,16 @@ fn the_backlog_of_an_application_group_is_limited_only_by_retention() {
         member.disconnect();
     }
     let mut publisher = dev(&broker, "publisher");
-    (0..WAIT).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
+    (0..BACKLOG).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
     publisher.ping();
     broker.kill_and_restart();
     let mut first = app(&broker, "a");
     assert!(first.session_present);
     let mut publisher = dev(&broker, "publisher");
-    (WAIT..WAIT + 20).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
-    let got: Vec<usize> = (0..WAIT + 20).map(|_| first.take().payload().parse().unwrap()).collect();
-    assert_eq!(got, (0..WAIT + 20).collect::<Vec<_>>());
+    (BACKLOG..BACKLOG + 20).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
+    let got: Vec<usize> =
+        (0..BACKLOG + 20).map(|_| first.take().payload().parse().unwrap()).collect();
+    assert_eq!(got, (0..BACKLOG + 20).collect::<Vec<_>>());
     let mut members = [first, app(&broker, "b")];
     (0..20).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
     let got = receive_all(&mut members, 20);

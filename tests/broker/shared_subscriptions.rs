@@ -81,7 +81,7 @@ fn members_that_left_receive_nothing() {
     });
 }
 
-/// SHR-2: a member that does not read keeps its turns: its messages wait, or are dropped and
+/// SHR-2: a member that does not read stays in the rotation: its messages wait, or are dropped and
 /// counted if they cannot wait. If no member can receive a message, it counts as having no
 /// subscribers.
 #[test]
@@ -127,7 +127,7 @@ fn a_blocked_member_misses_only_its_own_messages() {
     assert_eq!(broker.dropped("Channel not writable"), dropped);
 }
 
-/// SHR-3: while all members of a persistent group are offline, messages are queued, also during a
+/// SHR-3: while all members of a persistent group are offline, messages are queued and survive a
 /// crash. Each goes to one member.
 #[test]
 fn a_persistent_group_queues_messages_while_it_is_offline() {
@@ -213,7 +213,7 @@ fn shared_and_plain_subscriptions_are_independent() {
 }
 
 /// SHR-12: after random SUBSCRIBEs and UNSUBSCRIBEs with shared and plain filters, the number of
-/// deliveries is as in a model.
+/// deliveries matches a model.
 #[test]
 fn random_shared_subscriptions_match_the_model() {
     const FILTERS: [&str; 4] = ["t/x", "t/+", "$share/g/t/x", "$share/h/t/x"];
@@ -284,21 +284,21 @@ fn shared_messages_carry_the_subscription_identifier() {
     client.expect_silence(QUIET);
 }
 
-/// SHR-5, INV-2: after a crash, a persistent member receives what a member without a persistent
-/// session had not acknowledged. What it had acknowledged is not repeated.
+/// SHR-5, INV-2: after a crash, a persistent member receives the messages that a non-persistent
+/// member had not acknowledged. Acknowledged messages are not repeated.
 #[test]
 fn a_kill_returns_the_messages_of_a_non_persistent_member() {
     const MESSAGES: usize = 100;
     let mut broker = Start::new().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 50).start();
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     let persistent = Connect::v5("persistent").persistent();
-    let mut keeps = Client::connect(&broker, &persistent);
-    keeps.subscribe("$share/g/t", 1);
-    let mut reads = Client::connect(&broker, &Connect::v5("reads"));
-    reads.subscribe("$share/g/t", 1);
+    let mut persistent_member = Client::connect(&broker, &persistent);
+    persistent_member.subscribe("$share/g/t", 1);
+    let mut reader = Client::connect(&broker, &Connect::v5("reads"));
+    reader.subscribe("$share/g/t", 1);
     publish(&mut publisher, "t", 1, 0..MESSAGES);
-    assert_eq!(reads.drain(QUIET).len() + keeps.drain(QUIET).len(), MESSAGES);
-    reads.disconnect();
+    assert_eq!(reader.drain(QUIET).len() + persistent_member.drain(QUIET).len(), MESSAGES);
+    reader.disconnect();
 
     let slow = Connect::v5("slow").with(prop::receive_maximum(10));
     let mut slow = Client::connect(&broker, &slow);
@@ -306,7 +306,7 @@ fn a_kill_returns_the_messages_of_a_non_persistent_member() {
     publish(&mut publisher, "t", 1, 0..MESSAGES);
     let first = slow.expect_publish();
     slow.send(&wire::ack(4, first.id));
-    let received = keeps.drain(QUIET).len();
+    let received = persistent_member.drain(QUIET).len();
     // The dispatcher commits its position, and checkpoints store it.
     std::thread::sleep(Duration::from_secs(2));
     broker.kill_and_restart();

@@ -38,9 +38,9 @@ struct Round<'a> {
     seed: u64,
     /// Waits until all clients that count messages are subscribed.
     ready: Barrier,
-    /// Publishers stop.
+    /// Tells the publishers to stop.
     stop_publishing: AtomicBool,
-    /// All published messages are routed.
+    /// Set once all published messages have been routed.
     all_routed: AtomicBool,
     published: AtomicUsize,
 }
@@ -93,8 +93,7 @@ impl Round<'_> {
         sent
     }
 
-    /// Receives messages with the speed of this client until the end of the round, and returns
-    /// their number.
+    /// Receives messages at this client's pace until the end of the round, and returns the count.
     fn receive(&self, which: usize) -> usize {
         let (id, mut random) = (TRANSIENT[which], self.random(200 + which as u64));
         let connect = Connect::v5(id).with(prop::receive_maximum(10));
@@ -256,7 +255,7 @@ fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usi
     })
 }
 
-/// The sum in the list of dropped messages.
+/// The total count from the list of dropped messages.
 fn dropped_messages(broker: &Broker, query: &str) -> usize {
     let path = format!("/api/dropped-messages?pageSize=1&{query}");
     let response: Value = Operator::login(broker).get(&path).ok();
@@ -267,8 +266,8 @@ fn dropped_messages(broker: &Broker, query: &str) -> usize {
 const LONG: u64 = 900;
 /// Rounds until all caches and buffers are filled.
 const WARM_UP: usize = 10;
-/// Memory differs by up to a tenth between rounds, so the medians of this number of rounds are
-/// compared.
+/// Memory differs by up to a tenth between rounds, so the test compares medians over this many
+/// rounds.
 const SAMPLE: usize = 10;
 
 fn median(rounds: &[u64]) -> u64 {
@@ -290,7 +289,8 @@ fn memory_at_rest(broker: &Broker, long: bool) -> u64 {
 /// OUT-2, OUT-3, OUT-4, DEV-1 to DEV-3, RM-2, MET-1, MET-2, INV-2, INV-4, INV-7: persistent
 /// sessions receive every message once and in order. Messages that others missed are in the list of
 /// dropped messages, whose sum is the counter. All gauges return to 0. The test runs for
-/// `SLUICE_TESTS_SOAK_SECONDS` (4). From 900 s on, memory must not grow by more than 10 %.
+/// `SLUICE_TESTS_SOAK_SECONDS` (default 4). In runs of 900 s or more, memory must not grow by more
+/// than 10 %.
 #[test]
 fn misbehaving_clients_lose_only_counted_messages_and_leave_no_state() {
     let seconds = std::env::var("SLUICE_TESTS_SOAK_SECONDS").ok().and_then(|s| s.parse().ok());

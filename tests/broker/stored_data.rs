@@ -1,8 +1,8 @@
 //! The broker reads the data that earlier releases have written (docs/upgrades.md).
 //!
-//! `tests/data/stored` contains two data folders of each release: one of a stopped broker, whose data
-//! is in the state database, and one of a killed broker, whose data is in the log. To write those of
-//! the current release, set `SLUICE_TESTS_WRITE_DATA=1`.
+//! `tests/data/stored` contains two data folders per release: one from a stopped broker, whose data
+//! is in the state database, and one from a killed broker, whose data is in the log. To generate
+//! them for the current release, set `SLUICE_TESTS_WRITE_DATA=1`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stored")
 }
 
-/// Nothing expires, because the data is older each time.
+/// Disables all expiry, because the fixtures keep getting older.
 fn settings() -> Start {
     operator::start_basic()
         .env("SECURITY_ALLOW_ANONYMOUS", "true")
@@ -82,7 +82,7 @@ fn fill(broker: &Broker) {
     let mut publisher = Client::connect(broker, &user("device-publisher").user("device"));
     publisher.send(&wire::publish(Level::V5, 2 << 1, "plant/rpm", 9, &[], "3"));
     publisher.acknowledged(AckKind::Pubrec, 9);
-    // Everything was routed when this message arrives.
+    // Once this message arrives, all earlier ones have been routed.
     publisher.subscribe("marker", 1);
     publisher.publish("marker", "last", 1);
     assert_eq!(publisher.take().payload(), "last");
@@ -186,7 +186,7 @@ fn a_downgrade_that_cannot_work_is_refused() {
     broker.start_again();
 }
 
-/// The files of such a copy are from different moments, so it is not used.
+/// A data folder that was copied while the broker was running is not a consistent snapshot.
 #[test]
 fn a_copy_of_a_running_broker_is_refused() {
     let mut broker = Start::new().allow_log("stopped").start();
@@ -204,7 +204,7 @@ fn a_copy_of_a_running_broker_is_refused() {
     let running = copy(&broker);
     let Err((status, log)) = start(&running) else { panic!("the broker started") };
     assert_eq!(status.code(), Some(1), "{log}");
-    assert!(log.contains("copied while a broker used it") && log.contains("LOCK"), "{log}");
+    assert!(log.contains("copied while it was in use") && log.contains("LOCK"), "{log}");
     // The original starts after a crash, and a copy of a stopped broker is complete.
     broker.kill_and_restart();
     broker.stop();

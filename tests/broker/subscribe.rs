@@ -93,7 +93,7 @@ fn a_second_subscribe_replaces_the_identifier() {
 }
 
 /// SUB-5, MQTT-3.8.3-3: with No Local, a client does not receive its own messages: live, queued,
-/// and after it has reconnected. A SUBSCRIBE without No Local ends this.
+/// and after it has reconnected. A SUBSCRIBE without No Local clears the option.
 #[test]
 fn no_local_compares_client_ids() {
     const NO_LOCAL: u8 = 4 | 1;
@@ -342,7 +342,7 @@ fn shorten((index, byte): (usize, u8)) -> u8 {
     if index == 1 { byte - 1 } else { byte }
 }
 
-/// SUB-6: SUBACK has the packet id of its SUBSCRIBE, also between other packets.
+/// SUB-6: SUBACK has the packet id of its SUBSCRIBE, even when interleaved with other packets.
 #[test]
 fn a_suback_carries_the_identifier_of_its_subscribe() {
     let broker = Broker::start();

@@ -73,7 +73,7 @@ fn subscribers_receive_the_state_of_the_broker() {
     others.expect_silence(QUIET);
 }
 
-/// SYS-1: an interval of 0 disables the state. Clients cannot publish below `$SYS`.
+/// SYS-1: an interval of 0 disables the broker state topics. Clients cannot publish below `$SYS`.
 #[test]
 fn the_state_can_be_disabled() {
     let broker = Start::new().env("MQTT_SYS_TOPICS_INTERVAL_SECONDS", "0").start();
@@ -85,9 +85,10 @@ fn the_state_can_be_disabled() {
     client.expect_silence(QUIET);
 }
 
-/// SYS-2: clients with permission see who connects and disconnects, with the fields of EMQX.
+/// SYS-2: clients with permission see who connects and disconnects, with the same fields as in
+/// EMQX.
 #[test]
-fn clients_that_connect_and_disconnect_are_published() {
+fn connect_and_disconnect_events_are_published() {
     let broker = operator::start_basic().env("TB_SERVICE_ID", "n").start();
     let operator = Operator::login(&broker);
     operator.credential("device", &json!({ "userName": "device" }));
@@ -102,7 +103,7 @@ fn clients_that_connect_and_disconnect_are_published() {
     for (level, version) in [(Level::V311, 4), (Level::V5, 5)] {
         let device = Client::connect(&broker, &Connect::new(level, "a/b+#").user("device"));
         let (connected_topic, connected) = loop {
-            // The first event can be that of the subscriber.
+            // The first event may be the subscriber's own.
             let event = event(&monitor.take());
             if event.1["clientid"] != "monitor" {
                 break event;

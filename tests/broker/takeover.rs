@@ -263,8 +263,8 @@ fn record(seen: &mut BTreeMap<usize, FirstDelivery>, packet: &Packet, client: Op
     }
 }
 
-/// TKO-4: the last message before or during a takeover reaches the new connection without a
-/// further message.
+/// TKO-4: the last message before or during a takeover reaches the new connection even if no
+/// further message follows.
 #[test]
 fn the_last_message_before_a_takeover_is_delivered() {
     let broker = Broker::start();
@@ -389,8 +389,8 @@ fn connect_and_subscribe_randomly(broker: &Broker, random: &mut Random) {
     }
 }
 
-/// TKO-8: two clients replace each other without a pause. Each is told why, other clients are not
-/// affected, the client id stays usable, and no new metric series appear.
+/// TKO-8: two clients keep taking over each other's session. Each is told why, other clients are
+/// not affected, the client id stays usable, and no new metric series appear.
 #[test]
 fn two_clients_competing_for_an_id_do_not_affect_others() {
     let broker = Broker::start();

@@ -153,7 +153,8 @@ impl Mosquitto {
         Running { child, out }
     }
 
-    /// Starts mosquitto_sub, and waits until it prints a retained message, so it has subscribed.
+    /// Starts mosquitto_sub, and waits until it prints a retained message, which proves that it has
+    /// subscribed.
     fn subscribe(&self, version: &str, arguments: &[&str]) -> Running {
         Client::connect(&self.broker, &Connect::v311("marker")).retain("marker", "subscribed");
         let more = ["-W", "15", "-t", "marker"];
@@ -310,8 +311,8 @@ fn mosquitto_clients_exchange_properties() {
     );
 }
 
-/// The broker accepts a certificate of its authority. It rejects clients without a certificate,
-/// with one of another authority, and with a revoked one.
+/// The broker accepts a certificate from its trusted authority. It rejects clients without a
+/// certificate, with one from another authority, and with a revoked one.
 #[test]
 fn mosquitto_clients_authenticate_with_certificates() {
     if !is_installed("mosquitto_pub") {

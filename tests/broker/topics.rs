@@ -100,7 +100,7 @@ fn empty_levels_are_levels() {
     );
 }
 
-/// TOP-5, MQTT-3.3.2-2, MQTT-3.3.2-14: topic names cannot contain wildcards. `*` is no wildcard.
+/// TOP-5, MQTT-3.3.2-2, MQTT-3.3.2-14: topic names cannot contain wildcards. `*` is not a wildcard.
 #[test]
 fn wildcards_are_refused_in_topic_names() {
     let broker = Broker::start();
@@ -239,7 +239,7 @@ fn topics_have_no_hidden_length_limit() {
     }
 }
 
-/// TOP-9: topics with tens of thousands of levels use no stack and little memory.
+/// TOP-9: topics with tens of thousands of levels do not overflow the stack, and use little memory.
 #[test]
 fn topics_with_many_levels_use_little_memory() {
     let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 200_000).start();
@@ -285,7 +285,7 @@ fn similar_client_ids_have_separate_sessions() {
     ];
     for id in ids {
         let mut client = Client::connect(&broker, &Connect::v311(id).persistent());
-        assert!(!client.session_present, "{id:?} found another's session");
+        assert!(!client.session_present, "{id:?} resumed another client's session");
         client.subscribe(format!("to/{}", hex_of(id)), 1);
         client.disconnect();
     }

@@ -52,23 +52,23 @@ fn the_trace_log_shows_every_step_of_a_message() {
     assert_eq!(got.payload(), "m");
     let log = await_step(&broker, 12);
     let log = steps(&log);
-    let (of_publisher, of_subscriber, topic) =
+    let (publisher_field, subscriber_field, topic) =
         ("client=publisher", "client=subscriber", "topic=\"one/message\"");
     let mut at = next(&log, 0, 1, &["peer=tcp:127.0.0.1"]);
-    at = next(&log, at, 2, &[of_publisher]);
-    at = next(&log, at, 3, &[of_publisher, "packet=\"PUBLISH\""]);
-    at = next(&log, at, 4, &[of_publisher, topic]);
-    at = next(&log, at, 5, &[of_publisher, "messages=1"]);
+    at = next(&log, at, 2, &[publisher_field]);
+    at = next(&log, at, 3, &[publisher_field, "packet=\"PUBLISH\""]);
+    at = next(&log, at, 4, &[publisher_field, topic]);
+    at = next(&log, at, 5, &[publisher_field, "messages=1"]);
     let ticket = format!("ticket={}", field(log[at].1, "ticket"));
     at = next(&log, at, 6, &["durable=true"]);
     let written = at;
-    at = next(&log, at, 7, &[of_publisher, &ticket]);
-    at = next(&log, at, 8, &[of_publisher, topic, "copies=1"]);
+    at = next(&log, at, 7, &[publisher_field, &ticket]);
+    at = next(&log, at, 8, &[publisher_field, topic, "copies=1"]);
     assert_eq!(field(log[at].1, "position"), field(log[written].1, "position"));
     at = next(&log, at, 9, &["queue=client subscriber", "copies=1"]);
-    at = next(&log, at, 10, &[of_subscriber, topic, "qos=1", "dup=false"]);
-    at = next(&log, at, 11, &[of_subscriber]);
-    next(&log, at, 12, &[of_subscriber, "acks=1", "done=1"]);
+    at = next(&log, at, 10, &[subscriber_field, topic, "qos=1", "dup=false"]);
+    at = next(&log, at, 11, &[subscriber_field]);
+    next(&log, at, 12, &[subscriber_field, "acks=1", "done=1"]);
 }
 
 #[test]

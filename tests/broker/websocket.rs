@@ -103,7 +103,7 @@ fn packets(stream: &mut TcpStream, count: usize) -> Vec<Packet> {
     packets
 }
 
-/// Expects a close frame with this code, and then the end.
+/// Expects a close frame with this code, followed by the end of the stream.
 fn assert_closed(stream: &mut TcpStream, code: u16) {
     let (first, payload) = read_frame(stream);
     assert_eq!((first, payload), (0x88, code.to_be_bytes().to_vec()));
@@ -216,7 +216,7 @@ fn websocket_violations_end_with_a_close_code() {
     assert!(broker.rss_kib() < before + 8 * 1024, "no memory is reserved for a frame of 64 MB");
 }
 
-/// When the broker stops, it sends DISCONNECT and a close frame. It also answers a close frame of
+/// When the broker stops, it sends DISCONNECT and a close frame. It also answers a close frame from
 /// the client.
 #[test]
 fn both_sides_can_close_the_websocket() {

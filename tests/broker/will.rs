@@ -135,8 +135,8 @@ fn the_end_of_the_session_publishes_a_delayed_will() {
     assert_eq!(watcher.take().payload(), format!("expiry {LONG}"));
 }
 
-/// WIL-4, MQTT-3.1.2-4: a clean start during the delay ends the session and publishes the Will,
-/// and not again later.
+/// WIL-4, MQTT-3.1.2-4: a clean start during the delay ends the session and publishes the Will. The
+/// Will is not published again when the delay expires.
 #[test]
 fn a_clean_start_publishes_a_delayed_will_once() {
     let broker = Broker::start();
@@ -311,7 +311,7 @@ fn the_will_of_a_half_open_connection_is_published_at_the_takeover() {
 }
 
 /// WIL-14, MQTT-4.13.1-1: a Will Delay ends with the session. Invalid Will properties are refused,
-/// and leave no memory behind.
+/// and leak no memory.
 #[test]
 fn will_delays_end_with_the_session_and_invalid_properties_are_refused() {
     let mut broker = Broker::start();

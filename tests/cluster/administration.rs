@@ -61,10 +61,10 @@ fn every_node_lists_all_sessions() {
         node.eventually("the lists are up to date", |_| {
             let totals = operator.get("/api/client-session/info").ok();
             let all = operator.get("/api/subscription/all?pageSize=1000").ok();
-            let true_totals = totals["connectedCount"] == connected
+            let totals_match = totals["connectedCount"] == connected
                 && totals["disconnectedCount"] == offline
                 && all["totalElements"] == connected + offline;
-            true_totals && sessions(operator) == sessions(&operators[0])
+            totals_match && sessions(operator) == sessions(&operators[0])
         });
         let one = operator.get("/api/client-session?clientId=c2").ok();
         assert_eq!(one["subscriptions"][0]["topicFilter"], "t/2", "{one}");
@@ -227,7 +227,7 @@ fn every_node_knows_the_waiting_messages_of_a_client() {
         (is_known, found["connection"]["inFlightMessages"].clone())
     };
     let expect = |node: usize, in_flight: Value| {
-        nodes[node].eventually("two messages wait", |_| {
+        nodes[node].eventually("two messages are waiting", |_| {
             details(&operators[node]) == (true, in_flight.clone())
         });
     };
@@ -239,7 +239,7 @@ fn every_node_knows_the_waiting_messages_of_a_client() {
     assert!(session["lag"].is_null(), "the queue is not open: {session}");
 }
 
-/// ADM-1, ADM-3: every node shows the same events of clients and the same overview, even after the
+/// ADM-1, ADM-3: every node shows the same client events and the same overview, even after the
 /// node of a client has failed. The failure is recorded once for each client of this node.
 #[test]
 fn the_history_and_the_overview_are_the_same_on_every_node() {

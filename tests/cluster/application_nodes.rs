@@ -122,7 +122,7 @@ fn a_backlog_survives_the_node_that_appended_it() {
 
 /// The topics of APPLICATION sessions, with the offsets that the consumer group has committed.
 fn group(prefix: &str) -> Vec<(String, u64)> {
-    let servers = services().expect("they run").kafka().to_owned();
+    let servers = services().expect("the services are running").kafka().to_owned();
     let prefix = prefix.to_owned();
     ApplicationLogs::committed_offsets(&KafkaSettings::new(KafkaConfig {
         servers,
@@ -156,7 +156,7 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
     nodes[0].eventually("the topic is deleted with its session", |_| group("ag.").is_empty());
 }
 
-/// APP-1: topics that remained because Kafka was unavailable or a node failed are found and
+/// APP-1: topics left behind because Kafka was unavailable or a node failed are found and
 /// deleted. Topics of existing sessions and of other programs are kept.
 #[test]
 fn topics_of_ended_sessions_are_deleted() {
@@ -165,18 +165,18 @@ fn topics_of_ended_sessions_are_deleted() {
     offline.subscribe("t", 1);
     offline.disconnect();
     let plain = Connect::v5("plain").user("app").persistent();
-    let mut there = Client::connect(&nodes[1], &plain);
-    there.subscribe("t", 1);
+    let mut online = Client::connect(&nodes[1], &plain);
+    online.subscribe("t", 1);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
     publish(&mut publisher, 0..20, 1);
     let app = |rest: &str| format!("orphans.tbmq.msg.app.{rest}");
     let digest = "0123456789abcdef".repeat(2);
     let orphans = [app("plain.1"), app("ghost.5"), app(&format!("shared.g-t-{digest}.7"))];
     let others = [app("ghost"), app("shared.5"), app("shared.a.b")];
-    let of_sessions: Vec<String> = group("orphans.").into_iter().map(|(name, _)| name).collect();
-    assert_eq!(of_sessions.len(), 2);
+    let session_topics: Vec<String> = group("orphans.").into_iter().map(|(name, _)| name).collect();
+    assert_eq!(session_topics.len(), 2);
     let admin: AdminClient<DefaultClientContext> = ClientConfig::new()
-        .set("bootstrap.servers", services().expect("they run").kafka())
+        .set("bootstrap.servers", services().expect("the services are running").kafka())
         .create()
         .unwrap();
     let new_topic = |name| NewTopic::new(name, 1, TopicReplication::Fixed(1));
@@ -197,13 +197,13 @@ fn topics_of_ended_sessions_are_deleted() {
     assert!(removed.iter().all(|topic| orphans.contains(topic)), "{removed:?}");
     nodes[0].eventually("Kafka has deleted the topics", |_| {
         let mut left: Vec<String> = group("orphans.").into_iter().map(|(name, _)| name).collect();
-        let mut wanted: Vec<String> = of_sessions.iter().chain(&others).cloned().collect();
+        let mut wanted: Vec<String> = session_topics.iter().chain(&others).cloned().collect();
         left.sort_unstable();
         wanted.sort_unstable();
         left == wanted
     });
     let mut offline = Client::connect(&nodes[1], &self::app());
-    for client in [&mut offline, &mut there] {
+    for client in [&mut offline, &mut online] {
         for number in 0..20 {
             assert_eq!(client.take().payload(), number.to_string());
         }

@@ -46,7 +46,8 @@ fn backup_command(node: &Broker, file: &str) -> Command {
 }
 
 /// STO-13: the backup of a running cluster contains credentials, accounts, settings and retained
-/// messages. A new cluster continues with them. A backup of version 1 does not change sessions.
+/// messages. A new cluster can be restored from it. Restoring a version 1 backup leaves sessions
+/// untouched.
 #[test]
 fn the_tables_of_a_cluster_can_be_restored() {
     if services().is_none() {
@@ -69,7 +70,7 @@ fn the_tables_of_a_cluster_can_be_restored() {
     let file = folder.path().join("backup");
     check(&back_up(&old, &file), true, "1 retained messages, 1 credentials");
 
-    // Without sessions, only the number distinguishes the versions.
+    // Without sessions, the two formats differ only in their version number.
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[8] = 1;
     std::fs::write(&file, bytes).unwrap();
@@ -222,11 +223,11 @@ fn no_node_starts_after_a_failed_restore(old: &Cluster, backup: &[u8]) {
 
 /// STO-13: every kind of queue is restored in order, with its packet ids, even if its node had
 /// failed. Connected clients continue during the backup. With `SLUICE_TESTS_BACKUP_DEVICES=1000`,
-/// more than a million messages wait.
+/// more than a million messages are queued.
 #[test]
-fn a_new_cluster_delivers_what_every_session_was_owed() {
+fn a_restored_cluster_delivers_all_queued_messages() {
     let devices = std::env::var("SLUICE_TESTS_BACKUP_DEVICES");
-    let (devices, owed) = (devices.map_or(3, |text| text.parse::<usize>().unwrap()), 1000);
+    let (devices, backlog_len) = (devices.map_or(3, |text| text.parse::<usize>().unwrap()), 1000);
     let (Some(old), Some(new)) = (Cluster::new(), Cluster::new()) else { return };
     let (a, mut b) = (old.first_node(), old.node("b"));
     let mut offline: Vec<_> = (0..devices).map(|number| (format!("dev{number}"), "t")).collect();
@@ -239,15 +240,15 @@ fn a_new_cluster_delivers_what_every_session_was_owed() {
     online.iter_mut().for_each(|client| _ = client.subscribe("live", 1));
     let target = stalled_integration(&a);
     publish(&mut sender, "out", 0..100);
-    publish(&mut sender, "t", 0..owed - 100);
+    publish(&mut sender, "t", 0..backlog_len - 100);
     // The last messages are acknowledged, but no node queues them before the backup begins.
     b.kill();
-    publish(&mut sender, "t", owed - 100..owed);
+    publish(&mut sender, "t", backlog_len - 100..backlog_len);
     let (started, memory_before) = (Instant::now(), a.rss_kib());
     let mut backup = backup_command(&a, "-");
     let backup = std::thread::spawn(move || backup.output().unwrap());
-    for number in (owed..).take_while(|_| !backup.is_finished()) {
-        if number < owed + 200 {
+    for number in (backlog_len..).take_while(|_| !backup.is_finished()) {
+        if number < backlog_len + 200 {
             sender.publish("t", number.to_string(), 1);
         }
         sender.publish("live", number.to_string(), 1);
@@ -278,7 +279,7 @@ fn a_new_cluster_delivers_what_every_session_was_owed() {
     publisher(&nodes[0]).publish("t", "end", 1);
     for ((id, _), node) in offline.iter().zip(nodes.iter().cycle()) {
         let mut client = session(node, id);
-        assert!(client.session_present && take_numbers(&mut client, 0) >= owed, "{id}");
+        assert!(client.session_present && take_numbers(&mut client, 0) >= backlog_len, "{id}");
     }
     nodes[0].eventually("the integration has sent its backlog", |_| {
         HashSet::<&String>::from_iter(&*sent_out.lock()).len() == 100

@@ -33,21 +33,22 @@ fn a_congested_session_recovers_on_another_node() {
     });
     let mut next = 0;
     for round in 0..2 {
-        let (here, there) = (&nodes[round % 2], &nodes[(round + 1) % 2]);
+        let (old_node, new_node) = (&nodes[round % 2], &nodes[(round + 1) % 2]);
         for number in 0..MESSAGES {
             let number = round * MESSAGES + number;
             publishers[number % 2].publish("t", format!("{number:<4096}"), 1);
         }
         match round {
-            0 => here.await_metric("nonWritableClients", 1.0),
-            // Or it is writable again, but paused until the client has acknowledged everything.
-            _ => here.eventually("messages are in flight", |node| {
+            0 => old_node.await_metric("nonWritableClients", 1.0),
+            // The connection may also be writable again, but paused until the client has
+            // acknowledged everything.
+            _ => old_node.eventually("messages are in flight", |node| {
                 node.metric("flowControl_inflightCount") > Some(0.0)
             }),
         }
-        slow = connect_with_small_buffer(there, &connect);
+        slow = connect_with_small_buffer(new_node, &connect);
         assert!(slow.session_present, "round {round}");
-        here.await_metric("nonWritableClients", 0.0);
+        old_node.await_metric("nonWritableClients", 0.0);
         // The client reads half of the messages, and is congested again on the new node.
         for _ in 0..MESSAGES / 2 {
             let payload = slow.take().payload();
@@ -71,7 +72,7 @@ fn a_congested_session_recovers_on_another_node() {
 /// RM-2, RM-4: the client's new CONNECT sets Receive Maximum. Messages that are sent again count
 /// towards it, QoS 0 messages do not.
 #[test]
-fn receive_maximum_starts_anew_on_another_node() {
+fn receive_maximum_is_reset_on_another_node() {
     use crate::support::prop;
     let Some(nodes) = nodes_with(2, &[], &[]) else { return };
     let connect = |credit: u16| Connect::v5("c").persistent().with(prop::receive_maximum(credit));
@@ -129,7 +130,7 @@ fn nodes_share_the_rate_limit_for_queued_copies() {
     assert_eq!((got, dropped()), (TOKENS, 20 - TOKENS), "each copy takes one token");
 }
 
-/// DEV-7, MET-2: a session moves before the log contains that one of its copies was rejected. The
+/// DEV-7, MET-2: a session moves before the log records that one of its copies was rejected. The
 /// copy is delivered, and not counted as dropped.
 #[test]
 fn a_session_that_moves_before_a_copy_is_rejected_gets_it() {
@@ -183,7 +184,7 @@ fn every_node_lists_dropped_messages_of_all() {
     publish_undelivered(&nodes[1], "b", 4);
     publish_undelivered(&nodes[1], "a", 5);
     let counters = || nodes.iter().filter_map(|node| node.metric("droppedMsgs_total")).sum::<f64>();
-    nodes[0].eventually("all is counted", |_| counters() == 12.0);
+    nodes[0].eventually("all drops are counted", |_| counters() == 12.0);
     let list = |node: &Broker, query: &str| -> serde_json::Value {
         Operator::login(node).get(&format!("/api/dropped-messages?{query}")).ok()
     };
@@ -196,15 +197,15 @@ fn every_node_lists_dropped_messages_of_all() {
     for node in &nodes {
         node.eventually("no row", |node| list(node, "")["totalElements"] == 0);
     }
-    assert_eq!(counters(), 12.0, "counters stay");
+    assert_eq!(counters(), 12.0, "the counters are not reset");
     publish_undelivered(&nodes[1], "again", 1);
     nodes[0].eventually("a new row", |node| list(node, "")["totalCount"] == 1);
 }
 
 /// QUO-1, QUO-10: the publishers of three nodes exceed the quota by a factor of two, while one node
 /// is killed and restarted. The nodes admit no more than the quota, plus the lease that the killed
-/// node had. The test runs for `SLUICE_TESTS_QUOTA_SECONDS` (3). From 30 seconds on, they must also
-/// admit at least 95 % of the quota.
+/// node had. The test runs for `SLUICE_TESTS_QUOTA_SECONDS` (default 3). In runs of 30 seconds or
+/// more, the nodes must also admit at least 95 % of the quota.
 #[test]
 fn nodes_share_the_throughput_quota() {
     const RATE: u64 = 200;
@@ -249,17 +250,17 @@ fn nodes_share_the_throughput_quota() {
 /// Publishes at two thirds of the rate: three publishers exceed it by a factor of two. Returns how
 /// many messages were admitted and rejected.
 fn overload(node: &Broker, rate: u64, end: Instant) -> (u64, u64) {
-    const AT_ONCE: u16 = 8;
+    const BATCH_SIZE: u16 = 8;
     let mut client = Client::connect(node, &Connect::v5(""));
     let (mut admitted, mut refused) = (0, 0);
-    let pause = Duration::from_secs_f64(f64::from(AT_ONCE) / (2.0 * rate as f64 / 3.0));
+    let pause = Duration::from_secs_f64(f64::from(BATCH_SIZE) / (2.0 * rate as f64 / 3.0));
     let mut next = Instant::now();
     while next < end {
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
         next += pause;
         let publish = |id| wire::publish(Level::V5, 2, "nobody", id, &[], "m");
-        client.send(&(1..=AT_ONCE).flat_map(publish).collect::<Vec<u8>>());
-        for id in 1..=AT_ONCE {
+        client.send(&(1..=BATCH_SIZE).flat_map(publish).collect::<Vec<u8>>());
+        for id in 1..=BATCH_SIZE {
             match client.acknowledged(AckKind::Puback, id) {
                 0x97 => refused += 1,
                 code => {

@@ -117,7 +117,7 @@ suite!(KafkaAndRedis);
 /// INT-2: a rewind uses the time at which a message was received, not when it was appended. So it
 /// never begins at the duplicates that a failover leaves in the log.
 #[tokio::test]
-async fn a_rewind_finds_messages_by_the_time_of_their_receipt() {
+async fn a_rewind_finds_messages_by_receive_time() {
     if !KafkaAndRedis.is_ready() {
         return;
     }

@@ -11,7 +11,7 @@ use crate::support::{Broker, Level, Random};
 
 const SUBSCRIBERS: [(Level, u8); 3] = [(Level::V311, 1), (Level::V5, 2), (Level::V5, 1)];
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// The points, and how many times a node passes them before it crashes.
+/// The fail points, and how many times a node passes them before it crashes.
 const FAIL_POINTS: [(&str, u32); 7] = [
     ("claim.stored", 4),
     ("publish.stored", 60),
@@ -22,7 +22,7 @@ const FAIL_POINTS: [(&str, u32); 7] = [
     ("delivery.acknowledged", 60),
 ];
 
-/// Lets a node crash at `point`, while the file `trigger` exists.
+/// Makes a node crash at `point` while the file `trigger` exists.
 fn settings(point: (&str, u32), trigger: &std::path::Path) -> Vec<(String, String)> {
     let text = format!("{}:{}:{}", point.0, point.1, trigger.display());
     vec![("SLUICE_FAIL_POINT".to_owned(), text)]
@@ -46,7 +46,7 @@ fn crash_at(points: &[(&str, u32)]) {
     let clients = Clients::start(&state, subscribers, 3, &mut random);
     let deadline = Instant::now() + TIMEOUT;
     while triggers.iter().any(|trigger| trigger.exists()) && state.phase() != Phase::End {
-        assert!(Instant::now() < deadline, "not all of {points:?} were passed");
+        assert!(Instant::now() < deadline, "not all of {points:?} were reached");
         std::thread::sleep(Duration::from_millis(50));
         for (node, trigger) in nodes.iter_mut().zip(&triggers) {
             if trigger.exists() && !node.is_running() {
@@ -69,13 +69,13 @@ fn nodes_crash_while_they_append_to_queues() {
     crash_at(&[FAIL_POINTS[0], FAIL_POINTS[2], FAIL_POINTS[3]]);
 }
 
-/// The same before PUBACK, at the end of a batch, and after a commit.
+/// The nodes crash before PUBACK, at the end of a batch, and after a commit.
 #[test]
 fn nodes_crash_before_or_after_a_commit() {
     crash_at(&[FAIL_POINTS[1], FAIL_POINTS[4], FAIL_POINTS[5]]);
 }
 
-/// The same before the acknowledgement of a subscriber is stored in its queue.
+/// The nodes crash before a subscriber's acknowledgement is stored in its queue.
 #[test]
 fn nodes_crash_before_they_store_an_acknowledgement() {
     crash_at(&[FAIL_POINTS[6], FAIL_POINTS[1]]);

@@ -40,7 +40,7 @@ enum Fault {
     PauseNode,
     /// A clean shutdown, and a restart.
     RestartNode,
-    /// Drained by an administrator of another node until it has no clients, and resumed.
+    /// The node is drained through another node's REST API until it has no clients, then resumed.
     DrainNode,
     /// A rolling restart of all nodes.
     RollingRestart,
@@ -181,7 +181,8 @@ impl Run {
     fn start(seed: u64, faulty_services: Option<FaultyServices>) -> Option<Run> {
         // Failing nodes cause warnings, but no errors or panics.
         let allowed = ["WARN", "excluded this node"];
-        // More messages than the default can arrive while a subscriber waits for a suspended node.
+        // More messages than the default queue limit can arrive while a subscriber waits for a
+        // suspended node.
         let limit = ("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000");
         let services = faulty_services.as_ref().map(|faulty| faulty.services.settings());
         let services = services.iter().flatten().map(|(name, value)| (&**name, &**value));
@@ -235,7 +236,7 @@ impl Run {
         self.set_addresses_without(None);
     }
 
-    /// The clients keep its address, so it has to refuse some of them.
+    /// The clients keep the drained node's address, so it has to refuse some of them.
     fn drain_node(&mut self) {
         let at = self.random.below(NODES);
         eprintln!("DrainNode: node {at}");
@@ -316,7 +317,7 @@ impl Run {
 
 /// CLU-1, CLU-3, INV-1, INV-3, SES-6, QOS-1: whatever happens to the nodes, acknowledged
 /// messages arrive in order, at QoS 1 at least once and at QoS 2 exactly once. No session is lost,
-/// although publishers and subscribers move between nodes.
+/// even though publishers and subscribers move between nodes.
 #[test]
 fn acknowledged_messages_survive_node_failures() {
     let Some(run) = Run::start(seed(), None) else { return };
@@ -325,13 +326,13 @@ fn acknowledged_messages_survive_node_failures() {
 
 /// ADM-11: the clients of a drained node move to the others, and lose no acknowledged message.
 #[test]
-fn acknowledged_messages_survive_the_drain_of_a_node() {
+fn acknowledged_messages_survive_draining_a_node() {
     let Some(run) = Run::start(seed(), None) else { return };
     run.run_with_faults(&[Fault::DrainNode], 1);
 }
 
-/// The same while Kafka brokers and Redis masters fail, too (STO-1, STO-3, docs/decisions/013).
-/// Two of three brokers must store a message.
+/// No acknowledged message is lost when Kafka brokers and Redis masters fail, too (STO-1, STO-3,
+/// docs/decisions/013). Two of three brokers must store a message.
 #[test]
 fn acknowledged_messages_survive_kafka_and_redis_failures() {
     if services().is_none() {

@@ -56,8 +56,8 @@ fn answer(mut stream: BufReader<TcpStream>, received: &Received) -> Option<()> {
 }
 
 /// INT-1, CLU-1: the node that runs an integration is killed while messages are sent. All of them
-/// arrive, and the other node shows the state of the integration. After a rewind, it sends those
-/// again that were received since then.
+/// arrive, and the other node shows the state of the integration. After a rewind, it resends the
+/// messages received since the given time.
 #[test]
 fn an_integration_survives_the_failure_of_its_node() {
     let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD)];

@@ -13,7 +13,8 @@ use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
 
-/// Starts a broker with its own Kafka and Redis, because other tests must not hang with them.
+/// Starts a broker with its own Kafka and Redis, so that suspending them does not affect other
+/// tests.
 fn start(services: &Services, append_timeout: Duration) -> Broker {
     let mut start = Start::new()
         .env("QUEUE_APPEND_TIMEOUT_MS", append_timeout.as_millis())
@@ -47,7 +48,7 @@ fn expect_close_without_ack(client: &mut Client) {
 }
 
 /// IN-7, IN-2, IN-5: publishers that wait for Kafka are disconnected after the timeout, without an
-/// acknowledgement. When Kafka continues, the broker does so, too, and all acknowledged messages
+/// acknowledgement. When Kafka resumes, the broker recovers, and all acknowledged messages
 /// are delivered once and in order.
 #[test]
 fn no_message_is_acknowledged_while_kafka_hangs() {
@@ -166,7 +167,7 @@ fn limit_records(servers: &str, topic: &str, bytes: &str) {
 }
 
 /// IN-9, INV-7: a message is too large for the topic of one APPLICATION client. It is dropped for
-/// that client after a few attempts, and counted. All other messages and clients are not affected.
+/// that client after a few attempts, and counted. No other message or client is affected.
 #[test]
 fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
     const PREFIX: &str = "refuses.";

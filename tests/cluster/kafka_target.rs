@@ -14,7 +14,7 @@ use sluice_integrations::{Message, Outcome, Permissions, Target, open};
 
 use crate::services::services;
 
-/// How many seconds a record may take.
+/// How many one-second polls to wait for a record.
 const ATTEMPTS: usize = 60;
 
 fn target(mut client: Value) -> Arc<dyn Target> {
@@ -45,7 +45,7 @@ fn receive(servers: &str, topic: &str, count: usize) -> Vec<(String, String, Str
     consumer.subscribe(&[topic]).unwrap();
     let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into();
     let read = |_| {
-        // Without a record, it also returns early when partitions are assigned.
+        // `poll` also returns early, without a record, when partitions are assigned.
         let record = (0..ATTEMPTS).find_map(|_| consumer.poll(Duration::from_secs(1)));
         let record = record.expect("a record").unwrap();
         let header = record.headers().map(|headers| headers.get(0));

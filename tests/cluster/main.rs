@@ -1,7 +1,7 @@
 //! Tests of the cluster profile, with a real Kafka and a real Redis.
 //!
-//! `tests/services` starts both once for this binary. If it cannot, the tests print that and pass,
-//! or fail if `SLUICE_TESTS_REQUIRE_ALL=1` is set. Tests that need only Redis start their own
+//! `tests/services` starts both once for this binary. If it cannot, the tests print a notice and
+//! pass, or fail if `SLUICE_TESTS_REQUIRE_ALL=1` is set. Tests that need only Redis start their own
 //! server.
 //!
 //! Some modules of `tests/broker` run here, too, because a single node of a cluster must behave
@@ -111,7 +111,7 @@ mod takeover;
 #[path = "../broker/will.rs"]
 mod will;
 
-/// The settings with which all brokers of this binary use the services.
+/// The Kafka and Redis settings for all brokers in this test binary.
 pub(crate) fn services() -> Vec<(String, String)> {
     services::services().map(services::Services::settings).unwrap_or_default()
 }

@@ -15,7 +15,7 @@ fn client(broker: &Broker, id: &str) -> Client {
 }
 
 /// Sends DISCONNECT with a Session Expiry Interval.
-fn leave(mut client: Client, expiry: u32) {
+fn disconnect_with_expiry(mut client: Client, expiry: u32) {
     client.send(&wire::frame(
         0xE0,
         &wire::concat(&[&[0], &wire::block(Level::V5, &prop::session_expiry(expiry))]),
@@ -30,7 +30,7 @@ fn clients_with_the_same_id_affect_nobody_else() {
     let Some(nodes) = nodes(2, &[]) else { return };
     let mut canary = client(&nodes[0], "canary");
     canary.subscribe("canary", 1);
-    let mut far = client(&nodes[1], "far");
+    let mut remote = client(&nodes[1], "far");
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         for seed in 0..8 {
@@ -45,7 +45,7 @@ fn clients_with_the_same_id_affect_nobody_else() {
         }
         let deadline = Instant::now() + 3 * SECOND;
         while Instant::now() < deadline {
-            far.publish("canary", "alive", 1);
+            remote.publish("canary", "alive", 1);
             assert_eq!(canary.take().payload(), "alive");
         }
         stop.store(true, Ordering::Relaxed);
@@ -57,7 +57,7 @@ fn clients_with_the_same_id_affect_nobody_else() {
         let mut last = Client::connect(&nodes[(round + 1) % 2], &connect);
         last.subscribe("t", 1);
         first.expect_refusal(&[0x8E]);
-        far.publish("t", round.to_string(), 1);
+        remote.publish("t", round.to_string(), 1);
         assert_eq!(last.take().payload(), round.to_string());
         last.ping();
     }
@@ -89,7 +89,8 @@ fn connect_briefly(node: &Broker, random: &mut Random) {
     if random.below(2) == 0 { client.reset() } else { drop(client) }
 }
 
-/// SES-1, SES-2, SES-7, SES-10, SES-11, SES-12: a session is present or not as on a single node.
+/// SES-1, SES-2, SES-7, SES-10, SES-11, SES-12: Session Present has the same value as on a single
+/// node.
 #[test]
 fn every_node_resumes_the_same_session() {
     let Some(nodes) = nodes(2, &[]) else { return };
@@ -108,23 +109,23 @@ fn every_node_resumes_the_same_session() {
     let mut publisher = client(&nodes[1], "publisher");
     publisher.retain("kept", "value");
     let persistent = Connect::v5("s").persistent();
-    let mut here = Client::connect(&nodes[0], &persistent);
-    here.subscribe("kept", 1);
-    assert_eq!(here.take().payload(), "value");
-    here.disconnect();
-    let mut there = Client::connect(&nodes[1], &persistent);
-    assert!(there.session_present);
+    let mut on_a = Client::connect(&nodes[0], &persistent);
+    on_a.subscribe("kept", 1);
+    assert_eq!(on_a.take().payload(), "value");
+    on_a.disconnect();
+    let mut on_b = Client::connect(&nodes[1], &persistent);
+    assert!(on_b.session_present);
     publisher.publish("kept", "next", 1);
-    assert_eq!(there.take().payload(), "next", "the earlier value is not sent again");
-    leave(there, 1);
+    assert_eq!(on_b.take().payload(), "next", "the earlier value is not sent again");
+    disconnect_with_expiry(on_b, 1);
     let lasts = Connect::v5("lasts").expiry(1);
-    leave(Client::connect(&nodes[1], &lasts), 300);
+    disconnect_with_expiry(Client::connect(&nodes[1], &lasts), 300);
     let ends = Client::connect(&nodes[0], &Connect::v5("ends").expiry(1));
     ends.disconnect();
     nodes[0].eventually("the sessions expire", |_| {
         let sum = |name| nodes.iter().filter_map(|node| node.metric(name)).sum::<f64>();
-        // The number of sessions is updated twice a second, so it may be outdated.
-        // `older`, `publisher`, and `lasts`, whose DISCONNECT has set 300 s.
+        // The number of sessions is updated twice a second, so it may be outdated. Three sessions
+        // remain: `older`, `publisher`, and `lasts`, whose DISCONNECT has set 300 s.
         sum("sessionsExpired_total") == 2.0 && sum("allClientSessions") == 3.0
     });
     assert!(Client::connect(&nodes[0], &lasts.resume()).session_present);
@@ -203,8 +204,8 @@ fn a_disconnect_takes_effect_before_a_connect_to_another_node() {
     assert_eq!((seen.len() - wills, wills, resumed), (ROUNDS, 0, 0), "messages, Wills, sessions");
 }
 
-/// RET-3, RET-5, RET-9, RET-17: a retained message that one node stores is replaced, deleted and
-/// expires on all.
+/// RET-3, RET-5, RET-9, RET-17: a retained message that one node stores is replaced, deleted or
+/// expired on all nodes.
 #[test]
 fn retained_messages_are_the_same_on_every_node() {
     let Some(nodes) = nodes(2, &[]) else { return };

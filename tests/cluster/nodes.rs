@@ -62,23 +62,23 @@ fn messages_reach_subscribers_on_every_node() {
     let mut publisher = client(&nodes[0], "publisher");
     publisher.retain("kept/1", "retained on a");
     for (round, qos) in [0, 1, 2].into_iter().enumerate() {
-        let mut there = client(&nodes[1], "there");
+        let mut on_b = client(&nodes[1], "there");
         let topic = format!("t/{round}");
-        there.subscribe(&topic, 2);
+        on_b.subscribe(&topic, 2);
         (0..20).for_each(|number| _ = publisher.publish(&topic, number.to_string(), qos));
-        assert_eq!(payloads(&mut there, 20), numbers(0..20));
-        there.disconnect();
+        assert_eq!(payloads(&mut on_b, 20), numbers(0..20));
+        on_b.disconnect();
     }
-    let mut there = client(&nodes[1], "there");
-    there.subscribe("kept/#", 1);
-    assert_eq!(there.take().payload(), "retained on a");
-    there.retain("kept/1", "");
-    there.disconnect();
-    let mut here = client(&nodes[0], "here");
-    here.subscribe("kept/#", 1);
-    here.subscribe("t/end", 1);
+    let mut on_b = client(&nodes[1], "there");
+    on_b.subscribe("kept/#", 1);
+    assert_eq!(on_b.take().payload(), "retained on a");
+    on_b.retain("kept/1", "");
+    on_b.disconnect();
+    let mut on_a = client(&nodes[0], "here");
+    on_a.subscribe("kept/#", 1);
+    on_a.subscribe("t/end", 1);
     publisher.publish("t/end", "nothing before", 1);
-    assert_eq!(here.take().payload(), "nothing before");
+    assert_eq!(on_a.take().payload(), "nothing before");
 }
 
 /// RET, SUB, OUT-2: clients subscribe on one node while a retained message is replaced on another.
@@ -226,19 +226,19 @@ fn no_message_is_lost_when_a_node_is_killed() {
     let mut offline_client = Client::connect(&nodes[0], &offline);
     offline_client.subscribe("q", 1);
     offline_client.disconnect();
-    let here = Connect::v5("here").persistent();
-    let mut client_here =
-        Client::connect(&nodes[0], &here.clone().will(Will::new("w", "gone").qos(1)));
-    client_here.subscribe("q", 1);
+    let online = Connect::v5("here").persistent();
+    let mut online_client =
+        Client::connect(&nodes[0], &online.clone().will(Will::new("w", "gone").qos(1)));
+    online_client.subscribe("q", 1);
     let mut publisher = client(&nodes[1], "publisher");
     (0..50).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
-    assert_eq!(payloads(&mut client_here, 50), numbers(0..50));
-    client_here.ping();
+    assert_eq!(payloads(&mut online_client, 50), numbers(0..50));
+    online_client.ping();
     nodes[0].kill();
     (50..100).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
     assert_eq!(watcher.take().payload(), "gone");
     (100..120).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
-    let mut back = Client::connect(&nodes[2], &here);
+    let mut back = Client::connect(&nodes[2], &online);
     assert!(back.session_present);
     // The last acknowledgements may be lost with the node.
     let mut got = vec![back.take()];
@@ -262,8 +262,8 @@ fn no_message_is_lost_when_a_node_is_killed() {
     assert_eq!(again.take().payload(), "after");
 }
 
-/// TKO-6, WIL-11, CLU-7: other nodes have taken over its sessions. When it continues, it logs the
-/// reason and stops.
+/// TKO-6, WIL-11, CLU-7: other nodes take over the sessions of a suspended node. When it resumes,
+/// it logs the reason and stops.
 #[test]
 fn a_suspended_node_stops_when_it_was_declared_dead() {
     let allowed = ["missed its heartbeats", "excluded this node"];

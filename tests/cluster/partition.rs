@@ -9,7 +9,8 @@ use crate::services::{Services, services};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, free_port, wire};
 use crate::tcp_proxy::TcpProxy;
 
-/// Node `a` is connected to Kafka and Redis directly, node `b` by proxies that can block.
+/// Node `a` is connected to Kafka and Redis directly, node `b` through proxies that can block
+/// traffic.
 struct Partition {
     a: Broker,
     b: Broker,
@@ -50,8 +51,8 @@ impl Partition {
     }
 }
 
-/// The payload of the next message without DUP. Others are repeated because their acknowledgement
-/// was lost.
+/// The payload of the next message without DUP. Skips messages that are resent because their
+/// acknowledgement was lost.
 fn next_new(client: &mut Client) -> String {
     loop {
         let publish = client.take();
@@ -89,7 +90,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     let mut new = Client::connect(&partition.a, &mover);
     assert!(new.session_present);
     publisher_a.publish("t", "3", 1);
-    assert_eq!(next_new(&mut new), "3", "an unacknowledged message was not delivered");
+    assert_eq!(next_new(&mut new), "3", "the unacknowledged message must not arrive yet");
     new.ping();
     assert_eq!(node_of(&partition.a, "mover"), "a");
     publisher_b.expect_silence(Duration::from_millis(10));
@@ -136,7 +137,7 @@ fn a_node_without_kafka_and_redis_loses_its_sessions() {
     check_node_without_kafka(block, unblock);
 }
 
-/// CLU-1: a connection to Redis is not enough to keep them.
+/// CLU-1: a connection to Redis is not enough for a node to keep its sessions.
 #[test]
 fn a_node_without_kafka_loses_its_sessions() {
     check_node_without_kafka(

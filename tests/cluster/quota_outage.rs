@@ -12,7 +12,7 @@ use crate::support::{Broker, Client, Connect, Start};
 
 const GRACE: Duration = Duration::from_secs(30);
 
-/// Without a lease: each PUBLISH takes one token from Redis.
+/// Disables token leasing, so each PUBLISH takes one token from Redis.
 fn start(windows: &str) -> Start {
     Start::new()
         .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
@@ -41,7 +41,7 @@ fn admits(client: &mut Client) -> bool {
     }
 }
 
-/// Publishes until a message is admitted or rejected, as `expected`. Returns the time.
+/// Publishes until a message is admitted or rejected, as `expected`. Returns when that happened.
 fn publish_until(what: &str, client: &mut Client, expected: bool) -> Instant {
     let started = Instant::now();
     while admits(client) != expected {
@@ -195,10 +195,10 @@ impl SlowProxy {
                     return;
                 }
                 let Ok(to) = TcpStream::connect(("127.0.0.1", target)) else { continue };
-                let (from_too, to_too) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                let (from_clone, to_clone) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                 std::thread::spawn(move || forward(from, to, &AtomicU64::new(0)));
                 let delay = Arc::clone(&delay);
-                std::thread::spawn(move || forward(to_too, from_too, &delay));
+                std::thread::spawn(move || forward(to_clone, from_clone, &delay));
             }
         });
         Self { port, delay_ms, stopped }

@@ -102,7 +102,7 @@ async fn missing_scripts_are_loaded_again() {
     assert_eq!(texts(&*queues, &queue).await, ["0", "1"]);
 }
 
-/// STO-6, TOP-11: each client id has its own queue, and no key in Redis after its
+/// STO-6, TOP-11: each client id has its own queue, and leaves no key in Redis after its
 /// session has ended.
 #[tokio::test]
 async fn unusual_client_ids_have_their_own_queues() {

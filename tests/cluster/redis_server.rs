@@ -28,11 +28,11 @@ fn free_cluster_port() -> u16 {
     })
 }
 
-/// Waits until `look` returns a value.
-pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Waits until `poll` returns a value.
+pub(crate) fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
         assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
@@ -140,14 +140,14 @@ impl RedisServer {
     /// Kills the process without a shutdown.
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            child.kill().expect("is a child process");
-            child.wait().expect("is a child process");
+            child.kill().expect("Redis is a child process");
+            child.wait().expect("Redis is a child process");
         }
     }
 
     /// Suspends or resumes the process.
     pub(crate) fn signal(&self, name: &str) {
-        let pid = self.child.as_ref().expect("it runs").id().to_string();
+        let pid = self.child.as_ref().expect("Redis is running").id().to_string();
         let sent =
             Command::new("kill").args(["-s", name, &pid]).status().expect("kill is installed");
         assert!(sent.success());
@@ -181,7 +181,7 @@ impl Sentinel {
             "sentinel failover-timeout queues 3000".to_owned(),
         ];
         let path = folder.path().join("sentinel.conf");
-        std::fs::write(&path, lines.join("\n")).expect("its own folder");
+        std::fs::write(&path, lines.join("\n")).expect("the folder is writable");
         let mut command = Command::new("redis-server");
         command.arg(&path).arg("--sentinel").arg("--logfile").arg(folder.path().join("log"));
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
@@ -198,7 +198,7 @@ impl Sentinel {
         self.port
     }
 
-    /// The first address belongs to no Sentinel.
+    /// The first Sentinel address is deliberately unreachable.
     pub(crate) fn settings(&self) -> RedisSettings {
         let at = |port| RedisAddress { host: "127.0.0.1".into(), port };
         let sentinels = vec![at(free_port()), at(self.port)];

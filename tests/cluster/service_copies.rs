@@ -1,4 +1,4 @@
-//! Copies of the data of Kafka and Redis, as docs/backup.md describes them.
+//! File-level backups of Kafka and Redis, as described in docs/backup.md.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +10,7 @@ use crate::support::{Broker, Client, Connect, Start};
 fn start_node(services: &Services) -> Broker {
     let settings = services.settings().into_iter();
     let start = settings.fold(Start::new(), |start, (name, value)| start.env(&name, value));
-    // By default, each node of the tests has its own topics.
+    // By default, each test node has its own topics.
     let start = start.env("TB_KAFKA_PREFIX", "copies.").env("CACHE_PREFIX", "copies.");
     start.env("TB_SERVICE_ID", "a").allow_log("waiting for").start()
 }
@@ -25,11 +25,11 @@ fn publish(node: &Broker, payloads: std::ops::Range<usize>) {
     payloads.for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
 }
 
-/// While no node is running, copies of both services belong together. After they are restored, each
-/// session has what it was owed at that time.
+/// Copies of both services are consistent if they are taken while no node is running. After a
+/// restore, each session has the messages that were queued at that time.
 #[test]
 fn copies_of_kafka_and_redis_can_be_restored() {
-    // This test replaces their data, so it needs its own.
+    // This test replaces the data of Kafka and Redis, so it needs its own instances.
     if services().is_none() {
         return;
     }

@@ -18,7 +18,7 @@ pub(crate) struct Services {
     _process: (Child, ChildStdin),
 }
 
-/// Returns `None` if they cannot be started, after printing the reason.
+/// Returns `None` if the services cannot be started, after printing the reason.
 pub(crate) fn services() -> Option<&'static Services> {
     static SERVICES: OnceLock<Option<Services>> = OnceLock::new();
     SERVICES.get_or_init(start).as_ref()
@@ -30,7 +30,7 @@ fn start() -> Option<Services> {
         Err(why) => {
             let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();
             assert!(!required, "no services, and SLUICE_TESTS_REQUIRE_ALL is set: {why}");
-            eprintln!("SKIPPED: the tests of the cluster profile have no services: {why}");
+            eprintln!("SKIPPED: cannot start Kafka and Redis for the cluster tests: {why}");
             None
         }
     }
@@ -50,7 +50,7 @@ impl Services {
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())
             .spawn()
-            .map_err(|error| format!("tests/services does not run: {error}"))?;
+            .map_err(|error| format!("cannot run tests/services: {error}"))?;
         let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
         let mut settings = BTreeMap::new();
         for line in BufReader::new(output).lines().map_while(Result::ok) {
@@ -66,7 +66,7 @@ impl Services {
         Err(format!("tests/services ended with {status}; see its output above"))
     }
 
-    /// The environment variables with which a broker uses these services.
+    /// The environment variables that point a broker at these services.
     pub(crate) fn settings(&self) -> Vec<(String, String)> {
         self.settings.iter().map(|(name, value)| (name.clone(), value.clone())).collect()
     }

@@ -8,7 +8,7 @@ use crate::nodes::nodes_with;
 use crate::operator::{self, Operator};
 use crate::support::{Broker, Client, Connect, Level, Packet, TIMEOUT};
 
-/// A client that connects, or is connected.
+/// A client that is connecting or connected.
 struct Session {
     name: String,
     is_persistent: bool,
@@ -16,8 +16,8 @@ struct Session {
     client: Client,
 }
 
-/// Starts to connect a client. The nodes take turns, and so do the kinds of clients: MQTT 5, MQTT 5
-/// with a persistent session, and MQTT 3.1.1.
+/// Sends CONNECT without waiting for CONNACK. Rotates through the nodes and the kinds of client:
+/// MQTT 5, MQTT 5 with a persistent session, and MQTT 3.1.1.
 fn connect(nodes: &[Broker], name: &str, at: usize) -> Session {
     let (name, kind, node) = (format!("{name}/{at}"), at / nodes.len() % 3, at % nodes.len());
     let connect = match kind {
@@ -50,7 +50,7 @@ fn connect_many(nodes: &[Broker], name: &str, count: usize) -> Vec<Session> {
     accepted((0..count).map(|at| connect(nodes, name, at)).collect())
 }
 
-/// Connects clients until `limit` of them were accepted. No more may be accepted then.
+/// Connects clients until `limit` of them are accepted, then checks that further ones are rejected.
 fn fill(nodes: &[Broker], name: &str, limit: usize) -> Vec<Session> {
     let (deadline, mut sessions) = (Instant::now() + TIMEOUT, Vec::new());
     let mut attempts = 0;
@@ -60,12 +60,12 @@ fn fill(nodes: &[Broker], name: &str, limit: usize) -> Vec<Session> {
         attempts += 1;
     }
     let more = connect_many(nodes, &format!("beyond {name}"), 9).len();
-    assert_eq!(more, 0, "{name}: too many beyond {limit}");
+    assert_eq!(more, 0, "{name}: more than {limit} were accepted");
     sessions
 }
 
 /// QTA-5: `mqtt.sessions-limit` counts the sessions of all nodes exactly, however many clients
-/// connect at once. A client with a session is never rejected. A session that ends makes room on
+/// connect at once. A client with a session is never rejected. A session that ends frees a slot on
 /// every node, and those of a failed node count until they end.
 #[test]
 fn the_session_limit_applies_to_the_whole_cluster() {

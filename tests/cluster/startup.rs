@@ -45,15 +45,15 @@ fn a_node_waits_for_redis_and_kafka() {
     services.control("start", "redis1");
     await_health("waiting for Kafka");
     services.control("start", "kafka1");
-    let node = node.join().expect("it starts");
+    let node = node.join().expect("the node starts");
     Client::connect(&node, &Connect::v5("c").persistent()).ping();
-    let response = health(http).expect("it responds");
+    let response = health(http).expect("the node responds");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
-/// CLU-1: waiting does not help, so the node stops at once and logs the reason.
+/// CLU-1: retrying cannot fix a wrong password, so the node stops at once and logs the reason.
 #[test]
-fn a_wrong_redis_password_aborts_the_start() {
+fn a_wrong_redis_password_aborts_startup() {
     if services().is_none() {
         return;
     }

@@ -41,10 +41,10 @@ fn stored_values(topic: &str, key: &str) -> Vec<String> {
     }
 }
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "never: {what}");
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -54,8 +54,8 @@ fn is_last(topic: &str, key: &str, text: &str) -> bool {
 }
 
 /// CLU, STO, docs/decisions/019: the node that writes table rows is suspended while it holds an old
-/// row. When it continues, its successor has written a newer one, which stays the last in the
-/// topic.
+/// row. By the time it resumes, its successor has written a newer one, which must remain the latest
+/// value in the topic.
 #[test]
 fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     let folder = tempfile::tempdir().unwrap();
@@ -63,7 +63,7 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     let setting = |name: &str, value: String| (name.to_owned(), value);
     let suspended = vec![
         setting("SLUICE_FAIL_POINT", format!("rows.sent:1:{}", trigger.display())),
-        // It holds the rows for this time before it sends them.
+        // The producer buffers the rows for this long before sending them.
         setting("TB_KAFKA_STATE_ADDITIONAL_PRODUCER_CONFIG", "linger.ms:900".into()),
     ];
     let Some(prefix) = services().map(|services| services.prefix()) else { return };

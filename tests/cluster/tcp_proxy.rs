@@ -20,7 +20,7 @@ pub(crate) struct TcpProxy {
 }
 
 impl TcpProxy {
-    /// Forwards connections to `port` to a server. Both are on this machine.
+    /// Forwards connections from local port `port` to local port `server`.
     pub(crate) fn start(port: u16, server: u16) -> TcpProxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
         listener.set_nonblocking(true).unwrap();

@@ -52,7 +52,7 @@ async fn sessions(kafka: &Kafka) -> usize {
     tokio::task::spawn_blocking(count).await.unwrap()
 }
 
-/// STO-5, STO-6: deleted rows are not loaded from any of them.
+/// STO-5, STO-6: deleted rows are not loaded from any partition.
 #[tokio::test]
 async fn a_table_is_loaded_from_all_partitions() {
     let Some(mut settings) = settings() else { return };

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Renders the Helm chart with several values, and checks the results against the schemas of Kubernetes."""
+"""Renders the Helm chart with several values, and checks the results against the Kubernetes schemas."""
 
 import re
 import sys
@@ -47,7 +47,7 @@ def check(name, values):
     pods = next(one for one in resources if one["kind"] == "StatefulSet")["spec"]["template"]["spec"]
     settings = (REPOSITORY / "docs/configuration.md").read_text()
     for variable in pods["containers"][0]["env"]:
-        assert f"`{variable['name']}`" in settings, f"{variable['name']} is no setting"
+        assert f"`{variable['name']}`" in settings, f"{variable['name']} is not a setting"
     mounted = {mount["name"] for mount in pods["containers"][0]["volumeMounts"] or []}
     volumes = {volume["name"] for volume in pods["volumes"] or []}
     single = "cluster" not in values

@@ -15,7 +15,7 @@ use crate::packets::Connect;
 /// Clients that are connected during all faults.
 const IDLE_CLIENTS: usize = 5000;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Seconds.
+/// Both limits are in seconds.
 const LONGEST_INTERRUPTION: f64 = 4.0;
 const LONGEST_TIME_OFFLINE: f64 = 5.0;
 
@@ -25,8 +25,8 @@ pub(crate) fn compose_file() {
     nodes_wait_for_kafka_and_redis();
     run("docker compose up --build --detach --wait");
     administrator_can_log_in();
-    containers_are_limited();
-    health_checks_of_kafka_start_no_jvm();
+    containers_have_resource_limits();
+    kafka_health_checks_start_no_jvm();
     clients_connect_over_websocket();
     prometheus_finds_new_nodes();
     messages_survive_down_and_up();
@@ -128,13 +128,13 @@ fn clients_from_the_network_need_passwords() {
 }
 
 /// Kafka's own tools are scripts that start a JVM, which takes seconds of processor time.
-fn health_checks_of_kafka_start_no_jvm() {
+fn kafka_health_checks_start_no_jvm() {
     let checks = run("docker inspect $(docker compose ps -q kafka-1 kafka-2 kafka-3) \
          --format '{{.Config.Healthcheck.Test}}'");
     assert!(!checks.contains(".sh") && !checks.contains("java"), "{checks}");
 }
 
-fn containers_are_limited() {
+fn containers_have_resource_limits() {
     let format =
         "{{.Name}} {{.HostConfig.Memory}} {{index .HostConfig.LogConfig.Config \"max-size\"}}";
     for line in run(&format!("docker inspect $(docker compose ps -q) --format '{format}'")).lines()
@@ -201,7 +201,7 @@ fn change_the_number_of_nodes(load: &Load) {
     }
 }
 
-/// Kills a container, and starts it again. Returns for how many seconds deliveries were interrupted.
+/// Kills a container, and starts it again. Returns the length of the delivery gap in seconds.
 fn kill(load: &Load, name: &str, service: &str) -> f64 {
     let containers = run(&format!("docker compose ps -q {service}"));
     let container = containers.lines().next().unwrap();
@@ -214,7 +214,7 @@ fn kill(load: &Load, name: &str, service: &str) -> f64 {
     interruption
 }
 
-/// Every query of the Grafana dashboard returns data, for every node where it should.
+/// Every query of the Grafana dashboard returns data.
 fn every_panel_has_data() {
     let path =
         concat!(env!("CARGO_MANIFEST_DIR"), "/config/compose/grafana/dashboards/sluice.json");
@@ -231,7 +231,7 @@ fn every_panel_has_data() {
     }
 }
 
-/// The containers are new afterwards, and so are the names of the nodes.
+/// `down` and `up` recreate the containers, so the nodes get new names.
 fn messages_survive_down_and_up() {
     run("mosquitto_sub -i screen -c -q 1 -t 'plant/#' -E");
     run("mosquitto_pub -q 1 -t plant/temperature -m 21.5");

@@ -52,6 +52,6 @@ pub(crate) fn documented_commands(file: &str, heading: &str) -> Vec<String> {
             command.push_str(line);
         }
     }
-    assert!(!commands.is_empty(), "{file} prints no command after {heading:?}");
+    assert!(!commands.is_empty(), "{file} has no command after {heading:?}");
     commands
 }

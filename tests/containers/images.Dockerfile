@@ -1,5 +1,5 @@
-# Stand-ins for the images that docker-compose.yml and Dockerfile name, where no image registry can be
-# reached. All are made of `machine`, Debian 13 with the services installed. They are configured as the
+# Stand-ins for the images in docker-compose.yml and Dockerfile, for use without a registry. All are
+# based on `machine`, which is Debian 13 with the services installed, and are configured like the
 # official ones.
 
 FROM machine AS kafka
@@ -59,7 +59,7 @@ ENTRYPOINT ["prometheus", "--config.file=/etc/prometheus/prometheus.yml", "--sto
 FROM machine AS grafana
 CMD ["sleep", "infinity"]
 
-# `cargo build` takes a quarter of an hour here. This one delivers the program that the test brings.
+# `cargo build` takes a quarter of an hour here. This stub installs a prebuilt binary instead.
 FROM machine AS rust
 COPY --from=program --chmod=755 sluice /usr/local/bin/finished-sluice
 COPY --chmod=755 <<'SH' /usr/local/bin/cargo

@@ -68,8 +68,8 @@ impl Load {
         load
     }
 
-    /// Runs `fault` under load. Then no acknowledged message may be missing. Returns for how long,
-    /// in seconds, no message arrived, and for how long a client had no connection.
+    /// Runs `fault` under load, and checks that no acknowledged message is lost. Returns the
+    /// longest delivery gap and the longest time that a client was disconnected, in seconds.
     pub(crate) fn during(&self, name: &str, fault: impl FnOnce()) -> (f64, f64) {
         self.shared.begin();
         self.shared.set_rate(RATE);
@@ -107,7 +107,7 @@ impl Drop for Load {
     }
 }
 
-/// A client that stays connected. It connects again after a random time, as devices do.
+/// A client that stays connected. It reconnects after a random delay, as devices do.
 async fn listen(idle: Arc<IdleClients>, balancer: SocketAddr, number: usize) {
     let connect = Connect::v5(format!("listener-{number}")).keep_alive(600).bytes();
     let (mut random, mut since) = (Random::seeded(number as u64 + 1), Instant::now());

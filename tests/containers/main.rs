@@ -1,7 +1,7 @@
 //! The containers, as an operator uses them: the Docker image, the compose files, and the commands
-//! that the documentation prints, with a real Docker Engine.
+//! in the documentation, with a real Docker Engine.
 //!
-//! `tests/run containers` runs this test on a machine of its own (`tests/containers/machine`).
+//! `tests/run containers` runs this test on an isolated machine (`tests/containers/machine`).
 //! That machine cannot reach an image registry, so `tests/containers/images` makes stand-ins for
 //! the images of Kafka, Redis, HAProxy and Prometheus. The `Dockerfile` and the compose files are
 //! used unchanged.
@@ -42,7 +42,7 @@ use std::time::Instant;
 const STEPS: [(&str, fn()); 7] = [
     ("image", single_node::image),
     ("user", single_node::any_user_can_write_to_the_volume),
-    ("readme", single_node::commands_of_the_readme),
+    ("readme", single_node::readme_commands),
     ("single", single_node::compose_file),
     ("cluster", cluster::compose_file),
     ("faults", cluster::faults_under_load),

@@ -8,8 +8,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_IMAGE_MB: u64 = 60;
 const REMOVE_NODE: &str = "docker rm --force $(docker ps -q); docker volume rm sluice";
 
-/// The image is small and does not run as root. After a change of one file, its build uses the
-/// dependencies that it has compiled before.
+/// The image is small and does not run as root. A rebuild after a source change reuses the compiled
+/// dependencies.
 pub(crate) fn image() {
     run("docker build --tag sluice .");
     let image = run(
@@ -42,8 +42,8 @@ pub(crate) fn any_user_can_write_to_the_volume() {
     }
 }
 
-/// Clients on the host can connect, and nobody else.
-pub(crate) fn commands_of_the_readme() {
+/// Only clients on the host can connect.
+pub(crate) fn readme_commands() {
     let commands = documented_commands("README.md", "**With Docker.**");
     run(&format!("({}) >/dev/null 2>&1 &", commands.join("\n")));
     let publish = documented_commands("README.md", "In another terminal, publish a message");

@@ -57,14 +57,15 @@ impl Clients {
         if state.phase() == Phase::Load {
             state.set_phase(Phase::Finish);
         }
-        let late = |done: bool| !done && state.phase() != Phase::End && Instant::now() < deadline;
-        while late(self.publishers.iter().all(JoinHandle::is_finished)) {
+        let keep_waiting =
+            |done: bool| !done && state.phase() != Phase::End && Instant::now() < deadline;
+        while keep_waiting(self.publishers.iter().all(JoinHandle::is_finished)) {
             std::thread::sleep(POLL_INTERVAL);
         }
         if !self.publishers.iter().all(JoinHandle::is_finished) {
             state.report_error("publishers are still waiting for acknowledgements".to_owned());
         }
-        while late(self.subscribers.iter().all(JoinHandle::is_finished)) {
+        while keep_waiting(self.subscribers.iter().all(JoinHandle::is_finished)) {
             std::thread::sleep(POLL_INTERVAL);
         }
         state.set_phase(Phase::End);

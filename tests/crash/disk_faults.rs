@@ -1,5 +1,6 @@
-//! STO-1: the disk fails while the broker is running. The broker acknowledges nothing falsely,
-//! responds in time, reports the problem in its health, and recovers without a restart.
+//! STO-1: the disk fails while the broker is running. The broker never acknowledges a message that
+//! it has not stored, responds in time, reports the problem in its health check, and recovers
+//! without a restart.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +10,14 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, St
 /// The maximum time for a response and for the recovery.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts a broker with the log messages that are allowed during a fault.
+/// Starts a broker and allows the log messages that are expected during a fault.
 fn start() -> Option<Broker> {
     let start = Start::new()
         .env("QUEUE_APPEND_TIMEOUT_MS", 1000)
         .allow_log("rejecting new messages")
         .allow_log("publish log cannot store messages")
         .allow_log("could not be stored")
-        .allow_log("cannot store the state of a delivery")
+        .allow_log("cannot store delivery state")
         .allow_log("cannot write a checkpoint");
     on_lossy_disk(start).map(Start::start)
 }
@@ -59,7 +60,7 @@ fn publish_on(client: &mut Client, qos: u8, text: &str) -> PublishResult {
             }
             Ok(Some(Packet::Disconnect { code, .. })) => assert!(code >= 0x80, "{code:#x}"),
             Ok(Some(other)) => panic!("unexpected {other:?}"),
-            Ok(None) => panic!("{level:?} QoS {qos}: neither a response nor an end in {TIMEOUT:?}"),
+            Ok(None) => panic!("{level:?} QoS {qos}: no response or disconnect in {TIMEOUT:?}"),
             Err(_) => return PublishResult::Closed,
         }
     }
@@ -90,7 +91,7 @@ fn await_recovery(broker: &Broker) -> Vec<String> {
         assert!(Instant::now() < deadline, "no acknowledgement in {TIMEOUT:?} after recovery");
         std::thread::sleep(Duration::from_millis(50));
     }
-    unreachable!("the numbers never end")
+    unreachable!("the range is unbounded")
 }
 
 fn subscribe(broker: &Broker) -> Connect {
@@ -146,8 +147,8 @@ fn publish_during_fault(
 }
 
 /// STO-1: every write fails with ENOSPC. Nothing is acknowledged. MQTT 5 clients receive an error
-/// code or are disconnected, and older ones are disconnected. QoS 0 messages need no memory. The
-/// health is DOWN. When there is space again, the broker recovers without a restart.
+/// code or are disconnected, and older ones are disconnected. QoS 0 messages do not pile up in
+/// memory. The health is DOWN. When there is space again, the broker recovers without a restart.
 #[test]
 fn a_full_disk_rejects_messages_and_recovers() {
     let Some(mut broker) = start() else { return };
@@ -219,8 +220,9 @@ fn a_disk_that_fills_up_keeps_what_was_acknowledged() {
 }
 
 /// STO-1, docs/decisions/021: after a failed sync, it is unknown whether the message is stored. It
-/// is not acknowledged or rejected, and the connection is closed. The test treats the data as lost,
-/// even if a later sync succeeds. After a power failure, all acknowledged messages are still there.
+/// is neither acknowledged nor rejected, and the connection is closed. The test treats the data as
+/// lost, even if a later sync succeeds. After a power failure, all acknowledged messages are still
+/// there.
 #[test]
 fn a_failed_sync_acknowledges_nothing() {
     let Some(mut broker) = start() else { return };
@@ -250,7 +252,7 @@ fn a_failed_sync_acknowledges_nothing() {
         await_health(&broker, 200);
         lose_power(&mut broker, &disk);
         assert_received(&broker, &sub, &acked, &refused);
-        // The next round uses the same texts.
+        // The next round uses the same payloads.
         acked.clear();
         refused.clear();
     }

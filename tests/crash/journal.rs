@@ -1,4 +1,4 @@
-//! Reads the journal of the shim.
+//! Reads the journal written by the `lost_writes.c` shim.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -79,9 +79,10 @@ pub(crate) fn read_journal(path: &Path) -> Vec<Entry> {
     let mut rest = bytes.as_slice();
     let mut entries = Vec::new();
     while let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) {
-        let four = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().unwrap());
-        assert_eq!(four(0), MAGIC, "the journal of the shim is damaged");
-        let (first, second) = (four(HEADER_BYTES - 8) as usize, four(HEADER_BYTES - 4) as usize);
+        let u32_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().unwrap());
+        assert_eq!(u32_at(0), MAGIC, "the journal of the shim is damaged");
+        let (first, second) =
+            (u32_at(HEADER_BYTES - 8) as usize, u32_at(HEADER_BYTES - 4) as usize);
         let Some((data, after)) = body.split_at_checked(first + second) else { break };
         let (one, two) = data.split_at(first);
         entries.push(entry(header, one, two));
@@ -91,17 +92,17 @@ pub(crate) fn read_journal(path: &Path) -> Vec<Entry> {
 }
 
 fn entry(header: &[u8], one: &[u8], two: &[u8]) -> Entry {
-    let eight = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().unwrap());
+    let u64_at = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().unwrap());
     let kind = u32::from_le_bytes(header[4..8].try_into().unwrap());
-    let (sequence, inode, a) = (eight(8), eight(16), eight(24));
+    let (sequence, inode, a) = (u64_at(8), u64_at(16), u64_at(24));
     let path = |bytes: &[u8]| PathBuf::from(String::from_utf8(bytes.to_vec()).unwrap());
     let change = match kind {
         1 => Change::Written(Written {
             inode,
             at: a,
-            length: eight(32),
-            old_size: eight(40),
-            new_size: eight(48),
+            length: u64_at(32),
+            old_size: u64_at(40),
+            new_size: u64_at(48),
             old: one.to_vec(),
             new: two.to_vec(),
         }),

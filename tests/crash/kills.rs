@@ -149,7 +149,7 @@ fn without_syncs_the_test_finds_lost_messages() {
 
 /// Publishes a hundred messages to a persistent session, kills the broker with the loss of all
 /// unsynced data, and returns how many of the acknowledged messages are missing.
-fn lost_of_a_hundred(sync: &str) -> Option<usize> {
+fn count_lost_messages(sync: &str) -> Option<usize> {
     let start = Start::new().env("STORAGE_EMBEDDED_SYNC", sync).allow_log("sync=never");
     let mut broker = on_lossy_disk(start)?.start();
     let connect = Connect::v5("away").persistent();
@@ -170,7 +170,7 @@ fn lost_of_a_hundred(sync: &str) -> Option<usize> {
 /// INV-2: without syncs, the shim removes acknowledged messages, and with syncs it does not.
 #[test]
 fn acknowledged_messages_survive_only_because_of_syncs() {
-    let Some(lost) = lost_of_a_hundred("never") else { return };
+    let Some(lost) = count_lost_messages("never") else { return };
     assert_eq!(lost, 100, "without syncs");
-    assert_eq!(lost_of_a_hundred("always"), Some(0), "with syncs");
+    assert_eq!(count_lost_messages("always"), Some(0), "with syncs");
 }

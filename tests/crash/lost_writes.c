@@ -36,8 +36,8 @@ struct control {
     volatile uint32_t sync_wait_us;
     volatile uint32_t trace;
     volatile uint32_t scope; /* 0: all files; 1: only the log; 2: all except the log */
-    volatile uint32_t room_limited;
-    volatile uint64_t room; /* remaining bytes if room_limited is set */
+    volatile uint32_t space_limited;
+    volatile uint64_t space_left; /* remaining bytes if space_limited is set */
     volatile uint64_t syncs;
     volatile uint64_t writes;
 };
@@ -52,7 +52,7 @@ struct record {
 #define FDS 65536
 static struct {
     uint8_t kind;
-    uint8_t of_log;
+    uint8_t is_log;
     uint64_t ino;
 } table[FDS];
 
@@ -63,32 +63,32 @@ static struct control *control;
 static uint64_t sequence;
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
-static void broken(const char *what) {
+static void die(const char *what) {
     dprintf(2, "lost_writes: %s: %s\n", what, strerror(errno));
     _exit(99);
 }
 
 __attribute__((constructor)) static void begin(void) {
-    const char *data = getenv("STORAGE_EMBEDDED_PATH"), *beside = getenv("LOST_WRITES_SIDE");
+    const char *data = getenv("STORAGE_EMBEDDED_PATH"), *side_dir = getenv("LOST_WRITES_SIDE");
     const char *wait = getenv("LOST_WRITES_SYNC_WAIT_US");
     char name[PATH_MAX + 32];
-    if (!data || !beside) return;
+    if (!data || !side_dir) return;
     snprintf(root, sizeof root, "%s", data);
     root_len = strlen(root);
-    if (syscall(SYS_mkdir, beside, 0777) != 0 && errno != EEXIST) broken("side folder");
-    if (!realpath(beside, side)) broken("side folder");
+    if (syscall(SYS_mkdir, side_dir, 0777) != 0 && errno != EEXIST) die("side folder");
+    if (!realpath(side_dir, side)) die("side folder");
     snprintf(name, sizeof name, "%s/journal", side);
     journal = syscall(SYS_openat, AT_FDCWD, name, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0666);
-    if (journal < 0) broken("journal");
+    if (journal < 0) die("journal");
     snprintf(name, sizeof name, "%s/control", side);
     int fd = syscall(SYS_openat, AT_FDCWD, name, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
-    if (fd < 0) broken("control");
+    if (fd < 0) die("control");
     struct stat st;
-    if (fstat(fd, &st) != 0) broken("control");
+    if (fstat(fd, &st) != 0) die("control");
     int fresh = st.st_size == 0;
-    if (syscall(SYS_ftruncate, fd, 4096) != 0) broken("control");
+    if (syscall(SYS_ftruncate, fd, 4096) != 0) die("control");
     control = mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
-    if (control == MAP_FAILED) broken("control");
+    if (control == MAP_FAILED) die("control");
     if (fresh && wait) control->sync_wait_us = atoi(wait);
     control->syncs = control->writes = 0;
     syscall(SYS_close, fd);
@@ -101,7 +101,7 @@ static uint64_t put(uint32_t kind, uint64_t ino, uint64_t a, uint64_t b, uint64_
     struct record header = {0x4C575231, kind, ++sequence, ino, a, b, c, d, len1, len2};
     struct iovec parts[3] = {{&header, sizeof header}, {(void *)one, len1}, {(void *)two, len2}};
     ssize_t all = sizeof header + len1 + len2;
-    if (syscall(SYS_writev, journal, parts, 3) != all) broken("journal");
+    if (syscall(SYS_writev, journal, parts, 3) != all) die("journal");
     return header.seq;
 }
 
@@ -110,24 +110,24 @@ static int all_zero(const char *bytes, size_t len) {
 }
 
 /* Records the old contents of `[at, at + len)` and the old size. `size` is the new size. */
-static void remember(int fd, uint64_t at, uint64_t len, uint64_t size, const void *fresh,
+static void record_undo(int fd, uint64_t at, uint64_t len, uint64_t size, const void *fresh,
                      size_t fresh_len) {
     struct stat st;
-    if (fstat(fd, &st) != 0) broken("fstat");
+    if (fstat(fd, &st) != 0) die("fstat");
     uint64_t old_size = st.st_size, kept = 0;
     if (at < old_size) kept = at + len < old_size ? len : old_size - at;
     char *old = NULL;
     if (kept > 0) {
         old = mmap(NULL, kept, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-        if (old == MAP_FAILED) broken("memory");
+        if (old == MAP_FAILED) die("memory");
         /* The broker may have opened the file only for writing. */
         char name[64];
         snprintf(name, sizeof name, "/proc/self/fd/%d", fd);
         int again = syscall(SYS_openat, AT_FDCWD, name, O_RDONLY | O_CLOEXEC, 0);
-        if (again < 0) broken("reading back");
+        if (again < 0) die("reading back");
         for (uint64_t done = 0; done < kept;) {
             ssize_t got = syscall(SYS_pread64, again, old + done, kept - done, at + done);
-            if (got <= 0) broken("reading back");
+            if (got <= 0) die("reading back");
             done += got;
         }
         syscall(SYS_close, again);
@@ -151,7 +151,7 @@ static int is_parent(const char *path) {
 }
 
 /* An absolute path. Does not resolve links. */
-static void whole(int dir, const char *path, char out[PATH_MAX]) {
+static void absolute_path(int dir, const char *path, char out[PATH_MAX]) {
     char name[64], base[PATH_MAX];
     if (path[0] == '/') {
         snprintf(out, PATH_MAX, "%s", path);
@@ -174,26 +174,26 @@ static int save(const char *path, uint64_t seq) {
     struct stat st;
     if (!exists(path, &st)) return 0;
     snprintf(name, sizeof name, "%s/saved.%llu", side, (unsigned long long)seq);
-    if (syscall(SYS_linkat, AT_FDCWD, path, AT_FDCWD, name, 0) != 0) broken("saving");
+    if (syscall(SYS_linkat, AT_FDCWD, path, AT_FDCWD, name, 0) != 0) die("saving");
     return 1;
 }
 
-static int is_of_log(const char *path) { return strncmp(path + root_len, "/log", 4) == 0; }
+static int is_log_path(const char *path) { return strncmp(path + root_len, "/log", 4) == 0; }
 
-static int in_scope(int of_log) {
-    return control->scope == 0 || (control->scope == 1) == (of_log != 0);
+static int in_scope(int is_log) {
+    return control->scope == 0 || (control->scope == 1) == (is_log != 0);
 }
 
 static int tracked(int fd) { return fd >= 0 && fd < FDS ? table[fd].kind : OUTSIDE; }
 
 /* Returns the error for a write to this file, or 0. Shortens the write to the remaining space. */
-static int refuse(int of_log, size_t *len) {
-    if (!control || !in_scope(of_log)) return 0;
+static int injected_error(int is_log, size_t *len) {
+    if (!control || !in_scope(is_log)) return 0;
     if (control->write_error) return control->write_error;
-    if (control->room_limited) {
-        if (control->room == 0 && *len > 0) return ENOSPC;
-        if (*len > control->room) *len = control->room;
-        control->room -= *len;
+    if (control->space_limited) {
+        if (control->space_left == 0 && *len > 0) return ENOSPC;
+        if (*len > control->space_left) *len = control->space_left;
+        control->space_left -= *len;
     }
     return 0;
 }
@@ -204,24 +204,24 @@ static int do_open(int dir, const char *path, int flags, mode_t mode) {
     char name[PATH_MAX];
     struct stat st;
     if (!control) return syscall(SYS_openat, dir, path, flags, mode);
-    whole(dir, path, name);
+    absolute_path(dir, path, name);
     if (!below_root(name)) {
         int fd = syscall(SYS_openat, dir, path, flags, mode);
         if (fd >= 0 && fd < FDS) table[fd].kind = is_parent(name) ? A_FOLDER : OUTSIDE;
         return fd;
     }
     pthread_mutex_lock(&lock);
-    int there = exists(name, &st), of_log = is_of_log(name);
+    int existed = exists(name, &st), is_log = is_log_path(name);
     size_t none = 0;
-    int error = !there && (flags & O_CREAT) ? refuse(of_log, &none) : 0;
+    int error = !existed && (flags & O_CREAT) ? injected_error(is_log, &none) : 0;
     if (error) {
         pthread_mutex_unlock(&lock);
         errno = error;
         return -1;
     }
-    if (there && (flags & O_TRUNC) && st.st_size > 0) {
+    if (existed && (flags & O_TRUNC) && st.st_size > 0) {
         int old = syscall(SYS_openat, AT_FDCWD, name, O_RDONLY | O_CLOEXEC, 0);
-        if (old >= 0) remember(old, 0, st.st_size, 0, NULL, 0);
+        if (old >= 0) record_undo(old, 0, st.st_size, 0, NULL, 0);
         if (old >= 0) syscall(SYS_close, old);
     }
     int fd = syscall(SYS_openat, dir, path, flags, mode);
@@ -229,8 +229,8 @@ static int do_open(int dir, const char *path, int flags, mode_t mode) {
     if (fd >= 0 && fd < FDS && fstat(fd, &st) == 0) {
         table[fd].kind = S_ISDIR(st.st_mode) ? A_FOLDER : S_ISREG(st.st_mode) ? A_FILE : OUTSIDE;
         table[fd].ino = st.st_ino;
-        table[fd].of_log = of_log;
-        if (!there) put(CREATE, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
+        table[fd].is_log = is_log;
+        if (!existed) put(CREATE, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
     }
     pthread_mutex_unlock(&lock);
     errno = failed;
@@ -256,20 +256,20 @@ int close(int fd) {
     return syscall(SYS_close, fd);
 }
 
-static void also(int fd, int copy) {
+static void track_dup(int fd, int copy) {
     if (copy >= 0 && copy < FDS && fd >= 0 && fd < FDS) table[copy] = table[fd];
 }
 
 int dup(int fd) {
     int copy = syscall(SYS_dup, fd);
-    also(fd, copy);
+    track_dup(fd, copy);
     return copy;
 }
 
 static int do_fcntl(int fd, int what, long argument) {
-    int answer = syscall(SYS_fcntl, fd, what, argument);
-    if (what == F_DUPFD || what == F_DUPFD_CLOEXEC) also(fd, answer);
-    return answer;
+    int result = syscall(SYS_fcntl, fd, what, argument);
+    if (what == F_DUPFD || what == F_DUPFD_CLOEXEC) track_dup(fd, result);
+    return result;
 }
 
 #define ARGUMENT(what) \
@@ -292,14 +292,14 @@ static ssize_t do_write(int fd, const struct iovec *parts, int count, off_t at) 
     pthread_mutex_lock(&lock);
     control->writes++;
     size_t allowed = len;
-    int error = refuse(table[fd].of_log, &allowed);
+    int error = injected_error(table[fd].is_log, &allowed);
     if (error) {
         pthread_mutex_unlock(&lock);
         errno = error;
         return -1;
     }
     struct stat st;
-    if (fstat(fd, &st) != 0) broken("fstat");
+    if (fstat(fd, &st) != 0) die("fstat");
     uint64_t from = at;
     if (at == -1) {
         int appends = syscall(SYS_fcntl, fd, F_GETFL) & O_APPEND;
@@ -316,7 +316,7 @@ static ssize_t do_write(int fd, const struct iovec *parts, int count, off_t at) 
     }
     if (left > 0) { /* more than 64 parts: an incomplete write */
         allowed -= left;
-        if (control->room_limited && in_scope(table[fd].of_log)) control->room += left;
+        if (control->space_limited && in_scope(table[fd].is_log)) control->space_left += left;
         size = from + allowed > (uint64_t)st.st_size ? from + allowed : (uint64_t)st.st_size;
     }
     char *fresh = NULL;
@@ -329,7 +329,7 @@ static ssize_t do_write(int fd, const struct iovec *parts, int count, off_t at) 
             traced += step;
         }
     }
-    remember(fd, from, allowed, size, fresh, traced);
+    record_undo(fd, from, allowed, size, fresh, traced);
     if (fresh) munmap(fresh, TRACED);
     ssize_t wrote = at == -1 ? syscall(SYS_writev, fd, cut, used)
                              : syscall(SYS_pwritev, fd, cut, used, (long)at, 0L);
@@ -402,13 +402,13 @@ static int do_truncate(int fd, off_t size) {
     if (tracked(fd) != A_FILE) return syscall(SYS_ftruncate, fd, size);
     struct stat st;
     pthread_mutex_lock(&lock);
-    if (fstat(fd, &st) != 0) broken("fstat");
+    if (fstat(fd, &st) != 0) die("fstat");
     uint64_t cut = size < st.st_size ? st.st_size - size : 0;
-    remember(fd, size, cut, size, NULL, 0);
-    int answer = syscall(SYS_ftruncate, fd, size), failed = errno;
+    record_undo(fd, size, cut, size, NULL, 0);
+    int result = syscall(SYS_ftruncate, fd, size), failed = errno;
     pthread_mutex_unlock(&lock);
     errno = failed;
-    return answer;
+    return result;
 }
 
 int ftruncate(int fd, off_t size) { return do_truncate(fd, size); }
@@ -419,19 +419,19 @@ static int do_fallocate(int fd, int mode, off_t at, off_t len) {
     struct stat st;
     size_t allowed = len;
     pthread_mutex_lock(&lock);
-    int error = mode != 0 ? EOPNOTSUPP : refuse(table[fd].of_log, &allowed);
+    int error = mode != 0 ? EOPNOTSUPP : injected_error(table[fd].is_log, &allowed);
     if (!error && allowed < (size_t)len) error = ENOSPC;
     if (error) {
         pthread_mutex_unlock(&lock);
         errno = error;
         return -1;
     }
-    if (fstat(fd, &st) != 0) broken("fstat");
-    remember(fd, at, 0, at + len > st.st_size ? at + len : st.st_size, NULL, 0);
-    int answer = syscall(SYS_fallocate, fd, mode, at, len), failed = errno;
+    if (fstat(fd, &st) != 0) die("fstat");
+    record_undo(fd, at, 0, at + len > st.st_size ? at + len : st.st_size, NULL, 0);
+    int result = syscall(SYS_fallocate, fd, mode, at, len), failed = errno;
     pthread_mutex_unlock(&lock);
     errno = failed;
-    return answer;
+    return result;
 }
 
 int fallocate(int fd, int mode, off_t at, off_t len) { return do_fallocate(fd, mode, at, len); }
@@ -447,14 +447,14 @@ static int do_sync(int fd, long call) {
     pthread_mutex_lock(&lock);
     control->syncs++;
     uint64_t through = sequence, ino = table[fd].ino;
-    int of_log = table[fd].of_log;
+    int is_log = table[fd].is_log;
     pthread_mutex_unlock(&lock);
     for (uint32_t waited = 0; waited < control->sync_wait_us;) {
         uint32_t left = control->sync_wait_us - waited, step = left < 1000 ? left : 1000;
         usleep(step);
         waited += step;
     }
-    int error = in_scope(of_log) ? control->sync_error : 0;
+    int error = in_scope(is_log) ? control->sync_error : 0;
     pthread_mutex_lock(&lock);
     if (kind == A_FOLDER && !error) {
         char link[64], path[PATH_MAX];
@@ -472,13 +472,13 @@ static int do_sync(int fd, long call) {
 int fsync(int fd) { return do_sync(fd, SYS_fsync); }
 int fdatasync(int fd) { return do_sync(fd, SYS_fdatasync); }
 
-/* --- names --- */
+/* --- directory entries --- */
 
 static int do_rename(int from_dir, const char *from, int to_dir, const char *to, unsigned flags) {
     char old[PATH_MAX], fresh[PATH_MAX];
     if (control) {
-        whole(from_dir, from, old);
-        whole(to_dir, to, fresh);
+        absolute_path(from_dir, from, old);
+        absolute_path(to_dir, to, fresh);
     }
     if (!control || !below_root(fresh))
         return syscall(SYS_renameat2, from_dir, from, to_dir, to, flags);
@@ -488,11 +488,11 @@ static int do_rename(int from_dir, const char *from, int to_dir, const char *to,
     int folder = ino && S_ISDIR(st.st_mode);
     uint64_t saved = !folder && save(fresh, sequence + 1) ? sequence + 1 : 0;
     put(RENAME, ino, saved, 0, 0, 0, old, strlen(old), fresh, strlen(fresh));
-    int answer = syscall(SYS_renameat2, from_dir, from, to_dir, to, flags), failed = errno;
-    if (answer != 0) broken("rename, which the journal has already");
+    int result = syscall(SYS_renameat2, from_dir, from, to_dir, to, flags), failed = errno;
+    if (result != 0) die("rename failed after it was journaled");
     pthread_mutex_unlock(&lock);
     errno = failed;
-    return answer;
+    return result;
 }
 
 int rename(const char *from, const char *to) { return do_rename(AT_FDCWD, from, AT_FDCWD, to, 0); }
@@ -502,7 +502,7 @@ int renameat2(int a, const char *from, int b, const char *to, unsigned f) { retu
 static int do_unlink(int dir, const char *path, int flags) {
     char name[PATH_MAX];
     struct stat st;
-    if (control) whole(dir, path, name);
+    if (control) absolute_path(dir, path, name);
     if (!control || !below_root(name) || !exists(name, &st))
         return syscall(SYS_unlinkat, dir, path, flags);
     pthread_mutex_lock(&lock);
@@ -512,10 +512,10 @@ static int do_unlink(int dir, const char *path, int flags) {
         uint64_t saved = save(name, sequence + 1) ? sequence + 1 : 0;
         put(UNLINK, st.st_ino, saved, 0, 0, 0, name, strlen(name), NULL, 0);
     }
-    int answer = syscall(SYS_unlinkat, dir, path, flags), failed = errno;
+    int result = syscall(SYS_unlinkat, dir, path, flags), failed = errno;
     pthread_mutex_unlock(&lock);
     errno = failed;
-    return answer;
+    return result;
 }
 
 int unlink(const char *path) { return do_unlink(AT_FDCWD, path, 0); }
@@ -524,28 +524,28 @@ int rmdir(const char *path) { return do_unlink(AT_FDCWD, path, AT_REMOVEDIR); }
 
 int mkdir(const char *path, mode_t mode) {
     char name[PATH_MAX];
-    int answer = syscall(SYS_mkdirat, AT_FDCWD, path, mode), failed = errno;
-    if (control && answer == 0) {
-        whole(AT_FDCWD, path, name);
+    int result = syscall(SYS_mkdirat, AT_FDCWD, path, mode), failed = errno;
+    if (control && result == 0) {
+        absolute_path(AT_FDCWD, path, name);
         pthread_mutex_lock(&lock);
         if (below_root(name)) put(MKDIR, 0, 0, 0, 0, 0, name, strlen(name), NULL, 0);
         pthread_mutex_unlock(&lock);
     }
     errno = failed;
-    return answer;
+    return result;
 }
 
 int linkat(int a, const char *from, int b, const char *to, int flags) {
     char name[PATH_MAX];
     struct stat st;
-    int answer = syscall(SYS_linkat, a, from, b, to, flags), failed = errno;
-    if (control && answer == 0) {
-        whole(b, to, name);
+    int result = syscall(SYS_linkat, a, from, b, to, flags), failed = errno;
+    if (control && result == 0) {
+        absolute_path(b, to, name);
         pthread_mutex_lock(&lock);
         if (below_root(name) && exists(name, &st))
             put(CREATE, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
         pthread_mutex_unlock(&lock);
     }
     errno = failed;
-    return answer;
+    return result;
 }

@@ -71,11 +71,11 @@ fn library() -> Option<&'static Path> {
     built.as_deref()
 }
 
-/// Lets the broker use such a disk. Returns `None` if this machine does not support it.
+/// Configures the broker to use the lossy disk. Returns `None` if this machine does not support it.
 pub(crate) fn on_lossy_disk(start: Start) -> Option<Start> {
     let library = library()?;
     let start = start.env("LD_PRELOAD", library.display()).env("LOST_WRITES_SIDE", "side");
-    // With small segments, the test covers changes between them.
+    // With small segments, the test covers segment rollover.
     Some(start.env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20))
 }
 

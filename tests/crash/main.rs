@@ -8,7 +8,7 @@
 #![allow(clippy::print_stderr, reason = "seeds, and the log of a failed broker")]
 #![allow(clippy::disallowed_types, reason = "these tests run beside the broker, in real time")]
 
-#[allow(dead_code, unused_imports, reason = "the black-box tests use all of it, these a part")]
+#[allow(dead_code, unused_imports, reason = "the black-box tests use the rest of it")]
 #[path = "../broker/support/mod.rs"]
 mod support;
 

@@ -125,11 +125,11 @@ fn the_shim_sees_all_file_changes() {
     for folder in ["log", "state"] {
         let files = created_files(&data.join(folder));
         assert!(!files.is_empty(), "no file was created in {folder}");
-        let of_these = |entry: &&Entry| match &entry.change {
+        let written_to = |entry: &&Entry| match &entry.change {
             Change::Written(written) => files.contains(&written.inode),
             _ => false,
         };
-        assert!(journal.iter().filter(of_these).count() > 0, "no write to {folder}");
+        assert!(journal.iter().filter(written_to).count() > 0, "no write to {folder}");
         let synced = |entry: &&Entry| match &entry.change {
             Change::Synced { inode, .. } => files.contains(inode),
             _ => false,

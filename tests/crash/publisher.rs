@@ -95,8 +95,8 @@ impl Publisher {
 
     /// Publishes a few messages with one write.
     fn publish(&mut self, connection: &mut Connection) -> Result<(), ConnectionEnd> {
-        let room = WINDOW.saturating_sub(self.pending.len());
-        let count = self.random.below(8).min(room);
+        let free_slots = WINDOW.saturating_sub(self.pending.len());
+        let count = self.random.below(8).min(free_slots);
         for _ in 0..count {
             let qos = 1 + self.random.below(2) as u8;
             let series = Series { publisher: self.index, qos };

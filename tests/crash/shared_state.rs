@@ -43,7 +43,7 @@ pub(crate) fn read_payload(payload: &[u8]) -> Option<(Series, usize)> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// All clients work.
+    /// All clients are active.
     Load,
     /// Publishers finish their pending messages.
     Finish,
@@ -119,7 +119,8 @@ impl SharedState {
         self.sent.lock().clone()
     }
 
-    /// Whether the client may connect again after this end. Otherwise, reports an error.
+    /// Whether the client may reconnect after its connection ended this way. Otherwise, reports an
+    /// error.
     pub(crate) fn can_retry(&self, who: &str, end: ConnectionEnd) -> bool {
         let error = match end {
             ConnectionEnd::Closed => None,
@@ -127,7 +128,7 @@ impl SharedState {
                 std::thread::sleep(Duration::from_millis(100));
                 None
             }
-            ConnectionEnd::Unavailable => Some("it is unavailable".to_owned()),
+            ConnectionEnd::Unavailable => Some("the broker is unavailable".to_owned()),
             ConnectionEnd::Malformed(what) => Some(what),
         };
         let Some(what) = error else {

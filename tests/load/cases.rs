@@ -1,4 +1,4 @@
-//! The cases. To add one, describe its steps; the load runs all the time.
+//! The load test cases. To add one, list its steps. The steady load runs throughout.
 
 use Action::{Cont, Kill, Start, StartOther, Stop, Term};
 use Step::{
@@ -24,9 +24,9 @@ pub(crate) enum Step {
     ReconnectAll(usize),
     /// Additional load, and its duration in seconds.
     Load(Additional, u64),
-    /// Before the load begins, this number of idle persistent clients connect to the first node.
+    /// Before the load begins, this many idle persistent clients connect to the first node.
     IdleClients(u32),
-    /// A persistent subscriber to all topics is offline for this time in seconds.
+    /// A persistent subscriber to all topics is offline for this many seconds.
     WildcardOffline(u64),
 }
 
@@ -34,7 +34,7 @@ pub(crate) enum Step {
 pub(crate) struct Case {
     pub(crate) name: &'static str,
     pub(crate) what: &'static str,
-    /// Whether it is part of the short form, which runs in CI.
+    /// Whether it is part of the short suite, which runs in CI.
     pub(crate) short: bool,
     pub(crate) steps: &'static [Step],
     /// Settings of the nodes. A case with settings runs on its own cluster.
@@ -120,7 +120,7 @@ pub(crate) const CASES: &[Case] = &[
     ),
     case(
         "node_pause_10",
-        "a node is paused for 10 s: it ends, and is restarted",
+        "a node is paused for 10 s: it exits and is restarted",
         &[Do(Stop, Node(2)), Wait(10_000), Do(Cont, Node(2))],
     ),
     case(

@@ -1,6 +1,6 @@
 //! Publishers and subscribers of the steady load. They behave as devices do: a client that loses
 //! its connection waits for 100 ms to 1 s and connects to the next node, and a publisher first
-//! sends again what was not acknowledged, in the same order.
+//! resends its unacknowledged messages, in the same order.
 
 use std::collections::VecDeque;
 use std::io;
@@ -162,7 +162,7 @@ impl Publisher {
         }
     }
 
-    /// Publishes until the connection breaks, or until this client is to reconnect.
+    /// Publishes until the connection breaks, or until this client is told to reconnect.
     async fn serve(&mut self, connection: &mut Connection, failover: &Failover) -> io::Result<()> {
         self.resend(connection).await?;
         let (mut keep_alive, mut due) = (KeepAlive::new(), Instant::now());
@@ -316,7 +316,7 @@ impl Subscriber {
             }
             let (id, payload) = publish(first, body);
             let word = |at: usize| u32::from_be_bytes(payload[at..at + 4].try_into().unwrap());
-            assert_eq!(word(0) as usize, self.number, "a message of another topic");
+            assert_eq!(word(0) as usize, self.number, "a message from another topic");
             let took = stream.receive(word(4), first & 8 != 0, now);
             self.latencies.extend(took.filter(|took| now - took >= self.online_since));
             self.acks.extend_from_slice(&[PUBACK << 4, 2]);

@@ -69,7 +69,7 @@ impl Cluster {
         // Kafka accepts a restarted broker only after the session of its predecessor has expired,
         // which takes two minutes with the defaults of `tests/services`.
         let session = "broker.session.timeout.ms=6000";
-        // `cut_redis_journal` needs the time in the journal.
+        // `cut_redis_journal` needs timestamps in the journal.
         let time = "aof-timestamp-enabled=yes";
         let options =
             ["--kafka-jvm", "default", "--kafka-property", session, "--redis-option", time];
@@ -216,7 +216,8 @@ impl Cluster {
         }
     }
 
-    /// Restarts nodes that ended by themselves, as a supervisor does. Describes how they ended.
+    /// Restarts nodes that exited unexpectedly, as a supervisor would. Returns a description of
+    /// each exit.
     pub(crate) fn restart_ended_nodes(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
         for at in 0..NODES {

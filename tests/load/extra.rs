@@ -168,7 +168,7 @@ impl ExtraClients {
             self.idle.fetch_add(1, Ordering::Relaxed);
             let mut is_broken = false;
             while !is_broken && !self.is_over(&shared) {
-                // The timeout is for `is_over`: nothing else is received but the end.
+                // These clients receive nothing, so the timeout is needed to check `is_over`.
                 let received = timeout(Duration::from_secs(5), connection.fill()).await;
                 is_broken = matches!(received, Ok(Err(_)));
             }

@@ -20,9 +20,9 @@ const LAG: Ticks = 3 * TICKS_PER_SECOND;
 pub(crate) struct NodeHealth {
     up_since: Option<Ticks>,
     down_since: Option<Ticks>,
-    /// Since when clients can resume their sessions.
+    /// When the node began to accept resumed sessions.
     serving_since: Option<Ticks>,
-    /// Since when they cannot.
+    /// When it began to refuse them.
     refusing_since: Option<Ticks>,
     lagging_since: Option<Ticks>,
     /// The longest period in which it reported UP while it refused clients or lagged.
@@ -98,7 +98,7 @@ impl HealthWatch {
         self.nodes.lock().iter_mut().zip(lags).for_each(|(node, lag)| node.lags(lag, now));
     }
 
-    /// Since when clients can resume their sessions on all nodes.
+    /// The time since which all nodes have been accepting resumed sessions.
     pub(crate) fn all_serving_since(&self) -> Option<Ticks> {
         let nodes = self.nodes.lock();
         nodes.iter().try_fold(0, |latest, node| Some(node.serving_since?.max(latest)))

@@ -28,7 +28,7 @@ impl Latency {
         latency
     }
 
-    /// Of the messages whose publisher began on this node.
+    /// The latency of messages whose publisher first connected to this node.
     pub(crate) fn of_node(windows: &[Window], from: Ticks, to: Ticks, node: usize) -> Latency {
         let period = period(windows, from, to);
         let all = period.iter().flat_map(|window| &window.latencies[node]);
@@ -37,11 +37,11 @@ impl Latency {
 
     pub(crate) fn of_all(mut all: Vec<Ticks>, windows: usize) -> Latency {
         all.sort_unstable();
-        let percentile = |of_100: usize| {
+        let percentile = |percent: usize| {
             let last = all.len().checked_sub(1)?;
-            all.get((all.len() * of_100 / 100).min(last)).copied()
+            all.get((all.len() * percent / 100).min(last)).copied()
         };
-        let [p50, p99, max] = [50, 99, 100].map(|of_100| percentile(of_100).unwrap_or(0));
+        let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(percent).unwrap_or(0));
         Latency { p50, p99, max, rate: (all.len() * 10 / windows.max(1)) as u32 }
     }
 }
@@ -53,7 +53,7 @@ fn period(windows: &[Window], from: Ticks, to: Ticks) -> &[Window] {
 }
 
 impl fmt::Display for Latency {
-    /// In milliseconds; from 10 s on in seconds.
+    /// Prints milliseconds, or seconds for 10 s and above.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [p50, p99, max] = [self.p50, self.p99, self.max].map(|ticks| match ticks / 10 {
             milliseconds @ 0..10_000 => milliseconds.to_string(),
@@ -67,7 +67,8 @@ pub(crate) fn seconds(ticks: Ticks) -> f64 {
     f64::from(ticks) / f64::from(TICKS_PER_SECOND)
 }
 
-/// When all clients were connected and latency was below the limit again, for good.
+/// The start of the first `STEADY_WINDOWS` consecutive windows in which all clients were connected
+/// and latency was within `limit`.
 pub(crate) fn normal_since(windows: &[Window], from: Ticks, limit: Ticks) -> Option<Ticks> {
     let is_normal = |window: &Window| {
         let count = window.latencies.iter().map(Vec::len).sum::<usize>();

@@ -1,4 +1,4 @@
-//! The oracle: a record of each message, from which loss, order and duplicates follow.
+//! The oracle: a record of each message, used to detect loss, reordering and duplicates.
 
 /// Time since the start of the test, in units of 100 us.
 pub(crate) type Ticks = u32;

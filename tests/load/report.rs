@@ -45,7 +45,7 @@ pub(crate) struct Report {
     pub(crate) missing: usize,
     /// A restarted node or service did not open its port in time.
     pub(crate) start_timed_out: bool,
-    /// How nodes have ended that the test did not stop.
+    /// Descriptions of unexpected node exits.
     pub(crate) ended_nodes: Vec<String>,
     pub(crate) remarks: Vec<String>,
 }
@@ -56,7 +56,7 @@ impl Report {
         self.remarks.push(format!("{count} additional clients connected, in {times} ms"));
     }
 
-    /// Names some of the subscribers that lost messages, for a search in the logs.
+    /// Names some of the subscribers that lost messages, so that they can be found in the logs.
     pub(crate) fn add_losses(&mut self, losses: &[(usize, usize, Ticks, Ticks)], fault: Ticks) {
         let after = |at: Ticks| seconds(at) - seconds(fault);
         for (pair, count, first, last) in losses.iter().take(3) {
@@ -102,10 +102,11 @@ impl Report {
                 self.refused_after_recovery > 0,
                 format!("{} clients refused after the recovery", self.refused_after_recovery),
             ),
-            // The test restarts it with the older program, which would hide a failed upgrade.
+            // The test restarts an exited node with the older binary, which would hide a failed
+            // upgrade.
             (
                 self.name == UPGRADE.name && (self.start_timed_out || !self.ended_nodes.is_empty()),
-                "a node did not start, or ended by itself".to_owned(),
+                "a node did not start, or exited unexpectedly".to_owned(),
             ),
             (!self.all_up, "not all nodes report UP at the end".to_owned()),
             (

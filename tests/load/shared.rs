@@ -46,12 +46,12 @@ pub(crate) struct Shared {
     rate: AtomicU32,
     /// How many times all clients had to reconnect.
     reconnects: AtomicU32,
-    /// All clients connect to the node this far behind their first one.
+    /// All clients connect to the node at this offset from their initial one.
     node_offset: AtomicUsize,
     connections: AtomicUsize,
-    /// This number of subscribers are offline.
+    /// The number of subscribers that are offline.
     offline: AtomicUsize,
-    /// Messages that were due while too many of their publisher were unacknowledged.
+    /// Messages that were skipped because their publisher had too many in flight.
     skipped: AtomicUsize,
     /// Persistent sessions that did not exist any more when their client reconnected.
     sessions_lost: AtomicUsize,
@@ -92,7 +92,8 @@ impl Shared {
         self.rate.load(Ordering::Relaxed)
     }
 
-    /// Makes every client disconnect, and connect to its first node or one behind it.
+    /// Makes every client disconnect, and connect to the node at `node_offset` from its initial
+    /// one.
     pub(crate) fn reconnect_all(&self, node_offset: usize) {
         self.node_offset.store(node_offset, Ordering::Relaxed);
         self.reconnects.fetch_add(1, Ordering::Relaxed);
@@ -168,19 +169,20 @@ impl Shared {
     /// Records the lag of all subscribers. Returns it for the subscribers of each node, for
     /// acknowledged messages only.
     pub(crate) fn sample(&self) -> [Ticks; NODES] {
-        let (now, mut lag, mut of_node) = (self.now(), 0, [0; NODES]);
+        let (now, mut lag, mut lag_by_node) = (self.now(), 0, [0; NODES]);
         for (pair, (stream, node)) in self.streams.iter().zip(&self.subscriber_nodes).enumerate() {
             let next = stream.lock().next().filter(|_| !self.is_offline(pair));
             let Some((since, acked)) = next else { continue };
             let age = now.saturating_sub(since);
             lag = lag.max(age);
-            if let (true, Some(worst)) = (acked, of_node.get_mut(node.load(Ordering::Relaxed))) {
+            if let (true, Some(worst)) = (acked, lag_by_node.get_mut(node.load(Ordering::Relaxed)))
+            {
                 *worst = age.max(*worst);
             }
         }
         let disconnected = self.missing_connections();
         self.in_window(now, |window| (window.lag, window.disconnected) = (lag, disconnected));
-        of_node
+        lag_by_node
     }
 
     pub(crate) fn with_windows<T>(&self, read: impl FnOnce(&[Window]) -> T) -> T {

@@ -84,7 +84,7 @@ impl TestBed {
 
     /// 70 % of the highest rate at which the latency does not rise.
     pub(crate) fn find_rate(&self) -> u32 {
-        // Kafka's JVM needs some seconds of load before it is as fast as it gets.
+        // Kafka's JVM needs a few seconds of load to warm up.
         self.shared.set_rate(MIN_RATE);
         std::thread::sleep(Duration::from_secs(4));
         let (mut highest, mut limit) = (0, NORMAL);
@@ -139,8 +139,8 @@ impl TestBed {
         self.shared.set_rate(rate);
         std::thread::sleep(Duration::from_secs(1));
         report.before = self.measure(STEADY_PERIOD);
-        // Not earlier: an empty Redis receives only writes that are younger than
-        // `redis.replica-lag-ms`.
+        // Subscribers must not go offline earlier: an empty Redis receives only writes that are
+        // younger than `redis.replica-lag-ms`.
         self.shared.set_offline(OFFLINE);
         std::thread::sleep(Duration::from_millis(500));
         let (fault, end) = self.run_steps(case, &mut report);
@@ -199,7 +199,7 @@ impl TestBed {
                 Step::Do(action, target) => {
                     fault.get_or_insert(self.shared.now());
                     self.cluster.control(*action, *target);
-                    // Sluice is not responsible for the time in which Kafka and Redis start.
+                    // The startup time of Kafka and Redis does not count towards recovery.
                     if *action == Action::Start && matches!(target, Target::Kafka | Target::Redis) {
                         self.await_listening(*target, report);
                     }
@@ -294,7 +294,7 @@ impl TestBed {
             let target = Target::Node(node % NODES);
             case.steps.iter().any(|step| matches!(step, Step::Do(_, failed) if *failed == target))
         };
-        // Subscribers begin on the node behind that of their publisher.
+        // Subscribers begin on the node after their publisher's.
         let unaffected = (0..NODES).find(|node| !fails(*node) && !fails(node + 1));
         if let (true, Some(node)) = ((0..NODES).any(fails), unaffected) {
             let latency =
@@ -303,7 +303,7 @@ impl TestBed {
         }
     }
 
-    /// Waits, and restarts nodes that ended by themselves.
+    /// Waits, and restarts nodes that exited unexpectedly.
     fn pause(&mut self, period: Duration, report: &mut Report) {
         let end = Instant::now() + period;
         loop {

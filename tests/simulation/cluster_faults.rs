@@ -95,7 +95,8 @@ async fn inject_fault(sim: &Simulation, host: &Host, running: Running, rng: &mut
     running
 }
 
-/// Lets the queues lose their newest writes, as a replica does that replaces a Redis master.
+/// Makes the queues lose their newest writes, as happens when a lagging replica replaces a Redis
+/// master.
 pub(crate) async fn run_services(sim: Arc<Simulation>, cluster: Cluster, mut rng: Rng) {
     sim.subscribed().await;
     while sim.phase() == Phase::Run && sim.plan.faults.storage_errors {

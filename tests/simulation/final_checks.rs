@@ -33,9 +33,9 @@ pub(crate) async fn check(sim: &Simulation, dropped: u64, rng: Rng) {
 }
 
 /// When the clients are idle, the nodes of a cluster write nothing but heartbeats, and nothing waits
-/// for a client. No session is left of clients whose sessions end with their connections.
+/// for a client. No non-persistent session is left behind.
 async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
-    // A node that starts writes that it has joined.
+    // A starting node writes a join record.
     while !sim.hosts.iter().all(Host::is_running) {
         sleep(Duration::from_millis(100)).await;
     }
@@ -157,8 +157,8 @@ fn check_drop_counters(sim: &Simulation, dropped: u64) {
         expected_copies += history.messages.values().filter(matching).count() as u64;
         received_count += session.counts.values().map(|count| u64::from(count.all)).sum::<u64>();
     }
-    let of_group = |message: &&Message| matches(SHARED_TOPICS, &message.topic);
-    expected_copies += history.messages.values().filter(of_group).count() as u64;
+    let is_for_group = |message: &&Message| matches(SHARED_TOPICS, &message.topic);
+    expected_copies += history.messages.values().filter(is_for_group).count() as u64;
     let text =
         format!("{expected_copies} copies expected, {received_count} received, {dropped} dropped");
     sim.trace.note(NAME, &text);

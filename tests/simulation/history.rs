@@ -108,7 +108,8 @@ pub(crate) struct History {
     /// How many times each publisher has connected.
     connections: BTreeMap<u32, u32>,
     /// How often a single node has crashed while a member without a queue may have had a message. Each
-    /// time, it can return to its group again at QoS 1 ("After a crash" in shared-subscriptions.md).
+    /// time, the message may be returned to its group again at QoS 1 ("After a crash" in
+    /// shared-subscriptions.md).
     extra_returns: BTreeMap<Key, u32>,
     /// Simulated time of the last receipt or acknowledgement.
     pub(crate) active_ms: u64,

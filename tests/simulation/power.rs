@@ -148,7 +148,8 @@ impl PowerDisk {
         &self.inner.projection
     }
 
-    /// Simulates a power failure before the change that follows after `changes` more.
+    /// Simulates a power failure once `changes` more changes have been made, just before the next
+    /// one.
     pub(crate) fn cut_in(&self, changes: u64) {
         self.inner.countdown.lock().left = Some(changes);
     }

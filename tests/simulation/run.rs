@@ -56,7 +56,7 @@ pub(crate) struct Simulation {
     pub(crate) cluster: OnceLock<Cluster>,
     pub(crate) wills: Mutex<Vec<(Key, ExpectedWill, u64)>>,
     pub(crate) outages: Mutex<Vec<u64>>,
-    /// A client has done something that an immediate crash may undo partly.
+    /// A client has done something that an immediate crash may partly undo.
     pub(crate) crash_soon: Notify,
     phase: AtomicU8,
     phase_changed: Notify,

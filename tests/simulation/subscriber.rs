@@ -120,7 +120,7 @@ impl Subscriber {
 
     /// Whether this is a member with a persistent session that can start a new session. In a cluster,
     /// the first member keeps its session: without members, the group and its messages would end.
-    fn is_shared(&self) -> bool {
+    fn may_restart_session(&self) -> bool {
         (self.sim.plan.nodes == 1 || self.name != "g0")
             && self.persistent
             && self.level.is_v5()
@@ -247,8 +247,8 @@ impl Subscriber {
             5 | 6 if self.is_unreliable && self.request.is_none() && self.subscribed => {
                 self.change(connection)
             }
-            // Subscribes again, and so receives the retained messages again.
-            8 if self.is_unreliable && self.is_shared() && self.rng.chance(500) => {
+            // Ends the session, and starts a new one on the next connection.
+            8 if self.is_unreliable && self.may_restart_session() && self.rng.chance(500) => {
                 self.clean_start = true;
                 if self.sim.plan.nodes > 1 && self.rng.chance(300) {
                     self.sim.trace.note(&self.name, "ends its session");
@@ -257,6 +257,7 @@ impl Subscriber {
                 }
                 return Some(Leave::Drop);
             }
+            // Subscribes again, and so receives the retained messages again.
             7 if self.is_unreliable && self.request.is_none() => {
                 self.subscribe(connection, self.filters.clone())
             }

@@ -52,7 +52,7 @@ mod tests {
     use crate::source::Source;
 
     #[test]
-    fn a_patch_that_does_not_fit_is_found() {
+    fn a_patch_that_does_not_apply_is_found() {
         let code = "fn guard() {\n    check();\n}\n\n#[test]\nfn red() {}\n";
         let files = [Source::new("src/a.rs", code)];
         let list = "| patch | test |\n| `no-check` | `red` |\n";

@@ -64,7 +64,7 @@ fn looks_like_code(comment: &str) -> bool {
     STATEMENTS.iter().any(|word| comment.starts_with(word)) || call || assigns
 }
 
-/// Paths, hosts and package registries of one machine.
+/// Finds machine-specific paths, hosts and package registries.
 pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
     // Written in two parts, so that this file does not violate the rule itself.
     let folders = [("/wo", "rk/"), ("/ro", "ot/"), ("/fa", "rm/"), ("/Us", "ers/"), ("/ho", "me/")];
@@ -80,7 +80,7 @@ pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
         let at = format!("{path}:{}", index + 1);
         for (head, tail) in folders {
             if absolute(line, &format!("{head}{tail}")) {
-                errors.push(format!("{at}: a path on one machine"));
+                errors.push(format!("{at}: a machine-specific path"));
             }
         }
         for (head, tail) in registries {

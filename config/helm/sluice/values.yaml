@@ -1,6 +1,6 @@
 image:
   repository: sluice
-  # The default is the version of the chart's application.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []

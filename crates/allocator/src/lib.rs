@@ -1,5 +1,5 @@
-//! The memory allocator of the program, and of the benchmarks. It is not in `main.rs`, because the
-//! crate `sluice` is compiled without optimization.
+//! The global allocator for the broker and the benchmarks. It is defined here rather than in
+//! `main.rs` because the `sluice` crate is compiled without optimization.
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

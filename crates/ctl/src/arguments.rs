@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-/// The heading of the options that all commands have.
+/// The help heading for options shared by all commands.
 const GLOBAL: &str = "Global options";
 
 #[derive(Debug, Args)]
@@ -19,7 +19,7 @@ pub struct CtlArgs {
     pub(crate) command: Command,
 }
 
-/// Which broker to use. Without these arguments, the last login determines it.
+/// Which broker to use. Defaults to the stored login.
 #[derive(Debug, Args)]
 pub struct ConnectionArgs {
     /// Address of the broker's HTTP port, for example http://localhost:8083.
@@ -38,7 +38,7 @@ pub struct ConnectionArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Log in, and store the address and the token for further commands.
+    /// Log in, and store the address and the token for later commands.
     Login(LoginArgs),
     /// Delete a stored login.
     Logout,
@@ -47,10 +47,10 @@ pub(crate) enum Command {
     /// List the nodes, and take them out of service for maintenance.
     #[command(subcommand)]
     Nodes(NodesCommand),
-    /// Show and control clients and their sessions.
+    /// Inspect and manage clients and their sessions.
     #[command(subcommand)]
     Clients(ClientsCommand),
-    /// Show who receives the messages of a topic.
+    /// Inspect subscriptions and find the subscribers of a topic.
     #[command(subcommand)]
     Topics(TopicsCommand),
     /// Show and delete retained messages.
@@ -79,11 +79,11 @@ pub(crate) enum Command {
     /// Manage integrations, which send messages to other systems.
     #[command(subcommand)]
     Integrations(IntegrationsCommand),
-    /// Show whether a client may use a topic, and which rule decides.
+    /// Show whether a client may use a topic, and which rule applies.
     Access(AccessArgs),
     /// Show the settings of the broker and where their values come from.
     Settings(SettingsArgs),
-    /// Show or change the log level of the node that answers at this address.
+    /// Show or change the log level of the node at this address.
     LogLevel {
         /// In the format of `RUST_LOG`, for example `info,sluice_server::session=debug`. It applies
         /// until the node restarts.
@@ -98,7 +98,7 @@ pub(crate) struct LoginArgs {
     /// Account of an administrator or a viewer.
     #[arg(long, short, default_value = "admin")]
     pub(crate) username: String,
-    /// Without it, the command asks for the password, or reads it from standard input.
+    /// If omitted, the password is prompted for or read from standard input.
     #[arg(long, env = "SLUICE_PASSWORD", hide_env_values = true)]
     pub(crate) password: Option<String>,
 }
@@ -107,8 +107,8 @@ pub(crate) struct LoginArgs {
 pub(crate) enum NodesCommand {
     /// List all nodes.
     List,
-    /// Move the clients of a node to the other nodes. It accepts no new ones until it is resumed or
-    /// restarted.
+    /// Move the clients of a node to the other nodes. The node accepts no new clients until it is
+    /// resumed or restarted.
     Drain {
         node: String,
         /// Drain the node even if no other node accepts clients.
@@ -136,7 +136,7 @@ pub(crate) enum ClientsCommand {
     },
     /// Disconnect a client. It can connect again.
     Disconnect { client_id: String },
-    /// Delete a session with its waiting messages.
+    /// Delete a session and its queued messages.
     Remove { client_id: String },
 }
 
@@ -166,7 +166,7 @@ pub(crate) struct ListArgs {
     /// Maximum number of entries.
     #[arg(long, short = 'n', default_value_t = 50)]
     pub(crate) limit: u32,
-    /// List all entries. With --json, each one is a line.
+    /// List all entries. With --json, print one entry per line.
     #[arg(long, conflicts_with = "limit")]
     pub(crate) all: bool,
 }
@@ -190,22 +190,23 @@ pub(crate) enum BlocksCommand {
 #[derive(Debug, Args)]
 pub(crate) struct BlockArgs {
     pub(crate) value: String,
-    /// Meaning of the value.
+    /// Client attribute to match the value against.
     #[arg(long, default_value = "client-id", value_parser = ["client-id", "username", "ip-address"])]
     pub(crate) by: String,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ProvidersCommand {
-    /// List the providers in the order in which they are asked.
+    /// List the providers in the order in which they are tried.
     List,
-    /// Enable these providers in this order. The clients of all others are disconnected.
+    /// Enable these providers in this order. Clients authenticated by any other provider are
+    /// disconnected.
     Select {
         /// MQTT_BASIC, X_509, JWT, HTTP or SCRAM.
         #[arg(required = true)]
         providers: Vec<String>,
     },
-    /// Use the providers that the settings enable.
+    /// Revert to the providers enabled in the configuration.
     Reset,
 }
 
@@ -257,7 +258,7 @@ pub(crate) enum RetainedCommand {
 #[derive(Debug, Args)]
 pub(crate) struct PublishArgs {
     pub(crate) topic: String,
-    /// Without it, the payload is read from standard input.
+    /// If omitted, the payload is read from standard input.
     pub(crate) payload: Option<String>,
     /// Quality of Service: 0, 1 or 2.
     #[arg(long, short, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=2))]
@@ -306,8 +307,8 @@ pub(crate) enum CredentialsCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportCredentialsArgs {
-    /// Its first line names the columns: name, username, client_id, password, password_hash,
-    /// client_type, pub_auth_rule_patterns, sub_auth_rule_patterns.
+    /// CSV file whose first line names the columns: name, username, client_id, password,
+    /// password_hash, client_type, pub_auth_rule_patterns, sub_auth_rule_patterns.
     pub(crate) file: PathBuf,
     /// Only check the file.
     #[arg(long)]
@@ -324,7 +325,7 @@ pub(crate) struct CreateCredentialArgs {
     pub(crate) username: Option<String>,
     #[arg(long)]
     pub(crate) client_id: Option<String>,
-    /// Without it, the command asks for the password, or reads it from standard input.
+    /// If omitted, the password is prompted for or read from standard input.
     #[arg(long, env = "SLUICE_CLIENT_PASSWORD", hide_env_values = true)]
     pub(crate) password: Option<String>,
     /// MQTT filter of topics that the client may publish to. Can be repeated. By default, it may
@@ -352,11 +353,11 @@ pub(crate) enum IntegrationsCommand {
         #[arg(long)]
         send: bool,
     },
-    /// Stop sending. Messages wait.
+    /// Stop sending. Messages are queued until the integration is resumed.
     Pause { name: String },
-    /// Continue to send, beginning with the messages that have waited.
+    /// Resume sending, starting with the queued messages.
     Resume { name: String },
-    /// Send the messages of a recent period again.
+    /// Resend recent messages.
     Rewind {
         name: String,
         /// How far to go back, for example 90s, 30m, 12h or 7d.
@@ -373,7 +374,7 @@ pub(crate) enum IntegrationsCommand {
         #[arg(long)]
         delete: bool,
     },
-    /// Delete an integration and its waiting messages.
+    /// Delete an integration and its queued messages.
     Delete { name: String },
 }
 

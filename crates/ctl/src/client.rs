@@ -55,7 +55,7 @@ impl Client {
     pub(crate) fn new(args: &ConnectionArgs, contexts: Contexts) -> Result<Self, CtlError> {
         let context_name = args.context.clone().unwrap_or_else(|| DEFAULT.to_owned());
         let stored = contexts.get(&context_name).cloned();
-        // A stored token belongs to the stored address.
+        // Never send a stored token to a different address.
         let stored = stored.filter(|stored| args.url.as_ref().is_none_or(|url| *url == stored.url));
         let mut context = stored.unwrap_or_else(|| Context {
             url: args.url.clone().unwrap_or_else(|| DEFAULT_URL.to_owned()),
@@ -80,10 +80,10 @@ impl Client {
     /// Logs in, and stores the tokens.
     pub(crate) fn log_in(&mut self, username: &str, password: &str) -> Result<(), CtlError> {
         let body = json!({ "username": username, "password": password });
-        self.take_tokens(LOGIN, &body)
+        self.fetch_and_store_tokens(LOGIN, &body)
     }
 
-    /// Logs in until the token expires, without storing it.
+    /// Logs in without storing the token. The login lasts until the token expires.
     pub(crate) fn log_in_once(&mut self, username: &str, password: &str) -> Result<(), CtlError> {
         let body = json!({ "username": username, "password": password });
         self.request_tokens(LOGIN, &body)?;
@@ -95,7 +95,7 @@ impl Client {
         self.contexts.set(&self.context_name, None)
     }
 
-    fn take_tokens(&mut self, path: &str, body: &Value) -> Result<(), CtlError> {
+    fn fetch_and_store_tokens(&mut self, path: &str, body: &Value) -> Result<(), CtlError> {
         self.request_tokens(path, body)?;
         self.contexts.set(&self.context_name, Some(self.context.clone()))
     }
@@ -124,7 +124,7 @@ impl Client {
         self.request(&Method::DELETE, &with_query(path, query), None).map(drop)
     }
 
-    /// Returns the body of a response that does not end by itself.
+    /// Sends a GET request and returns the response, so that the caller can stream its body.
     pub(crate) fn stream(
         &mut self,
         path: &str,
@@ -147,7 +147,7 @@ impl Client {
             return response;
         }
         let refresh = json!({ "refreshToken": self.context.refresh_token });
-        self.take_tokens("/api/auth/token", &refresh)?;
+        self.fetch_and_store_tokens("/api/auth/token", &refresh)?;
         self.send(method, path, body)
     }
 
@@ -226,7 +226,7 @@ fn agent(ca: Option<&Path>) -> Result<Agent, CtlError> {
     Ok(config.build().new_agent())
 }
 
-/// Reads the JSON of a response. Null, if it has no body.
+/// Parses the response body as JSON. Returns null if the body is empty.
 fn read(mut response: Response<Body>) -> Result<Value, CtlError> {
     let text = response.body_mut().read_to_string();
     let text = text.map_err(|error| CtlError::Other(format!("incomplete response: {error}")))?;

@@ -1,4 +1,4 @@
-//! What each command requests, and how it shows the response.
+//! Implements the commands: sends their requests and prints the responses.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::thread;
@@ -217,7 +217,7 @@ fn list_clients(client: &mut Client, args: &ClientListArgs, output: &Output) -> 
     })
 }
 
-/// Reads a whole list, and prints each part as soon as it arrives.
+/// Reads a whole list, and prints each page as soon as it arrives.
 fn list_all(
     client: &mut Client,
     path: &str,
@@ -284,7 +284,7 @@ fn show_delivery(session: &Value, details: &Value, output: &Output) -> Result<()
     let connection = &details["connection"];
     let is_elsewhere = session["connectionState"] == "CONNECTED" && connection.is_null();
     let unknown = match is_elsewhere {
-        true => format!("only node {} knows", text(&session["nodeId"])),
+        true => format!("unknown (ask node {})", text(&session["nodeId"])),
         false => "unknown".to_owned(),
     };
     let waiting = match &details["waitingMessages"] {

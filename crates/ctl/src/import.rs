@@ -1,6 +1,6 @@
-//! Imports credentials from a CSV file. It is sent in parts, because the broker needs some time for
-//! each password. The first pass only checks the lines, so that errors are found before anything
-//! has changed.
+//! Imports credentials from a CSV file. The file is sent in parts, because hashing each password
+//! takes the broker some time. The first pass only checks the lines, so that errors are found
+//! before anything has changed.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -14,9 +14,9 @@ use super::output::Output;
 const PATH: &str = "/api/mqtt/client/credentials/bulk_import";
 /// A part takes a few seconds at most. Proxies may close connections that take longer.
 const PART_LINES: usize = 100;
-/// In JSON, this may be twice as long. The broker accepts 64 KiB.
+/// JSON escaping can double this size. The broker accepts 64 KiB.
 const PART_BYTES: usize = 28 * 1024;
-/// If the columns are wrong, every line has an error.
+/// Limits the errors printed, because a wrong header makes every line fail.
 const SHOWN_ERRORS: usize = 100;
 
 struct Part<'a> {
@@ -52,7 +52,7 @@ pub(crate) fn import_credentials(
         let first_line = part.first_line;
         let stopped = |error: &str| {
             CtlError::Other(format!(
-                "{error}\nthe lines before {first_line} are imported: to continue, add \
+                "{error}\nthe lines before {first_line} were imported: to continue, add \
                  --from-line {first_line}"
             ))
         };

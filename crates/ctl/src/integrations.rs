@@ -1,4 +1,4 @@
-//! Shows and controls integrations.
+//! The commands that manage integrations.
 
 use std::path::Path;
 use std::thread;
@@ -100,7 +100,7 @@ fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
     output.table(page, &columns)
 }
 
-/// Returns `None` if the integration is new, or if its counter has started again.
+/// Returns `None` if the integration is new, or if its counter was reset.
 fn sent_since(integration: &Value, earlier: &Value) -> Option<u64> {
     let before = earlier["data"].as_array()?.iter().find(|one| one["id"] == integration["id"])?;
     integration["status"]["sent"].as_u64()?.checked_sub(before["status"]["sent"].as_u64()?)

@@ -1,5 +1,5 @@
-//! `sluice ctl`: shows and controls a local or remote broker. Every command uses the REST API that
-//! the web console uses, too.
+//! `sluice ctl`: inspects and manages a local or remote broker. Every command uses the same REST
+//! API as the web console.
 //!
 //! `sluice ctl login` stores the address of the broker and a token in a file, so that the other
 //! commands need neither.
@@ -29,7 +29,8 @@ use output::Output;
 use password::read_password;
 
 /// Runs one command. Exit codes: 0 for success, 1 for an error, 3 if something does not exist, 4 if
-/// the login or the permission is missing. If the arguments are invalid, the caller exits with 2.
+/// the user is not logged in or lacks permission. If the arguments are invalid, the caller exits
+/// with 2.
 pub fn run(args: CtlArgs) -> ExitCode {
     let output = Output::new(args.json);
     let result = execute(args, &output);
@@ -45,7 +46,7 @@ fn execute(args: CtlArgs, output: &Output) -> Result<(), CtlError> {
     commands::run(args.command, client, output)
 }
 
-/// Returns the body of a response, for commands that need only this.
+/// Sends a GET request for `path` and returns a reader for the response body.
 pub fn download(connection: &ConnectionArgs, path: &str) -> Result<impl Read, CtlError> {
     let mut client = Client::new(connection, Contexts::load()?)?;
     Ok(client.stream(path, &[])?.into_body().into_reader())

@@ -1,4 +1,4 @@
-//! Prints tables for people, or JSON for scripts.
+//! Prints human-readable tables, or JSON for scripts.
 
 use std::io::{self, Write};
 
@@ -23,12 +23,12 @@ impl Output {
         Ok(writeln!(io::stdout(), "{}", printable(text))?)
     }
 
-    /// Tells people that a command has succeeded. For scripts, the exit code is enough.
+    /// Prints a success message, except in JSON mode, where scripts rely on the exit code.
     pub(crate) fn done(&self, text: &str) -> Result<(), CtlError> {
         if self.json { Ok(()) } else { self.line(text) }
     }
 
-    /// Prints a value of a stream as one line of JSON, or calls `print` for people.
+    /// Prints a streamed value as one line of JSON in JSON mode, and calls `print` otherwise.
     pub(crate) fn event(
         &self,
         value: &Value,
@@ -50,7 +50,7 @@ impl Output {
         Ok(values.iter().try_for_each(|value| writeln!(out, "{value}"))?)
     }
 
-    /// Prints a value as JSON, or calls `print` for people.
+    /// Prints a value as JSON in JSON mode, and calls `print` otherwise.
     pub(crate) fn value(
         &self,
         value: &Value,
@@ -119,7 +119,7 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
-/// Client ids and topics may contain control characters, which could control the terminal.
+/// Escapes control characters, so that client ids and topics cannot manipulate the terminal.
 fn printable(text: &str) -> String {
     let escape = |char: char| match char.is_control() {
         true => char.escape_default().to_string(),

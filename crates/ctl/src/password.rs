@@ -1,4 +1,4 @@
-//! Reads passwords from the terminal, which does not show them, or from a pipe.
+//! Reads passwords from the terminal with echo disabled, or from a pipe.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -22,10 +22,10 @@ pub(crate) fn read_password(prompt: &str) -> Result<String, CtlError> {
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Reads a line that the terminal does not show.
+/// Reads a line with terminal echo disabled.
 ///
-/// If Ctrl-C ended the process at once, the terminal would not show any further input. So it only
-/// ends the line, and the signal is sent when the terminal is restored.
+/// If Ctrl-C killed the process immediately, echo would stay disabled. Instead, Ctrl-C only ends
+/// the line, and SIGINT is raised after the terminal has been restored.
 fn read_hidden(prompt: &str) -> io::Result<String> {
     let stdin = io::stdin();
     let normal = tcgetattr(&stdin)?;

@@ -24,7 +24,7 @@ impl AckTimer {
         Self { enabled, sample: None }
     }
 
-    /// A packet was sent that the client has to answer with `expected`.
+    /// Records a sent packet that the client must answer with `expected`.
     pub(super) fn sent(&mut self, id: PacketId, expected: AckKind) {
         if self.enabled && self.sample.is_none() {
             self.sample = Some(Sample { id, expected, since: Instant::now() });

@@ -1,4 +1,4 @@
-//! Topic aliases of messages to a client (MQTT 5 section 3.3.2.3.4). A topic keeps its alias until
+//! Topic aliases for outgoing messages (MQTT 5 section 3.3.2.3.4). A topic keeps its alias until
 //! the connection ends.
 
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ pub(super) enum Aliased {
     Known(u16),
 }
 
-/// The first topics get an alias, at most `max` of them (MEM-7). All others are sent without one.
+/// The first `max` topics get an alias (MEM-7). All others are sent without one.
 #[derive(Debug)]
 pub(super) struct Aliases {
     max: u16,

@@ -23,7 +23,7 @@ pub struct ClientAck {
     pub reason: ReasonCode,
 }
 
-/// The client has answered a message with an acknowledgement that does not belong to its QoS.
+/// The client sent an acknowledgement that does not match the message's QoS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongAck;
 
@@ -52,9 +52,9 @@ impl PendingPubrecs {
 /// The sequence numbers of queued messages that one batch of acknowledgements has changed.
 #[derive(Default)]
 struct AckedMessages {
-    /// They leave the queue.
+    /// Messages to remove from the queue.
     finished: Vec<u64>,
-    /// The client has sent PUBREC for them.
+    /// Messages for which the client has sent PUBREC.
     received: Vec<(PacketId, u64)>,
 }
 
@@ -175,7 +175,7 @@ impl Outbox {
         self.queues.mark_received(queue, incarnation, &seqs, this, ticket);
     }
 
-    /// All PUBRECs up to this ticket are stored: sends their PUBRELs.
+    /// Sends a PUBREL for each PUBREC up to this ticket, now that they are stored.
     fn pubrecs_stored(&self, state: &mut WriteState, ticket: u64) {
         let mut pubrecs = self.pubrecs.lock();
         let Some(pubrecs) = pubrecs.as_mut() else { return };
@@ -201,7 +201,7 @@ impl AppendSink for Outbox {
     fn settled(&self, ticket: u64, outcome: AppendOutcome) {
         if !matches!(outcome, AppendOutcome::Stored(_)) {
             // The session cannot continue safely. The client may connect again.
-            tracing::warn!(?outcome, "cannot store the state of a delivery, closing connection");
+            tracing::warn!(?outcome, "cannot store delivery state; closing connection");
             return self.close(None);
         }
         let mut state = self.state.lock();

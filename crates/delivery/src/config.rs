@@ -10,7 +10,8 @@ use super::DelayedMemory;
 pub struct Config {
     /// Above this number of buffered bytes, a connection is non-writable (OUT-1).
     pub write_buffer_high_bytes: usize,
-    /// Below this number of buffered bytes, it is writable again. Not above the high mark.
+    /// Below this number of buffered bytes, it is writable again. Must not exceed the high
+    /// watermark.
     pub write_buffer_low_bytes: usize,
     /// Receive Maximum of MQTT 3 clients, which cannot send one (RM-1).
     pub v3_receive_maximum: u16,
@@ -20,15 +21,15 @@ pub struct Config {
     pub delayed_messages: usize,
     /// The same limit in bytes.
     pub delayed_bytes: usize,
-    /// Memory for such messages of all sessions, as far as they exceed the high marks. When it is
-    /// used up, further ones are dropped likewise.
+    /// Memory that all sessions share for delayed messages above their high watermarks. When it is
+    /// exhausted, further messages are dropped with the same reasons.
     pub delayed_memory: DelayedMemory,
-    /// How long a message may wait (RM-2). Then it is dropped as `Inflight window exceeded`.
+    /// How long a message may wait (RM-2) before it is dropped as `Inflight window exceeded`.
     pub delayed_ttl: Duration,
-    /// The highest number of topic aliases per client; 0: none (MEM-7).
+    /// The maximum number of topic aliases per client; 0: none (MEM-7).
     pub topic_alias_max: u16,
     /// Shorter topics get no alias.
     pub topic_alias_min_bytes: usize,
-    /// Limit of QoS 0 messages per subscriber (OUT-5).
+    /// Rate limit for QoS 0 messages per subscriber (OUT-5).
     pub outgoing_rate: Option<RateWindows>,
 }

@@ -1,5 +1,5 @@
-//! One connection's part of the delivery metrics, updated once per batch instead of once per
-//! message.
+//! One connection's contribution to the delivery metrics, updated once per batch instead of once
+//! per message.
 
 use sluice_mqtt::QoS;
 use sluice_telemetry::metrics;

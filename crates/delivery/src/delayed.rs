@@ -72,14 +72,14 @@ struct DelayedMessage {
     _memory: ReservedMemory,
 }
 
-/// Oldest first. Number and bytes are limited by [`Config`].
+/// Oldest first. [`Config`] limits their number and total size.
 #[derive(Debug, Default)]
 pub(super) struct DelayedMessages {
     messages: VecDeque<DelayedMessage>,
     bytes: usize,
 }
 
-/// Estimated memory of a delayed message besides its content.
+/// Estimated memory overhead of a delayed message.
 const OVERHEAD_BYTES: usize = size_of::<DelayedMessage>() + 128;
 
 /// Permission to delay one message.
@@ -108,12 +108,13 @@ impl DelayedMessages {
         Some(next)
     }
 
-    /// The messages of shared groups, to be returned to them.
+    /// The messages that must be returned to their shared groups.
     pub(super) fn group_messages(&self) -> impl Iterator<Item = ReturnedMessage> {
         self.messages.iter().filter_map(|one| Some((one.message.clone(), one.group?.group)))
     }
 
-    /// Drops all messages that belong to no shared group. Calls `dropped` with the topic of each.
+    /// Drops all messages that do not belong to a shared group. Calls `dropped` with the topic of
+    /// each.
     pub(super) fn keep_group_messages(&mut self, mut dropped: impl FnMut(&str)) {
         self.messages.retain(|one| {
             if one.group.is_none() {

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite, DuplexStream};
 
 use super::{Config, DelayedMemory, Outbox, Owner, Settings, Socket};
 
-/// Bytes that the socket holds.
+/// The socket's capacity in bytes.
 const SOCKET_BYTES: usize = 16;
 const PINGRESP: [u8; 2] = [0xd0, 0];
 
@@ -120,7 +120,7 @@ impl Fixture {
         self.outbox.attach_socket(Arc::clone(&self.socket) as _, owner);
     }
 
-    /// Writer tasks started, and running.
+    /// Returns how many writer tasks have started and how many are still running.
     fn tasks(&self) -> (usize, usize) {
         (self.socket.started.load(Ordering::SeqCst), self.socket.running.load(Ordering::SeqCst))
     }

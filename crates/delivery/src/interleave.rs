@@ -23,12 +23,12 @@ use tokio::io::AsyncWrite;
 use super::tests::{batch, settings};
 use super::{ClientAck, Config, Outbox, Outgoing, Owner, SendLimits, Socket, write};
 
-/// Interleavings per scheduler. `SLUICE_TESTS_INTERLEAVINGS` sets another number.
+/// Interleavings per scheduler. `SLUICE_TESTS_INTERLEAVINGS` overrides it.
 const INTERLEAVINGS: usize = 300;
 const DISPATCHERS: usize = 2;
 /// Messages per dispatcher, alternately at QoS 0 and QoS 1.
 const MESSAGES: usize = 4;
-/// Bytes that the socket holds: less than a message.
+/// The socket's capacity in bytes, which is less than one message.
 const SOCKET_BYTES: usize = 700;
 
 thread_local! {
@@ -44,9 +44,9 @@ pub(super) fn maybe_switch_thread() {
 
 #[derive(Default)]
 struct TestSocket {
-    /// Written by the broker, and not read by the client.
+    /// Written by the broker but not yet read by the client.
     bytes: Mutex<VecDeque<u8>>,
-    /// A writer task that waits for room.
+    /// A writer task waiting for buffer space.
     waiting: Mutex<Option<Waker>>,
     /// Writer tasks to be started.
     to_start: Mutex<VecDeque<(Arc<Outbox>, Weak<dyn Owner>)>>,

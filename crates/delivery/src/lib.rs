@@ -5,7 +5,7 @@
 //! order, as far as the client's credit and the watermarks allow. It does not decide who receives a
 //! message, and never waits for the task that reads from the client.
 
-/// The tests measure allocations with the statistics of jemalloc.
+/// The tests measure allocations with jemalloc's statistics.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -57,7 +57,7 @@ pub use socket::{Owner, Socket};
 pub use unacked_group_messages::{GroupCopy, ReturnedMessage};
 pub use writer::write;
 
-/// Decides whether a client may receive messages of a topic. Called for each message just before it
+/// Decides whether a client may receive messages on a topic. Called for each message just before it
 /// is encoded, so that changed rules apply at once, even to retained and queued messages.
 pub type ReceivePermissions = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
@@ -89,6 +89,6 @@ pub struct Outgoing<'a> {
     pub subscription_ids: &'a [u32],
     /// The throughput quota has already been charged for this copy.
     pub charged: bool,
-    /// Set if the copy belongs to a shared group and is in no queue.
+    /// Set if the copy belongs to a shared group and is not queued.
     pub group: Option<GroupCopy>,
 }

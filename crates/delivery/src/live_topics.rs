@@ -37,9 +37,9 @@ impl WriteState {
         }
     }
 
-    /// Whether there is room for a retained message, and credit if it is to be acknowledged.
+    /// Whether there is buffer space for a retained message, and credit if it has QoS 1 or 2.
     pub(super) fn accepts_retained(&self, acknowledged: bool) -> bool {
-        !self.closing && self.watermark.is_writable() && (!acknowledged || self.has_room())
+        !self.closing && self.watermark.is_writable() && (!acknowledged || self.has_capacity())
     }
 
     /// Remembers the topic of a live message if the message has replaced the retained one.

@@ -15,7 +15,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Larger payloads are shared instead of copied. In benchmarks, copying is faster up to about 1
 /// KiB.
 pub(super) const SHARE_FROM_BYTES: usize = 1024;
-/// Memory of a shared payload besides the payload itself: two chunks, and the packet's header.
+/// Memory overhead of a shared payload: two chunks and the packet's header.
 const SHARED_OVERHEAD_BYTES: usize = 128;
 /// Empty buffers that a thread keeps for reuse.
 const MAX_SPARE_BUFFERS: usize = 8;
@@ -40,11 +40,11 @@ enum Chunk {
     Shared { bytes: Bytes, overhead: u32 },
 }
 
-/// Bytes that were written and are no longer buffered.
+/// Bytes released from the buffer by a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Released {
     pub(super) sent: usize,
-    /// These bytes, and the overhead of shared payloads.
+    /// The bytes sent, plus the overhead of shared payloads.
     pub(super) memory: usize,
 }
 
@@ -57,7 +57,7 @@ impl Chunk {
     }
 }
 
-/// The connection's watermark limits its size.
+/// A connection's write buffer, bounded by its high watermark.
 #[derive(Debug, Default)]
 pub(super) struct OutBuffer {
     chunks: VecDeque<Chunk>,
@@ -84,15 +84,16 @@ impl OutBuffer {
         self.len == 0
     }
 
-    /// Called when everything is written. A timed buffer counts for all that were not timed.
+    /// Called when everything is written. Each sample is weighted to account for the untimed
+    /// buffers.
     pub(super) fn observe(&self, timer: &Timer) {
         if let Some(since) = self.since {
             timer.observe_n(since.elapsed(), TIMED_EVERY.into());
         }
     }
 
-    /// Gives the memory to the next buffer that this thread begins. So an idle connection holds no
-    /// buffer, and a busy one allocates none.
+    /// Saves the allocation for this thread's next buffer, so an idle connection holds no buffer,
+    /// and a busy one allocates none.
     pub(super) fn recycle(mut self: Box<Self>) {
         debug_assert!(self.is_empty(), "everything was written");
         self.chunks.truncate(1);
@@ -128,8 +129,8 @@ impl OutBuffer {
         (added, result)
     }
 
-    /// Appends bytes without copying them. `memory` is what stays allocated because of them.
-    /// Returns the memory that this takes in total.
+    /// Appends bytes without copying them. `memory` is the size of the allocation that they keep
+    /// alive. Returns the total memory used.
     pub(super) fn push_shared(&mut self, bytes: Bytes, memory: usize) -> usize {
         let len = bytes.len();
         let overhead = SHARED_OVERHEAD_BYTES + memory.saturating_sub(len);

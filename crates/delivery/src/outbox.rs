@@ -1,4 +1,4 @@
-//! The write side of a connection, as other modules use it. Acknowledgements from the client are in
+//! The public interface to a connection's write side. Acknowledgements from the client are in
 //! `client_acks`, messages from its queue in `queue_delivery`.
 
 use std::sync::{Arc, Weak};
@@ -30,15 +30,15 @@ pub struct OutboxStatus {
     /// QoS 1 and 2 messages that were sent and not acknowledged.
     pub in_flight: u16,
     pub receive_maximum: u16,
-    /// Messages that wait in memory, because the session has no queue.
+    /// Messages held in memory because the session has no queue.
     pub delayed: usize,
-    /// Bytes that wait for the socket.
+    /// Bytes not yet written to the socket.
     pub buffered: usize,
     /// Nothing more is sent until the client has read, and possibly acknowledged, earlier messages.
     pub paused: bool,
 }
 
-/// Exists while retained messages are replayed to a subscriber.
+/// Held while retained messages are being replayed to a subscriber.
 pub struct RetainedReplayGuard(Arc<Outbox>);
 
 impl Drop for RetainedReplayGuard {
@@ -55,7 +55,7 @@ pub struct Outbox {
     pub(super) queues: Arc<dyn DurableQueues>,
     /// Wakes the writer task: there is something to write or to read, or the outbox was closed.
     pub(super) writer: Notify,
-    /// Wakes tasks that wait for room, for credit, or for the end of the connection.
+    /// Wakes tasks waiting for buffer space, for credit, or for the end of the connection.
     pub(super) changed: Notify,
     pub(super) pubrecs: Mutex<Option<Box<PendingPubrecs>>>,
     pub(super) this: Weak<Outbox>,
@@ -133,14 +133,14 @@ impl Outbox {
     /// Writes as much as the socket accepts, and wakes the writer task for the rest. Must follow
     /// every change that adds something to send.
     pub(super) fn flush(&self, mut state: MutexGuard<'_, WriteState>) {
-        let has_room = state.write_now();
+        let has_space = state.write_now();
         // A writer task that is writing checks for more work when it has finished. Waking it
         // earlier would cost a system call for each message to a client that does not read.
         let has_work = state.has_work() && !state.writing;
         // The writer task also runs the timer of a pause, which may just have begun.
-        let wake_writer = has_work || has_room && state.next_pause_check().is_some();
+        let wake_writer = has_work || has_space && state.next_pause_check().is_some();
         state.update_metrics();
-        let wake_waiters = has_room && std::mem::take(&mut state.has_waiters);
+        let wake_waiters = has_space && std::mem::take(&mut state.has_waiters);
         if wake_writer {
             self.wake_writer(state);
         } else {
@@ -175,8 +175,8 @@ impl Outbox {
         }
     }
 
-    /// Offers copies that are in no queue. Returns the positions of copies that have to go back to
-    /// their shared groups; usually none.
+    /// Offers unqueued copies. Returns the positions of copies that have to go back to their shared
+    /// groups; usually none.
     pub fn offer<'a>(
         &self,
         copies: impl Iterator<Item = Outgoing<'a>>,
@@ -193,8 +193,8 @@ impl Outbox {
         returned
     }
 
-    /// The messages of shared groups that a client without a queue has not acknowledged, as long as
-    /// they fit into `left` bytes. Subtracts their size from `left`, or sets it to 0 if some remain.
+    /// Returns the shared-group messages that a client without a queue has not acknowledged, up to
+    /// `left` bytes. Subtracts their size from `left`, or sets it to 0 if some remain.
     pub fn group_messages(&self, left: &mut usize) -> Vec<ReturnedMessage> {
         let fits = |(message, _): &ReturnedMessage| {
             let bytes = message.batch().message_bytes(message.index());
@@ -205,14 +205,14 @@ impl Outbox {
         self.state.lock().group_messages().take_while(fits).collect()
     }
 
-    /// Accepts nothing more, and returns the messages that go back to their shared groups.
+    /// Stops accepting messages and returns those that must go back to their shared groups.
     pub fn close_group_messages(&self) -> Vec<ReturnedMessage> {
         let mut state = self.state.lock();
         state.close();
         state.group_messages().collect()
     }
 
-    /// The messages that [`Self::close_group_messages`] has returned are stored in their groups.
+    /// Call this once the messages from [`Self::close_group_messages`] are stored in their groups.
     pub fn forget_group_messages(&self) {
         self.state.lock().forget_group_messages();
     }
@@ -268,8 +268,8 @@ impl Outbox {
         RetainedReplayGuard(Arc::clone(self))
     }
 
-    /// Sends retained messages while there is room, except those of which a newer one was sent
-    /// live. Returns how many it has processed. For the rest, the replay has to wait for
+    /// Sends retained messages while there is capacity, skipping any that a live message has
+    /// superseded. Returns how many it has processed. For the rest, the replay has to wait for
     /// [`Self::ready`].
     pub fn offer_retained<'a>(&self, copies: impl Iterator<Item = Outgoing<'a>>) -> usize {
         let mut processed = 0;
@@ -292,7 +292,7 @@ impl Outbox {
         self.state.lock().was_sent_live(topic)
     }
 
-    /// Waits until there is room for a retained message, and credit if it is to be acknowledged.
+    /// Waits until there is buffer space for a retained message, and credit if it has QoS 1 or 2.
     /// Returns `false` if the outbox is closed. Cancel safe: yes.
     pub async fn ready(&self, acknowledged: bool) -> bool {
         self.wait_until(|state| state.closing || state.accepts_retained(acknowledged)).await;
@@ -300,7 +300,7 @@ impl Outbox {
     }
 
     /// Waits until at most `bytes` are buffered, or until the outbox is closed. A session that has
-    /// too many unsent answers stops reading meanwhile (OUT-4). Cancel safe: yes.
+    /// too many unsent responses stops reading meanwhile (OUT-4). Cancel safe: yes.
     pub async fn drained_to(&self, bytes: usize) {
         self.wait_until(|state| state.closing || state.watermark.buffered() <= bytes).await;
     }
@@ -315,7 +315,7 @@ impl Outbox {
         !state.closing && state.watermark.buffered() > bytes
     }
 
-    /// Whether the client is allowed to receive messages of this topic.
+    /// Whether the client is allowed to receive messages on this topic.
     pub fn may_receive(&self, topic: &str) -> bool {
         let permissions = self.state.lock().settings().permissions.clone();
         match permissions {

@@ -1,5 +1,5 @@
-//! The packet ids of messages to one client: which are free (MQTT-2.2.1-3, -4), and what is in
-//! flight under the others.
+//! Allocates packet ids for messages to one client (MQTT-2.2.1-3, -4) and tracks the exchanges in
+//! flight.
 
 use sluice_mqtt::PacketId;
 use sluice_mqtt::codec::AckKind;
@@ -13,12 +13,12 @@ pub(super) enum Stage {
     Pubrec,
     /// QoS 2: PUBREC was received and is being stored. PUBREL must wait until it is.
     StoringPubrec,
-    /// QoS 2: PUBREL was sent; PUBCOMP.
+    /// QoS 2: PUBCOMP, after PUBREL was sent.
     Pubcomp,
 }
 
 impl Stage {
-    /// Whether the protocol allows this acknowledgement now, possibly as a repetition.
+    /// Whether the protocol allows this acknowledgement now, possibly as a duplicate.
     pub(super) fn allows(self, kind: AckKind) -> bool {
         match self {
             Stage::Puback => kind == AckKind::Puback,
@@ -31,7 +31,7 @@ impl Stage {
 /// One exchange in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct InFlight {
-    /// The sequence number in the client's queue; 0 if the message is in no queue.
+    /// The sequence number in the client's queue; 0 if the message is not queued.
     pub seq: u64,
     pub stage: Stage,
     /// Whether it holds a credit. An exchange that continues with PUBREL on a new connection does
@@ -83,7 +83,7 @@ impl PacketIds {
                     return true;
                 }
                 Some((used, _)) if used == id => return false,
-                // This ends: with 65 536 entries, no two ids share a position.
+                // The loop terminates: with 65 536 entries, no two ids share a position.
                 Some(_) => self.grow(),
             }
         }
@@ -107,7 +107,7 @@ impl PacketIds {
         }
     }
 
-    /// Frees `id`. Without ids in flight, a large table is freed as well.
+    /// Frees `id`. Also frees a large table once it is empty.
     pub(super) fn remove(&mut self, id: PacketId) -> Option<InFlight> {
         let entry = self.get(id)?;
         let position = self.position(id);
@@ -205,7 +205,7 @@ mod tests {
             let mut ids = PacketIds::default();
             let mut model: HashMap<PacketId, InFlight> = HashMap::new();
             for (step, number) in steps {
-                // Over the whole range, so that low bits collide.
+                // Spread the ids over the whole range so that low bits collide.
                 let id = PacketId::new(number.wrapping_mul(641).max(1)).expect("not 0");
                 match step {
                     0 => {

@@ -1,5 +1,5 @@
-//! The pause of a persistent session after congestion (DEV-2, DEV-3, docs/decisions/017). It only
-//! computes; the timer runs in the writer task.
+//! Pauses a persistent session after congestion (DEV-2, DEV-3, docs/decisions/017). This is a pure
+//! state machine; the timer runs in the writer task.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The position of a connection in its session's queue: which message is sent next, and under which
-//! packet id. It only computes; the writer task reads the queue.
+//! packet id. It does no I/O; the writer task reads the queue.
 
 use std::collections::VecDeque;
 
@@ -110,7 +110,7 @@ impl QueueCursor {
     }
 
     /// Whether messages can be sent after reading a page: the next one has a packet id, or the page
-    /// will tell which one is next.
+    /// will show which one is next.
     pub(super) fn can_send(&self) -> bool {
         let covers =
             |range: &PacketIdRange| self.next_seq < range.first_seq + u64::from(range.count);
@@ -238,7 +238,7 @@ mod tests {
         assert!(cursor.has_more());
     }
 
-    /// STO-3: packet ids that Redis has lost are replaced, up to the first range that it knows.
+    /// STO-3: packet ids that Redis has lost are replaced, up to the first range that it still has.
     #[test]
     fn lost_ids_are_reserved_again() {
         let mut cursor = cursor(vec![range(900, 7, 1024)], 400, 1);

@@ -1,5 +1,5 @@
-//! Sends the messages of a session's queue. A new message that is exactly the next one is sent from
-//! memory; all others are read from the queue, page by page, when there is room
+//! Sends the messages of a session's queue. A new message that is next in sequence is sent from
+//! memory; all others are read from the queue, page by page, as capacity allows
 //! (docs/decisions/017). Their packet ids are reserved in advance (docs/decisions/016).
 
 use std::sync::Arc;
@@ -94,8 +94,8 @@ impl Outbox {
         }
     }
 
-    /// Stores a range of packet ids. Must not be called under the lock of the state: storage that
-    /// has shut down reports the outcome at once, which takes the same lock.
+    /// Stores a range of packet ids. Must not be called with the state locked: storage that has
+    /// shut down reports the outcome at once, which takes the same lock.
     pub(super) fn store_reservation(&self, reservation: Option<IdReservation>) {
         let Some(IdReservation { queue, incarnation, range }) = reservation else { return };
         let Some(this) = self.this.upgrade() else { return };
@@ -151,7 +151,7 @@ impl Outbox {
         }
     }
 
-    /// The writer task has read a page of the queue: sends as many of its messages as possible.
+    /// Sends as many messages as possible from a page that the writer task has read.
     pub(super) fn page_read(&self, page: Result<Page, StorageError>) {
         let mut state = self.state.lock();
         let Some(queue) = state.queue.as_deref_mut() else { return };
@@ -192,7 +192,7 @@ impl Outbox {
         self.store_reservation(reservation);
     }
 
-    /// Returns `false` if the message has to wait for credit, for room or for a packet id.
+    /// Returns `false` if the message has to wait for credit, buffer space or a packet id.
     fn send_queued(&self, state: &mut WriteState, message: &QueuedMessage) -> bool {
         let can_send = state.can_send_queued();
         let Some(queue) = state.queue.as_deref_mut() else { return false };
@@ -219,7 +219,7 @@ impl Outbox {
             group: None,
         };
         // A QoS 2 message that may have been sent before is sent again even if it has expired. The
-        // client may remember its packet id, and would take the next message with this id for a
+        // client may remember its packet id, and would mistake the next message with this id for a
         // duplicate (QOS-8).
         let is_repeat = dup && message.delivery.qos == QoS::ExactlyOnce;
         let expired = message.expires_at_ms.is_some_and(|at| at <= clock::expiry_ms());

@@ -11,14 +11,14 @@ use super::Outgoing;
 /// The limits for a batch of copies to one subscriber.
 #[derive(Debug)]
 pub struct SendLimits<'a> {
-    /// The subscriber's limit of QoS 0 messages, if there is one.
+    /// The subscriber's rate limit for QoS 0 messages, if there is one.
     pub subscriber: Option<(&'a RateTable, RateKey)>,
     /// Throughput tokens for the copies of all subscribers.
     pub tokens: &'a mut TokenReservation,
 }
 
 impl SendLimits<'_> {
-    /// Takes a copy's share of the limits. Returns `false` if one of them is exceeded.
+    /// Charges a copy against the limits. Returns `false` if one of them is exceeded.
     pub(super) fn allow(&mut self, copy: &Outgoing<'_>) -> bool {
         if let Some((table, key)) = self.subscriber {
             let view = copy.batch.view(copy.index);

@@ -18,27 +18,26 @@ pub struct SlotId(pub u32);
 /// Counts the sessions that began in this process, see [`Slot::view_of_session`].
 static SESSIONS: AtomicU64 = AtomicU64::new(0);
 
-/// The number of sessions that began in this process until now.
+/// The number of sessions that this process has started so far.
 pub fn session_count() -> u64 {
     SESSIONS.load(Ordering::Acquire)
 }
 
-/// One session. "As of routing" below means: as of the log position that the dispatcher has
-/// reached.
+/// Routing's record of one session.
 pub struct Slot {
     id: SlotId,
     client_id: ClientId,
     state: Mutex<SlotView>,
     /// What [`session_count`] returned when the session began.
     session_number: AtomicU64,
-    /// Another node delivers messages to this session, as of routing.
+    /// Another node delivers messages to this session, as of the dispatcher's log position.
     remote: AtomicBool,
     /// The client is connected to another node.
     connected_remotely: AtomicBool,
-    /// The last claim of the session, as of routing. Only in a cluster.
+    /// The last claim of the session, as of the dispatcher's log position. Only in a cluster.
     claim: Mutex<Option<Box<Claim>>>,
     /// The epoch of the last connection that has finished a QoS 2 exchange as the publisher, as of
-    /// routing. Only in a cluster.
+    /// the dispatcher's log position. Only in a cluster.
     finished_epoch: AtomicU64,
 }
 
@@ -70,9 +69,9 @@ impl Slot {
         self.state.lock().clone()
     }
 
-    /// The session, if it began before [`session_count`] returned `count`. Otherwise, the slot has
-    /// had another session, or its number has belonged to another client, and this returns the view
-    /// of an ended session. So no session receives a message that was matched for an earlier one.
+    /// Returns the session if it began before [`session_count`] returned `count`. Otherwise, the
+    /// slot or its number has since been reused, and this returns the view of an ended session.
+    /// This keeps a session from receiving a message that was matched for an earlier one.
     pub fn view_of_session(&self, count: u64) -> SlotView {
         let state = self.state.lock();
         match self.session_number.load(Ordering::Relaxed) <= count {
@@ -130,8 +129,8 @@ impl Slot {
         *state = view;
     }
 
-    /// Attaches the outbox of a connection. Returns `false` if the slot belongs to another session
-    /// by now.
+    /// Attaches the outbox of a connection. Returns `false` if the slot now belongs to another
+    /// session.
     pub fn attach(&self, incarnation: u64, outbox: Arc<Outbox>) -> bool {
         let mut state = self.state.lock();
         let is_current = state.incarnation == incarnation;
@@ -206,7 +205,7 @@ impl Slots {
         self.inner.read().by_id.get(id.0 as usize)?.clone()
     }
 
-    /// Calls `visit` for every slot, without a lock.
+    /// Calls `visit` for every slot, without holding the lock.
     pub fn each(&self, visit: impl FnMut(&Arc<Slot>)) {
         let slots: Vec<Arc<Slot>> = self.inner.read().by_id.iter().flatten().cloned().collect();
         slots.iter().for_each(visit);
@@ -217,8 +216,8 @@ impl Slots {
         self.inner.read().by_id.len()
     }
 
-    /// Removes the slot of a session that has ended. Its subscriptions must have been removed
-    /// before, because the number is reused.
+    /// Removes the slot of a session that has ended. Its subscriptions must be removed first,
+    /// because the number is reused.
     pub fn remove(&self, slot: &Arc<Slot>) {
         let mut inner = self.inner.write();
         let current = inner.by_id.get(slot.id.0 as usize).and_then(Option::as_ref);

@@ -25,7 +25,7 @@ pub trait Owner: Send + Sync {
     fn all_written(&self);
 }
 
-/// A socket that the outbox writes to itself.
+/// A socket that the outbox writes to directly.
 pub(super) struct DirectSocket {
     pub(super) socket: Arc<dyn Socket>,
     pub(super) owner: Weak<dyn Owner>,
@@ -41,13 +41,13 @@ impl DirectSocket {
 
 impl WriteState {
     /// Writes as much as the socket accepts at once. The rest, and any error, is left to the writer
-    /// task. Returns `true` if tasks that wait for room should be woken.
+    /// task. Returns `true` if tasks waiting for buffer space should be woken.
     pub(super) fn write_now(&mut self) -> bool {
         if self.writing || self.closing {
             return false;
         }
         let Some(mut out) = self.out.take() else { return false };
-        let mut has_room = false;
+        let mut has_space = false;
         while !out.is_empty()
             && let Some(direct) = &self.socket
         {
@@ -62,7 +62,7 @@ impl WriteState {
             tracing::trace!(step = 11, %client, bytes, "writing at once");
             let released = out.advance(written);
             metrics::SENT_BYTES.add(released.sent as u64);
-            has_room |= self.bytes_released(released.memory) || self.watermark.buffered() == 0;
+            has_space |= self.bytes_released(released.memory) || self.watermark.buffered() == 0;
         }
         if out.is_empty() {
             out.observe(&metrics::DELIVERY);
@@ -70,6 +70,6 @@ impl WriteState {
         } else {
             self.out = Some(out);
         }
-        has_room
+        has_space
     }
 }

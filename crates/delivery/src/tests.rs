@@ -128,7 +128,7 @@ impl Fixture {
         self.outbox.offer_queued(1, first_seq, &entries, true);
     }
 
-    /// From now on, storing takes very long.
+    /// Makes all later storage writes very slow.
     fn make_storage_slow(&self) {
         self.memory.set_faults(Faults { delay: SLOW, ..Faults::default() });
     }

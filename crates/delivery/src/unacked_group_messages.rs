@@ -28,7 +28,7 @@ pub(super) struct UnackedGroupMessages(Option<Box<Unacked>>);
 
 #[derive(Debug, Default)]
 struct Unacked {
-    /// Each message with its place in the order of sending: clients may acknowledge in any order.
+    /// Each message with its position in the send order: clients may acknowledge in any order.
     by_id: HashMap<PacketId, (u64, ReturnedMessage), ahash::RandomState>,
     next: u64,
 }
@@ -63,8 +63,8 @@ impl UnackedGroupMessages {
     }
 }
 
-/// A reference that may be kept for long. It would keep the whole batch in memory, so a message
-/// that is small in comparison is copied.
+/// Returns a reference that can be held for a long time. A reference keeps its whole batch in
+/// memory, so a message that is small relative to its batch is copied.
 pub(super) fn message_ref(batch: &Arc<Batch>, index: usize) -> MessageRef {
     let message = MessageRef::new(Arc::clone(batch), index);
     let view = message.view();

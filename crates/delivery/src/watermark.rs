@@ -1,4 +1,4 @@
-//! Decides whether a connection is writable, from the number of its buffered bytes (OUT-1).
+//! Decides whether a connection is writable, based on how many bytes it has buffered (OUT-1).
 
 /// Above `high`, a connection is non-writable until it is below `low`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -9,7 +9,7 @@ pub(super) struct Watermark {
     writable: bool,
 }
 
-/// The mark that a change of the buffered bytes has crossed.
+/// The watermark that the buffered byte count has just crossed, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Crossing {
     None,

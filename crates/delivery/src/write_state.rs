@@ -55,7 +55,8 @@ pub(super) struct WriteState {
     pub(super) writer_stopped: bool,
     /// The writer task has ended for good.
     pub(super) closed: bool,
-    /// A task waits for a change of this state. Whoever changes it resets this and wakes the task.
+    /// A task is waiting for this state to change. Code that changes the state clears the flag and
+    /// wakes the task.
     pub(super) has_waiters: bool,
     metrics: ConnectionMetrics,
     drops: Option<Box<ConnectionDrops>>,
@@ -173,7 +174,7 @@ impl WriteState {
 
     /// Whether the next message of the queue could be sent now.
     pub(super) fn can_send_queued(&self) -> bool {
-        self.has_room() && self.queue.as_deref().is_some_and(|queue| queue.pause.is_over())
+        self.has_capacity() && self.queue.as_deref().is_some_and(|queue| queue.pause.is_over())
     }
 
     pub(super) fn should_read_queue(&self) -> bool {
@@ -198,8 +199,8 @@ impl WriteState {
         // The new range must not contain ids that are already reserved. If most ids are in use,
         // wait for acknowledgements.
         let used = queue.unused_ids() as usize + self.ids.len();
-        let is_short = used + usize::from(IDS_PER_RESERVATION) > usize::from(u16::MAX);
-        if is_short && queue.unused_ids() > 0 && missing.is_none() {
+        let ids_are_scarce = used + usize::from(IDS_PER_RESERVATION) > usize::from(u16::MAX);
+        if ids_are_scarce && queue.unused_ids() > 0 && missing.is_none() {
             return None;
         }
         let count = missing.unwrap_or(IDS_PER_RESERVATION).min(IDS_PER_RESERVATION);
@@ -216,8 +217,8 @@ impl WriteState {
         result
     }
 
-    /// Sends, delays or drops a copy that is in no queue. Returns `false` if it has to go back to
-    /// its shared group instead.
+    /// Sends, delays or drops an unqueued copy. Returns `false` if it has to go back to its shared
+    /// group instead.
     pub(super) fn offer(
         &mut self,
         copy: &Outgoing<'_>,
@@ -234,7 +235,7 @@ impl WriteState {
             return true;
         }
         // A message must not overtake those that are already delayed.
-        let must_wait = acknowledged && !self.has_room();
+        let must_wait = acknowledged && !self.has_capacity();
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
         let writable = self.watermark.is_writable();
         let is_full = must_wait && permit.is_none() || !writable;
@@ -260,7 +261,8 @@ impl WriteState {
         true
     }
 
-    /// Sends a copy. The caller has checked that there is room, and credit if the copy needs it.
+    /// Sends a copy. The caller has checked that there is buffer space, and credit if the copy
+    /// needs it.
     pub(super) fn send_now(&mut self, copy: &Outgoing<'_>) {
         if copy.delivery.qos.is_acknowledged() {
             self.send_with_new_id(copy);
@@ -283,7 +285,7 @@ impl WriteState {
     }
 
     /// Takes a credit and marks the id as in use. Must follow every successful [`Self::send`] at
-    /// QoS 1 or 2. `seq` is 0 if the message comes from no queue.
+    /// QoS 1 or 2. `seq` is 0 if the message is not from a queue.
     pub(super) fn add_in_flight(&mut self, id: PacketId, seq: u64, delivery: Delivery) {
         let credited = self.credit.take();
         let (stage, expected) = match delivery.qos {
@@ -303,7 +305,7 @@ impl WriteState {
     }
 
     /// Encodes one PUBLISH into the buffer. Checks only permissions, size and expiry. A QoS 2
-    /// message that is sent again is sent even if it has expired (QOS-8).
+    /// message is retransmitted even if it has expired (QOS-8).
     pub(super) fn send(&mut self, copy: &Outgoing<'_>, id: Option<PacketId>, dup: bool) -> Sent {
         let view = copy.batch.view(copy.index);
         let permissions = self.settings.permissions.as_ref();
@@ -316,7 +318,7 @@ impl WriteState {
             Some(at_ms) => match at_ms.saturating_sub(clock::wall_ms()) {
                 0 if !is_repeat => return Sent::Expired,
                 // At least 1: an interval of 0 would tell the client that the message has expired,
-                // which a repeated message must not (MQTT-4.3.3-7).
+                // which is not allowed for a retransmission (MQTT-4.3.3-7).
                 left_ms => Some(u32::try_from(left_ms.div_ceil(1000).max(1)).unwrap_or(u32::MAX)),
             },
         };
@@ -384,7 +386,8 @@ impl WriteState {
         self.unacked_group_messages = UnackedGroupMessages::default();
     }
 
-    /// Accepts nothing more. Drops delayed messages, except those that go back to shared groups.
+    /// Stops accepting messages. Drops delayed messages, except those that go back to shared
+    /// groups.
     pub(super) fn close(&mut self) {
         if std::mem::replace(&mut self.closing, true) {
             return;
@@ -420,7 +423,7 @@ impl WriteState {
         }
     }
 
-    /// Called once for all changes under one lock.
+    /// Called once per lock acquisition rather than once per change.
     pub(super) fn update_metrics(&mut self) {
         if !self.closing {
             let delayed = self.delayed_count();
@@ -429,7 +432,7 @@ impl WriteState {
     }
 
     /// Whether the next QoS 1 or 2 message could be sent now.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.watermark.is_writable() && self.credit.left() > 0 && self.delayed_count() == 0
     }
 }

@@ -35,7 +35,7 @@ enum End {
     Idle,
 }
 
-/// Writes the contents of the outbox, and reads the session's queue when there is room. Never waits
+/// Writes the contents of the outbox, and reads the session's queue as capacity allows. Never waits
 /// for the read side of the connection (INV-10). Ends when the socket fails, when the outbox is
 /// closed and empty, or when there is nothing to do and the outbox can start another task.
 pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner: Weak<dyn Owner>) {
@@ -133,7 +133,7 @@ async fn write_all(
 ) -> io::Result<()> {
     let client = || outbox.settings().client_id;
     tracing::trace!(step = 11, client = %client(), bytes = buffer.len(), "writing");
-    // Set when the outbox is closing: a slow client must not delay the end.
+    // Set when the outbox is closing: a slow client must not delay the close.
     let mut deadline = None;
     loop {
         let write = poll_fn(|cx| {

@@ -19,15 +19,15 @@ impl Failure {
     }
 }
 
-/// A message to send, and what to send for it.
+/// A message and the content prepared for the target.
 pub(crate) struct Item<'a, T> {
     pub(crate) message: &'a Message,
     pub(crate) content: T,
     index: usize,
 }
 
-/// The messages of a batch. If the target rejects several messages together, their halves are sent
-/// again, until it is known which of them it rejects.
+/// The messages of a batch. If the target rejects a group of messages, the group is bisected and
+/// resent until the offending messages are isolated.
 pub(crate) struct Batch<'a, T> {
     outcomes: Vec<Option<Outcome>>,
     items: Vec<Item<'a, T>>,
@@ -37,7 +37,7 @@ pub(crate) struct Batch<'a, T> {
 
 impl<'a, T> Batch<'a, T> {
     /// `prepare` returns what to send for a message, or `None` to skip it. The target gets at most
-    /// `max_part` messages together.
+    /// `max_part` messages at a time.
     pub(crate) fn new(
         messages: &'a [Message],
         max_part: usize,

@@ -65,7 +65,7 @@ impl Credentials {
         Self { tls: tls(settings, kind), ..credentials }
     }
 
-    /// Whether there are a user name and a password.
+    /// Whether these credentials are a user name and a password.
     pub(crate) fn is_basic(&self) -> bool {
         self.kind == Kind::Basic
     }
@@ -172,7 +172,7 @@ pub fn keep_secrets(configuration: &mut Value, previous: &Value) {
     }
 }
 
-/// Reports an invalid setting at its field. `address` is the field with the URL or the host.
+/// Reports an invalid setting as a field error. `address` is the field with the URL or the host.
 pub(crate) fn checked<T>(
     settings: &mut Fields<'_>,
     address: &str,
@@ -191,7 +191,7 @@ pub(crate) fn checked<T>(
     None
 }
 
-/// Names the field that explains why a connection failed.
+/// Attributes a connection failure to the setting that most likely caused it.
 pub(crate) fn connect_error(address: &str, error: &ConnectError) -> FieldError {
     let field = match error {
         ConnectError::Tls(_) => CA,

@@ -13,27 +13,27 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::{Message, time};
 
-/// The longest expression.
+/// Maximum length of an expression.
 const MAX_LENGTH: usize = 1000;
 
-/// Only the pages that are used take memory.
+/// Stack size of the compiler thread. Only the pages that it touches consume memory.
 const COMPILER_STACK: usize = 64 << 20;
 
-/// Evaluating a nested expression needs stack for each level.
+/// Maximum nesting depth. Each level uses stack space during evaluation.
 const MAX_DEPTH: usize = 40;
 
-/// Tasks of clients do not have to wait for expressions about larger payloads.
+/// Larger payloads are evaluated with `block_in_place`, so that they do not delay client tasks.
 const SMALL_PAYLOAD: usize = 16 * 1024;
 
 /// The largest integer up to which a floating-point number represents all integers exactly.
 const MAX_EXACT: u64 = 1 << 53;
 
-/// The functions of the language.
+/// The CEL standard library.
 static ENVIRONMENT: LazyLock<Arc<Env>> =
     LazyLock::new(|| Arc::new(Env::stdlib().with_optional_support(false)));
 
-/// Functions besides operators and the macro `has`. Without `matches`: it would compile its pattern
-/// again for each message.
+/// The functions allowed in addition to operators and the `has` macro. `matches` is excluded,
+/// because it would recompile its pattern for every message.
 const FUNCTIONS: [&str; 11] = [
     "bool",
     "bytes",
@@ -48,7 +48,7 @@ const FUNCTIONS: [&str; 11] = [
     "uint",
 ];
 
-/// The variables of expressions.
+/// The variables available in expressions.
 pub(crate) const VARIABLES: [&str; 13] = [
     "topic",
     "levels",
@@ -96,7 +96,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// If the payload is large, the other tasks of this thread move to another one first.
+    /// Runs `work`. If the payload is large, first hands this worker's other tasks to another
+    /// thread.
     #[allow(clippy::disallowed_methods, reason = "nothing else runs in the task of an integration")]
     fn compute<T>(&self, work: impl FnOnce() -> T) -> T {
         let can_move = || {
@@ -134,8 +135,8 @@ impl<'a> View<'a> {
 
 #[derive(Debug)]
 pub(crate) enum Expression {
-    /// A variable and names or indexes below it. These are most expressions. They need no
-    /// interpreter, and return numbers exactly as they are in the payload.
+    /// A variable followed by field names or indexes, the most common kind of expression. Paths
+    /// bypass the interpreter and return numbers exactly as they are in the payload.
     Path(String, Vec<String>),
     Program {
         program: Program,
@@ -176,7 +177,7 @@ impl Expression {
         }
     }
 
-    /// Returns whether the message fulfils this condition. A condition about a field that the
+    /// Returns whether the message satisfies this condition. A condition on a field that the
     /// payload does not contain is false.
     pub(crate) fn is_true(&self, view: &View<'_>) -> Result<bool, String> {
         match self.value(view)? {
@@ -205,7 +206,7 @@ impl Expression {
     }
 }
 
-/// Compiles an expression in a thread of its own, because the parser needs much stack.
+/// Compiles an expression on a dedicated thread, because the parser needs a large stack.
 fn compile(text: &str) -> Result<Program, String> {
     let compile = || {
         let program = ENVIRONMENT.compile(text).map_err(|error| {
@@ -222,9 +223,9 @@ fn compile(text: &str) -> Result<Program, String> {
     })
 }
 
-/// Rejects unknown functions, which would otherwise only fail for each message, and whatever could
-/// take very long: a client could block the broker with a list in its payload if expressions had
-/// nested loops.
+/// Rejects unknown functions, which would otherwise fail at run time for every message. Also
+/// rejects loops: with nested loops, a client could stall the broker by sending a long list in its
+/// payload.
 fn check(expression: &IdedExpr, depth: usize) -> Result<(), String> {
     if depth > MAX_DEPTH {
         return Err(format!("the expression is nested more than {MAX_DEPTH} levels deep"));
@@ -254,7 +255,7 @@ fn check(expression: &IdedExpr, depth: usize) -> Result<(), String> {
             }
             EntryExpr::StructField(field) => check(&field.value, depth + 1),
         }),
-        Expr::Struct(_) => Err("objects with a type are not supported".into()),
+        Expr::Struct(_) => Err("struct literals are not supported".into()),
     }
 }
 
@@ -262,7 +263,7 @@ fn unknown_variable(name: &str) -> String {
     format!("unknown variable {name:?}, expected one of: {}", VARIABLES.join(", "))
 }
 
-/// Returns `None` if the text is more than a path, such as `payload.values[0]`.
+/// Returns `None` if the text is not a simple path such as `payload.values[0]`.
 fn parse_path(text: &str) -> Option<Result<Expression, String>> {
     let is_name = |name: &str| {
         name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')

@@ -34,7 +34,7 @@ struct Writer {
     folder: PathBuf,
     max_file_bytes: u64,
     max_total_bytes: u64,
-    /// Locked, so that no other integration uses the folder.
+    /// A lock file, held so that no other integration uses the folder.
     lock: Option<File>,
     current: Option<CurrentFile>,
 }
@@ -58,7 +58,7 @@ impl FileTarget {
         let max_total_bytes = number("clientConfiguration.maxTotalSizeMb", 10_240) * MB;
         let format = Format::read(settings);
         let Some(files_dir) = &permissions.files_dir else {
-            settings.error("type", "files are disabled in the configuration of the broker");
+            settings.error("type", "files are disabled in the broker configuration");
             return None;
         };
         let folder = files_dir.join(folder);
@@ -91,7 +91,7 @@ impl FileTarget {
                 writer.current.take_if(is_current).map_or(Ok(()), |current| complete(&current.path))
             });
             if let Err(error) = completed.await {
-                tracing::warn!(%error, "cannot rename a file of an integration");
+                tracing::warn!(%error, "cannot rename an integration output file");
             }
         });
     }
@@ -125,7 +125,7 @@ impl Writer {
         Ok(path)
     }
 
-    /// Completes the files of an earlier process, and creates a new one.
+    /// Completes any files left by an earlier process, and creates a new one.
     fn create_file(&mut self, new_bytes: u64) -> io::Result<CurrentFile> {
         self.lock()?;
         let mut total_bytes = new_bytes.max(self.max_file_bytes);
@@ -249,7 +249,7 @@ mod tests {
         Message { payload: payload.to_owned().into(), ..Message::default() }
     }
 
-    /// The names and contents of all files, in the order of their creation.
+    /// Returns whether each file is incomplete, and its contents, in order of creation.
     fn files(folder: &Path) -> Vec<(bool, String)> {
         let mut paths: Vec<_> = fs::read_dir(folder)
             .expect("the folder exists")
@@ -277,7 +277,7 @@ mod tests {
         let folder = dir.path().join("a");
         let expected =
             [(false, format!("1\n{{}}\n\"{long}\"\n2\n")), (true, format!("\"{long}\"\n3\n"))];
-        assert!(files(&folder) == expected, "the files have other contents");
+        assert!(files(&folder) == expected, "unexpected file contents");
         drop(target);
         assert!(files(&folder).iter().all(|(is_part, _)| !is_part), "a file is not complete");
     }

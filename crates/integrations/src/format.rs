@@ -1,4 +1,4 @@
-//! What a target gets for each message: JSON with its properties, selected fields, or the payload.
+//! Formats a message for a target: as a JSON envelope, as selected fields, or as the raw payload.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ struct Envelope<'a> {
     qos: u8,
     retain: bool,
     ts: u64,
-    /// If a name is repeated, the last value counts.
+    /// If a name is repeated, the last value wins.
     props: BTreeMap<&'a str, &'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<&'a str>,
@@ -70,7 +70,7 @@ impl Format {
         Self::with_default(settings, false)
     }
 
-    /// Between brokers, messages stay as they are by default.
+    /// Like [`Format::read`], but forwards the payload unchanged by default.
     pub(crate) fn read_for_mqtt(settings: &mut Fields<'_>) -> Self {
         Self::with_default(settings, true)
     }
@@ -110,7 +110,7 @@ impl Format {
         self.fields.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Whether the settings include this message.
+    /// Whether the message satisfies the configured condition, if any.
     pub(crate) fn includes(&self, view: &View<'_>) -> Result<bool, String> {
         self.condition.as_ref().map_or(Ok(true), |condition| condition.is_true(view))
     }

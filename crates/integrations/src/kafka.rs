@@ -94,7 +94,7 @@ impl Reports {
     }
 }
 
-/// Whether the error concerns the message, and not the cluster.
+/// Whether the error is caused by the message rather than by the cluster.
 fn is_rejection(error: &KafkaError) -> bool {
     matches!(
         error.rdkafka_error_code(),
@@ -113,15 +113,15 @@ struct DeliveryContext {
     connect_error: Mutex<Option<FieldError>>,
 }
 
-/// Errors of the connection are not logged, because they are repeated several times per second while
-/// Kafka is down. [`KafkaTarget::send`] returns them for the messages that they concern.
+/// Connection errors are logged only at debug level, because they are repeated several times per
+/// second while Kafka is down. [`KafkaTarget::send`] returns them for the affected messages.
 impl ClientContext for DeliveryContext {
     fn log(&self, level: RDKafkaLogLevel, _facility: &str, message: &str) {
-        tracing::debug!(?level, message, "message of the Kafka client");
+        tracing::debug!(?level, message, "Kafka client log");
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        tracing::debug!(%error, reason, "error of the Kafka client");
+        tracing::debug!(%error, reason, "Kafka client error");
         let at = |field: &str| FieldError { field: field.into(), reason: reason.into() };
         let mut known = self.connect_error.lock();
         match error.rdkafka_error_code() {
@@ -146,7 +146,7 @@ impl ProducerContext for DeliveryContext {
 impl KafkaTarget {
     pub(crate) fn open(settings: &mut Fields<'_>, permissions: &Permissions) -> Option<Self> {
         if permissions.only_public_addresses {
-            // The brokers of the cluster announce further addresses, which librdkafka cannot check.
+            // The brokers of the cluster advertise other addresses, which librdkafka cannot check.
             settings.error("type", "KAFKA is disabled, because only public addresses are allowed");
         }
         let mut config = ClientConfig::new();
@@ -204,7 +204,7 @@ impl KafkaTarget {
         Ok(new)
     }
 
-    /// Returns the outcome of each message as far as it is known, and the first error.
+    /// Returns the outcome of each message, if known, and the first error.
     async fn send(&self, items: &[Item<'_, Record>]) -> (Vec<Option<Outcome>>, Option<KafkaError>) {
         let producer = match self.producer() {
             Ok(producer) => producer,
@@ -300,7 +300,7 @@ fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
         .set("compression.type", compression)
         .set("linger.ms", linger_ms.to_string())
         .set("acks", acks)
-        // Prevents duplicates and a changed order when a request is repeated.
+        // Prevents duplicates and reordering when a request is retried.
         .set("enable.idempotence", (acks == "all").to_string());
     if batch_bytes > 0 {
         config.set("batch.size", batch_bytes.to_string());

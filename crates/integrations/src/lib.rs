@@ -55,9 +55,9 @@ pub enum Outcome {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TemporaryError {
     pub message: String,
-    /// How long the target asks to wait.
+    /// The retry delay that the target requested.
     pub retry_after: Option<Duration>,
-    /// The outcomes of the first messages, as far as they are known.
+    /// The outcomes of the messages up to the first one whose outcome is unknown.
     pub outcomes: Vec<Outcome>,
 }
 
@@ -93,7 +93,7 @@ pub trait Target: Send + Sync {
 
 /// Stores messages from another system.
 pub trait Inbox: Send + Sync {
-    /// The connection to the other system is established.
+    /// Called when the connection to the other system is established.
     fn connected(&self);
 
     /// Publishes the message at once. The returned future waits until it is stored, or returns why
@@ -110,7 +110,7 @@ pub struct Permissions {
     pub only_public_addresses: bool,
 }
 
-/// The settings that belong to the caller of [`open`].
+/// The settings that the caller of [`open`] reads itself.
 const OTHER_SETTINGS: [&str; 4] = ["topicFilters", "batch", "parallelRequests", "retention"];
 
 /// Checks the settings without accessing the network, and creates the target. `kind` is one of

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_mqtt::QoS;
 
-/// Identifies a message by its place in the queue of an integration. It stays the same when the
+/// Identifies a message by its position in the queue of an integration. It stays the same when the
 /// message is sent again, so that a target can recognize duplicates. Its text form is `7-123456`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageId {

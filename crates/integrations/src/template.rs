@@ -64,7 +64,8 @@ impl Template {
     }
 }
 
-/// Refuses a path that a server would replace by another one. Some servers decode slashes first.
+/// Rejects `.` and `..` segments, which a server would resolve to a different path. Some servers
+/// decode slashes first.
 fn check_path(url: &str) -> Result<(), String> {
     let path = url.split('?').next().unwrap_or_default();
     let path = path.replace("%2F", "/").replace("%5C", "/");
@@ -77,7 +78,7 @@ fn check_path(url: &str) -> Result<(), String> {
 impl Escape {
     fn append(self, value: &Value, text: &mut String) -> Result<(), String> {
         match (self, value) {
-            // An empty part of a path would address another resource.
+            // An empty path segment would address a different resource.
             (Escape::Url, Value::Null) => return Err("a value in the URL is missing".into()),
             (Escape::Url, Value::String(value)) if value.is_empty() && !text.contains('?') => {
                 return Err("a value in the path of the URL is empty".into());

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-/// A process that ends with the test.
+/// A server process that is killed on drop.
 pub(crate) struct Server {
     pub(crate) port: u16,
     child: Child,

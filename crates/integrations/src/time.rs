@@ -1,4 +1,4 @@
-//! Times as text.
+//! Timestamp formatting.
 
 const DAY_MS: u64 = 86_400_000;
 

@@ -1,7 +1,7 @@
-//! All limits that are not settings, and the relations between them, which the compiler checks.
-//! Each comment says what happens when the limit is reached. Limits that an operator sets are in
-//! `config/sluice.yml`; a test compares their defaults with the `DEFAULT_` constants here, so that
-//! the sum below stays correct.
+//! All fixed limits, and compile-time checks of the relations between them. Each comment says what
+//! happens when the limit is reached. Limits that an operator sets are in `config/sluice.yml`; a
+//! test compares their defaults with the `DEFAULT_` constants here, so that the sum below stays
+//! correct.
 //!
 //! # Memory of one connection (built-in settings)
 //!
@@ -11,7 +11,7 @@
 //! | one larger packet | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
 //! | packets before CONNACK (included in the first row) | 0 | [`DEFAULT_PRE_CONNECT_PACKETS`] |
 //! | outbound bytes, including delayed messages | 1 310 720 | [`DEFAULT_WRITE_BUFFER_HIGH_BYTES`] |
-//! | the packet that exceeded the high mark | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
+//! | the packet that crossed the high watermark | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
 //! | acknowledgements, PINGRESP, DISCONNECT | 65 536 | [`CONTROL_PACKET_BYTES`] |
 //! | one page of its durable queue | 524 288 | [`QUEUE_PAGE_BYTES`] |
 //! | topic aliases, 10 topics of 65 535 bytes per direction | 1 310 700 | [`TOPIC_ALIAS_BYTES`] |
@@ -23,8 +23,8 @@
 //! at most `listener.inbound_budget_bytes` of inbound messages, and as much again of incomplete
 //! packets that are larger than one read.
 //!
-//! Delayed messages (QoS 1 and 2, for clients without a queue) may exceed the high mark, by up to
-//! [`DEFAULT_DELAYED_BYTES`] per client and [`DEFAULT_DELAYED_TOTAL_BYTES`] in total.
+//! Delayed messages (QoS 1 and 2, for clients without a queue) may exceed the high watermark, by up
+//! to [`DEFAULT_DELAYED_BYTES`] per client and [`DEFAULT_DELAYED_TOTAL_BYTES`] in total.
 //!
 //! # Rates
 //!
@@ -63,13 +63,14 @@ pub const DEFAULT_INBOUND_BUDGET_BYTES: usize = 256 * KB * KB;
 pub const DEFAULT_WRITE_BUFFER_HIGH_BYTES: usize = 1280 * KB;
 /// Below this number of buffered bytes, it is writable again (OUT-1).
 pub const DEFAULT_WRITE_BUFFER_LOW_BYTES: usize = 640 * KB;
-/// Largest packet of a client. For a larger one, the connection is closed (v5: DISCONNECT 0x95).
+/// Largest packet that a client may send. For a larger one, the connection is closed (v5:
+/// DISCONNECT 0x95).
 pub const DEFAULT_MAX_PACKET_BYTES: usize = 10 * KB * KB;
 /// Delayed messages of one session without a queue (RM-2). Further ones are dropped and counted.
 pub const DEFAULT_DELAYED_MESSAGES: usize = 10_000;
 /// The same limit in bytes.
 pub const DEFAULT_DELAYED_BYTES: usize = 16 * KB * KB;
-/// Memory for delayed messages of all sessions, as far as they exceed the high marks.
+/// Memory for delayed messages in excess of the high watermarks, summed over all sessions.
 pub const DEFAULT_DELAYED_TOTAL_BYTES: usize = 256 * KB * KB;
 /// Packets that a client may send before its CONNACK. With more, the connection is closed (MET-3).
 pub const DEFAULT_PRE_CONNECT_PACKETS: usize = 1000;
@@ -77,16 +78,16 @@ pub const DEFAULT_PRE_CONNECT_PACKETS: usize = 1000;
 pub const DEFAULT_RECEIVE_MAXIMUM: usize = 1000;
 /// How long a client may take to send its CONNECT (KAL-4). Then the connection is closed.
 pub const DEFAULT_CONNECT_TIMEOUT_MS: u64 = 10_000;
-/// How long a CONNECT waits until the claim of its session is stored. Then it is refused with 0x88
-/// (v3: 3).
+/// How long a CONNECT waits for its session claim to be stored. Then it is refused with 0x88 (v3:
+/// 3).
 pub const DEFAULT_CLAIM_TIMEOUT_MS: u64 = 5_000;
 /// How long a publisher waits for the log (IN-7). Then it gets an error; if the message may have
 /// been stored, its connection is closed.
 pub const DEFAULT_APPEND_TIMEOUT_MS: u64 = 30_000;
 /// Messages in a DEVICE client's queue (DEV-5). Above this, the oldest are dropped and counted.
 pub const DEFAULT_QUEUE_MESSAGES: usize = 10_000;
-/// Messages that one client's queue may hold before it gets more from the backlogs of shared
-/// groups, or more retained messages.
+/// A client's queue is refilled from shared group backlogs and retained messages only up to this
+/// many messages.
 pub const QUEUE_REFILL_LIMIT: usize = 1000;
 /// Topic aliases per connection and direction. A higher one from a client closes the connection
 /// (0x94).
@@ -98,7 +99,7 @@ pub const DEFAULT_TOPIC_ALIASES: usize = 10;
 pub const QUEUE_MESSAGES_MAX: usize = 100_000_000;
 /// Bytes in one log batch. A full batch is appended, and a new one starts.
 pub const BATCH_BYTES: usize = 256 * KB;
-/// Messages in one log batch, likewise.
+/// Messages in one log batch. See [`BATCH_BYTES`].
 pub const BATCH_MESSAGES: usize = 1024;
 /// Bytes in one read from a socket.
 pub const READ_CHUNK_BYTES: usize = 64 * KB;
@@ -107,15 +108,15 @@ pub const READ_CHUNK_BYTES: usize = 64 * KB;
 pub const CONNECT_BYTES: u32 = 128 * KB as u32;
 /// While a client sends a packet larger than [`READ_CHUNK_BYTES`], its keep alive does not expire
 /// if it sends this many bytes every [`LARGE_PACKET_PACE_MS`]. A slower client is disconnected if
-/// others wait for memory (v5: 0x97).
+/// other connections are waiting for memory (v5: 0x97).
 pub const LARGE_PACKET_PACE_BYTES: usize = 128 * KB;
 /// See [`LARGE_PACKET_PACE_BYTES`].
 pub const LARGE_PACKET_PACE_MS: u64 = 5_000;
-/// If others wait for memory, a large packet must be complete after this many periods of
-/// [`LARGE_PACKET_PACE_MS`].
+/// If other connections are waiting for memory, a large packet must be complete after this many
+/// periods of [`LARGE_PACKET_PACE_MS`].
 pub const LARGE_PACKET_PERIODS: usize = 6;
 /// Buffered acknowledgements, PINGRESPs and DISCONNECTs of one connection (OUT-4). Above this,
-/// nothing is read from the client, so that it cannot cause more answers.
+/// nothing is read from the client, so that it cannot trigger more responses.
 pub const CONTROL_PACKET_BYTES: usize = 64 * KB;
 /// A socket counts as writable only while the kernel holds fewer unsent bytes than this (OUT-1).
 pub const NOTSENT_LOWAT_BYTES: usize = 128 * KB;
@@ -126,13 +127,13 @@ pub const QUEUE_PAGE_BYTES: usize = 512 * KB;
 /// Filters in one SUBSCRIBE or UNSUBSCRIBE (PAR-5). With more, the client is disconnected (v5:
 /// 0x97).
 pub const FILTERS_PER_PACKET: usize = 4096;
-/// A connection may have this many more subscriptions that wait for their retained messages than it
-/// has subscriptions, because a client can repeat a SUBSCRIBE. With more, the SUBACK contains 0x97
-/// (v3: 0x80).
+/// Pending replays of retained messages that a connection may have beyond one per subscription. A
+/// client can add replays by repeating a SUBSCRIBE. Above this, the SUBACK contains 0x97 (v3:
+/// 0x80).
 pub const PENDING_REPLAYS: usize = 4096;
-/// Largest memory for the topic aliases of one connection, both directions.
+/// Maximum memory for the topic aliases of one connection, both directions.
 pub const TOPIC_ALIAS_BYTES: usize = 2 * DEFAULT_TOPIC_ALIASES * 65_535;
-/// Memory of a retained message besides its topic, properties and payload. The default of
+/// Memory used by a retained message, excluding its topic, properties and payload. The default of
 /// `mqtt.retain-msg.max-count` is derived from it.
 pub const RETAINED_MESSAGE_BYTES: u64 = 256;
 /// Memory of a session, with a client id and a Will of [`SESSION_TEXT_BYTES`], as
@@ -140,7 +141,7 @@ pub const RETAINED_MESSAGE_BYTES: u64 = 256;
 pub const SESSION_BYTES: u64 = 1024;
 /// See [`SESSION_BYTES`]. Every further byte counts twice, because it is stored twice.
 pub const SESSION_TEXT_BYTES: usize = 512;
-/// Memory of a subscription besides its filter. The filter is stored twice.
+/// Memory used by a subscription, excluding its filter. The filter is stored twice.
 pub const SUBSCRIPTION_BYTES: u64 = 256;
 /// Connections in the kernel's accept queue. When it is full, the kernel does not answer a SYN, and
 /// the client retries.
@@ -163,9 +164,11 @@ pub const WS_FRAME_OUT_BYTES: usize = 64 * KB;
 /// process may not open more files than `listener.max_connections` plus these, that setting is
 /// lowered.
 pub const RESERVED_FILES: usize = 512;
-/// Concurrent HTTP connections. Another one replaces the connection that has been idle the longest.
+/// Concurrent HTTP connections. At the limit, a new connection replaces the one that has been idle
+/// the longest.
 pub const ADMIN_CONNECTIONS: usize = 128;
-/// Concurrent HTTP connections of one IPv4 address or IPv6 /64 network, likewise.
+/// Concurrent HTTP connections from one IPv4 address or IPv6 /64 network. Enforced like
+/// [`ADMIN_CONNECTIONS`].
 pub const ADMIN_CONNECTIONS_PER_ADDRESS: usize = 32;
 /// How long an HTTP client may take to send its next request completely. Then the connection is
 /// closed.
@@ -186,8 +189,8 @@ pub const RULE_BYTES: usize = 1024;
 pub const EXPRESSIONS_BYTES: usize = 1024 * KB;
 /// Nesting depth of a regular expression. A credential with a deeper one is refused.
 pub const EXPRESSION_NESTING: u32 = 32;
-/// Password and key checks that wait for a thread. Above this, the newest one of the address with
-/// most of them is refused with 0x89 (v3: 3).
+/// Password and key checks that wait for a thread. Above this, the newest check from the address
+/// with the most waiting checks is refused with 0x89 (v3: 3).
 pub const HASHING_QUEUE: usize = 4096;
 /// How long authentication may wait. Then the client is refused with 0x89 (v3: 3).
 pub const AUTHENTICATION_MS: u64 = 10_000;
@@ -196,7 +199,8 @@ pub const AUTHENTICATION_MS: u64 = 10_000;
 pub const SERVICE_QUEUE: usize = 4096;
 /// Consecutive failed requests after which the service is not called for a while.
 pub const SERVICE_FAILURES: u32 = 3;
-/// How long a failed service is not called. Meanwhile, clients are refused with 0x88 (v3: 3).
+/// How long a failed service is not called. During this time, clients are refused with 0x88 (v3:
+/// 3).
 pub const SERVICE_PAUSE_MS: u64 = 1000;
 /// Keys in a JSON Web Key Set. A set with more is ignored.
 pub const JWKS_KEYS: usize = 64;
@@ -218,7 +222,7 @@ pub const PASSWORD_HASH_PASSES: u32 = 100;
 pub const IMPORTED_HASH_KIB: u64 = 1_048_576;
 /// Iterations of an imported PBKDF2 hash, for the same reason.
 pub const IMPORTED_HASH_ITERATIONS: u32 = 1_000_000;
-/// The cost of an imported bcrypt hash, for the same reason. One more doubles the time.
+/// The cost of an imported bcrypt hash, for the same reason. Each increment doubles the time.
 pub const IMPORTED_HASH_COST: u32 = 14;
 /// Credentials that one request can import. A request with more gets status 400.
 pub const IMPORTED_CREDENTIALS: usize = 1000;
@@ -239,9 +243,9 @@ pub const WILL_GRACE_MS: u64 = 10_000;
 /// Accounts of administrators and viewers. Further ones are refused.
 pub const ACCOUNTS: usize = 1000;
 /// Failed logins to one account from one address in [`LOGIN_WINDOW_MS`]. With more, logins get
-/// status 429 until the end of that time.
+/// status 429 until the window ends.
 pub const LOGIN_FAILURES: u32 = 10;
-/// Failed logins to all accounts from one address, likewise.
+/// Failed logins to all accounts from one address. Enforced like [`LOGIN_FAILURES`].
 pub const LOGIN_FAILURES_PER_ADDRESS: u32 = 50;
 /// See [`LOGIN_FAILURES`].
 pub const LOGIN_WINDOW_MS: u64 = 60_000;
@@ -283,7 +287,7 @@ const _: () = assert!(DEFAULT_RECEIVE_MAXIMUM <= DEFAULT_READ_AHEAD_MESSAGES);
 const _: () = assert!(DEFAULT_RECEIVE_MAXIMUM <= 65_535);
 // Many connections may use their whole read-ahead before the node's budget is used up.
 const _: () = assert!(DEFAULT_INBOUND_BUDGET_BYTES >= 64 * DEFAULT_READ_AHEAD_BYTES);
-// The longest answer to one packet fits: a SUBACK has one byte per filter.
+// The longest response to one packet fits: a SUBACK has one byte per filter.
 const _: () = assert!(FILTERS_PER_PACKET + 64 < CONTROL_PACKET_BYTES);
 // The acknowledgements of all messages that a client may have in flight fit: 4 bytes each.
 const _: () = assert!(4 * DEFAULT_RECEIVE_MAXIMUM < CONTROL_PACKET_BYTES);

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// Windows in one limit. A setting with more aborts startup.
+/// Maximum number of windows in one limit. A setting with more aborts startup.
 pub const WINDOWS_MAX: usize = 4;
 /// The longest window: a year. A longer one aborts startup.
 const SECONDS_MAX: u64 = 31_536_000;

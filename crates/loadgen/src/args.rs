@@ -84,7 +84,7 @@ pub struct BenchArgs {
     /// For idle: create one subscription for each connection.
     #[arg(long)]
     pub subscribe: bool,
-    /// Prefix of topics and client IDs. A random tag for each run follows it.
+    /// Prefix of topics and client IDs. A random tag is appended for each run.
     #[arg(long, default_value = "bench")]
     pub topic_prefix: String,
     /// Print the results as JSON.

@@ -1,4 +1,4 @@
-//! Decides when which client connects again (pattern `churn`).
+//! Schedules client reconnections (pattern `churn`).
 
 use super::schedule::{Pacer, Schedule};
 use super::tally::Timeline;

@@ -1,4 +1,4 @@
-//! A connection: its socket, and the data that remains between two turns of the event loop.
+//! A connection: its socket, and the data that is kept between iterations of the event loop.
 
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ use super::subscriber::Subscriber;
 use super::transport::Transport;
 use super::wire::Wire;
 
-/// With more unsent bytes, a connection does not read.
+/// A connection stops reading while it has more unsent bytes than this.
 const UNSENT_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub(super) struct Conn {
     wire: Option<Wire>,
     /// The start of a packet that has not arrived completely.
     partial: Vec<u8>,
-    /// Bytes to send, without the first `unsent_at`, which have been sent.
+    /// The write buffer. Its first `unsent_at` bytes have already been sent.
     unsent: Vec<u8>,
     unsent_at: usize,
 }

@@ -5,11 +5,11 @@
 //! against its own reading of the specification.
 //!
 //! In a run, all clients connect and subscribe. Then the publishers send messages during a warm-up
-//! and a measurement, and the subscribers receive the outstanding messages (drain). Each payload
-//! contains publisher, sequence number and send time, so that subscribers can find lost, duplicate
-//! and reordered messages, and measure latencies. Throughput is measured during the measurement.
-//! Latencies include all messages that were *sent* during it. With `--rate`, the send time is the
-//! scheduled time, so that delays of the generator are also included.
+//! and a measurement window, and the subscribers receive the outstanding messages (drain). Each
+//! payload contains publisher, sequence number and send time, so that subscribers can find lost,
+//! duplicate and reordered messages, and measure latencies. Throughput covers only the measurement
+//! window. Latencies include all messages that were *sent* during it. With `--rate`, the send time
+//! is the scheduled time, so that delays of the generator are also included.
 
 mod args;
 mod churn;

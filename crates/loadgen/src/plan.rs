@@ -5,7 +5,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use super::args::{BenchArgs, Pattern};
 use super::transport::Transport;
 
-/// The task of a connection, and its number among those with the same task.
+/// The role of a connection, and its index among the connections with that role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Publisher(u32),

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_process_uses_memory() {
+    fn the_current_process_can_be_sampled() {
         let sample = super::sample(std::process::id()).unwrap();
         assert!(sample.rss_bytes > 0 && sample.rss_peak_bytes >= sample.rss_bytes);
         assert_eq!(super::sample(u32::MAX), None);

@@ -73,7 +73,7 @@ impl TransportArgs {
         }
     }
 
-    /// The usual port of brokers.
+    /// The conventional port for this transport.
     pub(super) fn default_port(&self) -> u16 {
         match self.name() {
             "tls" => 8883,

@@ -18,7 +18,7 @@ use super::tally::{Latencies, Tally, Timeline};
 
 /// Minimum size of the read buffer.
 const READ_BYTES: usize = 256 * 1024;
-/// Maximum size of a PUBLISH in addition to its payload. Brokers can add properties.
+/// Maximum size of a PUBLISH, excluding its payload. Brokers can add properties.
 const PACKET_OVERHEAD: usize = 128 * 1024;
 const KEEP_ALIVE_INTERVAL_NS: u64 = 1_000_000_000;
 

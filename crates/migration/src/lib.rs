@@ -1,7 +1,7 @@
 //! Reads the configuration and the stored data of other MQTT brokers, for `sluice import`.
 //!
-//! Each reader returns an [`Import`], which does not depend on the other broker. This crate writes
-//! nothing, and does not use the storage of Sluice.
+//! Each reader returns a broker-independent [`Import`]. This crate writes nothing, and does not use
+//! the storage of Sluice.
 
 pub mod emqx;
 pub mod mosquitto;
@@ -26,7 +26,7 @@ pub struct Import {
     pub retained: Vec<Arc<Message>>,
     /// Keys of Sluice's configuration file, with their values.
     pub settings: Vec<(String, String)>,
-    /// What has no counterpart in Sluice, or behaves differently there.
+    /// Notes on features that Sluice lacks or handles differently.
     pub notes: Vec<String>,
 }
 

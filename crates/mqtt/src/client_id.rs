@@ -50,7 +50,7 @@ impl<T: HasClientId> HasClientId for Arc<T> {
     }
 }
 
-/// An element of a set that is found by its client identifier. Unlike a map, such a set does not
+/// A set element that is looked up by its client identifier. Unlike a map, such a set does not
 /// store the identifier twice.
 #[derive(Clone, Debug)]
 pub struct ByClientId<T>(pub T);

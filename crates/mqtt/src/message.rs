@@ -35,7 +35,7 @@ impl SubscriptionOptions {
         }
     }
 
-    /// Encodes the options like in a SUBSCRIBE, without the identifier.
+    /// Encodes the options as in a SUBSCRIBE, without the identifier.
     pub fn to_byte(self) -> u8 {
         self.qos.bits()
             | u8::from(self.no_local) << 2
@@ -65,7 +65,7 @@ impl SubscriptionOptions {
 /// How a message is sent to one subscriber. Routing decides it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The lower one of the QoS of the message and the QoS of the subscription.
+    /// The lower of the message's QoS and the subscription's QoS.
     pub qos: QoS,
     /// The RETAIN flag for this subscriber (MQTT-3.3.1-8, -12, -13).
     pub retain: bool,

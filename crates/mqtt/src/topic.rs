@@ -51,8 +51,8 @@ pub fn is_reserved(topic: &str) -> bool {
     topic.starts_with('$') && !is_bridge_state(topic)
 }
 
-/// Whether a topic, or all topics of a filter, are events of clients below `$SYS`. These topics
-/// contain the ids of clients, so only explicit rules allow them.
+/// Whether a topic, or all topics of a filter, are client events under `$SYS`. These topics contain
+/// the ids of clients, so only explicit rules allow them.
 pub fn is_client_event(topic_or_filter: &str) -> bool {
     topic_or_filter.starts_with("$SYS/brokers/")
 }
@@ -126,7 +126,7 @@ impl TopicFilter {
         Ok(Self(Arc::from(text)))
     }
 
-    /// Returns the text without copying it, because a filter can have 64 KiB.
+    /// Returns the text without copying it, because a filter can be 64 KiB long.
     pub fn to_shared(&self) -> Arc<str> {
         Arc::clone(&self.0)
     }
@@ -185,7 +185,7 @@ mod tests {
 
     /// PAR-9: clients can publish only one kind of topic that starts with `$`.
     #[test]
-    fn only_states_of_bridges_are_not_reserved() {
+    fn dollar_topics_are_reserved_except_for_bridge_state() {
         for topic in ["a", "a/$SYS", "$SYS/broker/connection/site.cloud/state"] {
             assert!(!is_reserved(topic), "{topic}");
         }

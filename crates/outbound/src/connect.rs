@@ -16,7 +16,7 @@ pub struct Endpoint {
     pub host: String,
     pub port: u16,
     pub tls: Option<Arc<ClientConfig>>,
-    /// Refuses addresses of this machine and of private networks.
+    /// Refuses loopback and private addresses.
     pub only_public_addresses: bool,
 }
 
@@ -49,7 +49,7 @@ impl Endpoint {
         let addresses = self.resolve().await?;
         let connected = TcpStream::connect(addresses.as_slice()).await;
         let stream = connected.map_err(ConnectError::Connect)?;
-        // It also works without this, but is slower.
+        // Ignore errors: TCP_NODELAY is only an optimisation.
         stream.set_nodelay(true).ok();
         Ok(stream)
     }

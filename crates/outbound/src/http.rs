@@ -28,9 +28,9 @@ pub struct HttpClientConfig {
     pub basic: Option<(String, String)>,
     pub headers: Vec<(String, String)>,
     pub tls: TlsConfig,
-    /// Refuses addresses of this machine and of private networks.
+    /// Refuses loopback and private addresses.
     pub only_public_addresses: bool,
-    /// Timeout of a request, including the connection.
+    /// Timeout of a request, including the time to connect.
     pub timeout: Duration,
     pub max_response_bytes: usize,
     /// Returns a response without its body, instead of an error, if the body is too long.
@@ -123,7 +123,7 @@ impl HttpClient {
         let stream = TokioIo::new(self.endpoint.connect().await?);
         let (sender, connection) =
             http1::handshake::<_, Full<Bytes>>(stream).await.map_err(RequestError::NoResponse)?;
-        // The task ends when the sender is dropped. The sender reports errors of the connection.
+        // The task ends when the sender is dropped. The sender reports connection errors.
         task::spawn("HTTP client connection", async move { drop(connection.await) });
         self.send(sender, request).await
     }
@@ -172,7 +172,7 @@ fn parse_url(url: &str) -> Result<(Endpoint, bool, String), &'static str> {
     let host = url.host().ok_or("the URL has no host")?;
     let authority = url.authority().ok_or("the URL has no host")?.as_str();
     if authority.contains('@') {
-        return Err("the URL must not contain a user name: use the settings for it");
+        return Err("the URL must not contain a user name: configure credentials separately");
     }
     let (is_encrypted, default_port) = match url.scheme_str() {
         Some("http") => (false, 80),

@@ -1,5 +1,5 @@
-//! Applies rate limits to the copies of a batch: the limit of DEVICE queues to copies that are
-//! stored (DEV-7), and the throughput quota to all others (QUO-4).
+//! Applies rate limits to the copies of a batch: the DEVICE queue limit to copies that are stored
+//! (DEV-7), and the throughput quota to all others (QUO-4).
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -18,8 +18,8 @@ use super::direct_append::DirectAppend;
 use super::dispatcher::{Dispatcher, count_dropped, source_of};
 use super::matched_copies::{MatchedCopies, MessageCopy};
 
-/// Refused copies in one record of the log. Without a limit, a message to all clients could create
-/// a very large record.
+/// The maximum number of refused copies per log record. Without a limit, a message to all clients
+/// could create a very large record.
 const REFUSALS_PER_RECORD: usize = 1000;
 
 #[derive(Clone, Debug)]
@@ -38,10 +38,9 @@ pub(super) struct QueueAdmission {
 }
 
 impl QueueAdmission {
-    /// Removes the copies that must not be stored from those of one recipient. Copies that an
-    /// earlier run has refused were counted as dropped then. In a cluster, a refused copy is
-    /// counted only when the refusal is read from the log: if the session has moved to another node
-    /// before, it gets the copy.
+    /// Filters out a recipient's copies that must not be stored. Copies refused by an earlier run
+    /// have already been counted as dropped. In a cluster, a refused copy is counted only when the
+    /// refusal is read from the log: if the session moved to another node first, it gets the copy.
     pub(super) fn filter<'a>(
         &mut self,
         batch: &LogBatch,
@@ -161,8 +160,8 @@ impl Dispatcher {
         QueueAdmission { remaining: Some(remaining), refused: Vec::new() }
     }
 
-    /// Processes a refused copy that was read from the log. It has no effect if the session has
-    /// moved to another node before: that node had kept the copy, and has stored it.
+    /// Processes a refused copy that was read from the log. It has no effect if the session moved
+    /// to another node first, because that node kept the copy and has stored it.
     pub(super) fn copy_refused(
         &self,
         client_id: &str,
@@ -201,7 +200,7 @@ impl Dispatcher {
         }
     }
 
-    /// The limit of QoS 0 messages to this subscriber.
+    /// The rate limit for QoS 0 messages to this subscriber.
     pub(super) fn subscriber_limit(&self, slot: &Slot) -> Option<(&RateTable, RateKey)> {
         let table = self.limits.outgoing.as_ref()?;
         Some((table, table.key(slot.client_id().as_str())))

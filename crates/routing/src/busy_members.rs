@@ -1,9 +1,9 @@
-//! Members of shared groups that could not take all messages, if only another node knows how many
-//! they can take.
+//! Throttles delivery to busy shared-group members on other nodes, whose capacity this node does
+//! not know.
 //!
-//! A member without a queue that is connected to another node gets some messages, and its node
-//! returns those that it cannot take to the group's backlog. Without a pause, they would go back and
-//! forth as fast as the log allows, until the client acknowledges earlier ones.
+//! When a remote member without a queue is sent more messages than it can take, its node returns
+//! the excess to the group's backlog. Without a pause, they would go back and forth as fast as the
+//! log allows, until the client acknowledges earlier ones.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Messages that such a member gets at a time.
+/// How many messages a remote member normally gets at a time.
 const MESSAGES: usize = 16;
-/// After a return, the member gets nothing for this time, and then single messages.
+/// After returning a message, a member gets nothing for this long, and then one message at a time.
 const PAUSE: Duration = Duration::from_millis(100);
 const SINGLE_MESSAGES_UNTIL: Duration = Duration::from_millis(300);
-/// Above this, all are removed, and will be learned again.
+/// If the table reaches this size, it is cleared and fills up again as messages are returned.
 const MAX_ENTRIES: usize = 10_000;
 
 #[derive(Debug, Default)]

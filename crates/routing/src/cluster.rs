@@ -21,11 +21,11 @@ use sluice_storage::{
     QueueKey,
 };
 
-/// Pending picks to keep. Above this, the oldest are discarded: if their coordinator fails, no
-/// member gets these messages.
+/// The maximum number of pending picks. Above this, the oldest are discarded: if their coordinator
+/// fails, no member gets these messages.
 const MAX_PENDING_PICKS: usize = 100_000;
 
-/// This node's part in routing.
+/// This node's cluster routing state.
 #[derive(Debug)]
 pub struct ClusterRouting {
     peers: Arc<Peers>,
@@ -38,7 +38,7 @@ pub struct ClusterRouting {
 struct State {
     /// The nodes, as of the log position that the dispatcher has reached.
     members: Arc<Members>,
-    /// The dispatcher has read the record with which this process joined the cluster. Before it,
+    /// The dispatcher has read the record with which this process joined the cluster. Until then,
     /// this node does not know what it owns, and stores all copies. Most of them are stored
     /// already.
     joined: bool,

@@ -1,7 +1,7 @@
-//! Commits that must wait until Redis cannot lose the messages below them any more.
+//! Delays each commit until Redis can no longer lose the messages below it.
 //!
 //! After a restart, the log is routed again from the last commit. A position may therefore be
-//! committed only when all messages below it are stored in their queues, permanently.
+//! committed only when all messages below it are durably stored in their queues.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,7 +43,7 @@ impl PendingCommits {
     }
 
     /// Returns the newest commit that is safe. All messages below `stored_below` are stored, and
-    /// what was stored before `safe_before` cannot be lost any more.
+    /// anything stored before `safe_before` can no longer be lost.
     pub(super) fn due(
         &mut self,
         stored_below: u64,

@@ -18,8 +18,8 @@ pub struct Config {
     pub retained_expiry_period: Duration,
     /// Maximum number of retained messages. At the limit, one for a new topic is refused with 0x97.
     pub retained_max_count: Option<DataLimit>,
-    /// Limit of the bytes of retained messages. A message that exceeds it is refused with 0x97.
+    /// Maximum total size of retained messages. A message that exceeds it is refused with 0x97.
     pub retained_max_bytes: Option<DataLimit>,
-    /// Rate limit of copies that are stored in DEVICE queues (DEV-7).
+    /// Rate limit for copies that are stored in DEVICE queues (DEV-7).
     pub device_persisted_rate: Option<RateWindows>,
 }

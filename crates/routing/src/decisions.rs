@@ -1,5 +1,5 @@
 //! Decisions that must not be made twice: which member of a shared group gets a message, and which
-//! copies the limit of DEVICE queues refuses. Such a decision is stored in the log before it takes
+//! copies the DEVICE queue rate limit refuses. Such a decision is stored in the log before it takes
 //! effect. Otherwise, a replay could decide differently, and change the sequence numbers in a queue
 //! (INV-2).
 //!
@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::recent_moves::RecentMoves;
 
-/// How many decisions, and how many moves, the stored state contains. A repetition follows its
+/// How many decisions, and how many moves, the stored state contains. A duplicate follows its
 /// original closely, so the newest ones are kept.
 const MAX_STORED: usize = 4096;
 
@@ -66,7 +66,7 @@ pub(super) struct Decisions {
     /// In a cluster: copies that this node has refused, with their topics, until it reads the
     /// refusal from the log. Bounded by the size of one batch.
     pub(super) refused: HashMap<GroupDecision, Box<str>>,
-    /// Removed when both copies have been passed. Bounded by the size of one append.
+    /// Removed once the dispatcher has read past both copies. Bounded by the size of one append.
     possible_duplicates: HashMap<GroupDecision, PossibleDuplicate>,
     moves: RecentMoves,
     /// The log is routed below this offset.
@@ -119,8 +119,8 @@ impl Decisions {
         }
     }
 
-    /// All nodes have decided about all messages below this log offset, and this node has read the
-    /// decisions.
+    /// All nodes have made their decisions for all messages below this log offset, and this node
+    /// has read the decisions.
     pub(super) fn final_below(&mut self, offset: Option<u64>) {
         let Some(offset) = offset else { return };
         while self.seen.first().is_some_and(|first| first.position.offset < offset) {
@@ -138,7 +138,7 @@ impl Decisions {
 
     /// Whether the log may repeat a decision after the current position. A single node must not
     /// commit meanwhile: after a restart, it knows only the decisions about uncommitted messages.
-    pub(super) fn expects_repetition(&self) -> bool {
+    pub(super) fn expects_duplicate(&self) -> bool {
         !self.possible_duplicates.is_empty()
     }
 

@@ -1,5 +1,5 @@
-//! Recognizes repeated QoS 2 PUBLISHes (docs/decisions/015) and repeated Wills. The dispatcher
-//! passes every record of the log to the deduplicator, in order.
+//! Detects duplicate QoS 2 PUBLISHes (docs/decisions/015) and Wills. The dispatcher passes every
+//! record of the log to the deduplicator, in order.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -10,8 +10,8 @@ use sluice_storage::{Publisher, StorageError};
 
 use super::rows::{decode_row, encode_row};
 
-/// Published Wills to remember. A Will can be repeated only after a crash, so older ones are
-/// forgotten.
+/// How many published Wills to remember. A Will can be repeated only after a crash, so older ones
+/// are forgotten.
 const MAX_WILLS: usize = 10_000;
 
 /// Bounded by Receive Maximum per session. A session without open exchanges needs no memory.
@@ -25,7 +25,7 @@ struct Inner {
     exchanges: HashMap<ClientId, OpenExchanges, ahash::RandomState>,
     /// The client id and epoch of each connection whose Will was published, oldest first.
     wills: VecDeque<(ClientId, u64)>,
-    /// The same as a set.
+    /// The entries of `wills` as a set, for lookups.
     known_wills: HashSet<(ClientId, u64), ahash::RandomState>,
 }
 
@@ -48,7 +48,8 @@ struct State<'a> {
 }
 
 impl Deduplicator {
-    /// Whether a QoS 2 PUBLISH is a new message and not a repetition. If so, it begins an exchange.
+    /// Whether a QoS 2 PUBLISH is a new message rather than a duplicate. If so, it begins an
+    /// exchange.
     pub fn admit_publish(&self, publisher: &Publisher, id: PacketId) -> bool {
         let mut inner = self.inner.lock();
         let new = || OpenExchanges {
@@ -57,7 +58,7 @@ impl Deduplicator {
             ids: HashSet::default(),
         };
         let open = inner.exchanges.entry(publisher.client_id.clone()).or_insert_with(new);
-        // The record of an earlier connection was stored after one of a later connection.
+        // A record from an earlier connection was stored after one from a later connection.
         if open.epoch > publisher.epoch {
             return false;
         }
@@ -165,7 +166,7 @@ mod tests {
 
     const ID: PacketId = PacketId::MIN;
 
-    /// QOS-1: a repetition is dropped until the PUBREL, even after a restart.
+    /// QOS-1: a duplicate is dropped until the PUBREL, even after a restart.
     #[test]
     fn a_repeated_publish_is_delivered_once() {
         let dedup = Deduplicator::default();

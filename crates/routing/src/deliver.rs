@@ -31,7 +31,8 @@ pub(super) struct QueueWrite {
     pub(super) slot: Option<Arc<Slot>>,
     /// `false` for retained messages that are sent because of a new subscription.
     pub(super) live: bool,
-    /// Entries of other queues that move here. They are removed there when these copies are stored.
+    /// Entries being moved from other queues. They are removed from those queues once these copies
+    /// are stored.
     pub(super) removals: Removals,
 }
 
@@ -160,8 +161,8 @@ impl Dispatcher {
         vec![QueueWrite { append, slot, live: true, removals: Removals::new() }]
     }
 
-    /// Sends a connection the copies that are in no queue. Returns the copies of shared groups that
-    /// another member must get, because the client has disconnected.
+    /// Sends unqueued copies to a connection. Returns the copies of shared groups that another
+    /// member must get, because the client has disconnected.
     pub(super) fn offer_unqueued<'a>(
         &self,
         batch: &LogBatch,
@@ -365,8 +366,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Returns an error if Redis has lost the backlog of a group, so that the append is repeated.
-    /// Then the backlog is created again.
+    /// Returns an error if Redis has lost the backlog of a group, so that the append is retried,
+    /// which recreates the backlog.
     fn check_backlogs(
         &self,
         writes: &[QueueWrite],

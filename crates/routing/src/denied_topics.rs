@@ -1,5 +1,4 @@
-//! Topics that members of shared groups are not allowed to receive, if only another node knows
-//! their permissions.
+//! Remembers which topics remote members of shared groups are not allowed to receive.
 //!
 //! A node checks the permissions of its own clients before it picks one of them. A member that is
 //! connected to another node is picked without a check: its node returns the message to the group's
@@ -19,14 +18,15 @@ use super::dispatcher::Dispatcher;
 
 /// Permissions can change, so the member is tried again after this time.
 const EXPIRY: Duration = Duration::from_secs(30);
-/// Pairs of member and topic. Above this, all are removed, and will be learned again.
+/// The maximum number of member and topic pairs. A full table is cleared and fills up again as
+/// messages are returned.
 const MAX_ENTRIES: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct DeniedTopics {
     /// When each entry expires, by a hash of member and topic.
     entries: Mutex<HashMap<u64, Instant, ahash::RandomState>>,
-    /// There are usually no entries. Then no lock is needed.
+    /// Avoids taking the lock in the common case that there are no entries.
     has_entries: AtomicBool,
 }
 

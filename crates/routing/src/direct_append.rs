@@ -14,7 +14,7 @@ use sluice_storage::{
 use super::decisions::{Decisions, refusals_key};
 use super::queue_fences::Fence;
 
-/// Pause before a failed append is repeated.
+/// Delay before a failed append is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The queue that direct copies are addressed to.
@@ -76,8 +76,8 @@ impl DirectAppend {
         Self { to, batch: builder.finish(), copies: copies.into() }
     }
 
-    /// Copies that move here from other queues. All messages must have the same publisher and time
-    /// of receipt. Returns `None` if there are none.
+    /// Copies being moved from other queues. All messages must have the same publisher and time of
+    /// receipt. Returns `None` if there are none.
     pub(super) fn moved(
         to: Destination,
         copies: impl Iterator<Item = (MessageRef, DirectCopy)>,

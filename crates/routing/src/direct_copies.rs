@@ -23,7 +23,8 @@ use super::{Group, Subscriber};
 /// Marks the sequence number of a copy that returns to its group without having been in a queue. No
 /// entry of a queue has such a number.
 pub(super) const NOT_DELIVERED: u64 = 1 << 63;
-/// The same, because the member is not allowed to receive the topic. This informs the other nodes.
+/// Like [`NOT_DELIVERED`], but also tells the other nodes that the member is not allowed to receive
+/// the topic.
 const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 
 /// Marks the incarnation of a member without a queue, in copies that move to it on a single node.
@@ -105,7 +106,7 @@ impl Dispatcher {
             if entries.is_empty() {
                 continue;
             }
-            // The session of a member without a queue has ended with the last run.
+            // The session of a member without a queue ended with the previous run.
             let has_ended = *incarnation & NO_QUEUE != 0 && self.is_replay(*position);
             let (queue, incarnation) = match to.group_filter() {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
@@ -153,7 +154,7 @@ impl Dispatcher {
         }
     }
 
-    /// The last member of a group has left: deletes the backlog.
+    /// Deletes a group's backlog after its last member has left.
     fn remove_backlog(&self, to: &QueueKey, incarnation: u64) {
         if let Some(filter) = to.group_filter()
             && let Some(queue) = self.backlogs.remove(filter, incarnation)
@@ -169,7 +170,8 @@ impl Dispatcher {
         self.backlogs.fences.lock().admit_move(from.incarnation, epoch, position)
     }
 
-    /// Whether the queue belongs to a session of a cluster that takes no more messages of groups.
+    /// Whether the queue belongs to a session that no longer accepts shared-group messages. Always
+    /// `false` on a single node.
     fn is_closed(&self, queue: &QueueKey, incarnation: u64) -> bool {
         self.cluster.is_some()
             && queue.client().is_some()
@@ -355,7 +357,7 @@ impl Dispatcher {
         if self.backlogs.is_open(filter, incarnation) {
             return Ok(());
         }
-        // With the incarnation as epoch, a node that is late cannot open an earlier incarnation.
+        // With the incarnation as epoch, a lagging node cannot open an earlier incarnation.
         match self.queues.open_as(queue, incarnation, incarnation).await {
             Ok(_) => self.backlogs.set_open(filter, incarnation, true),
             Err(StorageError::Fenced) => {}
@@ -377,7 +379,7 @@ impl Dispatcher {
     }
 }
 
-/// Adds the entry that a copy was moved from, unless the copy was in no queue.
+/// Adds the entry that a copy was moved from, unless the copy was never queued.
 fn add_removal(removals: &mut Removals, moved_from: &MovedFrom) {
     let MovedFrom { from, seq, .. } = moved_from;
     if seq & NOT_DELIVERED != 0 {

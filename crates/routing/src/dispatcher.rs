@@ -1,5 +1,5 @@
-//! The dispatcher: a task that reads the log, matches each message with the subscriptions, delivers
-//! the copies, and commits its position.
+//! The dispatcher: a task that reads the log, matches each message against the subscriptions,
+//! delivers the copies, and commits its position.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -29,14 +29,14 @@ use super::rate_limits::RateLimits;
 use super::retained_table::RetainedTable;
 use super::subscriptions::Subscriptions;
 
-/// Pause before a failed operation is repeated.
+/// Delay before a failed operation is retried.
 pub(super) const RETRY: Duration = Duration::from_millis(500);
 /// An idle dispatcher commits this often while members without a queue have unacknowledged
 /// messages, because acknowledgements change its state. After a crash, other members also receive
 /// the messages that were acknowledged since the last checkpoint.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Everything that routing works with. Clones share the same state.
+/// The components that routing uses. Clones share the same state.
 #[derive(Clone)]
 pub struct Dispatcher {
     pub slots: Arc<Slots>,
@@ -50,7 +50,7 @@ pub struct Dispatcher {
     pub queue_writer: Arc<QueueWriter>,
     pub backlogs: Arc<GroupBacklogs>,
     pub limits: Arc<RateLimits>,
-    /// Messages that administrators watch.
+    /// The live message feed for administrators.
     pub live_messages: Arc<LiveMessages>,
     /// `None` if this is the only node.
     pub cluster: Option<Arc<ClusterRouting>>,
@@ -151,7 +151,7 @@ impl Dispatcher {
                 {
                     consumer.commit(position, &mut || state.clone());
                 }
-            } else if !decisions.expects_repetition() {
+            } else if !decisions.expects_duplicate() {
                 consumer.commit(batch.end, &mut state);
             }
             metrics::CONSUMED_TOTAL.add(messages);
@@ -206,10 +206,10 @@ impl Dispatcher {
         messages
     }
 
-    /// Whether this record is a message to deliver: not a PUBREL, and not a repetition.
+    /// Whether this record is a message to deliver: neither a PUBREL nor a duplicate.
     pub(super) fn is_new_message(&self, batch: &Batch, index: usize) -> bool {
         let (view, publisher) = (batch.view(index), batch.publisher());
-        // In a cluster, a record of an earlier connection may follow those of a later one.
+        // In a cluster, a record from an earlier connection may follow those from a later one.
         let slot = || {
             self.cluster.as_ref()?;
             self.slots.by_client(publisher.client_id.as_str())

@@ -3,9 +3,8 @@
 //! module knows which backlogs exist, and which may contain messages. New messages must wait behind
 //! those.
 //!
-//! A backlog begins and ends with records of the log, and its existence is part of the dispatcher's
-//! stored state. So all nodes know the same backlogs at the same log position, even after a
-//! restart.
+//! Log records create and remove a backlog, and its existence is part of the dispatcher's stored
+//! state. So all nodes know the same backlogs at the same log position, even after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +30,7 @@ const APPENDING: u64 = u64::MAX;
 /// The first byte of the stored state. Versions without backlogs stored only the state of the
 /// deduplicator, which begins with another byte.
 const STATE: u8 = 0x80;
-/// The same, if the state also contains unacknowledged messages.
+/// The first byte if the state also contains unacknowledged messages.
 const STATE_WITH_MESSAGES: u8 = 0x81;
 
 /// Bounded by the number of groups: the backlog of a group without members is removed.
@@ -45,14 +44,14 @@ pub struct GroupBacklogs {
     /// Some backlogs contain messages that no connected member is allowed to receive.
     has_denied: AtomicBool,
     pub(super) fences: Mutex<QueueFences>,
-    /// From the state of the last run, until the dispatcher starts.
+    /// Restored from the previous run and held until the dispatcher starts.
     pub(super) stored_decisions: Mutex<StoredDecisions>,
     pub(super) move_appends: MoveAppends,
     pub(super) replaced_members: Mutex<ReplacedMembers>,
     pub(super) busy_members: BusyMembers,
     pub(super) denied_topics: DeniedTopics,
     pub(super) unqueued_members: UnqueuedMembers,
-    /// Notified when a backlog has received a message, or when a member may have room for one.
+    /// Notified when a backlog has received a message, or when a member may have capacity for one.
     pub(super) changed: Notify,
 }
 
@@ -129,8 +128,8 @@ impl GroupBacklogs {
 
     // === called by the dispatcher ===
 
-    /// Whether messages may be waiting for the group. Then a new message at QoS 1 or 2 has to wait
-    /// as well.
+    /// Whether messages may be waiting for the group. If so, a new message at QoS 1 or 2 has to
+    /// wait as well.
     pub(super) fn may_have_messages(&self, filter: &str) -> bool {
         self.nonempty.load(Ordering::Acquire) > 0
             && self.backlogs.lock().get(filter).is_some_and(|backlog| backlog.may_have_messages)
@@ -161,8 +160,8 @@ impl GroupBacklogs {
         }
     }
 
-    /// The dispatcher has read a record for the backlog of a group. Returns the queue and its
-    /// incarnation. The first record begins the backlog and determines its kind.
+    /// Applies a log record for a group's backlog. Returns the queue and its incarnation. The first
+    /// record begins the backlog and determines its kind.
     pub(super) fn add_record(
         &self,
         filter: &Arc<str>,
@@ -183,8 +182,8 @@ impl GroupBacklogs {
         (queue, incarnation)
     }
 
-    /// The dispatcher has read the record that ends a backlog. Returns the queue to delete, or
-    /// `None` if this incarnation has already ended.
+    /// Applies the log record that ends a backlog. Returns the queue to delete, or `None` if this
+    /// incarnation has already ended.
     pub(super) fn remove(&self, filter: &Arc<str>, incarnation: u64) -> Option<QueueKey> {
         let mut backlogs = self.backlogs.lock();
         let backlog = backlogs.get_mut(filter)?;
@@ -233,9 +232,9 @@ impl GroupBacklogs {
         backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter)).collect()
     }
 
-    /// The queue was read and contains no messages after `denied_to`, up to which no connected
-    /// member is allowed to receive them. Returns `false` if the backlog has changed since `seen`
-    /// was taken.
+    /// Records that a read found no messages after `denied_to`. No connected member is allowed to
+    /// receive the messages up to `denied_to`. Returns `false` if the backlog has changed since
+    /// `seen` was taken.
     pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, denied_to: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return true };
@@ -339,7 +338,7 @@ impl GroupBacklogs {
                 end: log_end,
                 ..Backlog::default()
             };
-            // Not stored. The first read will tell.
+            // This flag is not stored, so assume there are messages until the first read.
             backlogs.set_may_have_messages(&mut backlog, true);
             by_filter.insert(Arc::from(filter), backlog);
         }

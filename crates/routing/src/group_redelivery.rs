@@ -2,9 +2,9 @@
 //! members that can take them, and from the queue of a member that is offline, or whose session
 //! ends, back to the group.
 //!
-//! Each move is a record of the log that names the entry in the old queue. When the dispatcher
-//! reads it, it stores the copy in the new queue and then removes the entry from the old one. So a
-//! crash at any time leaves the message in at least one of them.
+//! Each move is a log record that names the entry in the old queue. When the dispatcher reads it,
+//! it stores the copy in the new queue and then removes the entry from the old one. So a crash at
+//! any time leaves the message in at least one of them.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -29,7 +29,7 @@ use super::{Eligible, Group, MemberState, Pick, Policy, Subscriber};
 
 type Member = Subscriber<SlotId, SubscriptionEntry>;
 
-/// Messages, and bytes, that are read and moved at a time.
+/// How many messages and bytes are read and moved at a time.
 const PAGE: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 const COMMIT_POLL: Duration = Duration::from_millis(10);
@@ -43,8 +43,8 @@ pub struct MemberQueue {
     pub queue: QueueKey,
     pub incarnation: u64,
     pub epoch: u64,
-    /// The member's session has ended. Then it also returns messages that were sent at QoS 1
-    /// (SHR-5), and messages that nobody can take now go to the backlog.
+    /// The member's session has ended. In that case, it also returns messages that were sent at
+    /// QoS 1 (SHR-5), and messages that nobody can take now go to the backlog.
     pub session_ended: bool,
 }
 
@@ -97,8 +97,8 @@ impl GroupRedelivery {
         ReturnedCopies(plan.into_appends())
     }
 
-    /// Returns the messages that members without a queue had not acknowledged when the last run
-    /// ended. `committed` is its last commit.
+    /// Moves messages back to their groups if members without a queue had not acknowledged them
+    /// when the previous run ended. `committed` is its last commit.
     pub async fn return_after_crash(&self, committed: Position) {
         let members = &self.dispatcher.backlogs.unqueued_members;
         let messages = members.recovered();
@@ -145,9 +145,9 @@ impl GroupRedelivery {
         self.dispatcher.backlogs.replaced_members.lock().insert(incarnation);
     }
 
-    /// Must be called before a resumed session of a cluster reads its queue, when its claim is
-    /// routed. Afterwards, earlier owners cannot move messages out of the queue, and the messages
-    /// that they have moved are removed from it.
+    /// Must be called in a cluster after a resumed session's claim is routed and before the session
+    /// reads its queue. Afterwards, earlier owners cannot move messages out of the queue, and the
+    /// messages that they have moved are removed from it.
     pub async fn fence_earlier_owners(&self, queue: &QueueKey, incarnation: u64, epoch: u64) {
         let Dispatcher { backlogs, progress, .. } = &self.dispatcher;
         if backlogs.fences.lock().get(incarnation).is_none() {
@@ -174,8 +174,8 @@ impl GroupRedelivery {
         if is_owner { Ok(()) } else { Err(StorageError::Fenced) }
     }
 
-    /// Lets further copies for this member return to their groups, and waits until earlier ones are
-    /// in its queue.
+    /// Redirects further copies for this member back to their groups, and waits until earlier ones
+    /// are in its queue.
     async fn close_queue(&self, member: &MemberQueue) -> Result<(), StorageError> {
         self.fence_as_owner(member).await?;
         let fence = Fence { epoch: member.epoch, is_closed: true };
@@ -205,12 +205,13 @@ impl GroupRedelivery {
         Ok(moved)
     }
 
-    /// Whether messages wait that no connected member is allowed to receive.
+    /// Whether any backlog holds messages that no connected member is allowed to receive.
     pub fn has_denied(&self) -> bool {
         self.dispatcher.backlogs.has_denied()
     }
 
-    /// Offers these messages again: a member has connected, or permissions may have changed.
+    /// Offers denied messages again, because a member has connected, or permissions may have
+    /// changed.
     pub fn retry_denied(&self) {
         self.dispatcher.backlogs.retry_denied();
     }
@@ -258,8 +259,9 @@ impl GroupRedelivery {
         offline.map(|slot| slot.client_id().clone()).collect()
     }
 
-    /// Returns the group messages in a member's queue. No connection may read the queue meanwhile.
-    /// Returns `false` if some messages have to stay, because no other member can take them.
+    /// Moves the shared-group messages in a member's queue back to their groups. No connection may
+    /// read the queue meanwhile. Returns `false` if some messages have to stay, because no other
+    /// member can take them.
     pub async fn return_messages(&self, member: &MemberQueue) -> Result<bool, StorageError> {
         if self.dispatcher.cluster.is_some() {
             if member.session_ended {
@@ -377,8 +379,8 @@ impl Dispatcher {
         }
     }
 
-    /// Asks Redis how many messages wait for members that are connected to other nodes. Afterwards,
-    /// [`Self::capacity`] knows it.
+    /// Asks Redis how many messages wait for members that are connected to other nodes.
+    /// [`Self::capacity`] uses the result.
     async fn update_remote_depths(&self, filter: &str) {
         if self.cluster.is_none() {
             return;

@@ -1,11 +1,11 @@
 //! Finds the recipients of each message in the log.
 //!
-//! The dispatcher matches batches from the log with the subscriptions, and sessions add and remove
-//! subscriptions. This crate also chooses the next member of a shared group and finds the retained
-//! messages for a new subscription. It never waits for a slow client. The index structures use
-//! neither Tokio nor a clock (INV-8).
+//! The dispatcher matches batches from the log against the subscriptions, and sessions add and
+//! remove subscriptions. This crate also chooses the next member of a shared group and finds the
+//! retained messages for a new subscription. It never waits for a slow client. The index structures
+//! use neither Tokio nor a clock (INV-8).
 
-/// The tests measure allocations with the statistics of jemalloc.
+/// The tests measure allocations with jemalloc's statistics.
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

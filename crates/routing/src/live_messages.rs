@@ -8,7 +8,7 @@ use sluice_mqtt::TopicFilter;
 use sluice_storage::{Batch, MessageRef};
 use tokio::sync::mpsc;
 
-/// Messages that wait for one observer. Further ones are only counted.
+/// The maximum number of messages buffered per observer. Further ones are only counted.
 const WAITING_MESSAGES: usize = 100;
 
 /// All observers. Without any, a batch costs one atomic read.
@@ -27,7 +27,7 @@ pub(super) struct Observer {
     skipped: AtomicU64,
 }
 
-/// Receives the messages of a topic filter until it is dropped.
+/// Receives the messages that match a topic filter until it is dropped.
 #[derive(Debug)]
 pub struct LiveSubscription {
     observer: Arc<Observer>,

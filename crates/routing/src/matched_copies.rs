@@ -1,5 +1,5 @@
-//! The copies that the messages of one batch need, grouped by recipient. So each queue and each
-//! outbox is accessed only once per batch.
+//! The message copies for one batch, grouped by recipient so that each queue and each outbox is
+//! accessed only once per batch.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ pub(super) struct MatchedCopies {
     /// The number of entries in `recipients` that belong to this batch.
     used: usize,
     copies: usize,
-    /// What [`session_count`] returned before the recipients were searched.
+    /// What [`session_count`] returned before matching began.
     pub(super) session_count: u64,
     /// Buffers for the matches of one message.
     pub(super) plain: Vec<(SlotId, SubscriptionEntry)>,
@@ -144,7 +144,7 @@ impl SubscriptionIds {
                     all.push(id);
                 }
             }
-            // A client can have a hundred thousand. The same identifier may be sent several times
+            // A client can have 100,000 identifiers. The same identifier may be sent several times
             // (MQTT 5 section 3.3.4), so duplicates are removed only when the list is full.
             Self::Many(all) => {
                 if all.len() == all.capacity() {

@@ -9,7 +9,7 @@ use sluice_telemetry::task;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// A write to a socket takes about as long as encoding this many copies.
+/// A socket write takes about as long as encoding this many copies.
 const WRITE_COST: usize = 40;
 /// The size of a job that sends copies: roughly 0.1 ms.
 const JOB_COST: usize = 32 * WRITE_COST;
@@ -27,7 +27,7 @@ pub(super) fn is_large_fan_out(recipients: usize, copies: usize) -> bool {
         && worker_threads() > 1
 }
 
-/// Splits recipients into lists that each make one job.
+/// Splits recipients into lists, one per job.
 pub(super) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let (mut lists, mut list, mut cost) = (Vec::new(), Vec::new(), 0);
     for recipient in recipients {

@@ -18,11 +18,11 @@ use super::subscriptions::SubscriptionState;
 /// If matching has taken longer than this, several threads match the next batch.
 const SLOW_MATCHING: Duration = Duration::from_millis(1);
 
-/// What the dispatcher keeps from one batch to the next.
+/// State carried over from one batch to the next.
 #[derive(Debug, Default)]
 pub(super) struct MatchingState {
-    /// The time that all threads together have spent on the last batch. Waiting for a thread does
-    /// not count: on a busy machine, even cheap batches would then stay on several threads.
+    /// The total time that all threads spent on the last batch. Waiting for a thread does not
+    /// count: on a busy machine, even cheap batches would then stay on several threads.
     pub(super) work: Duration,
     pub(super) buffers: Vec<MatchedCopies>,
 }

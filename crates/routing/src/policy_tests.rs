@@ -79,8 +79,8 @@ fn the_sticky_member_stays_while_it_is_available() {
     assert_eq!([(); 5].map(|()| group.member(Policy::Sticky, "")), [1; 5]);
 }
 
-/// All messages with the same key go to the same member. A member that leaves changes only its own
-/// part of the keys.
+/// All messages with the same key go to the same member. When a member leaves, only its keys are
+/// reassigned.
 #[test]
 fn a_member_that_leaves_changes_only_its_own_keys() {
     let mut group = TestGroup::new(&[MemberState::Available; 10]);

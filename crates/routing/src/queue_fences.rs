@@ -15,7 +15,7 @@ use sluice_mqtt::ClientId;
 use sluice_storage::{Batch, BatchBuilder, Position, Publisher};
 use sluice_telemetry::clock;
 
-/// Above this, the queue that was used least recently is forgotten.
+/// Above this limit, the least recently used queue is evicted.
 const MAX_QUEUES: usize = 4096;
 
 /// If a queue has two fences, the greater one applies.
@@ -50,7 +50,7 @@ struct FencedQueue {
     last_fence: u64,
 }
 
-/// By the incarnation of the session, which is unique in a cluster.
+/// Fences keyed by session incarnation, which is unique in a cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct QueueFences(BTreeMap<u64, FencedQueue>);
 

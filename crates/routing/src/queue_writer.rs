@@ -23,12 +23,12 @@ use super::deliver::QueueWrite;
 use super::dispatcher::Dispatcher;
 use super::progress::Progress;
 
-/// Limits of one request, so that it occupies the server for only a few milliseconds.
+/// Size limits, so that one request occupies the server for only a few milliseconds.
 const MAX_QUEUES_PER_REQUEST: usize = 512;
 const MAX_COPIES_PER_REQUEST: usize = 4096;
-/// Copies in one append. The server runs nothing else during an append.
+/// The maximum number of copies per append. The server runs nothing else during an append.
 const MAX_COPIES_PER_QUEUE: usize = 512;
-/// Enough to keep an available store busy. More would only make deliveries late.
+/// Enough to keep an available store busy. More would only add latency.
 const BUSY_BYTES: usize = 4 << 20;
 /// Estimated memory of a copy, without its batch.
 const COPY_OVERHEAD_BYTES: usize = 512;
@@ -51,7 +51,7 @@ pub struct QueueWriter {
 #[derive(Default)]
 struct State {
     queues: HashMap<QueueKey, Pending, ahash::RandomState>,
-    /// Queues with pending messages, by shard. A shard has an entry exactly while its task runs.
+    /// Queues with pending messages, by shard. A shard has an entry for as long as its task runs.
     shards: HashMap<usize, VecDeque<QueueKey>>,
     /// Batches that are not completely stored, oldest first.
     batches: VecDeque<PendingBatch>,

@@ -8,7 +8,7 @@ use sluice_limits::quota::Quota;
 /// `None` means no limit.
 #[derive(Default)]
 pub struct RateLimits {
-    /// PUBLISHes of each client (LIM-1).
+    /// PUBLISHes from each client (LIM-1).
     pub incoming: Option<RateTable>,
     /// QoS 0 messages to each client (OUT-5).
     pub outgoing: Option<RateTable>,

@@ -1,6 +1,6 @@
-//! Remembers which entries were recently moved out of queues. If several records of the log move
-//! the same entry, only the first one counts. This happens when the outcome of an append was
-//! unknown, or when two nodes briefly coordinated the same shared group.
+//! Remembers which entries were recently moved out of queues. If several log records move the same
+//! entry, only the first one counts. This happens when the outcome of an append was unknown, or
+//! when two nodes briefly coordinated the same shared group.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,7 +16,7 @@ const MAX_ENTRIES: usize = 32_768;
 pub(super) struct RecentMoves {
     /// Hash of the queue and sequence number of each moved entry.
     moved: HashSet<(u64, u64), ahash::RandomState>,
-    /// The same, oldest first.
+    /// The entries of `moved`, oldest first.
     order: VecDeque<(u64, u64)>,
 }
 

@@ -52,7 +52,7 @@ pub struct Retained<V> {
 }
 
 /// Limits the time to read a page. Each key costs 1, plus 1 for each 64 bytes that are compared
-/// with the filter. A page may cost this much more than the number of requested values.
+/// with the filter. A page's budget is the number of requested values plus this constant.
 const EXTRA_COST: usize = 256;
 
 fn key_of(topic: &str) -> String {

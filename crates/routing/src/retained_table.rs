@@ -1,4 +1,4 @@
-//! The current retained messages. They follow the table of retained messages in the log.
+//! The current retained messages, kept in sync with the retained messages table in the log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use tokio::time::Instant;
 
 use super::retained::{Retained, RetainedCursor};
 
-/// Messages that are read under one lock, so that writers do not have to wait for long.
+/// How many messages are read per lock acquisition. Limited so that writers do not have to wait for
+/// long.
 pub(super) const PAGE: usize = 256;
-/// Expired messages that are removed under one lock.
+/// How many expired messages are removed per lock acquisition.
 const EXPIRE_PAGE: usize = 1024;
 
 /// Bounded by the configured limits: a message that exceeds them is refused with 0x97.
@@ -77,14 +78,14 @@ impl Publishers {
     }
 }
 
-/// The size of a message, as far as it counts for the limit.
+/// The number of bytes of a message that count towards the limit.
 fn bytes_of(message: &MessageRef) -> u64 {
     let view = message.view();
     (view.topic.len() + view.properties.len() + view.payload.len()) as u64
 }
 
-/// Messages that were admitted, but are not in the table yet. They already count for the limits.
-/// Bounded by the messages that publishers may have in flight.
+/// Messages that were admitted, but are not in the table yet. They already count towards the
+/// limits. Bounded by the messages that publishers may have in flight.
 #[derive(Debug, Default)]
 struct PendingMessages {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
@@ -114,7 +115,7 @@ impl PendingMessages {
         self.table_changed(topic, stored);
     }
 
-    /// A message is in the table, or will never be.
+    /// Removes a pending message once it is stored or abandoned.
     fn remove(&mut self, topic: &str, stored: Option<u64>) {
         let Some(pending) = self.topics.get_mut(topic) else { return };
         pending.messages -= 1;
@@ -158,8 +159,7 @@ impl RetainedTable {
         let inner = self.inner.read();
         let mut pending = self.pending.lock();
         let stored = inner.bytes_of(topic);
-        // The size that this topic already counts with. A message that is not larger is always
-        // accepted.
+        // The size already counted for this topic. A message that is not larger is always accepted.
         let counted = stored.max(pending.max_bytes(topic));
         let own = self.publishers.lock().usage(publisher);
         let count = inner.len() as u64 + pending.new_topics;
@@ -178,22 +178,22 @@ impl RetainedTable {
         true
     }
 
-    /// An admitted message was not stored.
+    /// Releases the reservation for an admitted message that was not stored.
     pub fn abandon(&self, topic: &str) {
         let inner = self.inner.read();
         self.pending.lock().remove(topic, inner.bytes_of(topic));
     }
 
-    /// `append` appends a retained PUBLISH and then its row in the table. No record of
+    /// Runs `append`, which writes a retained PUBLISH and then its row in the table. No record of
     /// [`Self::append_other`] comes between them.
     pub fn append_message<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.read();
         append()
     }
 
-    /// `append` appends records that must not come between a retained PUBLISH and its row:
-    /// subscriptions, copies of retained messages, and deletions. So a PUBLISH that precedes such a
-    /// record has already changed the table there.
+    /// Runs `append`, which writes records that must not come between a retained PUBLISH and its
+    /// row: subscriptions, copies of retained messages, and deletions. So a PUBLISH that precedes
+    /// such a record has already changed the table at that position.
     pub fn append_other<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.write();
         append()
@@ -346,7 +346,7 @@ mod tests {
         assert!(table.get("t").is_none());
     }
 
-    /// MEM-8: in a cluster, the table follows later than the acknowledgement.
+    /// MEM-8: in a cluster, the table is updated after the acknowledgement is sent.
     #[test]
     fn a_topic_counts_once_while_its_messages_are_pending() {
         let limit = Some(DataLimit { total: 10, per_client: 10 });

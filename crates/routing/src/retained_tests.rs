@@ -172,6 +172,6 @@ fn deep_topics_are_read_without_recursion() {
     assert_eq!(read(&store, "#", 100, 0).0.len(), 20);
     assert_eq!(read(&store, &format!("{}+", "+/".repeat(32_000)), 100, 0).0.len(), 0);
     let exact_depth = format!("{}#", "/".repeat(65_010));
-    // The parent of `#` has 65 009 slashes: those from there on match.
+    // The parent of `#` has 65 009 slashes: topics with at least that many match.
     assert_eq!(read(&store, &exact_depth, 100, 0).0.len(), 11);
 }

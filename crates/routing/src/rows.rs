@@ -40,7 +40,7 @@ impl SubscriptionRow {
 
     /// Decodes a [`Self::key`].
     pub fn parse_key(key: &[u8]) -> Result<(ClientId, TopicFilter), StorageError> {
-        let bad = || StorageError::Damaged("invalid key of a subscription".into());
+        let bad = || StorageError::Damaged("invalid subscription key".into());
         let (len, rest) = key.split_at_checked(2).ok_or_else(bad)?;
         let len = usize::from(u16::from_be_bytes([len[0], len[1]]));
         let (client, filter) = rest.split_at_checked(len).ok_or_else(bad)?;
@@ -49,7 +49,7 @@ impl SubscriptionRow {
         Ok((ClientId::new(client), TopicFilter::new(filter).map_err(|_| bad())?))
     }
 
-    /// Creates a row that deletes the subscription, unless it belongs to another session by now.
+    /// Creates a row that deletes the subscription, unless it now belongs to another session.
     pub fn deletion(client_id: &ClientId, filter: &TopicFilter, incarnation: u64) -> Row {
         let value = [&[DELETED], &incarnation.to_le_bytes()[..]].concat();
         let key = Self::key(client_id, filter);
@@ -89,7 +89,7 @@ impl SubscriptionRow {
     pub fn decode(value: &[u8]) -> Result<Self, StorageError> {
         let fields: SubscriptionFields = decode_row(value, "subscription")?;
         let options = SubscriptionOptions::from_byte(fields.options, fields.subscription_id)
-            .ok_or_else(|| StorageError::Damaged("invalid options of a subscription".into()))?;
+            .ok_or_else(|| StorageError::Damaged("invalid subscription options".into()))?;
         Ok(Self { options, incarnation: fields.incarnation, since: fields.since })
     }
 }

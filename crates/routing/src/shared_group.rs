@@ -102,7 +102,7 @@ pub enum Selection<'a, K, E> {
     RoundRobin,
     Sticky,
     /// The member with the highest score. If the score is a hash of member and key (see
-    /// [`rendezvous`]), a member that joins or leaves changes only its own part of the keys.
+    /// [`rendezvous`]), only the keys of the member that joins or leaves are reassigned.
     HighestScore(&'a dyn Fn(&Subscriber<K, E>) -> u64),
     /// The member with the lowest load. If the load of a member is unknown, the lowest load of the
     /// others is assumed, so that it is neither always nor never picked.

@@ -69,9 +69,9 @@ impl SharedSubscription {
     fn decode(id: &str, value: &[u8]) -> Result<Self, StorageError> {
         let fields: Fields = decode_row(value, "shared subscription")?;
         let filter = TopicFilter::new(&fields.filter).map_err(|error| {
-            StorageError::Damaged(format!("invalid filter of a shared subscription: {error}"))
+            StorageError::Damaged(format!("invalid shared subscription filter: {error}"))
         })?;
-        // An unknown policy of a later version is replaced with the default one.
+        // An unknown policy from a later version is replaced with the default one.
         let named = |number: u8| Policy::NAMES.get(usize::from(number)).map(|(_, one)| *one);
         Ok(Self {
             id: Arc::from(id),
@@ -90,7 +90,7 @@ impl SharedSubscription {
     }
 }
 
-/// All entities, and the default settings. Follows the settings table.
+/// All entities, and the default settings. Kept in sync with the settings table.
 #[derive(Debug, Default)]
 pub struct SharedSubscriptions {
     default_policy: Policy,
@@ -117,7 +117,8 @@ impl SharedSubscriptions {
         self.excludes_slow_applications
     }
 
-    /// Returns the entity that applies to a group. One for this group has priority.
+    /// Returns the entity that applies to a group. An entity for this specific group takes
+    /// precedence.
     pub fn find(&self, group: &TopicFilter) -> Option<Arc<SharedSubscription>> {
         let entities = self.entities.read();
         if entities.by_id.is_empty() {

@@ -20,7 +20,7 @@ enum Entry<T> {
 
 #[derive(Debug)]
 struct Chunk<T> {
-    /// Without an allocation while the chunk is empty.
+    /// Not allocated while the chunk is empty.
     entries: Vec<Entry<T>>,
     /// The position of the first free entry, or `NIL`.
     first_free: u32,

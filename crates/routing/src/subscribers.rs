@@ -175,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    /// Each key is contained once, with its newest entry.
+    /// Each key appears once, with its newest entry.
     #[test]
     fn all_variants_behave_like_a_map() {
         let mut list = Subscribers::None;

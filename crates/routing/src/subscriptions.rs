@@ -1,4 +1,4 @@
-//! The current subscriptions. They follow the subscriptions table of the log.
+//! The current subscriptions, kept in sync with the subscriptions table in the log.
 //!
 //! A session sees its own changes at once. The dispatcher sees the subscriptions as they were at
 //! the log position of the message that it routes: a change is pending until the dispatcher has
@@ -293,7 +293,7 @@ impl Default for Filters {
 }
 
 impl Filters {
-    /// Returns the memory that this needs.
+    /// Returns the number of bytes added.
     fn add(&mut self, filter: TopicFilter) -> u64 {
         let (shared, bytes) = (filter.is_shared(), subscription_bytes(&filter));
         if self.all.insert(filter, ()).is_some() {
@@ -304,7 +304,7 @@ impl Filters {
         bytes
     }
 
-    /// Returns the memory that this frees.
+    /// Returns the number of bytes freed.
     fn remove(&mut self, filter: &TopicFilter) -> u64 {
         if self.all.remove(filter).is_none() {
             return 0;

@@ -52,7 +52,7 @@ pub struct Trie<K, E> {
     exact_by_text: IdTable,
     nodes: Slab<Node<K, E>>,
     edges: IdTable,
-    /// With a random key, so that clients cannot choose topics with equal hashes.
+    /// Randomly keyed, so that clients cannot choose topics that collide.
     hasher: RandomState,
     len: usize,
 }

@@ -118,7 +118,7 @@ fn the_trie_behaves_like_a_map() {
     assert_eq!((trie.len(), trie.nodes()), (0, 0));
 }
 
-/// TOP-9: deep filters and topics need neither stack nor a node per level.
+/// TOP-9: deep filters and topics need neither recursion nor a node per level.
 #[test]
 fn tens_of_thousands_of_levels_are_bounded() {
     let slashes = "/".repeat(65_534);

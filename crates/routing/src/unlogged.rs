@@ -1,4 +1,4 @@
-//! Sends the messages that the broker itself publishes below `$SYS`. They are not in the log.
+//! Sends the messages that the broker itself publishes under `$SYS`. They are not in the log.
 
 use std::sync::Arc;
 

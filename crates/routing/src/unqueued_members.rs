@@ -1,6 +1,6 @@
 //! Messages of shared groups that members without a queue have not acknowledged.
 //!
-//! When such a member disconnects, its messages go back to their groups. So that this also happens
+//! When such a member disconnects, its messages go back to their groups. To make this also work
 //! after a crash, a single node stores them in the dispatcher's state, together with its log
 //! position. Messages above this position are routed again. In a cluster, the state is a Kafka
 //! record, which is too small for them.
@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use sluice_delivery::{Outbox, ReturnedMessage};
 use sluice_storage::{Batch, MessageRef, StorageError};
 
-/// The total size of the messages in the stored state. A crash loses further ones.
+/// The maximum total size of the messages in the stored state. Messages beyond this limit are lost
+/// in a crash.
 const MAX_STORED_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
@@ -24,7 +25,7 @@ struct Inner {
     /// Connections that may have unacknowledged messages, by the incarnation of their sessions.
     /// Bounded by the number of connections.
     outboxes: BTreeMap<u64, Weak<Outbox>>,
-    /// Messages from the state of the last run, until they are back in their groups.
+    /// Messages restored from the previous run, held until they are back in their groups.
     recovered: Vec<ReturnedMessage>,
 }
 

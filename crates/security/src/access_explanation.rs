@@ -1,4 +1,4 @@
-//! Explains to administrators whether a client may use a topic, and which rule decides.
+//! Explains to administrators whether a client may use a topic, and which rule applies.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use super::credential::{Credential, CredentialKey, Proof, ScramHash};
 use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule};
 
 const NEEDS_SYS_RULE: &str =
-    "Events of clients need a rule that contains `$SYS`, and no such rule allows this topic.";
+    "Client events need a rule that contains `$SYS`, and no such rule allows this topic.";
 
-/// The client and the topic of a question. `operation` is not [`Operation::All`].
+/// The client, operation and topic to check. `operation` is not [`Operation::All`].
 #[derive(Clone, Copy, Debug)]
-pub struct AccessQuestion<'a> {
+pub struct AccessQuery<'a> {
     pub client_id: &'a str,
     pub username: Option<&'a str>,
     pub operation: Operation,
@@ -22,37 +22,37 @@ pub struct AccessQuestion<'a> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AccessAnswer {
+pub struct AccessDecision {
     pub allowed: bool,
     /// The name of the credential whose rules apply.
     pub credential: Option<String>,
-    /// The rule that decides. `None`: none matches.
+    /// The first matching rule, if any.
     pub rule: Option<String>,
     pub explanation: String,
 }
 
 impl Security {
     /// Fails if the topic is invalid.
-    pub fn explain_access(&self, question: &AccessQuestion<'_>) -> Result<AccessAnswer, String> {
+    pub fn explain_access(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         let invalid = |error| format!("topic {error}");
-        if question.operation == Operation::Publish {
-            topic_str(question.topic).map_err(invalid)?;
+        if query.operation == Operation::Publish {
+            topic_str(query.topic).map_err(invalid)?;
         }
-        let filter = TopicFilter::new(question.topic).map_err(invalid)?;
-        let question = &AccessQuestion { topic: filter.plain(), ..*question };
+        let filter = TopicFilter::new(query.topic).map_err(invalid)?;
+        let query = &AccessQuery { topic: filter.plain(), ..*query };
         let answer = |allowed, explanation: &str| {
             let explanation = explanation.to_owned();
-            Ok(AccessAnswer { allowed, credential: None, rule: None, explanation })
+            Ok(AccessDecision { allowed, credential: None, rule: None, explanation })
         };
-        let without_rules = |explanation| match is_client_event(question.topic) {
+        let without_rules = |explanation| match is_client_event(query.topic) {
             true => answer(false, NEEDS_SYS_RULE),
             false => answer(true, explanation),
         };
         if !self.authenticates() {
             return without_rules("No authentication provider is enabled, so there are no rules.");
         }
-        let Some(credential) = self.credential_of(question) else {
-            if question.username.is_none() && self.config.anonymous == Anonymous::Allowed {
+        let Some(credential) = self.credential_of(query) else {
+            if query.username.is_none() && self.config.anonymous == Anonymous::Allowed {
                 return without_rules("Clients without credentials can use all topics.");
             }
             return answer(
@@ -64,17 +64,17 @@ impl Security {
         let (Proof::Basic(super::Basic { rules, .. }) | Proof::Scram(super::Scram { rules, .. })) =
             &credential.proof
         else {
-            return answer(false, "The rules of certificates depend on the certificate.");
+            return answer(false, "The rules depend on the client's certificate.");
         };
-        let mut answer = rules.explain(question)?;
+        let mut answer = rules.explain(query)?;
         answer.credential = Some(credential.name.clone());
         Ok(answer)
     }
 
     /// The stored credential that this client would use, in the order of the providers.
-    fn credential_of(&self, question: &AccessQuestion<'_>) -> Option<Arc<Credential>> {
-        let client_id = question.client_id.to_owned();
-        let username = question.username.map(str::to_owned);
+    fn credential_of(&self, query: &AccessQuery<'_>) -> Option<Arc<Credential>> {
+        let client_id = query.client_id.to_owned();
+        let username = query.username.map(str::to_owned);
         let both = username.clone().map(|username| {
             let client_id = client_id.clone();
             CredentialKey::Both { username, client_id }
@@ -94,15 +94,15 @@ impl Security {
 }
 
 impl AuthRules {
-    fn explain(&self, question: &AccessQuestion<'_>) -> Result<AccessAnswer, String> {
+    fn explain(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         let answer = |allowed, rule: Option<String>, explanation: String| {
-            Ok(AccessAnswer { allowed, credential: None, rule, explanation })
+            Ok(AccessDecision { allowed, credential: None, rule, explanation })
         };
-        // A rule matches if it allows the topic when it is the only one.
+        // To test whether a rule matches, evaluate it on its own as an allow rule.
         for rule in self.rules.iter().flatten() {
             let alone = Rule { action: Action::Allow, ..rule.clone() };
             let alone = AuthRules { rules: Some(vec![alone]), ..AuthRules::default() };
-            if alone.allows(question)? {
+            if alone.allows(query)? {
                 let verb = match rule.action {
                     Action::Allow => "allow",
                     Action::Deny => "deny",
@@ -112,28 +112,28 @@ impl AuthRules {
                 return answer(rule.action == Action::Allow, Some(text), explanation);
             }
         }
-        let patterns = match question.operation {
+        let patterns = match query.operation {
             Operation::Publish => &self.publish,
             Operation::Subscribe | Operation::All => &self.subscribe,
         };
         for pattern in patterns.iter().flatten() {
             let only = Some(vec![pattern.clone()]);
             let alone = AuthRules { publish: only.clone(), subscribe: only, rules: None };
-            if alone.allows(question)? {
+            if alone.allows(query)? {
                 let explanation = format!("The pattern `{pattern}` matches.");
                 return answer(true, Some(pattern.clone()), explanation);
             }
         }
-        let explanation = match self.allows(question)? {
+        let explanation = match self.allows(query)? {
             true => "The credential has no rules for this operation, so everything is allowed.",
-            false if is_client_event(question.topic) => NEEDS_SYS_RULE,
+            false if is_client_event(query.topic) => NEEDS_SYS_RULE,
             false => "No rule matches, and everything else is denied.",
         };
-        answer(self.allows(question)?, None, explanation.into())
+        answer(self.allows(query)?, None, explanation.into())
     }
 
-    fn allows(&self, question: &AccessQuestion<'_>) -> Result<bool, String> {
-        let AccessQuestion { client_id, username, operation, topic } = *question;
+    fn allows(&self, query: &AccessQuery<'_>) -> Result<bool, String> {
+        let AccessQuery { client_id, username, operation, topic } = *query;
         let values = PlaceholderValues { client_id, username, cn: None };
         let permissions = Permissions::compile(self, &values)?;
         Ok(match operation {
@@ -163,8 +163,8 @@ mod tests {
             ]),
         };
         let explain = |operation, topic| {
-            let question = AccessQuestion { client_id: "c", username: None, operation, topic };
-            let answer = rules.explain(&question).unwrap();
+            let query = AccessQuery { client_id: "c", username: None, operation, topic };
+            let answer = rules.explain(&query).unwrap();
             (answer.allowed, answer.rule)
         };
         let publish = |topic| explain(Operation::Publish, topic);

@@ -1,6 +1,6 @@
-//! Accounts of administrators: their roles, logins and tokens. Accounts and the key that signs
-//! tokens are rows of the settings table. The key is created at the first start, so every
-//! installation has a different one.
+//! Administrator accounts: roles, logins and tokens. Accounts and the key that signs tokens are
+//! rows of the settings table. The key is created at the first start, so every installation has a
+//! different one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -75,8 +75,8 @@ pub(super) struct Accounts {
     failed_logins: Mutex<HashMap<LoginSource, (u32, u64), ahash::RandomState>>,
 }
 
-/// Failed logins are counted for each of these. An account alone has no limit, because anybody
-/// could lock it out.
+/// Failed logins are counted for each of these. There is no limit per account alone, because anyone
+/// could use it to lock the owner out.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum LoginSource {
     /// One account from one address.
@@ -315,7 +315,7 @@ mod tests {
         assert!(accounts.begin_login("good", address(2), 1000));
     }
 
-    /// Failed logins from many addresses do not fill the table so that nobody can log in.
+    /// Failed logins from many addresses must not fill the table and lock everyone out.
     #[test]
     fn many_failed_logins_lock_nobody_out() {
         let accounts = Accounts::default();

@@ -85,11 +85,11 @@ fn block_id(kind: BlockType, target: Option<MatchTarget>, value: &str) -> String
     format!("{kind:?}|{target:?}|{value}")
 }
 
-/// The current blocks. Follows their table.
+/// The current blocks, kept in sync with their table.
 #[derive(Debug, Default)]
 pub(super) struct Blocked {
     inner: RwLock<Inner>,
-    /// Notified when a block was added, also by another node.
+    /// Notified when any node adds a block.
     pub(super) added: Notify,
 }
 

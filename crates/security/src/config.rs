@@ -11,13 +11,14 @@ use super::providers::ConfiguredProvider;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The providers that can be enabled, in the order in which they are asked. They are created
-    /// with the configuration, so that a wrong key file is reported like any wrong value.
+    /// The providers that can be enabled, in the order in which they are tried. They are created
+    /// with the configuration, so that an invalid key file is reported like any other invalid
+    /// value.
     pub providers: Vec<ConfiguredProvider>,
     /// Whether clients may authenticate with SCRAM, unless an administrator has changed this.
     pub scram: bool,
     pub anonymous: Anonymous,
-    /// Exceptions from `anonymous` for single listeners.
+    /// Per-listener overrides of `anonymous`.
     pub anonymous_at: BTreeMap<ListenerKind, Anonymous>,
     /// A file with credentials that are stored at each start.
     pub credentials_file: Option<PathBuf>,
@@ -49,8 +50,8 @@ pub enum Anonymous {
 /// The cost of a password hash, and the number of threads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HashingConfig {
-    /// 0: one less than the number of processors, but at least one, so that connected clients keep
-    /// one processor.
+    /// 0: one less than the number of processors, but at least one, so that one processor stays
+    /// free for connected clients.
     pub threads: usize,
     pub memory_kib: u32,
     pub iterations: u32,

@@ -12,7 +12,7 @@ use super::rules::AuthRules;
 
 const VERSION: u8 = 1;
 
-/// Determines how messages for a client are stored. It follows from the client's credential.
+/// Determines how messages for a client are stored. The client's credential sets it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum ClientType {
@@ -102,7 +102,7 @@ impl std::fmt::Debug for Scram {
 }
 
 impl Basic {
-    /// A credential without a password. An empty text counts as missing.
+    /// A credential without a password. An empty string counts as missing.
     pub fn new(client_id: Option<String>, username: Option<String>, rules: AuthRules) -> Self {
         let given = |text: Option<String>| text.filter(|text| !text.is_empty());
         Self { client_id: given(client_id), username: given(username), password: None, rules }
@@ -222,7 +222,7 @@ impl Credential {
 impl Certificate {
     fn invalid_reason(&self) -> Option<String> {
         if self.cn.is_empty() || self.cn.len() > limits::RULE_BYTES {
-            return Some(format!("certCnPattern must have 1 to {} bytes", limits::RULE_BYTES));
+            return Some(format!("certCnPattern must be 1 to {} bytes", limits::RULE_BYTES));
         }
         if self.is_expression
             && let Err(error) = anchored_regex(&self.cn)
@@ -296,7 +296,7 @@ impl ScramHash {
     }
 }
 
-/// The name of a credential for which none is given.
+/// The default name of a credential.
 pub(super) fn default_name(username: &Option<String>, client_id: &Option<String>) -> String {
     let names: Vec<&str> =
         [username, client_id].into_iter().flatten().map(String::as_str).collect();

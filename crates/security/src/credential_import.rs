@@ -9,8 +9,8 @@ use super::hashing::hash_error;
 use super::management::{ManageError, check_length};
 use super::rules::{AuthRules, Rule};
 
-/// A credential with a client id, a user name or both. If there is one with the same name, it is
-/// changed. Missing values stay as they are.
+/// A credential with a client id, a user name or both. An existing credential with the same name is
+/// updated; omitted fields keep their values.
 #[derive(Default)]
 pub struct ImportedCredential {
     /// `None`: the name consists of the user name and the client id.
@@ -19,18 +19,19 @@ pub struct ImportedCredential {
     pub client_id: Option<String>,
     pub username: Option<String>,
     pub password: Option<ImportedPassword>,
-    /// Regular expressions for topics. An empty list allows all topics.
+    /// Regular expressions for the topics that the client may publish to. An empty list allows all
+    /// topics.
     pub publish: Option<Vec<String>>,
-    /// Likewise.
+    /// Like `publish`, for subscriptions.
     pub subscribe: Option<Vec<String>>,
     /// Ordered rules. An empty list denies all topics that no regular expression allows.
     pub rules: Option<Vec<Rule>>,
 }
 
 pub enum ImportedPassword {
-    /// An empty text keeps the password of an existing credential. A new one needs a password.
+    /// An empty string keeps the password of an existing credential. A new one needs a password.
     Plain(String),
-    /// An Argon2 hash as a PHC string, or a hash of another broker (see `other_hashes`).
+    /// An Argon2 hash as a PHC string, or a hash from another broker (see `other_hashes`).
     Hash(String),
 }
 
@@ -54,7 +55,7 @@ struct Change {
 
 impl Security {
     /// Imports all credentials, or none if one of them is invalid. If several have the same name,
-    /// the last one counts.
+    /// the last one wins.
     ///
     /// `check_only`: imports nothing, and reports existing credentials as updated.
     pub async fn import_credentials(
@@ -63,7 +64,7 @@ impl Security {
         credentials: Vec<ImportedCredential>,
         check_only: bool,
     ) -> Result<ImportReport, ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         let mut report = ImportReport::default();
         let mut changes: Vec<Change> = Vec::new();
         for (index, imported) in credentials.into_iter().enumerate() {

@@ -1,5 +1,5 @@
-//! Keeps the current credentials, and applies changes to connections that use them. Follows the
-//! credentials table.
+//! Keeps the current credentials, and applies changes to connections that use them. Stays in sync
+//! with the credentials table.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use super::credential::{Credential, CredentialKey, anchored_regex};
 use super::identity::Grant;
 
-/// Its size is determined by administrators, who create or import credentials.
+/// The store has no size limit, because only administrators can add credentials.
 #[derive(Debug, Default)]
 pub(super) struct CredentialStore {
     inner: RwLock<Inner>,
@@ -35,8 +35,8 @@ struct Inner {
     expressions: Vec<Arc<Expression>>,
 }
 
-/// Credentials by a unique property. If different nodes create credentials at the same time,
-/// several can have it.
+/// Indexes credentials by a key that should be unique. Duplicates can still occur if different
+/// nodes create credentials concurrently.
 type Index<K> = HashMap<K, Vec<Arc<Credential>>, ahash::RandomState>;
 
 fn remove_from<K: Eq + Hash>(index: &mut Index<K>, key: &K, id: &str) {
@@ -169,7 +169,7 @@ impl CredentialStore {
     /// Applies changed credentials to existing connections. This compiles regular expressions, so
     /// it must not run on a network thread. Returns `true` if connections were affected.
     pub(super) fn apply_changes(&self) -> bool {
-        let _turn = self.applying.lock();
+        let _guard = self.applying.lock();
         let changed = std::mem::take(&mut *self.changed.lock());
         let mut has_effect = false;
         for (id, old) in changed {
@@ -193,8 +193,8 @@ impl CredentialStore {
     }
 }
 
-/// Ends the connection if its credential was deleted or authenticates other clients now. Otherwise,
-/// applies the current rules.
+/// Ends the connection if its credential was deleted or changed in anything but its name and rules.
+/// Otherwise, applies the current rules.
 fn apply_change(grant: &Grant, old: Option<&Arc<Credential>>, now: Option<&Credential>) {
     let is_valid = match (old, now) {
         (_, None) => false,

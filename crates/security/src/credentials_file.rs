@@ -1,4 +1,4 @@
-//! Stores the credentials of a YAML file at each start. An entry replaces the existing credential
+//! Imports credentials from a YAML file at every startup. An entry replaces the existing credential
 //! for the same client. Credentials that were created with the REST API remain.
 
 use std::path::Path;
@@ -51,7 +51,7 @@ impl Security {
         let Some(path) = &self.config.credentials_file else { return Ok(()) };
         let file_error = |error: String| SecurityError(format!("{}: {error}", path.display()));
         let entries = read(path).map_err(&file_error)?;
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         let count = entries.len();
         let mut unchanged = 0;
         for (number, entry) in entries.into_iter().enumerate() {
@@ -70,8 +70,8 @@ impl Security {
         Ok(())
     }
 
-    /// Whether the file still describes the stored credential. Then its password is not hashed
-    /// again, and its connections continue.
+    /// Whether the file's entry matches the stored credential. If so, the password is not rehashed,
+    /// and clients stay connected.
     async fn is_unchanged(&self, draft: &CredentialDraft, old: &Credential) -> bool {
         let (Proof::Basic(new), Proof::Basic(basic)) = (&draft.proof, &old.proof) else {
             return false;

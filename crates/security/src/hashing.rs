@@ -1,8 +1,8 @@
-//! A pool of threads for work that uses a processor for milliseconds: password hashes, signatures,
-//! regular expressions. It keeps this work off network threads.
+//! A thread pool for CPU-bound jobs that take milliseconds: password hashes, signatures, regular
+//! expressions. It keeps this work off network threads.
 //!
-//! IP addresses take turns, so that many requests from one address do not delay others. If the
-//! queue is full, the address with the most jobs loses its newest one.
+//! Jobs are scheduled round-robin by IP address, so that many requests from one address do not
+//! delay others. If the queue is full, the address with the most jobs loses its newest one.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ const NICENESS: i32 = 5;
 pub struct Busy;
 
 type Job = Box<dyn FnOnce() + Send>;
-/// The client's IP address. All clients without one share a turn.
+/// The client's IP address. All clients without one count as a single source.
 type Source = Option<IpAddr>;
 
 pub(super) struct Pool {
@@ -51,7 +51,7 @@ pub(super) struct Pool {
 
 #[derive(Default)]
 struct Queue {
-    /// The sources that have jobs, in the order of their turns.
+    /// The sources that have jobs, in round-robin order.
     turns: VecDeque<Source>,
     jobs: HashMap<Source, VecDeque<Job>, ahash::RandomState>,
     len: usize,
@@ -116,7 +116,7 @@ impl Pool {
         }
     }
 
-    /// Runs `work` when it is its turn. Cancel safe: yes, abandoned work is not started.
+    /// Queues `work` and waits for its result. Cancel safe: yes, abandoned work is not started.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         source: Source,
@@ -165,7 +165,7 @@ impl Pool {
     }
 
     /// Hashes many passwords with all threads. Each comes with its current hash, which is kept if
-    /// it still matches. Other work of the source waits for one password at most.
+    /// it still matches. Other work from the same source waits for one password at most.
     pub(super) async fn hash_all(
         &self,
         source: Source,
@@ -319,7 +319,7 @@ fn hash_now(argon2: &Argon2<'_>, password: &[u8]) -> Option<String> {
     hash.ok().map(|hash| hash.to_string())
 }
 
-/// The comparison takes the same time wherever the hashes differ.
+/// Compares the hashes in constant time.
 fn verify_now(hash: &str, password: &[u8]) -> bool {
     if let Some(other) = OtherHash::parse(hash) {
         return other.matches(password);
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_passwords_are_hashed_in_their_order() {
+    async fn hashing_many_passwords_preserves_their_order() {
         let pool = Pool::new(&HashingConfig { threads: 2, memory_kib: 64, iterations: 1 });
         let known = pool.hash(None, b"1").await.expect("the queue has space");
         let passwords = (0..5).map(|number| (number.to_string(), Some(known.clone()))).collect();

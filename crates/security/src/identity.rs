@@ -23,11 +23,11 @@ const COMMON_NAME: [u8; 3] = [0x55, 4, 3];
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerIdentity {
     pub listener: ListenerKind,
-    /// The client's own address, also behind a trusted proxy. `None`: the connection uses no
+    /// The client's own address, even behind a trusted proxy. `None`: the connection uses no
     /// network, and counts as local.
     pub address: Option<IpAddr>,
-    /// The client may be on another host although `address` is local, for example a web page of
-    /// another site.
+    /// The client may be on another host although `address` is local, for example a web page loaded
+    /// from another site.
     pub may_be_remote: bool,
     /// Whether the connection is encrypted.
     pub secure: bool,
@@ -150,8 +150,8 @@ impl Identity {
     }
 }
 
-/// The result of a successful authentication: who the client is, and its permissions, which follow
-/// changes of its credential. The session checks them for each published message, and the outbox
+/// The result of a successful authentication: who the client is, and its permissions, which track
+/// changes to its credential. The session checks them for each published message, and the outbox
 /// for each delivered one.
 #[derive(Debug)]
 pub struct Grant {

@@ -51,7 +51,7 @@ use hashing::Pool;
 use provider_selection::ProviderSelection;
 use unauthorized::Unauthorized;
 
-pub use access_explanation::{AccessAnswer, AccessQuestion};
+pub use access_explanation::{AccessDecision, AccessQuery};
 pub use accounts::{Account, Role, Tokens};
 pub use blocked::{Block, BlockType, MatchTarget};
 pub use config::{AccountsConfig, Anonymous, Config, HashingConfig};
@@ -91,7 +91,7 @@ pub struct Security {
     permissions_changed: watch::Sender<()>,
 }
 
-/// Passes on the rows of the settings table, which has several users.
+/// Forwards rows of the settings table to the components that share it.
 struct SettingsObserver {
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
@@ -176,7 +176,7 @@ impl Security {
         tasks
     }
 
-    /// Applies changes to existing connections, including changes of other nodes, and removes
+    /// Applies changes to existing connections, including changes made on other nodes, and removes
     /// expired entries.
     async fn apply_changes(self: Arc<Self>) {
         loop {
@@ -214,7 +214,7 @@ impl Security {
         self.permissions_changed.send_replace(());
     }
 
-    /// Changes when existing connections have to be checked again.
+    /// Returns a receiver that is notified when existing connections must be rechecked.
     pub fn permission_changes(&self) -> watch::Receiver<()> {
         self.permissions_changed.subscribe()
     }

@@ -1,4 +1,4 @@
-//! Functions for administrators: credentials, blocks and accounts. When a change is reported as
+//! Administrative operations on credentials, blocks and accounts. When a change is reported as
 //! complete, it is stored durably and applies to existing connections.
 
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use super::unauthorized::UnauthorizedClient;
 const ALPHABET: &[u8; 32] = b"abcdefghjkmnpqrstuvwxyz234567893";
 const PASSWORD_LENGTH: usize = 20;
 
-/// Why a request of an administrator failed.
+/// Why an administrative request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManageError {
     #[error("not found")]
@@ -54,7 +54,7 @@ pub struct CredentialDraft {
     pub client_type: ClientType,
     /// Without the password, and usually without keys that are derived from it.
     pub proof: Proof,
-    /// The plain password, which is not stored. `None` keeps the existing one. An empty text
+    /// The plain password, which is not stored. `None` keeps the existing one. An empty string
     /// removes it from a [`Proof::Basic`].
     pub password: Option<String>,
 }
@@ -86,7 +86,7 @@ impl Security {
         source: Option<IpAddr>,
         draft: CredentialDraft,
     ) -> Result<Arc<Credential>, ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         let old = match &draft.id {
             Some(id) => Some(self.credentials.get(id).ok_or(ManageError::NotFound)?),
             None => None,
@@ -125,8 +125,8 @@ impl Security {
             client_type,
             proof,
         };
-        // Compiling its regular expressions would block a network thread. Each thread that compiles
-        // some keeps several megabytes of memory, so the few threads of the pool do it.
+        // Compiling its regular expressions would block a network thread. Every thread that
+        // compiles them retains several megabytes, so use the small hashing pool.
         let check = move || credential.invalid_reason().map_or(Ok(credential), Err);
         let credential = self.pool.run(None, check).await?.map_err(ManageError::Invalid)?;
         self.check_is_unique(&credential)?;
@@ -203,7 +203,7 @@ impl Security {
     }
 
     pub async fn delete_credential(&self, id: &str) -> Result<(), ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         self.credentials.get(id).ok_or(ManageError::NotFound)?;
         let key = Credential::row_key(id);
         self.store(vec![Row { table: Table::Credentials, key, value: None }]).await?;
@@ -220,7 +220,7 @@ impl Security {
         current: Option<&str>,
         new: &str,
     ) -> Result<Arc<Credential>, ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         let old = self.credentials.get(id).ok_or(ManageError::NotFound)?;
         let mut changed = (*old).clone();
         let Proof::Basic(basic) = &mut changed.proof else {
@@ -241,7 +241,7 @@ impl Security {
 
 pub(super) fn check_length(password: &str) -> Result<(), ManageError> {
     if password.is_empty() || password.len() > limits::PASSWORD_BYTES {
-        return Err(ManageError::Invalid("the password must have 1 to 4096 bytes".into()));
+        return Err(ManageError::Invalid("the password must be 1 to 4096 bytes long".into()));
     }
     Ok(())
 }
@@ -254,7 +254,7 @@ impl Security {
     }
 
     pub async fn block(&self, block: Block) -> Result<(), ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         if let Some(reason) = block.invalid_reason() {
             return Err(ManageError::Invalid(reason));
         }
@@ -268,7 +268,7 @@ impl Security {
 
     /// Removes all blocks of this type and value.
     pub async fn unblock(&self, kind: BlockType, value: &str) -> Result<(), ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         let found = self.blocked.find_by_value(kind, value);
         if found.is_empty() {
             return Err(ManageError::NotFound);
@@ -360,7 +360,7 @@ impl Security {
         password: &str,
         role: Role,
     ) -> Result<Account, ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         let username = username.trim();
         let is_too_long = username.len() > limits::RULE_BYTES;
         if username.is_empty() || is_too_long || username.contains(char::is_control) {
@@ -382,7 +382,7 @@ impl Security {
     }
 
     pub async fn delete_account(&self, username: &str) -> Result<(), ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         self.accounts.get(username).ok_or(ManageError::NotFound)?;
         self.check_not_last_administrator(username)?;
         self.store(vec![account_tombstone(username)]).await
@@ -400,8 +400,8 @@ impl Security {
         Ok(())
     }
 
-    /// Creates what is needed before the first login: the signing key and an administrator. Then
-    /// loads the credentials file. Calls `show` if it generates the password of the administrator.
+    /// Creates the signing key and the initial administrator, if they are missing. Then loads the
+    /// credentials file. Calls `show` if it generates the password of the administrator.
     pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), super::SecurityError> {
         let security_error = |error: ManageError| super::SecurityError(error.to_string());
         if self.config.accounts.signing_key.is_none() && !self.accounts.has_key() {
@@ -426,10 +426,7 @@ impl Security {
             };
             if !is_unchanged {
                 self.put_account(None, &username, password, role).await?;
-                tracing::info!(
-                    account = username,
-                    "set the configured password of the administrator"
-                );
+                tracing::info!(account = username, "applied the configured administrator password");
             }
             return Ok(());
         }

@@ -80,7 +80,7 @@ impl OtherHash {
         }
     }
 
-    /// The comparison takes the same time wherever the hashes differ.
+    /// Compares the hashes in constant time.
     pub(super) fn matches(&self, password: &[u8]) -> bool {
         match self {
             Self::Digest { function, salt_is_first, salted } => {
@@ -112,7 +112,7 @@ impl OtherHash {
     }
 }
 
-/// Salt and hash of a bcrypt hash.
+/// Combined length of the salt and the digest in a bcrypt string.
 const BCRYPT_HASH_CHARACTERS: usize = 53;
 
 /// The shortest hash that EMQX creates with PBKDF2.

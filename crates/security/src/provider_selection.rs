@@ -1,4 +1,4 @@
-//! Which authentication providers are enabled, and in which order they are asked. The settings
+//! Which authentication providers are enabled, and in which order they are tried. The settings
 //! decide this until an administrator changes it. The change is a row of the settings table, so it
 //! applies to all nodes, and remains after a restart.
 
@@ -21,7 +21,7 @@ pub(super) const SCRAM: &str = "SCRAM";
 
 /// The enabled providers.
 pub struct EnabledProviders {
-    /// In the order in which they are asked.
+    /// In the order in which they are tried.
     pub(super) ordered: Vec<ConfiguredProvider>,
     pub(super) scram: bool,
 }
@@ -60,7 +60,7 @@ pub(super) struct ProviderSelection {
 }
 
 impl ProviderSelection {
-    /// `changed` is notified when another selection applies.
+    /// `changed` is notified whenever the selection changes.
     pub(super) fn new(config: &Config, changed: watch::Sender<()>) -> Self {
         let configured = config.providers.clone();
         let ordered = configured.iter().filter(|provider| provider.enabled).cloned().collect();
@@ -120,7 +120,7 @@ impl ProviderSelection {
 
 impl Security {
     /// The providers that the settings of this node configure. The enabled ones come first, in the
-    /// order in which they are asked.
+    /// order in which they are tried.
     pub fn providers(&self) -> Vec<ProviderState> {
         let enabled = self.enabled_providers();
         let others = self.providers.names().filter(|name| !enabled.contains(name));
@@ -142,16 +142,16 @@ impl Security {
         self.providers.enabled()
     }
 
-    /// Enables exactly these providers, which are asked in this order. Disconnects the clients of
-    /// all others.
+    /// Enables exactly these providers, which are tried in this order. Disconnects clients that
+    /// were authenticated by any other provider.
     pub async fn select_providers(&self, names: &[String]) -> Result<(), ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         self.store_selection(names).await
     }
 
-    /// Enables a provider, which is asked last, or disables it.
+    /// Enables a provider, which is tried last, or disables it.
     pub async fn enable_provider(&self, name: &str, enable: bool) -> Result<(), ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         self.check_is_configured(name)?;
         let mut names = self.enabled_providers().names();
         if names.contains(&name) == enable {
@@ -184,9 +184,9 @@ impl Security {
         }
     }
 
-    /// Returns to the settings of each node.
+    /// Reverts each node to the providers that its own settings enable.
     pub async fn reset_providers(&self) -> Result<(), ManageError> {
-        let _turn = self.writes.lock().await;
+        let _guard = self.writes.lock().await;
         self.store(vec![row(None)]).await
     }
 

@@ -1,12 +1,12 @@
 //! Decides which topics a client may publish and subscribe to. A credential's rules are compiled
 //! for one client.
 //!
-//! The ordered rules are checked first, and the first match decides. Then the regular expressions
-//! are checked, and any match allows the topic. If there is any list, even an empty one, all other
+//! The ordered rules are checked first, and the first match wins. Then the regular expressions are
+//! checked, and any match allows the topic. If there is any list, even an empty one, all other
 //! topics are denied (ACL-7). If there is no list, everything is allowed.
 //!
-//! The topics of client events below `$SYS` contain the ids of other clients. For them, only rules
-//! count whose text contains `$SYS`, so that a rule like `.*` does not reveal them.
+//! The topics of client events below `$SYS` contain the ids of other clients. Only rules whose text
+//! contains `$SYS` apply to them, so that a rule like `.*` does not reveal them.
 
 use regex::{RegexBuilder, RegexSet, RegexSetBuilder};
 use serde::{Deserialize, Serialize};
@@ -25,7 +25,7 @@ pub struct AuthRules {
     pub publish: Option<Vec<String>>,
     #[serde(rename = "subAuthRulePatterns", default)]
     pub subscribe: Option<Vec<String>>,
-    /// An extension of TBMQ: ordered rules with MQTT filters.
+    /// A Sluice extension to TBMQ's format: ordered rules with MQTT filters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<Vec<Rule>>,
 }
@@ -85,7 +85,8 @@ struct DirectionRules(Option<RuleList>);
 struct RuleList {
     ordered: Vec<(Action, Levels)>,
     expressions: RegexSet,
-    /// Regular expressions that TBMQ users write like MQTT filters, as such filters.
+    /// Regular expressions that look like MQTT filters, as TBMQ users write them, parsed as
+    /// filters.
     filters: Vec<Levels>,
 }
 
@@ -138,8 +139,8 @@ fn sample(text: &str) -> Result<String, String> {
 }
 
 impl PlaceholderValues<'_> {
-    /// Returns the text for one client. Fails if a value is missing, or contains special characters
-    /// of topics (ACL-5).
+    /// Returns the text for one client. Fails if a value is missing, or contains `/`, `+`, `#` or
+    /// NUL (ACL-5).
     fn fill(&self, text: &str, write: impl Fn(&str) -> String) -> Result<String, String> {
         Template::parse(text, &PLACEHOLDERS)?.fill(|name| Ok(write(self.get(name)?)))
     }
@@ -154,7 +155,7 @@ impl PlaceholderValues<'_> {
         let value =
             value.ok_or_else(|| format!("the rules need a {name}, but the client has none"))?;
         if value.contains(['/', '+', '#', '\0']) {
-            return Err(format!("the {name} contains a special character of topics"));
+            return Err(format!("the {name} contains '/', '+', '#' or NUL"));
         }
         Ok(value)
     }
@@ -194,7 +195,7 @@ fn filter_error(text: &str) -> Option<String> {
 
 impl Permissions {
     /// Compiles the rules for one client. Fails if they need a value that the client does not have,
-    /// or a value with special characters of topics. Such a client must be rejected.
+    /// or a value that contains `/`, `+`, `#` or NUL. Such a client must be rejected.
     pub fn compile(rules: &AuthRules, values: &PlaceholderValues<'_>) -> Result<Self, String> {
         let compile = |expressions: &Option<Vec<String>>, operation: Operation| {
             DirectionRules::compile(

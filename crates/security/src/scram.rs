@@ -12,7 +12,7 @@ use subtle::ConstantTimeEq;
 
 use super::credential::{Credential, Proof, Scram, ScramHash, random};
 
-/// The minimum of RFC 7677.
+/// The minimum iteration count in RFC 7677.
 const ITERATIONS: u32 = 4096;
 const SALT_BYTES: usize = 16;
 /// The longest message that a client may send.
@@ -132,7 +132,7 @@ impl ScramExchange {
         }
         let proof = STANDARD.decode(proof).map_err(|_| "SCRAM: the proof is not valid base64")?;
         let credential = self.credential.as_ref().ok_or("SCRAM: unknown user name")?;
-        let scram = scram_of(credential).ok_or("SCRAM: the credential has another type")?;
+        let scram = scram_of(credential).ok_or("SCRAM: the credential has the wrong type")?;
         let auth_message = format!("{},{},{without_proof}", self.first_bare, self.server_first);
         let signature = self.hash.hmac(&scram.stored_key, auth_message.as_bytes());
         if proof.len() != signature.len() {

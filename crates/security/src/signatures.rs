@@ -1,5 +1,5 @@
-//! The signatures of JSON Web Tokens. `jsonwebtoken` leaves them to a library of our choice: ring,
-//! which TLS uses, too.
+//! Signs and verifies JSON Web Tokens. `jsonwebtoken` needs a cryptography provider; this one is
+//! based on ring, which Sluice also uses for TLS.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, Result};

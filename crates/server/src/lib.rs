@@ -4,11 +4,11 @@
 //! [`listener`] accepts connections, and [`session`] reads the packets of one client and writes its
 //! messages to the log. The other modules support this:
 //!
-//! * [`history`] keeps what happened to clients, for operators
+//! * [`history`] records client events for operators
 //! * [`integrations`] sends messages to other systems
 //! * [`listing`] searches and sorts long lists, for operators
 //! * [`monitoring`] collects the state and load of all nodes, for operators
-//! * [`system_topics`] publishes both to MQTT clients, below `$SYS`
+//! * [`system_topics`] publishes client events and broker state under `$SYS`
 
 pub mod history;
 

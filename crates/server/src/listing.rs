@@ -27,13 +27,13 @@ impl TextSearch {
     }
 }
 
-/// Whether a filter in a query is missing, or `text` contains it. Case-insensitive.
+/// Returns `true` if `text` contains `wanted`, or if no filter is given. Case-insensitive.
 pub fn contains(text: &str, wanted: Option<&str>) -> bool {
     TextSearch::new(wanted).matches(&[text])
 }
 
-/// Whether a filter in a query is missing, or names `item` in its list.
-pub fn lists(list: Option<&str>, item: &str) -> bool {
+/// Returns `true` if the comma-separated `list` contains `item`, or if no list is given.
+pub fn is_listed(list: Option<&str>, item: &str) -> bool {
     list.is_none_or(|list| list.split(',').any(|listed| listed.trim() == item))
 }
 

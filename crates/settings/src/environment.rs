@@ -1,16 +1,16 @@
-//! The environment of this process, and variables in it that were probably meant for Sluice but
-//! that no setting reads. Such a variable aborts startup, like an unknown key in the file.
+//! Reads the process environment, and detects variables that look like Sluice settings but match
+//! none. Such a variable aborts startup, like an unknown key in the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Environment variables by name.
 pub type Env = BTreeMap<String, String>;
 
-/// Only variables for Sluice begin like this.
+/// Prefixes that only Sluice's variables use.
 const SLUICE_PREFIXES: [&str; 5] =
     ["HTTP_BIND_", "LISTENER_", "QUEUE_DISPATCH_LAG_", "SECURITY_MQTT_", "STORAGE_EMBEDDED_"];
 
-/// Variables of TBMQ that begin like this have no effect in Sluice.
+/// Prefixes of TBMQ variables that have no effect in Sluice.
 const TBMQ_PREFIXES: [&str; 5] = [
     "LISTENER_SSL_KEY_",
     "LISTENER_SSL_SKIP_VALIDITY_CHECK_FOR_CLIENT_CERT",
@@ -21,8 +21,8 @@ const TBMQ_PREFIXES: [&str; 5] = [
 
 /// Names that differ in at most this many characters are probably misspelled.
 pub(super) const TYPO_DISTANCE: usize = 2;
-/// A variable that is similar to a shorter name may belong to another program, such as
-/// `REDIS_HOSTS`.
+/// Minimum name length for typo detection. A near match of a shorter name may belong to another
+/// program, such as `REDIS_HOSTS`.
 const TYPO_MIN_LEN: usize = 16;
 
 /// The environment of this process. Bytes that are not UTF-8 are replaced: no setting accepts them,
@@ -67,7 +67,7 @@ pub(super) fn misspelled(env: &Env, known: &BTreeSet<&str>) -> Vec<String> {
     env.iter().filter_map(error).collect()
 }
 
-/// What to do about an unknown name. Suggests the nearest known one only if it is similar.
+/// Returns a hint for an unknown name. Suggests the nearest known one only if it is similar.
 pub(super) fn hint(name: &str, distance: usize, nearest: &str) -> String {
     match distance * 3 <= name.len() {
         true => format!("did you mean {nearest}?"),
@@ -75,7 +75,7 @@ pub(super) fn hint(name: &str, distance: usize, nearest: &str) -> String {
     }
 }
 
-/// The most similar of `known`, and in how many characters it differs.
+/// Returns the edit distance to the closest name in `known`, and that name.
 pub(super) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> (usize, &'a str) {
     let distances = known.map(|known| (strsim::levenshtein(name, known), known));
     distances.min().expect("there are settings")
@@ -119,7 +119,7 @@ mod tests {
             ("SECURITY_MQTT_AUTH_STRATEGY", "BOTH"),
             ("TB_KAFKA_DEFAULT_PRODUCER_ACKS", "all"),
             ("MQTT_MSG_WRITE_AND_FLUSH", "true"),
-            // a service called `listener`, in Kubernetes and as a link of Docker
+            // a service called `listener`, in Kubernetes and as a Docker link
             ("LISTENER_SERVICE_HOST", "192.0.2.7"),
             ("LISTENER_SERVICE_PORT", "1883"),
             ("LISTENER_SERVICE_PORT_MQTT", "1883"),

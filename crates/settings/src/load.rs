@@ -1,5 +1,5 @@
-//! Finds the text of every setting: in the configuration file, else in the environment, else the
-//! default.
+//! Resolves the raw value of every setting. The configuration file takes precedence over the
+//! environment, and the environment over the default.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,7 @@ use super::yaml::{self, Entry};
 /// All settings with their defaults and their documentation.
 pub(crate) const DEFAULTS: &str = include_str!("../../../config/sluice.yml");
 
-/// All settings by key, and what is wrong with the file and the environment.
+/// All settings by key, with the errors and warnings found in the file and the environment.
 #[derive(Default)]
 pub struct Settings {
     pub by_key: BTreeMap<String, Setting>,
@@ -22,7 +22,7 @@ pub struct Settings {
     pub warnings: Vec<String>,
 }
 
-/// The value of a setting, as operators may see it.
+/// The value of a setting, as shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EffectiveSetting {
     pub key: String,

@@ -89,7 +89,7 @@ impl<'a> Reader<'a> {
         self.choice(key, &[("true", true), ("false", false)])
     }
 
-    /// The value that belongs to one of several names. Case-insensitive.
+    /// Reads one of several names, and returns the corresponding value. Case-insensitive.
     pub fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)]) -> T {
         let names = choices.iter().map(|(name, _)| if name.is_empty() { "empty" } else { *name });
         let names = names.collect::<Vec<&str>>().join(", ");
@@ -117,9 +117,9 @@ impl<'a> Reader<'a> {
         self.read(key, "file", |text| (!text.is_empty()).then(|| text.into()))
     }
 
-    /// Some of the `known` names, or `*` for all.
+    /// Reads a subset of the `known` names, or `*` for all.
     pub fn names<'n>(&mut self, key: &str, known: &[&'n str]) -> Vec<&'n str> {
-        let format = format!("names out of {}, or *", known.join(", "));
+        let format = format!("any of {}, or *", known.join(", "));
         self.read(key, format, |text| {
             let is_valid = text == "*" || items(text).all(|name| known.contains(&name));
             let is_chosen = |name: &&str| text == "*" || items(text).any(|chosen| chosen == *name);
@@ -148,7 +148,7 @@ impl<'a> Reader<'a> {
         self.read(key, "messages:seconds,messages:seconds,…", RateWindows::parse_counts)
     }
 
-    /// Names with values, for example the settings of a Kafka client.
+    /// Reads name-value pairs, for example the settings of a Kafka client.
     pub fn pairs(&mut self, key: &str) -> Vec<(String, String)> {
         self.read(key, "name:value;name:value;…", |text| {
             let escaped = text.replace("\\;", "\0");
@@ -183,7 +183,7 @@ pub fn number<T: FromStr + PartialOrd>(text: &str, range: &RangeInclusive<T>) ->
     number.filter(|number| range.contains(number))
 }
 
-/// The items of a list that are separated by commas.
+/// Splits a comma-separated list.
 pub fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// Keys whose values are never shown, besides all that end with `password` or `secret`.
+/// Keys whose values are never shown, in addition to those that end with `password` or `secret`.
 const SECRETS: &[&str] = &[
     "queue.kafka.admin.config",
     "queue.kafka.default.config",

@@ -1,4 +1,4 @@
-//! Keys of TBMQ that have no effect in Sluice. A TBMQ file is accepted, and one warning lists them.
+//! TBMQ keys that have no effect in Sluice. A TBMQ file is accepted, and one warning lists them.
 //!
 //! Each entry stands for a key and everything below it; `*` stands for any one name.
 
@@ -19,7 +19,7 @@ const NOT_YET: &[&str] = &[
     "swagger",
 ];
 
-/// Tuning of parts that only TBMQ has.
+/// Tuning options for components that only TBMQ has.
 const NOT_NEEDED: &[&str] = &[
     "actors",
     "app",
@@ -95,7 +95,7 @@ pub(super) fn warning(unused: &[String]) -> Option<String> {
     let groups = groups.iter().filter(|(_, keys)| !keys.is_empty());
     let lists: Vec<String> =
         groups.map(|(why, keys)| format!("{why}{}", keys.join(", "))).collect();
-    (!lists.is_empty()).then(|| format!("settings of TBMQ without effect; {}", lists.join("; ")))
+    (!lists.is_empty()).then(|| format!("ignoring unused TBMQ settings; {}", lists.join("; ")))
 }
 
 fn contains(patterns: &[&str], key: &str) -> bool {

@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn a_document_without_keys_is_refused() {
         assert!(entries("a: [1").is_err());
-        assert!(entries("a: 1\na: 2").is_err(), "a key twice");
+        assert!(entries("a: 1\na: 2").is_err(), "duplicate key");
         assert!(entries("just words").is_err());
         assert!(entries("- 1").is_err());
     }

@@ -1,4 +1,4 @@
-//! The configuration of Kafka, as operators set it.
+//! The operator-facing Kafka configuration.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub struct KafkaConfig {
 
 impl KafkaConfig {
     /// Returns the first setting that needs OpenSSL, if this program was built without it.
-    pub fn lacking_openssl(&self) -> Option<&(String, String)> {
+    pub fn setting_needing_openssl(&self) -> Option<&(String, String)> {
         if cfg!(feature = "kafka-tls") {
             return None;
         }
@@ -81,9 +81,9 @@ pub struct Topics {
     pub integrations: TopicConfig,
     /// Commits of the nodes, and properties that are fixed at the first start.
     pub state: TopicConfig,
-    /// The logs of APPLICATION clients. Their names begin with this name.
+    /// The logs of APPLICATION clients. `name` is the prefix of their topic names.
     pub application: TopicConfig,
-    /// The logs of APPLICATION groups, likewise.
+    /// The logs of APPLICATION groups, named in the same way.
     pub application_shared: TopicConfig,
 }
 

@@ -1,7 +1,7 @@
 //! The storage engine of a cluster: the log and the tables are in Apache Kafka, queues and token
 //! buckets in Redis.
 //!
-//! Without the feature `engine`, this crate contains only the settings. Every build can therefore
+//! Without the `engine` feature, this crate contains only the settings. Every build can therefore
 //! check the configuration of a cluster, but only those with the engine compile librdkafka.
 
 mod config;

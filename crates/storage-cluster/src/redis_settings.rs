@@ -18,7 +18,7 @@ pub enum RedisKind {
         password: Option<Secret>,
     },
     Cluster {
-        /// Some of the nodes. They know all others.
+        /// Seed nodes, from which the others are discovered.
         nodes: Vec<RedisAddress>,
         /// How many times an append follows a redirection before it fails.
         max_redirects: usize,
@@ -83,8 +83,8 @@ pub struct RedisSettings {
     pub connect_timeout: Duration,
     /// After this time without a reply, a call fails and its connection is closed.
     pub read_timeout: Duration,
-    /// How long Redis may still lose a write. After a failover, this node replays its writes of
-    /// this period.
+    /// The time window in which Redis may still lose a write. After a failover, this node replays
+    /// its writes from this window.
     pub replica_lag: Duration,
     /// The prefix of all keys. It must not contain braces.
     pub prefix: Arc<str>,

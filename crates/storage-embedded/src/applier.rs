@@ -25,7 +25,7 @@ pub(super) struct FrameApplier {
     pub(super) trigger: Arc<CheckpointTrigger>,
 }
 
-/// The consumer's item for a frame that contains messages. `decoded` saves the parsing.
+/// The consumer's item for a frame that contains messages. `decoded` avoids parsing it again.
 pub(super) fn log_item(
     kind: FrameKind,
     metadata: &Bytes,

@@ -1,5 +1,5 @@
 //! Checkpoints copy the state that results from the log into the projection: table rows, queues and
-//! the consumer's commit. Everything else continues meanwhile.
+//! the consumer's commit. The broker keeps running in the meantime.
 //!
 //! A checkpoint consists of several atomic batches. Each batch contains whole queues, and the last
 //! one contains the [`Checkpoint`] record. The consumer's commit is read first, so a stored queue
@@ -45,7 +45,7 @@ pub(super) const EARLY_ROW_BYTES: u64 = 32 << 20;
 const SEARCH_MAX: usize = 1_000_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Due {
+enum Urgency {
     #[default]
     Regular,
     Soon,
@@ -64,7 +64,7 @@ pub(super) enum CheckpointKind {
 
 /// The pauses before the next checkpoint, by urgency.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pauses {
+pub(super) struct CheckpointDelays {
     pub(super) now: Duration,
     pub(super) soon: Duration,
     pub(super) regular: Duration,
@@ -73,7 +73,7 @@ pub(super) struct Pauses {
 /// Asks for a checkpoint before it is due.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointTrigger {
-    due: Mutex<Due>,
+    due: Mutex<Urgency>,
     wake: Notify,
     stop: AtomicBool,
 }
@@ -81,16 +81,16 @@ pub(super) struct CheckpointTrigger {
 impl CheckpointTrigger {
     /// Asks for a checkpoint that frees memory.
     pub(super) fn now(&self) {
-        self.request(Due::Now);
+        self.request(Urgency::Now);
     }
 
     /// Asks for a checkpoint that makes many acknowledgements durable, or that deletes expired
     /// messages.
     pub(super) fn soon(&self) {
-        self.request(Due::Soon);
+        self.request(Urgency::Soon);
     }
 
-    fn request(&self, wanted: Due) {
+    fn request(&self, wanted: Urgency) {
         let mut due = self.due.lock();
         if *due < wanted {
             *due = wanted;
@@ -109,13 +109,13 @@ impl CheckpointTrigger {
     }
 
     /// Waits until the next checkpoint is due, or until shutdown.
-    pub(super) async fn wait(&self, pauses: Pauses) {
+    pub(super) async fn wait(&self, pauses: CheckpointDelays) {
         let started = Instant::now();
         while !self.stopped() {
             let pause = match *self.due.lock() {
-                Due::Regular => pauses.regular,
-                Due::Soon => pauses.soon,
-                Due::Now => pauses.now,
+                Urgency::Regular => pauses.regular,
+                Urgency::Soon => pauses.soon,
+                Urgency::Now => pauses.now,
             };
             let left = pause.saturating_sub(started.elapsed());
             if left.is_zero() {
@@ -124,7 +124,7 @@ impl CheckpointTrigger {
             // A request may have shortened the pause.
             drop(tokio::time::timeout(left, self.wake.notified()).await);
         }
-        *self.due.lock() = Due::Regular;
+        *self.due.lock() = Urgency::Regular;
     }
 }
 
@@ -306,9 +306,9 @@ impl Checkpointer {
         let Some(queue) = shard.queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
         queue.dirty = false;
         let (number, below) = (queue.meta.number, queue.meta.next_seq);
-        let (Unstored { chunks, listed, deleted }, effect) = queue.unstored(&log_range);
+        let (Unstored { chunks, list_changed, deleted }, effect) = queue.unstored(&log_range);
         let list = queue.chunks().list();
-        let list_record = (listed && !has_short_list(list)).then(|| chunk_list_record(list));
+        let list_record = (list_changed && !has_short_list(list)).then(|| chunk_list_record(list));
         let record = queue_record(&queue.meta, list);
         drop(shard);
         self.queues.count(&key, effect);

@@ -37,7 +37,7 @@ const GAP: u8 = 3;
 
 /// Where the message of an entry is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Stored {
+pub(super) enum MessageLocation {
     /// In the log.
     Pointer { offset: u64, index: u32 },
     /// In the entry: a batch that contains only this message.
@@ -46,7 +46,7 @@ pub(super) enum Stored {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
-    pub(super) stored: Stored,
+    pub(super) stored: MessageLocation,
     pub(super) delivery: Delivery,
     pub(super) subscription_ids: Arc<[u32]>,
     pub(super) expires_at_ms: Option<u64>,
@@ -121,8 +121,8 @@ impl Chunks {
     pub(super) fn push(&mut self, seq: u64, entry: &Entry) {
         let open = self.open.get_or_insert_with(|| {
             let min_offset = match &entry.stored {
-                Stored::Pointer { offset, .. } => *offset,
-                Stored::Inline(_) => self.list.back().map_or(0, |last| last.min_offset),
+                MessageLocation::Pointer { offset, .. } => *offset,
+                MessageLocation::Inline(_) => self.list.back().map_or(0, |last| last.min_offset),
             };
             self.list.push_back(Chunk { first: seq, min_offset });
             self.changed = true;
@@ -135,7 +135,7 @@ impl Chunks {
         }
     }
 
-    /// All entries below `end` were added or acknowledged.
+    /// Records that all entries below `end` have been added or acknowledged.
     pub(super) fn extend_to(&mut self, end: u64) {
         self.end = self.end.max(end);
     }
@@ -310,7 +310,7 @@ impl Chunks {
     }
 }
 
-/// A chunk that receives entries. Each entry is encoded as the difference to the previous one.
+/// A chunk that receives entries. Each entry is encoded as a delta from the previous one.
 #[derive(Debug)]
 struct OpenChunk {
     first: u64,
@@ -367,7 +367,7 @@ impl OpenChunk {
         flags |= if entry.expires_at_ms.is_some() { EXPIRES } else { 0 };
         flags |= if same_ids { 0 } else { IDS };
         flags |= if entry.group.is_some() { GROUP } else { 0 };
-        flags |= if matches!(entry.stored, Stored::Inline(_)) { INLINE } else { 0 };
+        flags |= if matches!(entry.stored, MessageLocation::Inline(_)) { INLINE } else { 0 };
         out.push(flags);
         if let Some(expires_at_ms) = entry.expires_at_ms {
             put_difference(out, expires_at_ms, previous.expires_at_ms);
@@ -382,12 +382,12 @@ impl OpenChunk {
             put_varint(out, group);
         }
         match &entry.stored {
-            Stored::Pointer { offset, index } => {
+            MessageLocation::Pointer { offset, index } => {
                 put_difference(out, *offset, previous.offset);
                 put_varint(out, u64::from(*index));
                 previous.offset = *offset;
             }
-            Stored::Inline(message) => {
+            MessageLocation::Inline(message) => {
                 put_varint(out, message.len() as u64);
                 out.extend_from_slice(message);
             }
@@ -395,7 +395,8 @@ impl OpenChunk {
     }
 }
 
-/// Visits the entries of a chunk in order until `visit` returns `false`, and then returns `false`.
+/// Visits the entries of a chunk in order until `visit` returns `false`. Returns `false` if it
+/// stopped early.
 pub(super) fn visit_chunk(
     first: u64,
     record: &[u8],
@@ -422,10 +423,10 @@ pub(super) fn visit_chunk(
         let group = if flags & GROUP != 0 { Some(reader.varint()?) } else { None };
         let stored = if flags & INLINE == 0 {
             previous.offset = read_difference(&mut reader, previous.offset)?;
-            Stored::Pointer { offset: previous.offset, index: reader.varint()? as u32 }
+            MessageLocation::Pointer { offset: previous.offset, index: reader.varint()? as u32 }
         } else {
             let len = reader.varint()? as usize;
-            Stored::Inline(Bytes::copy_from_slice(reader.take(len)?))
+            MessageLocation::Inline(Bytes::copy_from_slice(reader.take(len)?))
         };
         let delivery = Delivery { qos, retain: flags & RETAIN != 0 };
         let subscription_ids = Arc::clone(&previous.ids);

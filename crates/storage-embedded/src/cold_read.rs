@@ -1,5 +1,5 @@
-//! Reads queue entries that are no longer in memory. Chunks say where the messages are: in the log
-//! or, if their segment was removed, among the kept messages. All functions block.
+//! Reads queue entries that are no longer in memory. Chunks point to the messages, which are in the
+//! log or, if their segment was removed, among the kept messages. All functions block.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{Batch, MessageRef, QueuedMessage, StorageError};
 
-use super::chunks::{Entry, PageSources, Stored, visit_chunk};
+use super::chunks::{Entry, MessageLocation, PageSources, visit_chunk};
 use super::kept::read_kept;
 use super::projection::{Projection, Space};
 use super::records::{entry_key, entry_seq};
@@ -29,7 +29,7 @@ pub(super) struct SharedFrames(Mutex<HashMap<u64, WeakFrame>>);
 
 type WeakFrame = (Weak<Bytes>, Option<Arc<[u32]>>);
 
-/// Bytes whose last user can be detected.
+/// Bytes that a `Weak` reference can track.
 struct TrackedBytes(Arc<Bytes>);
 
 impl AsRef<[u8]> for TrackedBytes {
@@ -152,8 +152,8 @@ impl<'a> MessageReader<'a> {
             Ok(frame) => return Ok(frame),
             Err(error) => error,
         };
-        // The segment may have been removed, even while we were reading. Needed messages were
-        // copied before.
+        // The segment may have been removed, even while we were reading. Any messages still needed
+        // were copied out first.
         let (indices, batch) = read_kept(self.projection, offset)?.ok_or(failed)?;
         Ok(StoredFrame { batch: Arc::new(batch), indices: Some(indices) })
     }
@@ -213,11 +213,13 @@ pub(super) fn read_cold(
 /// Returns `None` if the message no longer exists.
 fn message(
     messages: &mut MessageReader<'_>,
-    stored: Stored,
+    stored: MessageLocation,
 ) -> Result<Option<MessageRef>, StorageError> {
     let (offset, index) = match stored {
-        Stored::Pointer { offset, index } => (offset, index),
-        Stored::Inline(body) => return Ok(Some(MessageRef::new(Arc::new(Batch::parse(body)?), 0))),
+        MessageLocation::Pointer { offset, index } => (offset, index),
+        MessageLocation::Inline(body) => {
+            return Ok(Some(MessageRef::new(Arc::new(Batch::parse(body)?), 0)));
+        }
     };
     let Some(message) = messages.at(offset, index)? else { return Ok(None) };
     let is_small = message.view().bytes() * COPY_RATIO < message.batch().body().len();

@@ -22,7 +22,7 @@ impl Damage {
         }
     }
 
-    /// Returns `None` if there was no damage so far.
+    /// Returns `None` if no damage has been found.
     pub(super) fn summary(&self) -> Option<String> {
         let records = self.records.lock();
         let (first, count) = (records.first()?, records.len());

@@ -8,7 +8,7 @@ use std::future::Future;
 use parking_lot::Mutex;
 use sluice_storage::StorageError;
 
-/// What runs the loops and the blocking reads.
+/// How the loops and the blocking reads are run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Driver {
     /// Loops run on named threads, blocking reads on Tokio's blocking threads.
@@ -72,7 +72,7 @@ impl LoopHandle {
     pub(super) fn join(&self) {
         match self {
             LoopHandle::Thread(thread) => {
-                // Locked to the end: a second call returns only when the first one is done.
+                // Hold the lock throughout: a second call returns only when the first one is done.
                 let mut thread = thread.lock();
                 let current = std::thread::current().id();
                 // The loop itself may drop the last handle of the log.

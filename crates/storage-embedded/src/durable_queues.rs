@@ -45,7 +45,7 @@ pub(super) fn log_range(wal: &Wal) -> LogRange {
     LogRange { log: wal.incarnation(), offsets: wal.first()..wal.end() }
 }
 
-/// For frames whose outcome nobody needs.
+/// A sink that discards the outcome.
 struct IgnoreOutcome;
 
 impl AppendSink for IgnoreOutcome {
@@ -100,7 +100,7 @@ impl EmbeddedQueues {
                 }
             };
             // The semaphore is never closed.
-            let _turn = self.reads.acquire().await;
+            let _permit = self.reads.acquire().await;
             let (wal, projection) = (self.wal.clone(), Arc::clone(&self.projection));
             let (queues, shared_frames) =
                 (Arc::clone(&self.queues), Arc::clone(&self.shared_frames));
@@ -219,7 +219,7 @@ impl DurableQueues for EmbeddedQueues {
             let now_ms = expiry_ms();
             let append = |append| self.queues.append(append, &log_range, now_ms);
             let results = appends.into_iter().map(append).collect();
-            if self.queues.has_much_unstored() {
+            if self.queues.has_too_many_unstored_chunks() {
                 self.trigger.now();
             } else if self.queues.has_queues_to_search() {
                 self.trigger.soon();

@@ -1,4 +1,4 @@
-//! Events for operators, as lines of JSON in a few files. When the files have reached their size,
+//! Events for operators, as lines of JSON in a few files. When the files reach their size limit,
 //! the oldest one is deleted.
 //!
 //! A position consists of the number of a file and the end of a line in it.
@@ -65,7 +65,7 @@ impl Files {
         self.folder.join(format!("{}-{number}.jsonl", self.name))
     }
 
-    /// The numbers of all files, the oldest first.
+    /// The numbers of all files, oldest first.
     fn numbers(&self) -> io::Result<Vec<u64>> {
         let entries = match fs::read_dir(&self.folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -82,7 +82,7 @@ impl Files {
     }
 
     fn append(&self, events: &[String]) -> io::Result<()> {
-        let _turn = self.write.lock();
+        let _writing = self.write.lock();
         let mut numbers = self.numbers()?;
         let last = numbers.last().copied();
         let is_full = |number| fs::metadata(self.path(number)).map(|m| m.len() >= self.file_bytes);
@@ -99,7 +99,7 @@ impl Files {
             OpenOptions::new().create(true).read(true).append(true).open(self.path(number))?;
         let mut text = String::new();
         if !ends_with_newline(&mut file)? {
-            // A crash has cut the last line.
+            // A crash truncated the last line.
             text.push('\n');
         }
         for event in events {

@@ -7,14 +7,14 @@
 /// Smaller differences between expiry times are ignored, because publishers are handled in
 /// parallel.
 const TOLERANCE_MS: u64 = 1000;
-/// A full queue is searched again after an eighth of its limit was added.
+/// A full queue is searched again once new entries amount to an eighth of its limit.
 const SEARCH_DIVISOR: u64 = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpiryOrder {
     /// The latest expiry time of all entries.
     latest: u64,
-    /// Entries that expire before an older entry do so no earlier than this.
+    /// A lower bound on the expiry times of entries that expire before an older entry.
     soonest: u64,
     /// The next search may start when the queue reaches this sequence number.
     search_at: u64,
@@ -53,7 +53,7 @@ impl ExpiryOrder {
         is_due
     }
 
-    /// A search did not see all entries.
+    /// Forces another search, because the last one missed some entries.
     pub(super) fn invalidate(&mut self) {
         self.soonest = 0;
     }

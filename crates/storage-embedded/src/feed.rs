@@ -48,7 +48,7 @@ struct FeedState {
     batch_end: u64,
     /// The consumer has processed everything below this offset.
     processed: u64,
-    /// Arrival time of the oldest unprocessed item, in milliseconds of wall clock.
+    /// Arrival time of the oldest unprocessed item, in wall-clock milliseconds.
     oldest_ms: u64,
     /// The last commit, with the dispatcher's state.
     commit: (u64, Arc<Vec<u8>>),

@@ -47,7 +47,7 @@ pub(super) fn space_of(keyspace: &str) -> Option<Space> {
 /// journal only after all keyspaces have written their part. Without this limit, a keyspace that
 /// rarely changes would keep all journals, and each start would read them.
 const FLUSH_BYTES: u64 = 16 << 20;
-/// How long a clean shutdown waits until the memtables are written.
+/// How long a clean shutdown waits for the memtables to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl FjallState {
         call: impl FnOnce(&Open) -> Result<T, fjall::Error>,
     ) -> Result<T, StorageError> {
         match &*self.open.read() {
-            State::Open(open) => call(open).map_err(|error| self.explain(&error)),
+            State::Open(open) => call(open).map_err(|error| self.storage_error(&error)),
             State::Failed => Err(unavailable("the state database is being reopened")),
             State::Closed => Err(unavailable("the state database is closed")),
         }
@@ -124,8 +124,8 @@ impl FjallState {
         Ok(())
     }
 
-    fn explain(&self, error: &fjall::Error) -> StorageError {
-        explain(&self.path, error)
+    fn storage_error(&self, error: &fjall::Error) -> StorageError {
+        storage_error(&self.path, error)
     }
 }
 
@@ -134,7 +134,7 @@ fn unavailable(text: &str) -> StorageError {
 }
 
 /// I/O errors can be temporary. All other errors mean that the stored data is damaged.
-fn explain(path: &Path, error: &fjall::Error) -> StorageError {
+fn storage_error(path: &Path, error: &fjall::Error) -> StorageError {
     let text = format!("state database {}: {error}", path.display());
     match error {
         fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io))
@@ -153,30 +153,30 @@ fn explain(path: &Path, error: &fjall::Error) -> StorageError {
 
 impl Open {
     fn new(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
-        let explain = |error: fjall::Error| explain(path, &error);
-        torn_journal::truncate(path).map_err(|error| explain(error.into()))?;
+        let storage_error = |error: fjall::Error| storage_error(path, &error);
+        torn_journal::truncate(path).map_err(|error| storage_error(error.into()))?;
         // With several workers, one of them runs a busy loop while another one compacts.
         let builder = Database::builder(path)
             .cache_size(cache_bytes)
             .max_cached_files(Some(STATE_FILES))
             .worker_threads(1);
-        let database = builder.open().map_err(explain)?;
+        let database = builder.open().map_err(storage_error)?;
         let open_keyspace = |(space, name)| {
             let options = KeyspaceCreateOptions::default;
             let keyspace = database.keyspace(name, || match space {
                 // Tables are read only at startup. A pinned index would keep their keys in memory,
-                // and the key of a subscription or a retained message can have 64 KiB.
+                // and the key of a subscription or a retained message can be 64 KiB long.
                 Space::Table(_) => options().index_block_pinning_policy(PinningPolicy::all(false)),
                 _ => options(),
             });
             keyspace.map(|keyspace| (space, keyspace))
         };
         let keyspaces = KEYSPACES.into_iter().map(open_keyspace);
-        let keyspaces = keyspaces.collect::<Result<_, _>>().map_err(explain)?;
+        let keyspaces = keyspaces.collect::<Result<_, _>>().map_err(storage_error)?;
         // fjall syncs the contents of a keyspace's folder, but not the folder that contains it.
         std::fs::File::open(path.join("keyspaces"))
             .and_then(|names| names.sync_all())
-            .map_err(|error| explain(error.into()))?;
+            .map_err(|error| storage_error(error.into()))?;
         // The first commit also flushes what fjall has recovered from its journals.
         Ok(Self { database, keyspaces, unflushed: AtomicU64::new(FLUSH_BYTES) })
     }
@@ -215,7 +215,7 @@ impl Projection for FjallState {
             Ok(if to.is_empty() { keyspace.range(from..) } else { keyspace.range(from..to) })
         })?;
         for guard in range {
-            let (key, value) = guard.into_inner().map_err(|error| self.explain(&error))?;
+            let (key, value) = guard.into_inner().map_err(|error| self.storage_error(&error))?;
             if !visit(&key, &value)? {
                 break;
             }
@@ -233,7 +233,7 @@ impl Projection for FjallState {
                 let path = path.clone();
                 let rows = snapshot.iter(keyspace).map(move |guard| {
                     let (key, value) =
-                        guard.into_inner().map_err(|error| explain(&path, &error))?;
+                        guard.into_inner().map_err(|error| storage_error(&path, &error))?;
                     Ok((key.to_vec(), value.to_vec()))
                 });
                 (*space, Box::new(rows) as Rows)
@@ -363,7 +363,7 @@ mod tests {
         state.flush();
         let started = Instant::now();
         while journal_bytes(folder.path()) > 100 << 20 {
-            assert!(started.elapsed() < Duration::from_secs(20), "160 MiB of journals stay");
+            assert!(started.elapsed() < Duration::from_secs(20), "the journals were not deleted");
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -82,8 +82,8 @@ pub(super) fn new_record(capacity: usize) -> Vec<u8> {
     out
 }
 
-/// Writes a value as the difference to an earlier one. Small differences, including negative ones,
-/// need few bytes.
+/// Writes a value as the difference from an earlier one. Small differences, including negative
+/// ones, need few bytes.
 pub(super) fn put_difference(out: &mut Vec<u8>, value: u64, earlier: u64) {
     let difference = value.wrapping_sub(earlier);
     put_varint(out, (difference << 1) ^ ((difference as i64 >> 63) as u64));
@@ -360,7 +360,7 @@ mod tests {
 
     /// STO-11: the error for an unknown version names the version.
     #[test]
-    fn an_unsupported_version_is_named() {
+    fn the_error_names_an_unsupported_version() {
         let mut metadata = queue_frame(&client(), 7).to_vec();
         metadata[0] = 9;
         let refused = read_queue_frame(&metadata).expect_err("refused").to_string();

@@ -2,7 +2,7 @@
 //!
 //! If the log exceeds its size limit, the needed messages of the oldest segment are copied into the
 //! projection. Each message is copied once, however many queues contain it. A record contains the
-//! needed messages of one frame, and its key is the frame's offset. So pointers stay valid.
+//! needed messages of one frame, and its key is the frame's offset, so pointers stay valid.
 
 use std::sync::Arc;
 

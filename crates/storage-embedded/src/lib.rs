@@ -48,7 +48,8 @@ use parking_lot::Mutex;
 use sluice_storage::StorageError;
 
 pub use self::backup::{
-    About, Backup, BackupError, BackupReader, Backups, ClusterBackupWriter, ClusterItem, Contents,
+    Backup, BackupError, BackupInfo, BackupReader, Backups, ClusterBackupWriter, ClusterItem,
+    Contents,
 };
 pub use self::driver::Driver;
 pub use self::event_files::EventFiles;
@@ -84,7 +85,7 @@ impl Embedded {
             && last.is_ok()
             && let Err(error) = lock.end_use()
         {
-            tracing::warn!("cannot write the file LOCK: {error}");
+            tracing::warn!("cannot write the LOCK file: {error}");
         }
         last
     }

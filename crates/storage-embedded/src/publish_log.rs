@@ -20,7 +20,7 @@ use super::format::direct_frame;
 use super::tables::Tables;
 use super::wal::{Decoded, Frame, FrameKind, Wal};
 
-/// Which group member gets a message, each with the position of the member's copy.
+/// Shared group decisions, each with the position of the selected member's copy.
 pub(super) type GroupDecisions = Vec<(Position, GroupDecision)>;
 
 #[derive(Debug)]

@@ -12,10 +12,12 @@ use sluice_storage::{
     Appended, PacketIdRange, QueueEntry, QueueHistory, QueueState, QueuedMessage, SourceId,
 };
 
-use super::chunks::{Chunk, Chunks, Entry, PageSources, Stored};
+use super::chunks::{Chunk, Chunks, Entry, MessageLocation, PageSources};
 use super::expiry_order::ExpiryOrder;
 use super::queue_limits::QueueLimit;
-use super::queue_meta::{Effect, Evict, Expiry, LogRange, MemoryPressure, QueueMeta, Unstored};
+use super::queue_meta::{
+    CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta, Unstored,
+};
 
 /// The maximum number of entries in `trimmed`: as many as can be in flight. Beyond it, the oldest
 /// are counted as dropped.
@@ -34,14 +36,14 @@ pub(super) struct Queue {
     hot_first: u64,
     hot_bytes: usize,
     chunks: Chunks,
-    /// All entries below are in the projection.
+    /// All entries below this sequence number are in the projection.
     stored_below: u64,
     /// The first unacknowledged entry, according to the projection.
     stored_floor: u64,
-    /// Entries that the limit has removed while they were possibly in flight. They are counted as
+    /// Entries removed by the queue limit while they may have been in flight. They are counted as
     /// dropped only if the client never acknowledges them.
     trimmed: BTreeSet<u64>,
-    /// After a crash, everything below may have been sent.
+    /// After a crash, everything below this sequence number may have been sent.
     sent_floor: u64,
     expiries: ExpiryOrder,
     /// The queue is full and may contain expired entries. The next checkpoint removes them.
@@ -55,7 +57,7 @@ pub(super) struct Queue {
     /// Set for the queue of an integration: its size limit. Entries stay in the queue after they
     /// were sent, and `meta.sent_below` is the integration's position.
     history_bytes: Option<u64>,
-    /// Entries of an integration that its limits have removed before they were sent.
+    /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
 }
 
@@ -63,8 +65,9 @@ pub(super) struct Queue {
 const KEPT_CAPACITY: usize = 4096;
 /// When memory is short, each queue may keep this many bytes of messages in memory.
 const HOT_BYTES_UNDER_PRESSURE: usize = 16 << 10;
-/// If more messages wait for an integration, new ones leave memory at once. They would not be read
-/// in time, and evicting many of them together would delay the dispatcher.
+/// If an integration is more than this many messages behind, new ones are evicted from memory at
+/// once. They would not be read in time, and evicting many of them together would delay the
+/// dispatcher.
 const HOT_INTEGRATION_LAG: u64 = 20_000;
 
 fn hot_cost(entry: &QueueEntry) -> usize {
@@ -137,9 +140,9 @@ impl Queue {
     }
 
     /// The memory that is freed when the queue is removed.
-    pub(super) fn released(&self) -> Effect {
+    pub(super) fn released(&self) -> CounterDelta {
         let packed = -(self.chunks.unstored_bytes() as isize);
-        Effect { hot: -(self.hot_bytes as isize), packed, ..Effect::default() }
+        CounterDelta { hot: -(self.hot_bytes as isize), packed, ..CounterDelta::default() }
     }
 
     /// The first unacknowledged entry, or the next one if there is none.
@@ -157,11 +160,11 @@ impl Queue {
         pressure: MemoryPressure,
         log_range: &LogRange,
         now_ms: u64,
-    ) -> (Appended, Effect) {
+    ) -> (Appended, CounterDelta) {
         let skipped = self.count_known(&entries);
         let first_seq = self.meta.next_seq;
         let appended = Appended::Added { first_seq, skipped };
-        let mut effect = Effect::default();
+        let mut effect = CounterDelta::default();
         let Some(last) = entries[skipped..].last() else { return (appended, effect) };
         self.set_last_source(last.source);
         let count = (entries.len() - skipped) as u64;
@@ -208,8 +211,8 @@ impl Queue {
         (appended, effect)
     }
 
-    /// Adds the hot entries to chunks, so that their messages can leave memory.
-    fn pack(&mut self, log_range: &LogRange, effect: &mut Effect) {
+    /// Adds the hot entries to chunks, so that their messages can be evicted from memory.
+    fn pack(&mut self, log_range: &LogRange, effect: &mut CounterDelta) {
         let before = self.chunks.unstored_bytes();
         let from = self.chunks.end().max(self.hot_first);
         for seq in self.meta.unacked.above(from.saturating_sub(1)) {
@@ -227,7 +230,7 @@ impl Queue {
         effect.packed += self.chunks.unstored_bytes() as isize - before as isize;
     }
 
-    fn drop_chunks(&mut self, effect: &mut Effect) {
+    fn drop_chunks(&mut self, effect: &mut CounterDelta) {
         let before = self.chunks.unstored_bytes();
         self.chunks.drop_below(self.floor());
         effect.packed += self.chunks.unstored_bytes() as isize - before as isize;
@@ -261,7 +264,7 @@ impl Queue {
     /// DEV-5: removes the oldest entry below `end` that may be removed. Returns `false` if there is
     /// none. Entries that were sent stay, because the client knows their packet ids and continues
     /// the exchange when it reconnects. So do entries whose PUBREC has arrived.
-    fn trim(&mut self, end: u64, effect: &mut Effect) -> bool {
+    fn trim(&mut self, end: u64, effect: &mut CounterDelta) -> bool {
         let received = &self.meta.received;
         let unsent = self.meta.unacked.above(self.meta.sent_below.saturating_sub(1));
         let oldest = unsent.take_while(|seq| *seq < end).find(|seq| !received.contains(seq));
@@ -284,7 +287,7 @@ impl Queue {
         true
     }
 
-    fn forget(&mut self, seq: u64, effect: &mut Effect) -> bool {
+    fn forget(&mut self, seq: u64, effect: &mut CounterDelta) -> bool {
         if !self.meta.unacked.remove(seq) {
             return false;
         }
@@ -292,7 +295,7 @@ impl Queue {
         true
     }
 
-    fn drop_hot_below(&mut self, seq: u64, effect: &mut Effect) {
+    fn drop_hot_below(&mut self, seq: u64, effect: &mut CounterDelta) {
         while self.hot_first < seq {
             let Some(entry) = self.hot.pop_front() else { break };
             let cost = hot_cost(&entry);
@@ -325,8 +328,8 @@ impl Queue {
         QueueHistory { first_seq, position, next_seq, unsent_bytes, lost: self.lost }
     }
 
-    pub(super) fn limit_history(&mut self, max_bytes: u64) -> Effect {
-        let mut effect = Effect::default();
+    pub(super) fn limit_history(&mut self, max_bytes: u64) -> CounterDelta {
+        let mut effect = CounterDelta::default();
         self.history_bytes = Some(max_bytes);
         while let Some(end) = self.meta.extents.pop_above(max_bytes) {
             self.remove_history(end, &mut effect);
@@ -336,7 +339,7 @@ impl Queue {
     }
 
     /// Removes all entries below `end`. Those that were not sent are counted as dropped.
-    pub(super) fn remove_history(&mut self, end: u64, effect: &mut Effect) {
+    pub(super) fn remove_history(&mut self, end: u64, effect: &mut CounterDelta) {
         self.meta.unacked.remove_below(end.min(self.meta.sent_below));
         let unsent = self.meta.unacked.remove_below(end);
         effect.dropped += unsent;
@@ -345,9 +348,9 @@ impl Queue {
         self.drop_chunks(effect);
     }
 
-    /// Everything below `next_seq` was sent, and leaves memory.
-    pub(super) fn set_position(&mut self, next_seq: u64, log_range: &LogRange) -> Effect {
-        let mut effect = Effect::default();
+    /// Marks everything below `next_seq` as sent and evicts it from memory.
+    pub(super) fn set_position(&mut self, next_seq: u64, log_range: &LogRange) -> CounterDelta {
+        let mut effect = CounterDelta::default();
         self.acked += next_seq.saturating_sub(self.meta.sent_below);
         self.meta.sent_below = next_seq;
         self.meta.sent_below_exact = true;
@@ -358,8 +361,8 @@ impl Queue {
 
     // === reading and acknowledging ===
 
-    pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) -> Effect {
-        let mut effect = Effect::default();
+    pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) -> CounterDelta {
+        let mut effect = CounterDelta::default();
         for &seq in seqs {
             if self.forget(seq, &mut effect) {
                 self.acked += 1;
@@ -375,8 +378,8 @@ impl Queue {
     }
 
     /// Removes entries that cannot be read.
-    pub(super) fn mark_unreadable(&mut self, seqs: &[u64]) -> Effect {
-        let mut effect = Effect::default();
+    pub(super) fn mark_unreadable(&mut self, seqs: &[u64]) -> CounterDelta {
+        let mut effect = CounterDelta::default();
         for &seq in seqs {
             effect.damaged += u64::from(self.forget(seq, &mut effect));
             self.meta.received.remove(&seq);
@@ -386,8 +389,8 @@ impl Queue {
     }
 
     /// Removes entries without an acknowledgement. The sender's position does not change.
-    pub(super) fn remove_entries(&mut self, seqs: &[u64]) -> Effect {
-        let mut effect = Effect::default();
+    pub(super) fn remove_entries(&mut self, seqs: &[u64]) -> CounterDelta {
+        let mut effect = CounterDelta::default();
         for &seq in seqs {
             self.forget(seq, &mut effect);
         }
@@ -396,7 +399,7 @@ impl Queue {
     }
 
     /// Removes packet id ranges, extents and PUBREC marks that are no longer needed.
-    fn prune_metadata(&mut self, effect: &mut Effect) {
+    fn prune_metadata(&mut self, effect: &mut CounterDelta) {
         self.drop_chunks(effect);
         let floor = self.floor();
         self.meta.extents.forget_below(floor);
@@ -436,7 +439,7 @@ impl Queue {
     }
 
     /// Called when a client connects. Entries that were trimmed in flight will not be acknowledged
-    /// any more. Their number is the second result.
+    /// any more. The second return value is their count.
     pub(super) fn attach(&mut self) -> (QueueState, u64) {
         let lost = std::mem::take(&mut self.trimmed).len() as u64;
         let sent_below = self.sent_below();
@@ -453,7 +456,7 @@ impl Queue {
         (state, lost)
     }
 
-    /// Trimmed entries of a replay were already counted before the restart.
+    /// Entries trimmed during a replay were already counted before the restart.
     pub(super) fn forget_trimmed(&mut self) {
         self.trimmed.clear();
     }
@@ -467,8 +470,8 @@ impl Queue {
         self.depth() + self.trimmed.len() as u64
     }
 
-    /// The connection has sent nothing above `sent_to`, so entries there that were trimmed are
-    /// lost. Returns their number.
+    /// The connection has sent nothing above `sent_to`, so trimmed entries above it are lost.
+    /// Returns their count.
     pub(super) fn drop_unsent_trimmed(&mut self, sent_to: u64) -> u64 {
         self.trimmed.split_off(&sent_to.saturating_add(1)).len() as u64
     }
@@ -522,8 +525,8 @@ impl Queue {
 
     /// Removes expired entries, and then the oldest ones above the limit. `cold` describes the
     /// entries that are not in memory.
-    pub(super) fn expire(&mut self, cold: &[Expiry], now_ms: u64, limit: u64) -> Effect {
-        let (mut effect, mut expired) = (Effect::default(), Vec::new());
+    pub(super) fn expire(&mut self, cold: &[Expiry], now_ms: u64, limit: u64) -> CounterDelta {
+        let (mut effect, mut expired) = (CounterDelta::default(), Vec::new());
         let hot = (self.hot_first..).zip(&self.hot).map(|(seq, entry)| Expiry {
             seq,
             at_ms: entry.expires_at_ms,
@@ -564,8 +567,8 @@ impl Queue {
     // === checkpoints ===
 
     /// What the next batch must write and delete.
-    pub(super) fn unstored(&mut self, log_range: &LogRange) -> (Unstored, Effect) {
-        let mut effect = Effect::default();
+    pub(super) fn unstored(&mut self, log_range: &LogRange) -> (Unstored, CounterDelta) {
+        let mut effect = CounterDelta::default();
         self.pack(log_range, &mut effect);
         let (before, mut chunks) = (self.chunks.unstored_bytes(), Vec::new());
         let mut put = |first, record| chunks.push((first, record));
@@ -573,7 +576,7 @@ impl Queue {
         effect.packed += self.chunks.unstored_bytes() as isize - before as isize;
         self.stored_floor = self.floor();
         self.acked = 0;
-        (Unstored { chunks, listed: self.chunks.take_changed(), deleted }, effect)
+        (Unstored { chunks, list_changed: self.chunks.take_changed(), deleted }, effect)
     }
 
     /// Finishes a batch. `stored` is `None` if it failed; then the next batch must repeat the
@@ -583,8 +586,8 @@ impl Queue {
         stored: Option<u64>,
         deleted: Vec<Chunk>,
         evict: Evict,
-    ) -> Effect {
-        let mut effect = Effect::default();
+    ) -> CounterDelta {
+        let mut effect = CounterDelta::default();
         let before = self.chunks.unstored_bytes();
         self.chunks.finish_batch(stored.is_some(), deleted);
         effect.packed += self.chunks.unstored_bytes() as isize - before as isize;
@@ -608,11 +611,11 @@ fn same_partition(one: &SourceId, other: &SourceId) -> bool {
 }
 
 /// A pointer to the message, or the message itself if the log no longer contains it or never did.
-fn stored(entry: &QueueEntry, log_range: &LogRange) -> Stored {
+fn stored(entry: &QueueEntry, log_range: &LogRange) -> MessageLocation {
     let SourceId { incarnation, position, index } = entry.source;
     let is_in_log = incarnation == log_range.log && position.partition == 0;
     match is_in_log && log_range.offsets.contains(&position.offset) {
-        true => Stored::Pointer { offset: position.offset, index },
-        false => Stored::Inline(entry.message.detached().batch().body().clone()),
+        true => MessageLocation::Pointer { offset: position.offset, index },
+        false => MessageLocation::Inline(entry.message.detached().batch().body().clone()),
     }
 }

@@ -14,7 +14,7 @@ use super::settings::EmbeddedSettings;
 /// The size limit is divided into this many extents. When a queue is too large, its oldest extent
 /// is removed.
 const EXTENTS: u64 = 64;
-/// The smallest size limit to prepare for while the real one is unknown.
+/// The smallest size limit to assume while the real one is unknown.
 const SMALLEST_ASSUMED_LIMIT: u64 = 1 << 20;
 
 /// When a queue exceeds its limit, the oldest messages are removed.
@@ -70,8 +70,9 @@ impl SizeExtents {
         }
     }
 
-    /// The same while the limit is unknown. The current size takes its place, so each extent is a
-    /// small part of the queue, and their number grows only with the logarithm of its size.
+    /// Like [`Self::add`], for use while the limit is unknown. The current size takes its place, so
+    /// each extent is a small part of the queue, and their number grows only with the logarithm of
+    /// its size.
     pub(super) fn add_without_limit(&mut self, first_seq: u64, sizes: impl Iterator<Item = u64>) {
         for (seq, size) in (first_seq..).zip(sizes) {
             self.add(seq, std::iter::once(size), self.bytes.max(SMALLEST_ASSUMED_LIMIT));

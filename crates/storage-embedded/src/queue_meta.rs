@@ -36,12 +36,12 @@ pub(super) struct QueueMeta {
 
 /// How an operation changes counters and metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Effect {
-    /// Change of the memory used by messages.
+pub(super) struct CounterDelta {
+    /// Change in the memory used by messages.
     pub(super) hot: isize,
-    /// Change of the size of chunks that are not stored yet.
+    /// Change in the size of chunks that are not stored yet.
     pub(super) packed: isize,
-    /// Entries that the limit has removed.
+    /// Entries removed by the queue limit.
     pub(super) dropped: u64,
     /// Expired entries that were removed from a full queue.
     pub(super) expired: u64,
@@ -64,7 +64,7 @@ pub(super) struct LogRange {
     pub(super) offsets: Range<u64>,
 }
 
-/// Whether messages must leave memory early.
+/// Whether messages must be evicted from memory early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemoryPressure {
     Low,
@@ -74,7 +74,7 @@ pub(super) enum MemoryPressure {
     Critical,
 }
 
-/// Which messages leave memory after a checkpoint has stored them.
+/// Which messages to evict from memory after a checkpoint has stored them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Evict {
     Nothing,
@@ -88,6 +88,6 @@ pub(super) enum Evict {
 pub(super) struct Unstored {
     pub(super) chunks: Vec<(u64, Vec<u8>)>,
     /// The list of chunks has changed, too.
-    pub(super) listed: bool,
+    pub(super) list_changed: bool,
     pub(super) deleted: Vec<Chunk>,
 }

@@ -16,19 +16,19 @@ use super::chunks::{Chunk, PageSources};
 use super::format::{read_id_range_frame, read_queue_frame, read_received_frame};
 use super::queue::Queue;
 use super::queue_limits::QueueLimit;
-use super::queue_meta::{Effect, Expiry, LogRange, MemoryPressure, QueueMeta};
+use super::queue_meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
 use super::settings::EmbeddedSettings;
 use super::wal::FrameKind;
 
 const SHARDS: usize = 64;
-/// A checkpoint starts early when more than a 32nd of a queue's limit was acknowledged since the
+/// A checkpoint starts early when more than 1/32 of a queue's limit has been acknowledged since the
 /// last one.
 ///
 /// After a crash, these messages are in the queue again, and the subscriber must read them before
 /// it receives new ones. If the node crashed again and again, the limit would drop messages that
 /// the subscriber has never received.
 const ACKED_DIVISOR: u64 = 32;
-/// For queues that are limited by size, it starts early after this many messages.
+/// For queues that are limited by size, a checkpoint starts early after this many acknowledgements.
 const ACKED_MAX: u64 = 300;
 /// A search for expired entries reads this many at a time.
 const SEARCH_PAGE: usize = 16_384;
@@ -49,7 +49,7 @@ pub(super) struct Queues {
     removed: Mutex<Vec<(QueueKey, u64)>>,
     /// Full queues, with their numbers. The next checkpoint removes their expired entries.
     to_search: Mutex<Vec<(QueueKey, u64)>>,
-    /// The queues of integrations. No shard may be locked after this.
+    /// The queues of integrations. Never lock a shard while holding this lock.
     integrations: Mutex<HashSet<QueueKey, RandomState>>,
     /// Messages below this log offset were already added before the restart. If they were dropped,
     /// they were counted then.
@@ -136,17 +136,17 @@ impl Queues {
         }
     }
 
-    /// Whether messages must leave memory early.
+    /// Whether messages must be evicted from memory early.
     pub(super) fn is_memory_short(&self) -> bool {
         self.memory_pressure() != MemoryPressure::Low
     }
 
     /// Whether so many chunks are waiting that the next checkpoint must start early.
-    pub(super) fn has_much_unstored(&self) -> bool {
+    pub(super) fn has_too_many_unstored_chunks(&self) -> bool {
         u64::try_from(self.packed.load(Ordering::Relaxed)).unwrap_or(0) > self.settings.hot_bytes
     }
 
-    pub(super) fn count(&self, key: &QueueKey, effect: Effect) {
+    pub(super) fn count(&self, key: &QueueKey, effect: CounterDelta) {
         if effect.hot != 0 {
             self.hot.fetch_add(effect.hot as i64, Ordering::Relaxed);
         }
@@ -172,7 +172,7 @@ impl Queues {
         self.shard(&key).queues.insert(key, queue);
     }
 
-    /// Called after the log was replayed, unless the last shutdown was clean.
+    /// Called after the log has been replayed, unless the last shutdown was clean.
     pub(super) fn recovered(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
@@ -225,8 +225,8 @@ impl Queues {
     fn opened(&self, offset: u64, key: QueueKey, incarnation: u64) {
         let mut shard = self.shard(&key);
         if let Some(known) = shard.queues.get(&key) {
-            // A queue with a number not below the offset was opened by this frame or a later one.
-            // Two requests for the same incarnation open the queue only once.
+            // A queue whose number is at or above the offset was opened by this frame or a later
+            // one. Two requests for the same incarnation open the queue only once.
             if known.meta.number >= offset || known.meta.incarnation == incarnation {
                 return;
             }
@@ -279,7 +279,7 @@ impl Queues {
         let queue = shard.find(key, incarnation).filter(|queue| !queue.closing)?;
         let (state, lost) = queue.attach();
         drop(shard);
-        self.count(key, Effect { dropped: lost, ..Effect::default() });
+        self.count(key, CounterDelta { dropped: lost, ..CounterDelta::default() });
         Some(state)
     }
 
@@ -328,7 +328,8 @@ impl Queues {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).ok_or(StorageError::Fenced)?;
         let next_seq = queue.meta.next_seq;
-        let effect = Effect { dropped: queue.drop_unsent_trimmed(sent_to), ..Effect::default() };
+        let effect =
+            CounterDelta { dropped: queue.drop_unsent_trimmed(sent_to), ..CounterDelta::default() };
         let plan = match queue.cold_page(after, max_messages) {
             None => PagePlan::Hot(queue.hot_page(after, max_messages, max_bytes), next_seq),
             Some((seqs, sources)) => {
@@ -365,7 +366,7 @@ impl Queues {
             QueueLimit::Messages(limit) => limit / ACKED_DIVISOR,
             QueueLimit::Bytes(_) => ACKED_MAX,
         };
-        let (mut effect, mut is_due) = (Effect::default(), false);
+        let (mut effect, mut is_due) = (CounterDelta::default(), false);
         self.with(key, incarnation, |queue| {
             let before = queue.acked;
             effect = queue.ack(seqs, sent_below);
@@ -403,13 +404,13 @@ impl Queues {
     }
 
     pub(super) fn limit_history(&self, key: &QueueKey, incarnation: u64, max_bytes: u64) {
-        let mut effect = Effect::default();
+        let mut effect = CounterDelta::default();
         self.with(key, incarnation, |queue| effect = queue.limit_history(max_bytes));
         self.count(key, effect);
     }
 
     pub(super) fn remove_history(&self, key: &QueueKey, incarnation: u64, end: u64) {
-        let mut effect = Effect::default();
+        let mut effect = CounterDelta::default();
         self.with(key, incarnation, |queue| queue.remove_history(end, &mut effect));
         self.count(key, effect);
     }
@@ -422,7 +423,7 @@ impl Queues {
         next_seq: u64,
         log_range: &LogRange,
     ) -> bool {
-        let (mut effect, mut is_due) = (Effect::default(), false);
+        let (mut effect, mut is_due) = (CounterDelta::default(), false);
         self.with(key, incarnation, |queue| {
             let before = queue.acked;
             effect = queue.set_position(next_seq, log_range);
@@ -438,7 +439,7 @@ impl Queues {
     }
 
     pub(super) fn remove_entries(&self, key: &QueueKey, incarnation: u64, seqs: &[u64]) {
-        let mut effect = Effect::default();
+        let mut effect = CounterDelta::default();
         self.with(key, incarnation, |queue| effect = queue.remove_entries(seqs));
         self.count(key, effect);
     }
@@ -510,7 +511,7 @@ impl Queues {
         &self,
         key: &QueueKey,
         queue_number: u64,
-        change: impl FnOnce(&mut Queue) -> (Effect, bool),
+        change: impl FnOnce(&mut Queue) -> (CounterDelta, bool),
     ) {
         let mut shard = self.shard(key);
         let Some(queue) = shard.queues.get_mut(key).filter(|q| q.meta.number == queue_number)

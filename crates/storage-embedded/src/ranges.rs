@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-/// Half-open ranges in ascending order. They do not touch each other.
+/// Half-open ranges in ascending order. No two ranges overlap or are adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ranges {
     ranges: VecDeque<(u64, u64)>,

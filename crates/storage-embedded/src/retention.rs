@@ -2,8 +2,8 @@
 //!
 //! A segment is removed when a synced checkpoint covers it and no queue points into it. If the log
 //! exceeds its size limit, the messages that queues still need from the oldest segment are first
-//! copied into the projection (see `kept`). Messages that were not dispatched yet are never removed
-//! (IN-8).
+//! copied into the projection (see `kept`). Messages that have not been dispatched yet are never
+//! removed (IN-8).
 //!
 //! Each checkpoint does only a small part of this work, so that it does not slow down writes to the
 //! log.
@@ -16,7 +16,7 @@ use sluice_storage::{MessageRef, StorageError};
 
 use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
-use super::chunks::{Stored, visit_chunk};
+use super::chunks::{MessageLocation, visit_chunk};
 use super::cold_read::MessageReader;
 use super::kept::{kept_key, kept_offset, kept_record, read_kept};
 use super::projection::{Space, WriteBatch};
@@ -35,7 +35,7 @@ const SWEEP_BYTES: u64 = 64 << 20;
 /// How many bytes of kept messages one checkpoint sweeps.
 const SWEEP_STEP: usize = 4 << 20;
 
-/// The progress of this work between checkpoints.
+/// The progress of segment removal, carried from one checkpoint to the next.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// A synced checkpoint covers the log below this offset.
@@ -56,12 +56,12 @@ struct SegmentCopy {
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// Bytes added since the last check, and bytes that were needed then.
+    /// Bytes added since the last sweep, and bytes that were needed then.
     added: u64,
     needed: u64,
-    /// The offset at which the current check continues.
+    /// The offset at which the current sweep continues.
     at: Option<u64>,
-    /// Everything below was deleted.
+    /// Everything below this offset has been deleted.
     floor: u64,
 }
 
@@ -180,7 +180,7 @@ impl Checkpointer {
             let (from, to) = (entry_key(number, first), entry_key(number, last + 1));
             self.projection.scan(Space::Entries, &from, &to, &mut |key, record| {
                 visit_chunk(entry_seq(key)?, record, &mut |seq, entry| {
-                    if let Stored::Pointer { offset, index } = entry.stored
+                    if let MessageLocation::Pointer { offset, index } = entry.stored
                         && range.contains(&offset)
                         && seq >= floor
                     {
@@ -207,7 +207,7 @@ impl Checkpointer {
             while let Some((_, index)) = left.pop_if(|pointer| pointer.0 == offset) {
                 match messages.at(offset, index) {
                     Ok(message) => frame.extend(message.map(|message| (index, message))),
-                    // The queues count it when they read the entry.
+                    // The queues count the loss when they read the entry.
                     Err(StorageError::Damaged(what)) => self.damage.report(&what),
                     Err(error) => return Err(error),
                 }

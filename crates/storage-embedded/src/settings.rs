@@ -32,15 +32,16 @@ pub struct EmbeddedSettings {
     /// The same for APPLICATION groups (SHR-4).
     pub shared_bytes: Option<u64>,
     pub shared_ttl: Option<Duration>,
-    /// Size limit for queued messages in memory. Above it, checkpoints start early. Above twice the
-    /// limit, new messages are not kept in memory.
+    /// Size limit for queued messages in memory. Above it, messages are evicted early. Above twice
+    /// the limit, new messages are not kept in memory. A checkpoint starts early when the unstored
+    /// chunks exceed this size.
     pub hot_bytes: u64,
     /// Size limit for table rows that no checkpoint has stored yet. Above it, further rows are
     /// rejected (`NotStored`) until a checkpoint succeeds.
     pub row_bytes: u64,
     /// Size limit of the log. Above it, messages that queues still need are copied, and the oldest
-    /// segments are removed. Messages that were not dispatched yet always stay (IN-8). The size of
-    /// the largest queue of an integration is added to it.
+    /// segments are removed. Messages that have not been dispatched yet always stay (IN-8). The
+    /// size of the largest queue of an integration is added to it.
     pub retain_bytes: u64,
     /// fjall's block cache. A small one is enough: only consecutive pages of a queue read the same
     /// block twice.

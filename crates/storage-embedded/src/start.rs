@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::applier::{FrameApplier, replay};
 use super::backup::finish_restore;
-use super::checkpoint::{CheckpointKind, Checkpointer, Pauses, Progress};
+use super::checkpoint::{CheckpointDelays, CheckpointKind, Checkpointer, Progress};
 use super::chunks::Chunk;
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
 use super::feed::Feed;
@@ -30,7 +30,7 @@ use super::tables::{EmbeddedTables, Tables};
 use super::wal::{Disk, FolderLock, FrameKind, RealDisk, Wal};
 use super::{Driver, Embedded, EmbeddedSettings, format_file};
 
-/// The pause after a checkpoint is this many times as long as the checkpoint took. With many busy
+/// The pause after a checkpoint is the checkpoint's duration times this factor. With many busy
 /// queues, checkpoints need a lot of CPU time.
 const PAUSE_FACTOR: u32 = 9;
 /// The maximum pause. After a crash, everything since the last checkpoint is routed again before
@@ -173,7 +173,7 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
         let pause = (took * PAUSE_FACTOR).min(LONGEST_PAUSE);
         let regular = every.max(pause);
         let soon = ACK_PAUSE.max(pause).min(regular);
-        checkpointer.trigger.wait(Pauses { now: took.min(pause), soon, regular }).await;
+        checkpointer.trigger.wait(CheckpointDelays { now: took.min(pause), soon, regular }).await;
         if checkpointer.trigger.stopped() {
             return;
         }
@@ -221,7 +221,7 @@ fn recover(
             return Ok(());
         }
         // The projection contains everything from the frames that it covers, except possibly rows
-        // for routing.
+        // of the routing tables.
         let below = offset < applied;
         replay(&tables, &queues, offset, kind, &metadata, &body, below)
     })?;

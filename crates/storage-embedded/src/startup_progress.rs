@@ -1,4 +1,4 @@
-//! Logs the current step of a slow start.
+//! Logs the current step when startup is slow.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// `None` after the start has finished.
+    /// `None` once startup has finished.
     step: Mutex<Option<&'static str>>,
     finished: Condvar,
     /// Bytes read from the log.

@@ -69,7 +69,7 @@ impl Tables {
 
     /// Saves a durable row for the next checkpoint.
     pub(super) fn record_row(&self, offset: u64, row: &Row) {
-        // A row is a slice of its frame. The copy lets the frame leave memory.
+        // A row is a slice of its frame. Copying it allows the frame to be freed.
         let key = Bytes::copy_from_slice(&row.key);
         let value = row.value.as_ref().map(|value| Bytes::copy_from_slice(value));
         self.dirty_bytes.fetch_add(row_bytes(&key, value.as_ref()), Ordering::Relaxed);
@@ -90,8 +90,8 @@ impl Tables {
         }
     }
 
-    /// Called when the consumer has committed `offset`. Earlier rows for routing belong to the next
-    /// checkpoint.
+    /// Called when the consumer has committed `offset`. Earlier rows of the routing tables belong
+    /// to the next checkpoint.
     pub(super) fn committed(&self, offset: u64) {
         let mut after_commit = self.after_commit.lock();
         while after_commit.front().is_some_and(|(at, _)| *at < offset) {
@@ -197,7 +197,7 @@ pub(super) struct EmbeddedTables {
 }
 
 impl TableStore for EmbeddedTables {
-    /// Relaxed rows are written to the log, too. So their positions are unique and in order with
+    /// Relaxed rows are written to the log too, so their positions are unique and ordered with
     /// durable rows of the same key. Recovery ignores them.
     fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64) {
         let relaxed = durability == Durability::Relaxed;

@@ -1,10 +1,10 @@
 //! Truncates the incomplete end of fjall's journal after a power failure, before fjall reads it.
 //!
 //! fjall syncs its journal only when a checkpoint asks for it. A power failure can keep any part of
-//! the later writes, for example the last sector of a batch but not the first. fjall removes an end
-//! that simply stops. In all other cases it refuses to open the database (`ChecksumMismatch`,
-//! `InsufficientLength`), or it allocates as much memory as a damaged length field says. This is
-//! still so in fjall 3.1.13, and fjall has no option to ignore such an end.
+//! the later writes, for example the last sector of a batch but not the first. fjall handles a tail
+//! that is merely cut short. In all other cases it refuses to open the database
+//! (`ChecksumMismatch`, `InsufficientLength`), or it allocates as much memory as a damaged length
+//! field says. As of fjall 3.1.13, there is no option to ignore such a tail.
 //!
 //! This loses nothing: the write-ahead log keeps everything since the last sync of the
 //! projection and is replayed. If damage reaches further back, the checkpoint is older than the
@@ -58,7 +58,7 @@ fn newest(folder: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest.map(|(_, path)| path))
 }
 
-/// The end of the last batch before one that is missing or incomplete.
+/// The length of the journal up to the first missing or incomplete batch.
 fn whole_bytes(file: &File) -> io::Result<u64> {
     let mut journal = BufReader::with_capacity(1 << 20, file);
     let mut whole = 0;

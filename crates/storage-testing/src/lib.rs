@@ -1,6 +1,6 @@
-//! Test support for storage: the cases that every engine must pass ([`contract`]), and engines in
-//! memory that can inject faults, for a single node ([`memory`]) and for several ([`cluster`]). The
-//! program does not contain this crate.
+//! Test support for storage: the cases that every engine must pass ([`contract`]), and in-memory
+//! engines that can inject faults, for a single node ([`memory`]) and for several ([`cluster`]).
+//! This crate is not part of the broker binary.
 
 pub mod cluster;
 pub mod contract;

@@ -8,15 +8,15 @@ use std::path::Path;
 /// The records of a release are written into a new file if this variable is set.
 const WRITE: &str = "SLUICE_TESTS_WRITE_DATA";
 
-/// Compares the records in `folder` with `samples`, which the current code has encoded. The path
-/// begins at the crate of the test. There is a file for each release, with the name and the bytes of
+/// Compares the records in `folder` with `samples`, which the current code has encoded. The path is
+/// relative to the test's crate. There is a file for each release, with the name and the bytes of
 /// one record in each line.
 ///
 /// `read` decodes a record, and describes all of its fields. The name says which kind it is.
 ///
 /// # Panics
 ///
-/// Panics if a record cannot be read, or if it has another meaning now.
+/// Panics if a record cannot be read, or if its meaning has changed.
 pub fn check(folder: &Path, samples: &[(&str, Vec<u8>)], read: impl Fn(&str, &[u8]) -> String) {
     if std::env::var_os(WRITE).is_some() {
         let line = |(name, bytes): &(&str, Vec<u8>)| format!("{name} {}\n", to_hex(bytes));

@@ -1,4 +1,4 @@
-//! A token bucket in this process, for a single node (QUO-1).
+//! An in-process token bucket for a single node (QUO-1).
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ pub struct LocalBucket {
 struct State {
     window: Window,
     tokens: u64,
-    /// Tokens are refilled up to this time. The remainder of a token's time counts for the next
-    /// refill.
+    /// Tokens are refilled up to this time. Time that does not add up to a whole token carries over
+    /// to the next refill.
     filled: Instant,
 }
 
@@ -107,7 +107,7 @@ mod tests {
     async fn returned_tokens_never_exceed_the_capacity() {
         let bucket = LocalBucket::new(&[window(10, 1)]);
         assert_eq!(bucket.draw(4).await.expect("draws"), 4);
-        bucket.give_back(100).await.expect("takes them");
+        bucket.give_back(100).await.expect("returns the tokens");
         assert_eq!(bucket.take(100), 10);
         assert_eq!(LocalBucket::new(&[]).take(100), 100, "no window, no limit");
     }

@@ -1,11 +1,12 @@
-//! The version of all stored data together: the data folder of a single node, and the records in
+//! The overall version of the stored data: the data folder of a single node, and the records in
 //! Kafka and Redis.
 //!
 //! Each kind of record has a version of its own. This number lets an older release refuse newer data
 //! before it writes anything, instead of failing at the first record that it cannot read.
 //!
-//! To change a format, let one release read the new format, and the next one write it. So two
-//! neighbouring releases can use the same data, and an upgrade can be undone (docs/upgrades.md).
+//! To change a format, let one release read the new format, and the next one write it. That way,
+//! two consecutive releases can use the same data, and an upgrade can be rolled back
+//! (docs/upgrades.md).
 
 use crate::StorageError;
 
@@ -16,7 +17,7 @@ const WRITTEN_FORMAT: u32 = 1;
 
 const _: () = assert!(WRITTEN_FORMAT <= READABLE_FORMAT);
 
-/// Which release has written data, and in which format.
+/// The format of the stored data, and the release that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataFormat {
     pub number: u32,

@@ -1,33 +1,33 @@
-//! Data that all nodes share for operators: lists of events, and what each node reports about
-//! itself. Nothing depends on it, so it may be lost.
+//! Monitoring data shared by all nodes: event logs and node status reports. Nothing depends on it,
+//! so it may be lost.
 
 use super::traits::{BoxFuture, StorageError};
 
 /// An event as JSON, with its position in the log. Positions increase.
 pub type StoredEvent = (u64, String);
 
-/// A list of events, for example what happened to clients. A crash may lose the newest events. The
-/// oldest ones are removed when the list has reached its size.
+/// A log of events, such as client activity. A crash may lose the newest events. The oldest ones
+/// are removed when the log reaches its size limit.
 pub trait EventLog: Send + Sync {
     /// Appends events, each of which is one line of JSON.
     fn append(&self, events: Vec<String>) -> BoxFuture<'_, Result<(), StorageError>>;
 
-    /// Returns a page of the events after a position, the oldest first. 0 is the beginning. The
-    /// page is empty at the end of the log.
+    /// Returns a page of the events after a position, oldest first. 0 is the beginning. The page is
+    /// empty at the end of the log.
     fn read(&self, after: u64) -> BoxFuture<'_, Result<Vec<StoredEvent>, StorageError>>;
 }
 
-/// What the nodes of a cluster report about themselves, for example their load, and which of them
+/// The status reports of the cluster's nodes, such as their load, and the list of nodes that
 /// administrators have taken out of service.
 pub trait NodeReports: Send + Sync {
     /// Replaces the report of this node, and returns those of all nodes.
     fn exchange(&self, own: String) -> BoxFuture<'_, Result<Vec<String>, StorageError>>;
 
-    /// Deletes the report of a node that does not exist any more.
+    /// Deletes the report of a node that no longer exists.
     fn remove<'a>(&'a self, node: &'a str) -> BoxFuture<'a, Result<(), StorageError>>;
 
     /// Takes a node out of service, or puts it back (`None`). `run` identifies its current run,
-    /// because a restart puts it back, too.
+    /// because a restart also returns it to service.
     fn set_drained<'a>(
         &'a self,
         node: &'a str,
@@ -37,7 +37,7 @@ pub trait NodeReports: Send + Sync {
     /// Returns the nodes that are out of service, and their runs.
     fn drained(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, StorageError>>;
 
-    /// Returns the memory of the servers that store the reports and the queues.
+    /// Returns the memory usage of the servers that store the reports and the queues.
     fn memory(&self) -> BoxFuture<'_, Result<StorageUse, StorageError>>;
 }
 

@@ -11,14 +11,14 @@ use super::queue_key::QueueKey;
 use super::record::MessageRef;
 use super::traits::{LogItem, QueueState, QueuedMessage, StorageError};
 
-/// If more returned messages wait for a backup, it fails.
+/// A backup fails if the returned messages that it has collected exceed this size.
 const RETURNED_BYTES: usize = 64 << 20;
 
 /// Receives a message of a queue, with its packet id if it may have been sent.
 pub type VisitQueued<'a> =
     dyn FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), StorageError> + 'a;
 
-/// Reads the storage of a cluster without an effect on queues and connections.
+/// Reads the storage of a cluster without affecting queues or connections.
 pub trait ClusterExport: Send + Sync {
     /// All records that any node has stored so far are below this log offset. Blocks.
     fn log_end(&self) -> Result<u64, StorageError>;
@@ -38,8 +38,8 @@ pub trait ClusterExport: Send + Sync {
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError>;
 
-    /// Collects messages from the log until the result is dropped. Returns `None` while an earlier
-    /// result exists.
+    /// Collects returned messages from the log until the collector is dropped. Returns `None` if
+    /// another collector is still active.
     fn collect_returned(&self) -> Option<Arc<ReturnedMessages>>;
 }
 
@@ -88,11 +88,12 @@ impl ReturnedMessages {
         }
     }
 
-    /// Removes the messages, each with the number of its group. Fails if some were not kept.
+    /// Takes the collected messages, each with its group number. Fails if they exceeded the size
+    /// limit.
     pub fn take(&self) -> Result<Vec<(u64, MessageRef)>, StorageError> {
         let collected = std::mem::take(&mut *self.0.lock());
         if collected.bytes > RETURNED_BYTES {
-            let text = "members of shared subscriptions return too many messages; try again later";
+            let text = "shared subscribers returned too many messages; try the backup again later";
             return Err(StorageError::Unavailable(text.into()));
         }
         Ok(collected.messages)

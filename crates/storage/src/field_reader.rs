@@ -29,7 +29,7 @@ impl<'a> FieldReader<'a> {
         StorageError::Damaged(format!("{}: {text}", self.record))
     }
 
-    /// The number of bytes that were not read yet.
+    /// The number of unread bytes.
     pub fn len(&self) -> usize {
         self.rest.len()
     }
@@ -46,7 +46,7 @@ impl<'a> FieldReader<'a> {
         Ok(taken)
     }
 
-    /// Takes all bytes that were not read yet.
+    /// Takes all remaining bytes.
     pub fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
@@ -73,7 +73,7 @@ impl<'a> FieldReader<'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// Reads what [`put_varint`] has written.
+    /// Reads a number written by [`put_varint`].
     pub fn varint(&mut self) -> Result<u64, StorageError> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
@@ -87,7 +87,7 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// Writes a number with seven bits per byte, the lowest first.
+/// Writes a number with seven bits per byte, least significant first.
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);

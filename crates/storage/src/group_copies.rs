@@ -1,4 +1,4 @@
-//! Where the copies that nodes create themselves come from.
+//! The origin of direct copies: messages that a node writes to the log for one specific queue.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ pub enum CopyOrigin {
     /// A retained message is sent because of a new subscription, or a message was imported from
     /// another broker.
     Retained,
-    /// The copy records a decision.
+    /// The copy records which member of a shared group was selected.
     Decided(GroupDecision),
     /// The message of a shared group was moved from another queue.
     Moved(MovedFrom),

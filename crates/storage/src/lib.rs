@@ -1,7 +1,7 @@
 //! The traits that every storage engine implements, and the records that they exchange.
 //!
-//! [`traits`] defines which durability and which order an engine must guarantee. This crate does
-//! not know sockets, subscriptions or any particular engine.
+//! [`traits`] defines the durability and ordering that an engine must guarantee. This crate knows
+//! nothing about sockets, subscriptions or any particular engine.
 
 mod bucket;
 pub mod cluster;

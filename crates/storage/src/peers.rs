@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::cluster::{FailureDetector, Members, MembershipRecord, hash_name};
 
-/// The maximum time between two own heartbeats in the log while Kafka is available.
+/// The maximum time between two of this node's heartbeats in the log while Kafka is available.
 const OWN_HEARTBEAT_MS: u64 = 3000;
 
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub struct Peers {
     node: Arc<str>,
     run: u64,
     members: watch::Sender<Arc<Members>>,
-    /// Why the other nodes continue without this run. `None` if they do not.
+    /// Why this run was fenced (excluded from the cluster). `None` if it was not.
     fenced: watch::Sender<Option<String>>,
     failures: Mutex<FailureDetector>,
     started: Instant,
@@ -26,7 +26,7 @@ pub struct Peers {
     /// that it is fenced.
     joined: AtomicBool,
     has_seen_other_heartbeat: AtomicBool,
-    /// What this node's next heartbeat reports.
+    /// The positions to report in the next heartbeat.
     commit: AtomicU64,
     tables: AtomicU64,
     decided_below: u64,
@@ -71,7 +71,7 @@ impl Peers {
         self.run
     }
 
-    /// The members of the cluster, as far as the log was read.
+    /// The members of the cluster as of the last record read from the log.
     pub fn members(&self) -> Arc<Members> {
         Arc::clone(&self.members.borrow())
     }
@@ -92,8 +92,7 @@ impl Peers {
         self.members.borrow().table_writer() == Some(&*self.node)
     }
 
-    /// Waits until the other nodes continue without this run, and returns the reason. Cancel safe:
-    /// yes.
+    /// Waits until this run is fenced, and returns the reason. Cancel safe: yes.
     pub async fn fenced(&self) -> String {
         let mut fenced = self.fenced.subscribe();
         loop {
@@ -159,14 +158,14 @@ impl Peers {
                 }
                 MembershipRecord::Left { .. } => "this node has left the cluster",
                 MembershipRecord::Failed { .. } | MembershipRecord::Heartbeat { .. } => {
-                    "the other nodes received no heartbeat for too long"
+                    "the other nodes timed out waiting for this node's heartbeats"
                 }
             });
         }
         self.members.send_replace(Arc::new(members));
     }
 
-    /// Nodes without a heartbeat for too long, with their runs.
+    /// Nodes whose heartbeats have timed out, with their runs.
     pub fn failed_nodes(&self) -> Vec<(String, u64)> {
         let members = self.members();
         let others = members.alive().filter(|(node, _)| *node != &*self.node);

@@ -44,8 +44,8 @@ impl QueueKey {
         }
     }
 
-    /// Whether the queue belongs to an integration. It then keeps its messages after they were sent
-    /// ([`QueueHistory`](super::QueueHistory)).
+    /// Whether the queue belongs to an integration. Such a queue keeps messages after they have
+    /// been sent ([`QueueHistory`](super::QueueHistory)).
     pub fn is_integration(&self) -> bool {
         matches!(self, QueueKey::Application(id) if is_integration(id.as_str()))
     }

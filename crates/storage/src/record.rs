@@ -1,6 +1,6 @@
 //! The format in which messages are stored.
 //!
-//! A batch contains the messages of one read from a publisher's socket under one header. So the
+//! A batch contains the messages of one read from a publisher's socket under one header, so the
 //! log, the dispatcher and the outboxes do their work once per batch. Layout, little endian:
 //!
 //! ```text
@@ -26,7 +26,7 @@ use super::traits::StorageError;
 pub const BATCH_VERSION: u8 = 1;
 
 const HEADER: usize = 28;
-/// For batches of this size and more, unused capacity is freed.
+/// Batches of at least this size release their unused capacity.
 const MIN_SHRINK_BYTES: usize = 4096;
 const QOS: u8 = 0b0000_0011;
 const RETAIN: u8 = 0b0000_0100;
@@ -53,7 +53,7 @@ impl Publisher {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Publish,
-    /// A Will. A second one of the same client and epoch is ignored.
+    /// A Will. A second Will with the same client and epoch is ignored.
     Will,
     /// PUBREL: ends the QoS 2 exchange of its packet id.
     Release,
@@ -115,7 +115,7 @@ impl Batch {
         &self.publisher
     }
 
-    /// Wall clock of the node that has received the batch, in milliseconds since the epoch.
+    /// When the batch arrived, by the receiving node's wall clock, in milliseconds since the epoch.
     pub fn received_at_ms(&self) -> u64 {
         self.received_at_ms
     }
@@ -448,7 +448,7 @@ mod tests {
         assert_eq!(alone.detached().view(), alone.view());
     }
 
-    /// OUT-1: the memory that is counted for payloads is the memory that they use.
+    /// OUT-1: the memory accounted to payloads matches what they really use.
     #[test]
     fn payloads_share_the_memory_of_their_batch() {
         for (bytes, takes) in [(1, 128), (129, 160), (8300, 10_240), (16_384, 20_480)] {

@@ -1,12 +1,13 @@
 //! Determines where a queue continues when a node replays its recent writes after a failover. The
 //! entries must get the same sequence numbers as before, because packet ids are derived from them.
 
-/// The sequence number of the first replayed entry. It is calculated from the newest write backwards.
+/// The sequence number of the first replayed entry. It is calculated by working back from the
+/// newest write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplayStart {
     pub seq: u64,
-    /// This node has only repeated entries that the queue already had. Another node may have stored
-    /// more, so `seq` can be too high, and must be used only if the whole queue is lost.
+    /// This node's writes contained only entries that the queue already had. Another node may have
+    /// stored more, so `seq` can be too high, and must be used only if the whole queue is lost.
     pub is_estimate: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The traits that storage engines implement, and their types.
 //!
-//! The documentation of each trait is its complete contract. `sluice-storage-testing` contains a
-//! test for every sentence.
+//! The documentation of each trait is its complete contract. `sluice-storage-testing` has a test
+//! for every guarantee.
 
 use std::fmt;
 use std::future::Future;
@@ -22,7 +22,7 @@ use crate::cluster::Members;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Why a storage operation has failed. The text is for logs and must not be sent to clients.
+/// The error returned by a storage operation. The text is for logs and must not be sent to clients.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     /// A temporary problem, for example a full disk or an unreachable Kafka broker.
@@ -53,7 +53,7 @@ pub struct Position {
 /// Identifies a message. A replay returns the same message with the same identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SourceId {
-    /// Identifies the log. A log that was deleted and created again has another incarnation.
+    /// Identifies the log. Deleting and recreating the log changes its incarnation.
     pub incarnation: u64,
     pub position: Position,
     /// The index of the message in the batch.
@@ -76,16 +76,16 @@ pub enum AppendOutcome {
     Stored(Position),
     /// Not stored, and it never will be. The client may receive an error (IN-2).
     NotStored,
-    /// It is unknown whether the record is stored. Only a retransmission by the client may decide
-    /// (docs/decisions/021).
+    /// It is unknown whether the record is stored. Only a retransmission by the client can resolve
+    /// this (docs/decisions/021).
     InDoubt,
 }
 
-/// Receives the outcomes of appends.
+/// Receives the outcomes of appends. An append *settles* when its sink receives the outcome.
 ///
-/// The engine calls it from its own thread. It must not block, and must not call the trait that
-/// calls it. One sink serves many appends, which are distinguished by their tickets, so an append
-/// does not allocate memory for its outcome.
+/// The engine calls it from its own thread. It must not block, and must not call back into the
+/// store that invoked it. One sink serves many appends, which are distinguished by their tickets,
+/// so an append does not allocate memory for its outcome.
 pub trait AppendSink: Send + Sync {
     fn settled(&self, ticket: u64, outcome: AppendOutcome);
 }
@@ -135,15 +135,15 @@ pub enum ClusterChange {
     Claimed { client: ClientId, by: Arc<str> },
 }
 
-/// What the previous run of a consumer has committed.
+/// The last commit of the consumer's previous run.
 #[derive(Clone, Debug, Default)]
 pub struct Committed {
     pub position: Position,
     /// The encoded state of the dispatcher at that position. Empty at the first start.
     pub state: Vec<u8>,
-    /// Decisions for shared groups that are in the log behind that position, with the position of
-    /// the copy, in order. The same messages will be routed again, and must go to the same members.
-    /// An entry can occur twice if its first append was in doubt.
+    /// Decisions for shared groups that follow that position in the log, in order, each with the
+    /// position of its copy. The same messages will be routed again, and must go to the same
+    /// members. An entry can occur twice if its first append was in doubt.
     pub decided: Vec<(Position, GroupDecision)>,
 }
 
@@ -157,7 +157,7 @@ pub struct Committed {
 /// * After a crash, the log contains every `Durable` record that was settled as `Stored`. It may
 ///   contain others.
 /// * A record is kept until every consumer has committed it and no queue points to it (IN-8).
-/// * If the storage medium fails, a record settles as `NotStored` if it was certainly not written,
+/// * If the storage medium fails, a record settles as `NotStored` if it was definitely not written,
 ///   and otherwise as `InDoubt`. A failed sync is not repeated for the same data. Later appends are
 ///   still settled, and the log recovers without a restart.
 pub trait PublishLog: Send + Sync {
@@ -170,12 +170,13 @@ pub trait PublishLog: Send + Sync {
     );
 
     /// Whether [`Self::append_retaining`] is supported. Otherwise, a retained message and its table
-    /// row are two records, and the caller must prevent other records of the topic in between.
+    /// row are two records, and the caller must ensure that no other record for that topic comes
+    /// between them.
     fn supports_retained(&self) -> bool {
         false
     }
 
-    /// Like a durable `append`, and the messages with these indices also replace the retained
+    /// Like a durable `append`, but the messages with these indices also replace the retained
     /// messages of their topics. An empty payload deletes the retained message. Both happen at the
     /// same position, so a new subscriber receives each message either live or as retained, but not
     /// twice.
@@ -193,7 +194,7 @@ pub trait PublishLog: Send + Sync {
         unreachable!("the caller asks `supports_retained`")
     }
 
-    /// Appends copies for one queue that this node has created.
+    /// Appends copies that this node has created for one queue.
     fn append_direct(
         &self,
         to: QueueKey,
@@ -214,14 +215,14 @@ pub trait PublishLog: Send + Sync {
     /// The position of the next record. All settled records are below it.
     fn end(&self, partition: u32) -> Position;
 
-    /// The size of the records that are not dispatched yet, and the age of the oldest one in
-    /// milliseconds. If they are too high, clients are slowed down (IN-8).
+    /// The size of the records awaiting dispatch, and the age of the oldest one in milliseconds. If
+    /// they are too high, clients are slowed down (IN-8).
     fn lag(&self) -> (u64, u64);
 
     /// Why the log cannot store messages, or `None` if it can.
     fn problem(&self) -> Option<String>;
 
-    /// Data that was lost because stored records cannot be read. Everything else works.
+    /// Describes data lost to unreadable records, if any. The rest of the store remains usable.
     fn damage(&self) -> Option<String> {
         None
     }
@@ -294,13 +295,13 @@ pub trait TableObserver: Send + Sync {
     fn apply(&self, position: Position, row: &Row);
 
     /// Applies a retained row of a log that several nodes write. Returns `false` if the row is
-    /// outdated. Then it must not be stored either.
+    /// outdated, in which case it must not be stored either.
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);
         true
     }
 
-    /// The valid value of a key and its position. Called only if the table's resolver needs the
+    /// The current value of a key and its position. Called only if the table's resolver needs the
     /// previous value.
     fn current_value(&self, _key: &[u8]) -> Option<(u64, Bytes)> {
         None
@@ -336,7 +337,7 @@ impl fmt::Debug for Resolver {
 /// Tables of key-value rows.
 ///
 /// * `put` stores all its rows or none, in order. The positions of a key only increase, even across
-///   restarts. `Relaxed` rows are in order with durable rows of the same key and are applied
+///   restarts. `Relaxed` rows are ordered with the durable rows of the same key and are applied
 ///   without waiting for the storage medium. A restart may lose them.
 /// * A retained message and its row are in the same record, or the row directly follows the
 ///   message.
@@ -344,8 +345,8 @@ impl fmt::Debug for Resolver {
 ///   both before the first `put`.
 /// * For subscriptions and retained messages, `load` visits the rows that were valid at the
 ///   consumer's last commit. Later durable rows follow in order: subscriptions when `observe` is
-///   called, and retained messages when the consumer passes them. So the records after the commit
-///   are routed as they were the first time.
+///   called, and retained messages when the consumer passes them. This ensures that the records
+///   after the commit are routed as they were the first time.
 /// * The rows of one `put` are applied together. For each key, rows settle in order.
 pub trait TableStore: Send + Sync {
     fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64);
@@ -357,7 +358,7 @@ pub trait TableStore: Send + Sync {
     ) -> Result<(), StorageError>;
 
     /// Sets the resolver of a table that several nodes write. Call it before `load`.
-    fn resolve_by(&self, _table: Table, _resolver: Resolver) {}
+    fn set_resolver(&self, _table: Table, _resolver: Resolver) {}
 
     /// Sets the table's only observer.
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>);
@@ -383,7 +384,7 @@ pub struct QueueEntry {
 #[derive(Clone, Debug)]
 pub struct QueueAppend {
     pub queue: QueueKey,
-    /// The entries are ignored if the queue has another incarnation.
+    /// The entries are ignored if the queue has a different incarnation.
     pub incarnation: u64,
     pub entries: Vec<QueueEntry>,
 }
@@ -396,7 +397,7 @@ pub enum Appended {
         first_seq: u64,
         skipped: usize,
     },
-    /// The queue does not exist or has another incarnation. No entry was added.
+    /// The queue does not exist or has a different incarnation. No entry was added.
     NoQueue,
 }
 
@@ -415,15 +416,16 @@ pub struct QueueState {
     pub incarnation: u64,
     /// The sequence number of the next entry. The first one is 1.
     pub next_seq: u64,
-    /// Entries below may have been sent before. They are sent again with DUP=1.
+    /// Entries below this sequence number may already have been sent. They are sent again with
+    /// DUP=1.
     pub sent_below: u64,
     /// The packet ids of unacknowledged entries, in order.
     pub id_ranges: Vec<PacketIdRange>,
 }
 
 impl QueueState {
-    /// The newest reservation, if queued messages need it, and no connection has reported using it,
-    /// which would prove that it is durable.
+    /// Returns the newest reservation if queued messages need it and it may not be durable yet. A
+    /// reservation is known to be durable once a connection has reported using it.
     pub fn unconfirmed_range(&self, reported_sent_below: u64) -> Option<PacketIdRange> {
         let unsent = reported_sent_below..self.next_seq;
         self.id_ranges.last().copied().filter(|range| unsent.contains(&range.first_seq))
@@ -447,7 +449,7 @@ pub struct Page {
     /// Unacknowledged messages in the order of their sequence numbers.
     pub messages: Vec<QueuedMessage>,
     /// The sequence number after the queue's last entry. The reader has reached the end when its
-    /// last message is directly below.
+    /// last message is `next_seq - 1`.
     pub next_seq: u64,
 }
 
@@ -467,20 +469,19 @@ pub struct RetentionLimits {
     pub max_age: Duration,
 }
 
-/// The content of an integration's queue. It keeps messages after they were sent, so that they can
-/// be sent again.
+/// The content of an integration's queue. It keeps messages after they have been sent, so that they
+/// can be sent again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueHistory {
     /// The sequence number of the oldest message.
     pub first_seq: u64,
-    /// All messages below were sent.
+    /// All messages below this sequence number have been sent.
     pub position: u64,
     /// The sequence number of the next message.
     pub next_seq: u64,
-    /// The approximate size of the messages that were not sent.
+    /// The approximate size of the unsent messages.
     pub unsent_bytes: u64,
-    /// How many messages the limits have removed before they were sent, since this node has opened
-    /// the queue.
+    /// The number of unsent messages that retention has removed since this node opened the queue.
     pub lost: u64,
 }
 
@@ -488,28 +489,28 @@ pub struct QueueHistory {
 /// size and age instead of a number of messages (APP-3).
 ///
 /// * A queue contains each source only once. An entry is visible to `read` when the future of
-///   `append` resolves. It is durable at the latest when the consumer's commit that covers it is
-///   durable. If a crash removes the end of a queue, it also removes these commits, so the replay
-///   adds the entries again. The replay must route them in the same way. Then each entry gets the
-///   same sequence number, packet id and PUBREC mark as before.
+///   `append` resolves. It becomes durable no later than the consumer commit that covers it. If a
+///   crash removes the end of a queue, it also removes these commits, so the replay adds the
+///   entries again. The replay must route them in the same way. Then each entry gets the same
+///   sequence number, packet id and PUBREC mark as before.
 /// * Above the limit, the oldest entries are removed and counted as `Queue limit exceeded` (DEV-5).
 ///   Entries whose PUBREC has arrived stay. An entry that may be in flight is counted only if it is
 ///   never acknowledged.
 /// * Entries without an expiry time get the configured time to live, counted from the time of
 ///   receipt (DEV-6).
 /// * `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
-///   message is sent again with DUP=1. `received` is durable when it settles, and PUBREL must not
-///   be sent earlier. `reserve_ids` is durable when it settles, and the packet ids must not be used
-///   earlier.
-/// * All calls contain the session's incarnation. Calls with another one have no effect, and `read`
-///   returns `Fenced`, as it does if the queue does not exist.
+///   message is sent again with DUP=1. `mark_received` is durable when it settles, and PUBREL must
+///   not be sent earlier. `reserve_ids` is durable when it settles, and the packet ids must not be
+///   used earlier.
+/// * Every call carries the session's incarnation. Calls with a different one have no effect, and
+///   `read` returns `Fenced`, as it does if the queue does not exist.
 pub trait DurableQueues: Send + Sync {
     /// Opens the queue for the connection with this epoch, and creates it if necessary. If it
     /// belongs to another incarnation, its messages are removed and counted as `Session ended`
     /// (DEV-8).
     ///
-    /// In a cluster, several nodes can own the queue one after the other. From now on, calls of
-    /// earlier connections have no effect.
+    /// In a cluster, several nodes can own the queue in turn. After this call, calls from earlier
+    /// connections have no effect.
     fn open_as(
         &self,
         queue: &QueueKey,
@@ -517,7 +518,7 @@ pub trait DurableQueues: Send + Sync {
         epoch: u64,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>>;
 
-    /// Like [`Self::open_as`], without an effect on other connections.
+    /// Like [`Self::open_as`], but does not fence other connections.
     fn open(
         &self,
         queue: &QueueKey,
@@ -532,9 +533,9 @@ pub trait DurableQueues: Send + Sync {
         appends: Vec<QueueAppend>,
     ) -> BoxFuture<'_, Result<Vec<Appended>, StorageError>>;
 
-    /// Creates the queue of an existing session again after the store has lost it. Its sequence
-    /// numbers continue where this node's connection expects them. Without a connection, they start
-    /// above all earlier ones. An existing queue keeps its messages.
+    /// Recreates the queue of an existing session after the store has lost it. Its sequence numbers
+    /// continue where this node's connection expects them. Without a connection, they start above
+    /// all earlier ones. An existing queue keeps its messages.
     fn restore(
         &self,
         _queue: &QueueKey,
@@ -605,24 +606,24 @@ pub trait DurableQueues: Send + Sync {
     );
 
     /// Removes the queue of an ended session, and counts its messages as `Session ended`. Later
-    /// calls of `open` see an empty queue, but the removal may take some time.
+    /// calls to `open` see an empty queue, but the removal may take some time.
     fn remove(&self, queue: &QueueKey, incarnation: u64);
 
     /// The number of unacknowledged entries. In a cluster, only known while the queue is open.
     fn depth(&self, queue: &QueueKey) -> u64;
 
     /// Describes the unacknowledged entries for an administrator. Unlike [`Self::read`], this has
-    /// no effect on the queue and its connection. In a cluster, every node can ask for the queues
-    /// of DEVICE clients.
+    /// no effect on the queue and its connection. In a cluster, any node can query the queues of
+    /// DEVICE clients.
     fn backlog(
         &self,
         queue: &QueueKey,
         incarnation: u64,
     ) -> BoxFuture<'_, Result<Backlog, StorageError>>;
 
-    /// Applies the limits of an integration's queue, and describes its content. Messages become too
-    /// old only in this call. Removed messages that were not sent are counted as `Queue limit
-    /// exceeded`.
+    /// Applies the limits of an integration's queue, and describes its content. The age limit is
+    /// enforced only by this call. Removed messages that were not sent are counted as
+    /// `Queue limit exceeded`.
     fn apply_retention(
         &self,
         _queue: &QueueKey,
@@ -675,8 +676,8 @@ pub trait TokenBucket: Send + Sync {
 /// The name and the encoded content of a row of drop statistics.
 pub type DropStatsRow = (Vec<u8>, Vec<u8>);
 
-/// The statistics of dropped messages that the nodes of a cluster share. They are for operators
-/// only, so a store may lose them.
+/// Dropped-message statistics shared by the nodes of a cluster. They are for operators only, so a
+/// store may lose them.
 pub trait DropStats: Send + Sync {
     /// Updates rows of this node; with `replace_all`, also deletes all others. Returns `true` if
     /// another node has deleted the rows of all nodes since the last call.
@@ -689,8 +690,8 @@ pub trait DropStats: Send + Sync {
     /// Returns the rows of all other nodes.
     fn others(&self) -> BoxFuture<'_, Result<Vec<DropStatsRow>, StorageError>>;
 
-    /// Deletes the rows of all nodes in the store. The nodes learn that from [`Self::put`], and
-    /// delete their own copies; the caller must do so itself.
+    /// Deletes the rows of all nodes in the store. The other nodes find out through [`Self::put`]
+    /// and clear their local copies. The caller must clear its own.
     fn delete(&self) -> BoxFuture<'_, Result<(), StorageError>>;
 }
 

@@ -47,12 +47,12 @@ pub fn set_forward_ms() -> i64 {
     if ahead_ms.abs() < 1000 { 0 } else { ahead_ms }
 }
 
-/// Converts a time of [`steady_ms`] to the wall clock.
+/// Converts a [`steady_ms`] timestamp to wall-clock time.
 pub fn to_wall(steady_ms: u64) -> u64 {
     steady_ms.saturating_add_signed(set_forward_ms())
 }
 
-/// Converts a time of the wall clock to [`steady_ms`].
+/// Converts a wall-clock timestamp to [`steady_ms`].
 pub fn to_steady(wall_ms: u64) -> u64 {
     wall_ms.saturating_add_signed(-set_forward_ms())
 }

@@ -3,7 +3,7 @@
 //!
 //! For the first drop with a topic and reason, the connection creates a counter and registers it
 //! with the statistics. Further drops only increment it, without a lock or an allocation. Once a
-//! second, the statistics take the counts, and remove the counters of closed connections.
+//! second, the statistics task collects the counts and removes the counters of closed connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ const COUNTERS_PER_CONNECTION: usize = 4;
 /// Maximum number of counters of all connections. Further drops are counted with a lock.
 const COUNTERS_MAX: usize = 100_000;
 
-/// Drops that the statistics have not taken yet.
+/// Drops that the statistics task has not collected yet.
 #[derive(Debug)]
 pub(super) struct DropCounter {
     pub(super) client: Box<str>,
@@ -48,7 +48,7 @@ impl ConnectionDrops {
         } else if !self.add_counter(reason, client, topic) {
             return drop_stats::record_dropped(reason, Direction::Outbound, client, topic, 1);
         }
-        // After the counter, as in `record_dropped`.
+        // Update the metric after the counter, as in `record_dropped`.
         dropped(reason, Direction::Outbound, 1);
     }
 
@@ -80,7 +80,8 @@ impl DropCounters {
     /// Passes all new counts to `add`, and removes the counters of closed connections.
     pub(super) fn take(&self, mut add: impl FnMut(&DropCounter, u64)) {
         self.0.lock().retain(|counter| {
-            // Before reading the count, because the connection can increment it until it is closed.
+            // Check this before reading the count, because the connection can increment it until it
+            // is closed.
             let in_use = Arc::strong_count(counter) > 1;
             let count = counter.count.swap(0, Ordering::Acquire);
             if count > 0 {

@@ -328,7 +328,7 @@ pub fn rows() -> Vec<DroppedRow> {
 pub struct RowFilter<'a> {
     pub client: Option<&'a str>,
     pub topic: Option<&'a str>,
-    /// Whether they must be equal. Otherwise, a part is enough.
+    /// Whether to require an exact match rather than a substring match.
     pub exact: bool,
 }
 

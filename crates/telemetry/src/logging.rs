@@ -41,7 +41,7 @@ pub fn log_filter() -> String {
     FILTER.get().map(|filter| filter.text.lock().clone()).unwrap_or_default()
 }
 
-/// Replaces the filter until the process ends. An empty text selects the default.
+/// Replaces the filter until the process ends. An empty string selects the default.
 pub fn set_log_filter(text: &str) -> Result<(), LoggingError> {
     let current = FILTER.get().ok_or(LoggingError::NotConfigured)?;
     let filter = filter(text)?;

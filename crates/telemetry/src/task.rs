@@ -1,4 +1,4 @@
-//! Tasks with names. If a task panics, this is logged with its name and counted.
+//! Named tasks. A panic is logged with the task's name and counted.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

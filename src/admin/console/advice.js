@@ -3,7 +3,7 @@
 /** Why messages are dropped. The names are those of the REST API and the metrics. */
 export const DROP_REASONS = {
   'No subscribers': 'No subscription matched the topic. If somebody should have received the message, compare the topic with the filters of the subscriptions.',
-  'Rate limits': 'A client was above a rate limit. Let it send less often, or raise `mqtt.rate-limits`.',
+  'Rate limits': 'A client exceeded a rate limit. Reduce its message rate, or raise `mqtt.rate-limits`.',
   'Packet too large': 'The message is larger than the subscriber accepts. Send smaller messages, or raise the Maximum Packet Size of the client.',
   'Quota exceeded': 'The limit for retained messages is reached, or a client sent too much before its connection was accepted. Delete retained messages that nobody needs, or raise `mqtt.retain-msg`.',
   'Inflight window exceeded': 'The subscriber acknowledges messages too slowly, and too many waited in memory. Use a persistent session, so that they wait in its queue, and check the client.',
@@ -12,30 +12,30 @@ export const DROP_REASONS = {
   'Message expired': 'The message waited for its client until it expired. Find out why the client was offline, or publish with a longer expiry interval.',
   'Session ended': 'The session ended while messages waited for it: it expired, the client started a new one, or an administrator ended it.',
   'Delivery failed': 'The topic starts with `$` or has too many levels, or Kafka refused the message. The log of the node names the reason, for example a message size that Kafka does not accept.',
-  'Internal error': 'A QoS 0 message could not be stored. Check the storage on the page “Cluster”, and the log of the node.',
+  'Internal error': 'A QoS 0 message could not be stored. Check the storage on the “Cluster” page, and the log of the node.',
   'Not authorized': 'A topic rule does not allow the client to publish or receive the message. “Test access” shows which rule decides.',
   'Storage damaged': 'A stored message cannot be read. The log of the node names the damaged file. Check the disk.',
 };
 
 /** Why clients are refused or disconnected, by MQTT 5 reason code. */
 const REASON_CODES = {
-  0x81: 'The client sent data that is not valid MQTT. Another program may use the port, or the client has a bug.',
+  0x81: 'The client sent data that is not valid MQTT. A non-MQTT program may be connecting to the port, or the client has a bug.',
   0x82: 'The client violated the MQTT protocol. Update its MQTT library.',
   0x85: 'The client ID is not allowed. Choose another one.',
   0x86: 'The user name or the password is wrong. Compare them with the credentials in “Access control”.',
   0x87: 'There are no credentials for this client, its rules do not allow the topic, or its session belongs to another user.',
-  0x88: 'Storage or an authentication service was unavailable. Look for problems on the page “Cluster”.',
-  0x89: 'Too many clients connected at the same time. They try again by themselves.',
+  0x88: 'Storage or an authentication service was unavailable. Look for problems on the “Cluster” page.',
+  0x89: 'Too many clients connected at the same time. They try again automatically.',
   0x8a: 'An administrator has blocked this client.',
-  0x8b: 'The node was stopped. Clients connect again by themselves.',
+  0x8b: 'The node was stopped. Clients connect again automatically.',
   0x8c: 'The client uses an authentication method that is not enabled.',
   0x8d: 'The client sent nothing for one and a half times its keep alive. It has probably lost its network or its power.',
-  0x8e: 'Another connection used the same client ID. If this happens again and again, two devices share one ID: give each its own.',
-  0x93: 'The client sent more unacknowledged messages than it may. Raise `mqtt.max-in-flight-msgs`, or update its MQTT library.',
+  0x8e: 'Another connection used the same client ID. If this happens repeatedly, two devices share one ID: give each its own.',
+  0x93: 'The client sent more unacknowledged messages than allowed. Raise `mqtt.max-in-flight-msgs`, or update its MQTT library.',
   0x95: 'The client sent a packet above the limit of the listener, `listener.tcp.netty.max_payload_size`.',
-  0x97: 'A limit is reached, for example for sessions or messages.',
+  0x97: 'A limit was reached, for example for sessions or messages.',
   0x98: 'An administrator disconnected the client.',
-  0x9c: 'An administrator is draining the node. Clients connect to another node by themselves.',
+  0x9c: 'An administrator is draining the node. Clients connect to another node automatically.',
 };
 
 /** Explains an event of a client, if the reason does not speak for itself. */
@@ -53,11 +53,11 @@ export function explain({ type, reason, reasonCode }) {
 /** What to do if a part of a node has a problem. */
 export const COMPONENTS = {
   integrations: 'Messages wait up to the limit of the integration. Then the oldest are lost.',
-  node: 'The other nodes take over its sessions. Start it again if it has to return.',
-  disk: 'Free space on the disk of the data folder, or move `storage.embedded.path` to a larger one.',
-  storage: 'Publishers wait until this is solved. Check the disk, or Kafka in a cluster.',
+  node: 'The other nodes take over its sessions. Restart it if it should rejoin the cluster.',
+  disk: 'Free up space on the disk of the data folder, or move `storage.embedded.path` to a larger one.',
+  storage: 'Publishers wait until this is resolved. Check the disk, or Kafka in a cluster.',
   queues: 'Messages for offline clients wait in memory. Check Redis.',
   sessions: 'Check the CPU of the node, the disk, and Redis in a cluster.',
   listeners: 'Clients cannot connect to this node. It is starting or stopping.',
-  startup: 'The node is starting, and waits for its storage.',
+  startup: 'The node is starting and waiting for its storage.',
 };

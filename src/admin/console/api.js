@@ -18,16 +18,16 @@ function setSession(next) {
   session = next;
   if (session) sessionStorage.setItem(STORED, JSON.stringify(session));
   else sessionStorage.removeItem(STORED);
-  endInTime();
+  scheduleLogout();
   window.dispatchEvent(new Event('session'));
 }
 
-function endInTime() {
+function scheduleLogout() {
   clearTimeout(timer);
   if (!session) return;
   const left = session.endsAt - Date.now();
   if (left <= 0) logout();
-  else timer = setTimeout(endInTime, Math.min(left, LONGEST_TIMER_MS));
+  else timer = setTimeout(scheduleLogout, Math.min(left, LONGEST_TIMER_MS));
 }
 
 export async function login(username, password) {
@@ -66,13 +66,13 @@ async function send(method, path, query, options) {
     response = await fetch(url, { ...options, method, headers });
   } catch (error) {
     if (options.signal?.aborted && error.name === 'AbortError') throw error;
-    throw new ApiError(0, 'The broker does not answer');
+    throw new ApiError(0, 'The broker is not responding');
   }
   if (response.ok) return response;
   const problem = await response.json().catch(() => null);
   // Here, 401 means that the current password is wrong.
   if (response.status === 401 && session && path !== 'auth/changePassword') logout();
-  throw new ApiError(response.status, problem?.message ?? `The broker answered with status ${response.status}`);
+  throw new ApiError(response.status, problem?.message ?? `The broker responded with status ${response.status}`);
 }
 
 /** Returns the JSON of the response, or null if it has no content. */
@@ -117,4 +117,4 @@ export async function stream(path, query, signal, receive) {
   }
 }
 
-endInTime();
+scheduleLogout();

@@ -1,4 +1,4 @@
-// Whether everything is well, and what needs the attention of an operator.
+// The overall health, and the problems that need an operator's attention.
 
 import { COMPONENTS, DROP_REASONS } from './advice.js';
 import { get } from './api.js';
@@ -12,7 +12,7 @@ const MAX_AGE_MS = 30_000;
 
 let cached = { at: 0 };
 
-/** Values that change slowly or take the broker some time. They are loaded at most twice a minute. */
+/** Values that change slowly or are expensive to compute. They are loaded at most twice a minute. */
 async function details() {
   if (Date.now() - cached.at > MAX_AGE_MS) {
     const since = Date.now() - PERIOD_MS;
@@ -42,7 +42,7 @@ const drainFindings = ({ nodes }) => nodes.filter(({ draining }) => draining).ma
   path: ['cluster'],
 }));
 
-/** The reasons of dropped messages, without those that nobody wanted to receive. */
+/** Drop reasons, excluding messages that had no subscribers. */
 function dropFindings(rows) {
   const reasons = Map.groupBy(rows.filter(({ reason }) => reason !== 'No subscribers'), ({ reason }) => reason);
   return [...reasons].map(([reason, same]) => {
@@ -51,8 +51,8 @@ function dropFindings(rows) {
     return {
       tone: 'warning',
       title: clients.size === 1 && worst.clientId
-        ? `Messages of ${worst.clientId} were dropped: ${reason}`
-        : `Messages of ${count(clients.size, 'client')} were dropped: ${reason}`,
+        ? `Messages to or from ${worst.clientId} were dropped: ${reason}`
+        : `Messages to or from ${count(clients.size, 'client')} were dropped: ${reason}`,
       advice: DROP_REASONS[reason],
       path: ['dropped'],
       query: { reason },
@@ -96,10 +96,10 @@ export function verdict({ status, nodes, totals }, found) {
   const working = nodes.filter((node) => node.status !== 'DOWN').length;
   const points = found.filter(({ tone }) => tone !== 'info').length;
   const clients = totals.connections ? count(totals.connections, 'client is', 'clients are') : 'No client is';
-  const detail = `${clients} connected${nodes.length > 1 ? `. ${working} of ${nodes.length} nodes work` : ''}.`;
+  const detail = `${clients} connected${nodes.length > 1 ? `. ${working} of ${nodes.length} nodes are up` : ''}.`;
   if (!working) return { tone: 'error', title: 'The broker has a serious problem.', detail };
-  if (status === 'DOWN') return { tone: 'error', title: 'A part of the cluster does not work.', detail };
+  if (status === 'DOWN') return { tone: 'error', title: 'Part of the cluster is down.', detail };
   if (!points) return { tone: 'ok', title: 'Everything is working.', detail };
   const things = points === 1 ? 'one thing needs' : `${points} things need`;
-  return { tone: 'warning', title: `The broker works, but ${things} your attention.`, detail };
+  return { tone: 'warning', title: `The broker is running, but ${things} your attention.`, detail };
 }

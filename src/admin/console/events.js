@@ -25,7 +25,7 @@ function sentence({ type, address, nodeId, username, reason, topic, count: messa
   switch (type) {
     case 'CONNECTED': return `${from} to ${nodeId}`;
     case 'REFUSED': return `${reason}, ${from}`;
-    case 'MESSAGES_DROPPED': return `${count(messages, 'message')}${topic && ` of ${topic}`}: ${reason}`;
+    case 'MESSAGES_DROPPED': return `${count(messages, 'message')}${topic && ` on ${topic}`}: ${reason}`;
     default: return reason;
   }
 }

@@ -14,7 +14,7 @@ function report(area, failure) {
   for (const other of failed.keys()) if (!other.isConnected) failed.delete(other);
   const [oldest] = [...failed.values()].sort((a, b) => a.since - b.since);
   render(staleness, oldest && notice('warning',
-    `${sentence(oldest.message)} You see the data from ${time(oldest.since)}. The console keeps trying.`));
+    `${sentence(oldest.message)} Showing data from ${time(oldest.since)}. The console keeps trying.`));
 }
 
 /**

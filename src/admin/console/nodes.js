@@ -9,7 +9,7 @@ import { badge } from './ui.js';
 const isSilent = ({ problems }) => problems.some(({ component }) => component === 'node');
 
 function stateOf(node) {
-  if (isSilent(node)) return badge('error', 'No answer');
+  if (isSilent(node)) return badge('error', 'Not responding');
   if (node.status === 'DOWN') return badge('error', 'Problem');
   if (node.draining) return badge('warning', node.connections ? 'Draining' : 'Drained');
   return node.status === 'DEGRADED' ? badge('warning', 'Degraded') : badge('ok', 'Working');
@@ -34,7 +34,7 @@ export const nodeTable = ({ nodes, tableWriter }, actions) => grid([
   value('CPU', (node) => `${number(node.cpuPercent)} %`),
   value('Memory', (node) => bytes(node.memoryBytes)),
   value('Routing lag', (node) => milliseconds(node.logLagMs)),
-  value('Running for', (node) => duration(Date.now() - node.startedAt)),
+  value('Uptime', (node) => duration(Date.now() - node.startedAt)),
   { title: 'Version', class: 'wide', cell: (node) => node.version },
   actions && { title: 'Actions', class: 'buttons', cell: (node) => !isSilent(node) && actions(node) },
 ], nodes, (node) => node.nodeId);

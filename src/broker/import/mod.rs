@@ -30,9 +30,9 @@ pub use restore::restore_cluster;
 /// The name of this process in a cluster.
 const NODE_NAME: &str = "sluice-import";
 /// Sessions or retained messages that are stored together.
-const STEP: usize = 1000;
+const CHUNK_SIZE: usize = 1000;
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the import waits for the end of other nodes.
+/// How long the import waits for other nodes to leave the cluster.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stores everything, or nothing if some of it already exists and `overwrite` is not set.
@@ -54,9 +54,9 @@ fn with_stores(
         config.service.id = Arc::from(NODE_NAME);
     }
     let folder = &config.storage.embedded.path;
-    let has_folder =
+    let needs_chown =
         config.storage.profile == Profile::Embedded && rustix::process::geteuid().is_root();
-    let owner = std::fs::metadata(folder).ok().filter(|_| has_folder);
+    let owner = std::fs::metadata(folder).ok().filter(|_| needs_chown);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let stored = runtime.block_on(async {
         let (engine, stores) = open(&config).await?;
@@ -175,10 +175,10 @@ async fn store(
     }
     let mut writer = Writer::new(config, stores, users);
     writer.process_log().await?;
-    for messages in retained.chunks(STEP) {
+    for messages in retained.chunks(CHUNK_SIZE) {
         writer.store_retained(messages).await?;
     }
-    for sessions in sessions.chunks(STEP) {
+    for sessions in sessions.chunks(CHUNK_SIZE) {
         writer.store_sessions(sessions).await?;
     }
     writer.finish().await

@@ -15,7 +15,7 @@ use sluice_storage_embedded::{BackupReader, ClusterItem, Contents};
 
 use super::restored_queues::RestoredQueues;
 use super::writer::{Writer, independent_retained};
-use super::{NODE_NAME, STEP, check_queue_length, stored_keys, with_stores};
+use super::{CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores};
 use crate::broker::BoxError;
 use crate::broker::restore_marker::RestoreMarker;
 use crate::cluster_backup::{TABLES, decode_message, decode_queue};
@@ -81,7 +81,7 @@ pub fn restore_cluster(
     file.rewind()?;
     with_stores(config, async |config, stores| {
         if !overwrite {
-            refuse_data(&stores)?;
+            ensure_empty(&stores)?;
         }
         let mut writer = Writer::new(config, stores.clone(), HashSet::new());
         if !has_sessions {
@@ -95,7 +95,7 @@ pub fn restore_cluster(
     Ok(contents)
 }
 
-fn refuse_data(stores: &Stores) -> Result<(), BoxError> {
+fn ensure_empty(stores: &Stores) -> Result<(), BoxError> {
     for table in Table::ALL {
         if !stored_keys(stores, table)?.is_empty() {
             return Err("the cluster already contains data; add --overwrite to replace it".into());
@@ -146,7 +146,7 @@ async fn replace_all(
     queues.create(&backlogs).await?;
     // Sessions get higher incarnations than the backlogs.
     writer.advance_log().await?;
-    for sessions in loaded.sessions.chunks(STEP) {
+    for sessions in loaded.sessions.chunks(CHUNK_SIZE) {
         queues.create(&store_sessions(writer, sessions, &loaded).await?).await?;
     }
     queues.fill(file).await?;

@@ -46,8 +46,9 @@ impl RestoredQueues {
 
     /// Creates empty queues with these incarnations.
     pub(super) async fn create(&mut self, queues: &[(QueueKey, u64)]) -> Result<(), BoxError> {
-        for some in queues.chunks(PARALLEL_QUEUES) {
-            let opened = some.iter().map(|(key, number)| self.store.open_as(key, *number, *number));
+        for chunk in queues.chunks(PARALLEL_QUEUES) {
+            let opened =
+                chunk.iter().map(|(key, number)| self.store.open_as(key, *number, *number));
             match try_join_all(opened).await {
                 Ok(states) if states.iter().all(|state| state.next_seq == 1) => {}
                 Ok(_) | Err(StorageError::Fenced) => {
@@ -57,7 +58,7 @@ impl RestoredQueues {
                 }
                 Err(error) => return Err(error.into()),
             }
-            for (key, incarnation) in some.iter().cloned() {
+            for (key, incarnation) in chunk.iter().cloned() {
                 if key.is_application() {
                     // Stops fetching from the topic.
                     self.store.ack(&key, incarnation, &[], 0);
@@ -76,9 +77,9 @@ impl RestoredQueues {
             self.append(page).await?;
         }
         reading.await??;
-        for some in Vec::from_iter(&self.queues).chunks(PARALLEL_QUEUES) {
+        for chunk in Vec::from_iter(&self.queues).chunks(PARALLEL_QUEUES) {
             let mut pending = Pending::default();
-            for (key, Queue { incarnation, in_flight, .. }) in some {
+            for (key, Queue { incarnation, in_flight, .. }) in chunk {
                 restore_packet_ids(&*self.store, key, *incarnation, in_flight, &mut pending);
             }
             pending.stored().await?;
@@ -96,7 +97,7 @@ impl RestoredQueues {
                 queue.in_flight.push(InFlight { packet_id, received: queued.received });
             }
             queue.length += 1;
-            // No log has the incarnation 0, so later messages do not look like repetitions.
+            // No log has the incarnation 0, so later messages do not look like duplicates.
             let position = Position { partition: 0, offset: queue.length };
             let source = SourceId { incarnation: 0, position, index: 0 };
             let QueuedMessage { message, delivery, subscription_ids, expires_at_ms, group, .. } =
@@ -115,9 +116,9 @@ impl RestoredQueues {
     /// Fails if a queue has not kept all its messages.
     pub(super) async fn check(&self) -> Result<(), BoxError> {
         let filled: Vec<_> = self.queues.iter().filter(|(_, queue)| queue.length > 0).collect();
-        for some in filled.chunks(PARALLEL_QUEUES) {
-            let found = some.iter().map(|(key, queue)| self.store.backlog(key, queue.incarnation));
-            for ((key, queue), found) in some.iter().zip(try_join_all(found).await?) {
+        for chunk in filled.chunks(PARALLEL_QUEUES) {
+            let found = chunk.iter().map(|(key, queue)| self.store.backlog(key, queue.incarnation));
+            for ((key, queue), found) in chunk.iter().zip(try_join_all(found).await?) {
                 let (stored, length) = (found.messages, queue.length);
                 if stored < length {
                     return Err(format!("{key} has only {stored} of {length} messages").into());
@@ -128,7 +129,7 @@ impl RestoredQueues {
     }
 }
 
-/// Blocks.
+/// Reads the backup and sends its messages to `pages`. This function blocks.
 fn read_pages(backup: File, pages: &mpsc::Sender<Page>) -> Result<(), BoxError> {
     let cancelled = |_| StorageError::Unavailable("the restore was cancelled".into());
     let (mut page, mut bytes) = (Page::new(), 0);

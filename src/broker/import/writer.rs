@@ -41,7 +41,7 @@ pub(super) struct Writer {
     consumer: Box<dyn LogConsumer>,
     /// The state of the dispatcher. Only a restore changes it.
     state: Vec<u8>,
-    /// Everything below is processed.
+    /// All records before this position have been processed.
     position: Position,
     now_ms: u64,
     /// QoS 2 messages from clients that were not released. The dispatcher routes them when the
@@ -340,8 +340,9 @@ pub(super) fn restore_packet_ids(
     }
 }
 
-/// Returns the row of a retained message from another cluster. Without a change, later messages of
-/// the same client could not replace it, because the numbers of its connections begin again.
+/// Returns the row of a retained message from another cluster. The publisher's epoch is reset,
+/// because epochs start again in the new cluster. Otherwise, later messages from the same client
+/// could not replace it.
 pub(super) fn independent_retained(row: &Row) -> Result<Row, StorageError> {
     let Some(value) = &row.value else { return Ok(row.clone()) };
     let message = retained_message(value)?;

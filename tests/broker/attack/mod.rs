@@ -91,7 +91,7 @@ impl Target {
         }
     }
 
-    /// Lets the regular client send messages to itself, and returns their round-trip times.
+    /// Sends messages from the regular client to itself, and returns their round-trip times.
     fn measure_round_trips(&self, client: &mut Client, period: Duration) -> Vec<Duration> {
         let end = Instant::now() + period;
         let mut times = Vec::new();

@@ -314,7 +314,7 @@ impl Client {
         }
     }
 
-    /// The next PUBLISH, with the whole acknowledgement exchange.
+    /// Receives the next PUBLISH and completes its acknowledgement exchange.
     #[track_caller]
     pub(crate) fn take(&mut self) -> Publish {
         let publish = self.expect_publish();
@@ -461,7 +461,7 @@ impl Client {
     }
 
     fn end(&self, how: &str) -> String {
-        assert!(self.read.is_empty(), "the broker closed inside a packet: {:02x?}", self.read);
+        assert!(self.read.is_empty(), "the broker closed mid-packet: {:02x?}", self.read);
         how.to_owned()
     }
 

@@ -63,7 +63,7 @@ impl Start {
         shell
     }
 
-    /// Starts a broker, and returns its exit status and log if it ends.
+    /// Starts a broker, and returns its exit status and log if startup fails.
     pub(crate) fn try_start(self) -> Result<Broker, (ExitStatus, String)> {
         Broker::try_launch(self, Arc::new(TempDir::new().unwrap()))
     }
@@ -128,7 +128,7 @@ impl Broker {
             .env("HTTP_BIND_ADDRESS", "127.0.0.1")
             .env("HTTP_BIND_PORT", http.to_string())
             .env("STORAGE_EMBEDDED_PATH", folder.path().join("data"))
-            // The default size would fill the disk with work at each start.
+            // The default size would cause heavy disk I/O at each start.
             .env("STORAGE_EMBEDDED_SEGMENT_BYTES", (4 << 20).to_string())
             .envs(cluster(folder))
             // Expensive password hashes would slow down every start.
@@ -212,7 +212,8 @@ impl Broker {
         self.await_exit();
     }
 
-    /// Starts the broker again with the same data. Returns its exit status and log if it ends.
+    /// Starts the broker again with the same data. Returns its exit status and log if startup
+    /// fails.
     pub(crate) fn try_start_again(&mut self) -> Result<(), (ExitStatus, String)> {
         let next = Broker::try_launch(self.start.clone(), Arc::clone(&self.folder))?;
         *self = next;
@@ -375,8 +376,8 @@ impl Broker {
     pub(crate) fn await_metric(&self, name: &str, value: f64) {
         let deadline = Instant::now() + TIMEOUT;
         while self.metric(name) != Some(value) {
-            let is = self.metric(name);
-            assert!(Instant::now() < deadline, "{name} is {is:?}, not {value}\n{}", self.log());
+            let actual = self.metric(name);
+            assert!(Instant::now() < deadline, "{name} is {actual:?}, not {value}\n{}", self.log());
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -1,4 +1,4 @@
-//! Tools of the black-box tests: a broker process, an MQTT client, and a strict parser for the
+//! Helpers for the black-box tests: a broker process, an MQTT client, and a strict parser for the
 //! packets that the broker sends. They do not use the broker's own codec, because a bug in it
 //! could then go unnoticed.
 

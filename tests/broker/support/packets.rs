@@ -286,7 +286,7 @@ impl Connect {
         self.bytes_with(self.flags(), &[])
     }
 
-    /// The packet with these flags instead of the right ones, and with surplus bytes at its end.
+    /// The packet with these flags instead of the correct ones, and with `surplus` appended.
     pub(crate) fn bytes_with(&self, flags: u8, surplus: &[u8]) -> Vec<u8> {
         let mut body = self.level.head();
         body.push(flags);

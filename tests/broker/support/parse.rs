@@ -86,7 +86,7 @@ pub(crate) fn parse(level: Level, bytes: &[u8]) -> Result<Option<(Packet, usize)
     let packet = packet(level, first, &mut body)
         .map_err(|error| format!("{error} in {:02x?}", &bytes[..total.min(64)]))?;
     if !body.is_empty() {
-        return Err(format!("surplus bytes in {:02x?}", &bytes[..total.min(64)]));
+        return Err(format!("trailing bytes in {:02x?}", &bytes[..total.min(64)]));
     }
     Ok(Some((packet, total)))
 }
@@ -281,7 +281,7 @@ impl<'a> Reader<'a> {
             if byte & 0x80 == 0 {
                 let is_too_long = byte == 0 && position > 0;
                 return if is_too_long {
-                    Err("a variable byte integer with surplus bytes".to_owned())
+                    Err("an overlong variable byte integer".to_owned())
                 } else {
                     Ok(value)
                 };

@@ -23,10 +23,10 @@ const BODY: &str = "clientConfiguration.body";
 const DEFAULT_TIMEOUT_MS: u64 = 10_000;
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
-/// How much of a response is part of the reason for a rejected message.
+/// Maximum number of characters of a response body quoted in an error.
 const REASON_CHARS: usize = 200;
 
-/// Connections that stay open while no request is sent.
+/// Maximum number of idle connections kept open.
 const MAX_IDLE_CONNECTIONS: usize = 64;
 
 pub(crate) struct HttpTarget {
@@ -37,7 +37,7 @@ pub(crate) struct HttpTarget {
     path: Template,
     headers: Vec<(HeaderName, Template)>,
     authorization: Option<HeaderValue>,
-    /// Replaces the format.
+    /// If set, overrides `format`.
     body: Option<Template>,
     format: Format,
     request_format: RequestFormat,
@@ -86,8 +86,8 @@ impl HttpTarget {
         let format = Format::read(settings);
         let timeout_ms = settings.number("clientConfiguration.readTimeoutMs", 0, 0..=600_000);
         let timeout_ms = if timeout_ms == 0 { DEFAULT_TIMEOUT_MS } else { timeout_ms };
-        // TBMQ has these settings. Sluice reads only the beginning of each response, and the caller
-        // limits the number of parallel requests.
+        // Accepted for TBMQ compatibility, but ignored. Sluice reads only the beginning of each
+        // response, and the caller limits the number of parallel requests.
         settings.value("clientConfiguration.maxInMemoryBufferSizeInKb");
         settings.value("clientConfiguration.maxParallelRequestsCount");
         let config = HttpClientConfig {
@@ -220,8 +220,8 @@ impl HttpTarget {
         }))
     }
 
-    /// Whether the status concerns the message. Other errors, such as a wrong password or URL, can
-    /// be corrected without losing messages.
+    /// Whether the status means that the message itself is at fault. Other errors, such as a wrong
+    /// password or URL, can be corrected without losing messages.
     fn is_rejection(&self, status: u16) -> bool {
         match status {
             400 | 409 | 413 | 414 | 415 | 422 | 431 => true,

@@ -49,8 +49,8 @@ pub(crate) struct MqttTarget {
 struct Broker {
     /// The value of [`ORIGIN`] in all messages that this bridge sends or receives. It is random,
     /// because bridges of different brokers can have the same client ID. After a restart, a message
-    /// can pass the bridge once more.
-    mark: String,
+    /// can cross the bridge once more.
+    origin_id: String,
     endpoint: Endpoint,
     connect: Connect,
     connect_timeout: Duration,
@@ -94,7 +94,7 @@ impl MqttTarget {
         let message = view.message;
         let mut properties = message.user_properties.iter();
         let has_returned =
-            properties.any(|(name, value)| name == ORIGIN && *value == self.broker.mark);
+            properties.any(|(name, value)| name == ORIGIN && *value == self.broker.origin_id);
         if has_returned || !self.format.includes(view)? {
             return Ok(None);
         }
@@ -144,11 +144,11 @@ impl MqttTarget {
         if self.receiver.is_some() {
             put(ForwardedProperty::User(ORIGIN, &self.broker.connect.client_id))?;
         }
-        put(ForwardedProperty::User(ORIGIN, &self.broker.mark))?;
+        put(ForwardedProperty::User(ORIGIN, &self.broker.origin_id))?;
         Ok(properties)
     }
 
-    /// Sends messages, and returns their outcomes as far as they are known.
+    /// Sends messages, and returns the outcome of each, if known.
     async fn send(
         &self,
         messages: &[&Publication],
@@ -215,7 +215,7 @@ impl Broker {
         let version = ProtocolVersion::from_level(version)?;
         let keep_alive_s = settings.number("clientConfiguration.keepAliveSec", 60, 0..=65_535);
         let timeout_s = settings.number("clientConfiguration.connectTimeoutSec", 10, 1..=600);
-        // TBMQ has this setting. Here, the caller decides when to send messages again.
+        // Accepted for TBMQ compatibility, but ignored: the caller decides when to retry.
         settings.value("clientConfiguration.reconnectPeriodSec");
         let tls = has_tls.then(|| credentials::checked(settings, HOST, credentials.tls.load()));
         let only_public_addresses = permissions.only_public_addresses;
@@ -230,7 +230,7 @@ impl Broker {
             properties: ConnectProperties::default(),
         };
         Some(Self {
-            mark: format!("{:016x}", RandomState::new().hash_one(host.as_str())),
+            origin_id: format!("{:016x}", RandomState::new().hash_one(host.as_str())),
             endpoint: Endpoint { host, port, tls: tls.flatten(), only_public_addresses },
             connect,
             connect_timeout: Duration::from_secs(timeout_s),

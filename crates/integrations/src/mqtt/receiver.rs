@@ -28,8 +28,9 @@ use crate::{BoxFuture, Inbox, Message, ReceivedMessage};
 pub(super) const FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const TOPIC: &str = "clientConfiguration.receiveTopicName";
 
-/// The user property of messages that have passed a bridge. Its value is [`Broker::mark`], and also
-/// the client ID if the bridge both sends and receives. A bridge ignores messages that return to it.
+/// The user property that prevents loops. A bridge adds it to each message with the value
+/// [`Broker::origin_id`]; a two-way bridge also adds it to outgoing messages with its client ID. A
+/// bridge ignores messages that carry its own value.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while this one is down.
@@ -47,7 +48,7 @@ pub(super) struct Receiver {
     unreleased: Mutex<HashSet<PacketId>>,
 }
 
-/// A packet that is answered when the message is stored.
+/// A received packet that is acknowledged once its message is stored.
 struct Pending {
     storing: Option<BoxFuture<'static, Result<(), String>>>,
     answer: Option<(AckKind, PacketId)>,
@@ -173,11 +174,12 @@ impl Receiver {
         Ok(Pending { storing, answer })
     }
 
-    /// Returns `None` for messages that have passed this bridge, and for those of earlier settings,
-    /// whose subscriptions the other broker still has.
+    /// Returns `None` for messages that have already crossed this bridge, and for those that match
+    /// only stale subscriptions, which the other broker has kept from an earlier configuration.
     fn message(&self, publish: &Publish<'_>, broker: &Broker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
-        let own = [client_id, &broker.mark].map(|value| ForwardedProperty::User(ORIGIN, value));
+        let own =
+            [client_id, &broker.origin_id].map(|value| ForwardedProperty::User(ORIGIN, value));
         let is_own = forwarded_properties(&publish.properties).any(|one| own.contains(&one));
         if is_own || !self.filters.iter().any(|filter| matches(filter.plain(), publish.topic)) {
             return None;

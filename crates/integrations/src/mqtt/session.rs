@@ -40,7 +40,7 @@ pub(super) enum SessionError {
     Io(#[from] std::io::Error),
     #[error("the broker sent an invalid packet: {0}")]
     Invalid(String),
-    #[error("the broker does not respond")]
+    #[error("the broker did not respond in time")]
     Timeout,
     /// The broker may accept the message later.
     #[error("the broker did not accept a message: {0}")]
@@ -63,7 +63,7 @@ pub(super) struct Publication {
 }
 
 pub(super) struct Session {
-    /// Whether the broker has continued an existing session.
+    /// Whether the broker resumed an existing session.
     pub(super) is_present: bool,
     stream: Box<dyn Connection>,
     version: ProtocolVersion,
@@ -308,7 +308,7 @@ pub(super) fn is_error(reason: ReasonCode) -> bool {
     reason as u8 >= 0x80
 }
 
-/// Whether the reason concerns the message, and not the broker or its settings.
+/// Whether the failure is caused by the message rather than by the broker or its settings.
 fn is_rejection(reason: ReasonCode) -> bool {
     matches!(
         reason,

@@ -58,7 +58,7 @@ impl Subscriber {
 }
 
 #[tokio::test]
-async fn messages_keep_their_properties_and_get_another_topic() {
+async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     if !is_installed("mosquitto") {
         return;
     }
@@ -110,7 +110,7 @@ async fn a_message_that_returns_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn many_messages_arrive_in_order_also_after_a_restart_of_the_broker() {
+async fn many_messages_arrive_in_order_even_after_a_broker_restart() {
     if !is_installed("mosquitto") {
         return;
     }

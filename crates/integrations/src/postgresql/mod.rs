@@ -1,7 +1,7 @@
 //! Inserts messages into a table of PostgreSQL or TimescaleDB.
 //!
-//! All rows of a batch are one JSON parameter of one statement. PostgreSQL converts the values to the
-//! types of the columns.
+//! All rows of a batch are passed to a single statement as one JSON parameter. PostgreSQL converts
+//! the values to the types of the columns.
 
 use std::time::Duration;
 
@@ -31,10 +31,10 @@ const FIELDS: &str = "fields";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Connections that stay open while no rows are inserted.
+/// Maximum number of idle connections kept open.
 const MAX_IDLE_CONNECTIONS: usize = 16;
 
-/// The message SSLRequest, which asks the server to continue with TLS.
+/// The SSLRequest message, which asks the server to continue with TLS.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
 pub(crate) struct PostgresqlTarget {
@@ -62,7 +62,7 @@ enum SessionError {
     Timeout(Duration),
 }
 
-/// The error of the server, if there is one. The text of the library only says `db error`.
+/// Returns the server's error message, if any. The library's own message says only `db error`.
 fn describe(error: &tokio_postgres::Error) -> String {
     error.as_db_error().map_or_else(|| error.to_string(), |error| error.message().to_owned())
 }
@@ -127,7 +127,7 @@ impl PostgresqlTarget {
         let session = async {
             let stream = self.open_stream().await?;
             let (client, connection) = self.config.connect_raw(stream, NoTls).await?;
-            // The client reports errors of the connection.
+            // The client reports connection errors.
             task::spawn("PostgreSQL connection", async move { drop(connection.await) });
             let insert = client.prepare(&self.insert).await?;
             Ok(Session { client, insert })
@@ -173,7 +173,7 @@ fn insert_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> 
     )
 }
 
-/// Whether the error concerns the values: a data exception or a violated constraint.
+/// Whether the error is caused by the values: a data exception or a violated constraint.
 fn is_rejection(error: &tokio_postgres::Error) -> bool {
     let code = error.code().map_or("", SqlState::code);
     code.starts_with("22") || code.starts_with("23")

@@ -10,7 +10,7 @@ use tokio_postgres::NoTls;
 use crate::test_process::{Server, free_port, is_installed};
 use crate::{Message, MessageId, Outcome, Permissions, Target, open};
 
-/// Debian does not install the server into a folder of PATH.
+/// Debian does not install the server binaries on the PATH.
 fn program(name: &str) -> PathBuf {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let installed = versions.map(|version| version.path().join("bin").join(name));
@@ -158,16 +158,16 @@ async fn the_check_names_the_wrong_setting() {
 /// INT-7: the server accepts this user only with TLS, a client certificate and a password.
 #[tokio::test]
 async fn rows_are_sent_over_tls() {
-    let [of_server, of_client] = ["127.0.0.1", "client"]
+    let [server_identity, client_identity] = ["127.0.0.1", "client"]
         .map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate"));
     let access = "host all sluice all scram-sha-256\n\
                   hostssl all secured all scram-sha-256 clientcert=verify-ca\n";
     let files = [
         ("postgresql.auto.conf", "ssl = on\nssl_ca_file = 'client.crt'\n"),
         ("pg_hba.conf", access),
-        ("server.crt", &of_server.cert.pem()),
-        ("server.key", &of_server.signing_key.serialize_pem()),
-        ("client.crt", &of_client.cert.pem()),
+        ("server.crt", &server_identity.cert.pem()),
+        ("server.key", &server_identity.signing_key.serialize_pem()),
+        ("client.crt", &client_identity.cert.pem()),
     ];
     let Some(server) = postgresql_with(&files).await else { return };
     let client = connect(&server).await;
@@ -179,23 +179,23 @@ async fn rows_are_sent_over_tls() {
             "ssl": ssl,
             "credentials": {
                 "type": "basic", "username": "secured", "password": "secret",
-                "caCert": trusted.pem(), "cert": of_client.cert.pem(),
-                "privateKey": of_client.signing_key.serialize_pem(),
+                "caCert": trusted.pem(), "cert": client_identity.cert.pem(),
+                "privateKey": client_identity.signing_key.serialize_pem(),
             },
         }});
         open("POSTGRESQL", &configuration, &Permissions::default()).expect("the settings are valid")
     };
     for (ssl, trusted, field) in [
-        (false, &of_server.cert, "clientConfiguration.credentials"),
-        (true, &of_client.cert, "clientConfiguration.credentials.caCert"),
+        (false, &server_identity.cert, "clientConfiguration.credentials"),
+        (true, &client_identity.cert, "clientConfiguration.credentials.caCert"),
         // The user may not insert rows yet.
-        (true, &of_server.cert, "clientConfiguration.table"),
+        (true, &server_identity.cert, "clientConfiguration.table"),
     ] {
         let errors = target(ssl, trusted).check().await.expect_err(field);
         assert_eq!(errors[0].field, field, "{errors:?}");
     }
     client.batch_execute("GRANT INSERT ON t TO secured").await.expect("it is granted");
-    let outcomes = target(true, &of_server.cert).deliver(&[message(1, "text")]).await;
+    let outcomes = target(true, &server_identity.cert).deliver(&[message(1, "text")]).await;
     assert_eq!(outcomes, Ok(vec![Outcome::Delivered]));
     let row = client.query_one("SELECT a FROM t", &[]).await.expect("there is one row");
     assert_eq!(row.get::<_, &str>(0), "text");

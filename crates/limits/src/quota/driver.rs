@@ -1,4 +1,4 @@
-//! The task that talks to the bucket. It is the only one, so there is never more than one draw at a
+//! The task that talks to the bucket. No other task does, so there is never more than one draw at a
 //! time (QUO-6).
 
 use std::sync::atomic::Ordering;
@@ -88,8 +88,8 @@ impl Quota {
         }
     }
 
-    /// Whether a full block is probably all that the bucket had. Then the next draw, if it followed
-    /// at once, would find it empty.
+    /// Whether a full block is probably all that the bucket had. If so, drawing again immediately
+    /// would find it empty.
     fn is_still_scarce(&self, state: &BucketState, drawn: u64, now: Instant) -> bool {
         let is_recent = |at: Instant| now.duration_since(at) < 2 * self.settings.back_off;
         self.settings.paced
@@ -137,6 +137,6 @@ async fn sleep_until_some(time: Option<Instant>) {
 async fn with_timeout<T>(
     call: impl Future<Output = Result<T, StorageError>>,
 ) -> Result<T, StorageError> {
-    let timed_out = || StorageError::Unavailable("the token bucket does not respond".into());
+    let timed_out = || StorageError::Unavailable("the token bucket request timed out".into());
     timeout(RESPONSE_TIMEOUT, call).await.unwrap_or_else(|_| Err(timed_out()))
 }

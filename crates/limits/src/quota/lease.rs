@@ -1,9 +1,9 @@
-//! The tokens that a node has leased. One atomic value holds their number, and the lowest number
-//! since the last return of unused tokens.
+//! The tokens that a node has leased. One atomic value holds the token count and its minimum since
+//! the last return of unused tokens.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Tokens below the lowest number were not needed since the last return, and can go back (QUO-7).
+/// The minimum count is the number of tokens that were never needed and can be returned (QUO-7).
 #[derive(Debug, Default)]
 pub(super) struct Lease(AtomicU64);
 

@@ -68,8 +68,8 @@ pub struct QuotaSettings {
 }
 
 impl QuotaSettings {
-    /// `block_size` is the operator's setting. By default, a block is a tenth of the tokens of one
-    /// second, at least 1.
+    /// `block_size` is the operator's setting. By default, a block is a tenth of the per-second
+    /// rate, and at least 1.
     pub fn new(
         purpose: Purpose,
         windows: &RateWindows,
@@ -303,7 +303,7 @@ impl Quota {
         self.draw_wanted.notify_one();
     }
 
-    /// Decides about `messages` messages for which the lease has no tokens.
+    /// Decides whether to admit `messages` messages for which the lease has no tokens.
     fn without_lease(&self, messages: u64) -> Attempt {
         let now = Instant::now();
         let state = self.state.lock();

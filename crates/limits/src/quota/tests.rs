@@ -246,7 +246,7 @@ async fn messages_are_not_limited_at_the_beginning_of_an_outage() {
     sleep(2.0).await;
     assert!(!node.takes(1).await, "the grace period is over");
     assert_eq!(node.quota.reserve_up_to(5).await.available(), 0);
-    assert_eq!(node.quota.alert().since_ms(), None, "the licence is not the reason");
+    assert_eq!(node.quota.alert().since_ms(), None, "an outage must not raise the alert");
     bucket.set_fails(false);
     sleep(2.0).await;
     assert!(node.takes(1).await, "the bucket is available again");

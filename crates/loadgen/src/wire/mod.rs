@@ -25,7 +25,7 @@ pub(super) struct Wire {
 struct Layers {
     tls: Option<TlsLayer>,
     ws: Option<WsLayer>,
-    /// Without TLS: bytes to send, without the first `out_at`, which have been sent.
+    /// The write buffer, used only without TLS. Its first `out_at` bytes have already been sent.
     out: Vec<u8>,
     out_at: usize,
 }
@@ -113,7 +113,7 @@ impl Wire {
     }
 
     /// Over TLS and WebSocket, accepts all bytes, and returns `WouldBlock` if an earlier write is
-    /// incomplete. Over plain TCP, accepts as many bytes as the socket.
+    /// incomplete. Over plain TCP, accepts as many bytes as the socket does.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(layers) = &mut self.layers else { return (&self.socket).write(bytes) };
         layers.flush(&self.socket)?;

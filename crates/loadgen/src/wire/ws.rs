@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_answers_and_frames_are_rejected() {
+    fn invalid_responses_and_frames_are_rejected() {
         let error = |bytes: &[u8]| WsLayer::new("").decode(&mut bytes.to_vec()).unwrap_err();
         let not_found = error(b"HTTP/1.1 404 Not Found\r\nServer: x\r\n\r\n");
         assert!(not_found.to_string().contains("404 Not Found"), "{not_found}");

@@ -54,7 +54,7 @@ impl Archive {
         let meta = config("META.hocon")?;
         let version = meta["version"]
             .as_str()
-            .ok_or("is not an export of EMQX 5 or later, because it contains no file META.hocon")?;
+            .ok_or("is not an export of EMQX 5 or later, because it contains no META.hocon file")?;
         let mut tables = BTreeMap::new();
         for (name, bytes) in files {
             if let Some(table) = name.strip_prefix("mnesia/") {
@@ -70,7 +70,7 @@ impl Archive {
     }
 }
 
-/// Returns the files of the archive, without the folder that contains all of them.
+/// Returns the files in the archive, with the top-level directory stripped from their paths.
 fn files(path: &Path) -> io::Result<BTreeMap<String, Vec<u8>>> {
     let mut archive = tar::Archive::new(GzDecoder::new(File::open(path)?));
     let mut files = BTreeMap::new();

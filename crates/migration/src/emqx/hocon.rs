@@ -84,7 +84,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses a quoted text, or a plain one up to a character for which `is_end` is true.
+    /// Parses a quoted string, or an unquoted one up to a character for which `is_end` is true.
     fn text(&mut self, is_end: impl Fn(char) -> bool) -> Result<String, String> {
         if self.skip("\"\"\"") {
             return self.long_text();
@@ -100,7 +100,7 @@ impl<'a> Parser<'a> {
         }
         // HOCON escapes characters like JSON.
         let mut values = serde_json::Deserializer::from_str(rest).into_iter::<String>();
-        let Some(Ok(text)) = values.next() else { return Err(self.expected("a text")) };
+        let Some(Ok(text)) = values.next() else { return Err(self.expected("a string")) };
         self.at += values.byte_offset();
         Ok(text)
     }

@@ -1,4 +1,4 @@
-//! Reads what `emqx ctl data export` has written: users, topic rules, banned clients, retained
+//! Reads the output of `emqx ctl data export`: users, topic rules, banned clients, retained
 //! messages and settings of EMQX 5 and later. Its exports contain no sessions.
 
 mod archive;
@@ -15,14 +15,14 @@ use super::{Import, ImportError};
 use archive::Archive;
 use rules::Rules;
 
-/// Tables whose contents Sluice does not have, with a description.
+/// Tables that are not imported, each with a description.
 const OTHER_TABLES: [(&str, &str); 8] = [
-    ("emqx_acl_ns", "topic rules of namespaces"),
-    ("emqx_admin", "users of the dashboard"),
+    ("emqx_acl_ns", "namespaced topic rules"),
+    ("emqx_admin", "dashboard users"),
     ("emqx_app", "API keys"),
-    ("emqx_authn_mnesia_ns", "users of namespaces"),
+    ("emqx_authn_mnesia_ns", "namespaced users"),
     ("emqx_authn_scram_mnesia", "users who authenticate with SCRAM"),
-    ("emqx_authn_scram_mnesia_ns", "SCRAM users of namespaces"),
+    ("emqx_authn_scram_mnesia_ns", "namespaced SCRAM users"),
     ("emqx_enhanced_authn_scram_mnesia", "users who authenticate with SCRAM"),
     ("emqx_psk", "pre-shared keys"),
 ];
@@ -64,13 +64,13 @@ fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
     unknown.dedup();
     if !unknown.is_empty() {
         import.notes.push(format!(
-            "topic rules of user names or client IDs without a password: {}",
+            "topic rules for user names or client IDs without a password: {}",
             unknown.join(", ")
         ));
     }
     if users::allows_anonymous(archive) && rules.restricts_anonymous_clients() {
         import.notes.push(
-            "topic rules for clients without credentials: Sluice has none, so the settings above \
+            "topic rules for clients without credentials: not supported, so the settings above \
              refuse these clients"
                 .into(),
         );

@@ -15,7 +15,7 @@ pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) -> Result
     for row in archive.rows("emqx_retainer_message") {
         let message = message(row).ok_or_else(|| format!("unknown retained message: {row}"))?;
         let has_expired = message.expires_at_s.is_some_and(|end_s| end_s <= now_s);
-        // EMQX describes itself in these topics.
+        // Skip `$SYS` topics, which hold EMQX's own status.
         if !has_expired && !message.topic.starts_with("$SYS/") {
             import.retained.push(Arc::new(message));
         }
@@ -40,7 +40,7 @@ fn message(row: &Term) -> Option<Message> {
     })
 }
 
-/// Encodes the properties that subscribers receive, too.
+/// Encodes the properties that are forwarded to subscribers.
 fn properties(map: &Term) -> Vec<u8> {
     let mut encoded = Vec::new();
     // EMQX has received these values in MQTT packets, so they are not too long.

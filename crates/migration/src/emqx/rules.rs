@@ -1,7 +1,7 @@
 //! Translates the topic rules of EMQX: those in its built-in database, and the file `acl.conf`.
 //!
-//! In both brokers, the first rule that applies decides. EMQX has rules for client IDs, user names
-//! and everybody, while each credential of Sluice has its own list.
+//! In both brokers, the first matching rule wins. EMQX has rules for client IDs, user names and
+//! everybody, while each Sluice credential has its own list.
 
 use serde_json::Value;
 use sluice_mqtt::TopicFilter;
@@ -14,7 +14,7 @@ use super::term::{self, Term};
 const DENIES_BY_DEFAULT: (u32, u32) = (6, 3);
 const ALL_QOS: [i128; 3] = [0, 1, 2];
 
-/// To whom a rule applies.
+/// The clients that a rule applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Who {
     Everybody,
@@ -50,7 +50,7 @@ impl Rules {
                     rules.iter().for_each(|rule| translation.add(&Who::Everybody, rule));
                 }
                 (other, _) => notes.push(format!(
-                    "topic rules of the type {other}: no counterpart; an HTTP service can return \
+                    "topic rules of type {other}: no counterpart; an HTTP service can return \
                      rules to Sluice (security.mqtt.http)"
                 )),
             }
@@ -118,7 +118,7 @@ fn version(text: &str) -> (u32, u32) {
 #[derive(Default)]
 struct Translation {
     rules: Vec<(Who, Rule)>,
-    /// Rules that Sluice does not support, as in `acl.conf`.
+    /// Rules that Sluice does not support, in `acl.conf` syntax.
     refused: Vec<String>,
 }
 

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::rules::is_enabled;
 use crate::Import;
 
-/// Settings below `mqtt` that Sluice has, too.
+/// Settings under `mqtt` that have an equivalent in Sluice.
 const MQTT: [(&str, &str); 3] = [
     ("max_inflight", "mqtt.flow-control.mqtt3x-receive-max"),
     ("max_mqueue_len", "mqtt.persistent-session.device.persisted-messages.limit"),
@@ -32,7 +32,7 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
         }
     }
     if !unknown.is_empty() {
-        import.notes.push(format!("settings below mqtt, not translated: {}", unknown.join(", ")));
+        import.notes.push(format!("settings under mqtt, not translated: {}", unknown.join(", ")));
     }
     for (transport, listeners) in section("listeners") {
         for (name, listener) in listeners.as_object().into_iter().flatten() {
@@ -139,7 +139,7 @@ mod tests {
             ]
         );
         let starts = [
-            "settings below mqtt, not translated: max_mqueue_len",
+            "settings under mqtt, not translated: max_mqueue_len",
             "listeners.ssl.default.ssl_options",
             "listeners.tcp.second",
             "gateway: no counterpart",

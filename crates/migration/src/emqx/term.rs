@@ -1,12 +1,12 @@
-//! Erlang terms, in the binary format of Erlang's external term format and as text.
+//! Reads Erlang terms, both in the external term format and as text.
 
 use std::fmt;
 
-/// A value of Erlang.
+/// An Erlang term.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Term {
     Atom(String),
-    /// Larger integers than EMQX writes are refused.
+    /// Large enough for any integer that EMQX writes. Larger ones are rejected.
     Integer(i128),
     Float(f64),
     Binary(Vec<u8>),
@@ -78,7 +78,7 @@ impl Term {
         String::from_utf8(self.as_bytes()?).ok()
     }
 
-    /// Returns the value of an atom in a map.
+    /// Looks up the atom `name` in a map.
     pub(super) fn get(&self, name: &str) -> Option<&Term> {
         let Term::Map(pairs) = self else { return None };
         pairs.iter().find(|(key, _)| key.is_atom(name)).map(|(_, value)| value)
@@ -173,7 +173,7 @@ impl<'a> Reader<'a> {
                 let pair = |_| Ok((self.term(depth)?, self.term(depth)?));
                 Term::Map((0..length).map(pair).collect::<Result<_, String>>()?)
             }
-            other => return Err(format!("contains a term of the unknown type {other}")),
+            other => return Err(format!("contains a term of unknown type {other}")),
         })
     }
 
@@ -188,7 +188,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Parses terms that end with a dot each, as in a file for `file:consult/1`.
+/// Parses dot-terminated terms, as in a file for `file:consult/1`.
 pub(super) fn parse(text: &str) -> Result<Vec<Term>, String> {
     let mut parser = Parser(text);
     let mut terms = Vec::new();
@@ -271,7 +271,7 @@ impl Parser<'_> {
                 other => text.push(other),
             }
         }
-        Err(format!("a text has no closing {quote}"))
+        Err(format!("a string has no closing {quote}"))
     }
 
     /// Parses an atom or an integer.

@@ -178,7 +178,8 @@ fn address(parts: &[Term]) -> Option<IpAddr> {
     Some(Ipv4Addr::from(<[u8; 4]>::try_from(octets).ok()?).into())
 }
 
-/// Matches a part of the text, as in EMQX. Older releases also store the compiled expression.
+/// Returns a pattern that matches any substring, as in EMQX. Older releases also store the compiled
+/// expression.
 fn expression(value: &Term) -> Option<String> {
     let text = value.as_tuple().last().unwrap_or(value).as_text()?;
     Some(format!(".*(?:{text}).*"))

@@ -30,7 +30,7 @@ struct Entry {
 pub(super) struct Acl {
     /// For clients without a user name.
     anonymous: Vec<Entry>,
-    /// In the order of their first lines.
+    /// In order of first appearance.
     users: Vec<(String, Vec<Entry>)>,
     /// For all clients, with `%u` and `%c`.
     patterns: Vec<Entry>,
@@ -101,8 +101,8 @@ impl Acl {
         self.patterns.iter().any(|entry| entry.filter.contains("%c"))
     }
 
-    /// The rules of one user. In both brokers, the first rule that applies decides, and everything
-    /// else is denied. Mosquitto checks `deny` first, and patterns last.
+    /// The rules of one user. In both brokers, the first matching rule wins, and everything else is
+    /// denied. Mosquitto checks `deny` first, and patterns last.
     pub(super) fn rules_of(&self, username: &str) -> AuthRules {
         let own = self.users.iter().find(|(name, _)| name == username);
         let own = own.map(|(_, entries)| &entries[..]).unwrap_or_default();

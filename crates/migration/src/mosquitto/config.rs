@@ -29,7 +29,7 @@ impl Config {
         Ok(Self { settings })
     }
 
-    /// The value of a setting that exists only once. The last line counts.
+    /// Returns a single-valued setting. If it is repeated, the last occurrence wins.
     pub(super) fn last(&self, key: &str) -> Option<&str> {
         self.settings.iter().rev().find(|one| one.key == key).map(|one| one.value.as_str())
     }

@@ -2,7 +2,7 @@
 //!
 //! The file consists of chunks: a type, a length, fields of fixed size, and then strings. Numbers
 //! with up to 4 bytes are big endian. Those with 8 bytes are written as they are in memory, so this
-//! module expects files of little endian machines.
+//! module expects files written on little endian machines.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -96,13 +96,13 @@ impl<'a> Fields<'a> {
 
 #[derive(Default)]
 struct Database {
-    /// By their numbers. Without the messages that have expired.
+    /// Unexpired messages, by message number.
     messages: HashMap<u64, Arc<Message>>,
     retained: Vec<u64>,
     /// In the order of the file.
     sessions: Vec<Session>,
     session_by_client: HashMap<String, usize>,
-    /// Mosquitto wrote the file when it ended, and not while it was running.
+    /// Mosquitto wrote the file at shutdown, rather than while it was running.
     is_final: bool,
     expired_sessions: usize,
     /// Messages of QoS 0, which Sluice keeps only for connected clients.
@@ -113,7 +113,7 @@ impl Database {
     fn parse(bytes: &[u8], now_s: u64) -> Result<Self> {
         let mut file = Fields(bytes);
         if file.take(MAGIC.len()).ok() != Some(MAGIC) {
-            return Err("this is not a database of Mosquitto".into());
+            return Err("this is not a Mosquitto database".into());
         }
         file.u32()?; // a checksum, which Mosquitto does not use
         let version = file.u32()?;
@@ -286,7 +286,7 @@ impl Database {
         }
         if self.skipped_qos0 > 0 {
             note(format!(
-                "{} messages of QoS 0 are left out: Sluice does not keep them for offline clients",
+                "{} QoS 0 messages are skipped: Sluice does not keep them for offline clients",
                 self.skipped_qos0
             ));
         }
@@ -384,7 +384,7 @@ mod tests {
         for len in 0..FILE.len() {
             // A file may end after any record.
             let Err(error) = Database::parse(&FILE[..len], 0) else { continue };
-            assert!(error.contains("truncated") || error.contains("not a database"), "{error}");
+            assert!(error.contains("truncated") || error.contains("not a Mosquitto"), "{error}");
         }
         let mut old = FILE.to_vec();
         old[22] = 4;

@@ -18,7 +18,7 @@ enum Address {
     Unix(String),
 }
 
-/// A listener of Mosquitto, with the settings that Sluice has, too.
+/// A Mosquitto listener, with those of its settings that Sluice supports.
 #[derive(Debug)]
 pub(super) struct Listener {
     /// Where it is defined.
@@ -30,7 +30,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// A listener for the clients of this machine. Mosquitto has it if no other one is configured.
+    /// The loopback listener that Mosquitto opens if none is configured.
     pub(super) fn local() -> Self {
         let address = Address::Tcp { port: DEFAULT_PORT.into(), host: "127.0.0.1".into() };
         Self { location: String::new(), address, websockets: false, settings: Vec::new() }

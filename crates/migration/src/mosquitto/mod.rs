@@ -77,7 +77,7 @@ fn note_unknown_users(acl: &Option<Acl>, users: &[(String, String)], notes: &mut
         acl.iter().flat_map(Acl::users).filter(|name| !is_known(name)).collect();
     if !unknown.is_empty() {
         notes.push(format!(
-            "rules of users who are not in the password file: {}",
+            "rules for users who are not in the password file: {}",
             unknown.join(", ")
         ));
     }
@@ -86,7 +86,7 @@ fn note_unknown_users(acl: &Option<Acl>, users: &[(String, String)], notes: &mut
 fn note_differences(acl: &Acl, access: &Access, import: &mut Import) {
     if acl.restricts_anonymous_clients() && access.allows_anonymous {
         import.notes.push(
-            "topic rules for clients without a user name: Sluice has none, so the settings above \
+            "topic rules for clients without a user name: not supported, so the settings above \
              refuse these clients; create a credential for each client ID that needs one"
                 .into(),
         );

@@ -6,8 +6,8 @@ use super::config::{Config, Setting};
 use super::listeners::{self, Listener};
 use crate::Import;
 
-/// Settings that need no counterpart: Sluice logs to standard output, stores everything at once,
-/// and leaves processes to systemd.
+/// Settings that need no counterpart: Sluice logs to standard output, persists every change
+/// immediately, and leaves process management to systemd.
 const NOT_NEEDED: [&str; 20] = [
     "allow_zero_length_clientid",
     "autosave_interval",
@@ -52,7 +52,7 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
             "connection" => {
                 is_bridge = true;
                 import.notes.push(format!(
-                    "{} {}: to send messages to this broker, create an integration of the type \
+                    "{} {}: to send messages to this broker, create an integration of type \
                      MQTT; to receive messages from it, keep Mosquitto for this bridge, and add \
                      Sluice to it as a second connection",
                     setting.location(),
@@ -91,7 +91,7 @@ fn set_file(file: &mut Option<PathBuf>, setting: &Setting, notes: &mut Vec<Strin
         None => *file = Some(path),
         Some(known) if *known == path => {}
         Some(known) => notes.push(format!(
-            "{} {}: users and rules apply to all listeners of Sluice; only {} was read",
+            "{} {}: users and rules apply to all listeners in Sluice; only {} was read",
             setting.location(),
             setting.value,
             known.display()
@@ -133,7 +133,7 @@ fn set_on_listener(listeners: &mut Vec<Listener>, setting: &Setting, notes: &mut
     }
 }
 
-/// The payload or the packet may be this large. In Sluice, the limit is for the packet.
+/// Returns Mosquitto's packet or payload size limit. Sluice applies it to the whole packet.
 fn max_packet(config: &Config) -> Option<&str> {
     let limit = config.last("max_packet_size").or_else(|| config.last("message_size_limit"));
     limit.filter(|bytes| *bytes != "0")
@@ -147,7 +147,7 @@ fn set_expiry(config: &Config, import: &mut Import) {
     }
 }
 
-/// Reads a time such as `14d`. Like Mosquitto, ignores an unknown unit.
+/// Parses a duration such as `14d`. Like Mosquitto, ignores an unknown unit.
 fn seconds(text: &str) -> u64 {
     const HOUR: u64 = 3600;
     const DAY: u64 = 24 * HOUR;
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_translated() {
+    fn durations_are_translated() {
         assert_eq!(
             ["2h", "14d", "1w", "1m", "1y"].map(seconds),
             [7200, 1_209_600, 604_800, 2_592_000, 31_536_000]

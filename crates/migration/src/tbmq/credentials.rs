@@ -17,8 +17,8 @@ use crate::{Import, ImportError, read_text};
 
 const CREDENTIALS: &str = "/api/mqtt/client/credentials";
 /// TBMQ creates this credential for its web console.
-const OF_CONSOLE: &str = "TBMQ WebSockets MQTT Credentials";
-/// TBMQ derives all SCRAM keys with this number.
+const CONSOLE_CREDENTIAL: &str = "TBMQ WebSockets MQTT Credentials";
+/// TBMQ derives all SCRAM keys with this iteration count.
 const SCRAM_ITERATIONS: u32 = 4096;
 
 /// A credential in the REST API, or a row of the table `mqtt_client_credentials`.
@@ -120,7 +120,7 @@ impl Refused {
 }
 
 fn add(credential: Credential, import: &mut Import, refused: &mut Refused) {
-    if credential.name == OF_CONSOLE {
+    if credential.name == CONSOLE_CREDENTIAL {
         return;
     }
     let name = credential.name.clone();
@@ -143,7 +143,7 @@ impl Credential {
         serde_json::from_str(&self.credentials_value).map_err(|error| error.to_string())
     }
 
-    /// Returns `None` if the credential has a password, but not its hash.
+    /// Returns `None` if the credential has a password, but TBMQ did not return its hash.
     fn basic(self) -> Result<Option<ImportedCredential>, String> {
         let value: Basic = self.value()?;
         if value.password.is_none() && self.additional_info["mqttBasicPasswordIsSet"] == true {
@@ -201,7 +201,7 @@ impl Credential {
     }
 }
 
-/// TBMQ accepts a few regular expressions that Sluice does not have.
+/// TBMQ accepts a few regular expressions that Sluice does not support.
 fn checked(rules: Option<AuthRules>) -> Result<AuthRules, String> {
     let rules = rules.unwrap_or_default();
     rules.invalid_reason().map_or(Ok(rules), Err)

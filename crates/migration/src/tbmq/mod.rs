@@ -43,7 +43,7 @@ pub fn read(
     }
     read_others(api, now_s, &mut import).map_err(ImportError::Api)?;
     import.notes.push(
-        "sessions and queued messages: TBMQ has no interface for them; clients subscribe again when \
+        "sessions and queued messages: TBMQ does not export them; clients subscribe again when \
          they connect"
             .into(),
     );

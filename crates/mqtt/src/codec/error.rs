@@ -1,4 +1,4 @@
-//! Errors of the codec.
+//! Codec errors.
 
 use crate::ReasonCode;
 
@@ -19,7 +19,7 @@ pub struct DecodeError {
     /// For a CONNACK or DISCONNECT of MQTT 5.
     pub reason: ReasonCode,
     /// The return code for a CONNACK of v3.x. `None`: there is no matching code, and the connection
-    /// is closed without an answer.
+    /// is closed without a response.
     pub connack_v3: Option<u8>,
     /// For the log: the violated rule, and its number in the specification.
     pub detail: &'static str,

@@ -218,8 +218,8 @@ fn check_sender(
 const BRIDGE: u8 = 0x80;
 
 /// Returns the protocol level of a rejected CONNECT, without the bridge bit. If it is 5 or
-/// more, the answer must have the format of MQTT 5, otherwise that of v3.x. `None` if `buf` does
-/// not contain the level.
+/// more, the CONNACK must use the MQTT 5 format, and otherwise the v3.x format. `None` if `buf`
+/// does not contain the level.
 pub fn peek_protocol_level(buf: &[u8]) -> Option<u8> {
     let (&first, rest) = buf.split_first()?;
     if PacketType::of(first) != Some(PacketType::Connect) {

@@ -53,7 +53,7 @@ pub(super) struct PropertyReader<'a> {
 }
 
 impl<'a> PropertyReader<'a> {
-    /// Reads the length of the properties from `reader`, and takes them from it.
+    /// Consumes the property length and the property block from `reader`.
     #[inline]
     pub(super) fn open(reader: &mut Reader<'a>) -> Result<Self> {
         let len = reader.varint()?;
@@ -62,7 +62,7 @@ impl<'a> PropertyReader<'a> {
     }
 
     /// Returns the identifier of the next property, or `None` at the end. Rejects duplicates,
-    /// except of User Properties and Subscription Identifiers. The caller must check the latter.
+    /// except for User Properties and Subscription Identifiers. The caller must check the latter.
     #[inline]
     pub(super) fn next_id(&mut self) -> Result<Option<u8>> {
         if self.reader.is_empty() {

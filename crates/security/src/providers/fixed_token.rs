@@ -1,5 +1,5 @@
 //! Accepts every client that sends one fixed token as its password. This provider is compiled for
-//! tests only, and shows all that a new provider needs.
+//! tests only, and shows everything that a new provider needs.
 
 use std::sync::Arc;
 

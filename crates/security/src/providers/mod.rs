@@ -25,7 +25,7 @@ use super::credential::Credential;
 use super::hashing::Busy;
 use super::identity::{ConnectAttempt, Identity};
 
-/// All providers. `security.mqtt.auth-order` defines the order in which they are asked.
+/// All providers. `security.mqtt.auth-order` defines the order in which they are tried.
 const PROVIDERS: &[Provider] = &[
     basic::PROVIDER, // client ids, user names and passwords
     x509::PROVIDER,  // client certificates
@@ -35,7 +35,7 @@ const PROVIDERS: &[Provider] = &[
 
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.
 ///
-/// SCRAM is not a provider. The client chooses it by name, no other provider is asked, and it takes
+/// SCRAM is not a provider. The client chooses it by name, no other provider is tried, and it takes
 /// several packets. An authenticated client can also repeat it (`enhanced.rs`).
 pub(super) trait Authenticator: Send + Sync {
     /// Checks one client. `Busy`: too many clients are waiting for a check.
@@ -58,9 +58,9 @@ pub(super) enum AuthOutcome {
     /// The client may connect. If a stored credential was used, changes to it apply to the
     /// connection.
     Success(Box<Identity>, Option<Arc<Credential>>),
-    /// The client is rejected. No other provider is asked.
+    /// The client is rejected. No other provider is tried.
     Failure(String),
-    /// The provider does not handle this client. The next provider is asked.
+    /// The provider does not handle this client. The next provider is tried.
     Skipped(String),
     /// Like `Skipped`, but a service that could decide is unavailable. If no other provider accepts
     /// the client, it is told to try again later.
@@ -108,7 +108,7 @@ impl PartialEq for ConfiguredProvider {
 impl Eq for ConfiguredProvider {}
 
 /// Reads the settings of all providers. Returns those whose settings are complete, in the order in
-/// which they are asked.
+/// which they are tried.
 pub fn read_providers(settings: &mut Reader<'_>) -> Vec<ConfiguredProvider> {
     read(PROVIDERS, settings)
 }
@@ -147,7 +147,7 @@ fn checked<T>(
     if enabled { settings.checked(key, result) } else { result.ok() }
 }
 
-/// The names of providers in the order in which they are asked.
+/// The names of providers in the order in which they are tried.
 fn order(providers: &[Provider], settings: &mut Reader<'_>) -> Vec<&'static str> {
     let names: Vec<&str> = providers.iter().map(|provider| provider.order_name).collect();
     let format = format!("a list of these names: {}", names.join(", "));

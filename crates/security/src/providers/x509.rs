@@ -45,7 +45,7 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
             credential: Some(Arc::clone(&credential.id)),
             rules: credential.rules(Some(cn)),
             cn: Some(cn.clone()),
-            // Not `cn`: it can be the name of an authority, which all its clients share.
+            // Not `cn`: it can be the name of a CA, which all its clients share.
             owner: attempt.cn().map(|own| format!("cn:{own}")),
             ..Identity::of(attempt)
         };

@@ -1,10 +1,10 @@
-//! What happened to a client.
+//! Events in a client's history.
 
 use serde::{Deserialize, Serialize};
 
 use super::event_list::{Event, EventList};
 
-/// The longest client ID, user name and reason in an event.
+/// The maximum length of the client ID, user name and reason in an event.
 const MAX_TEXT_BYTES: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ impl ClientEvent {
 }
 
 impl EventList<ClientEvent> {
-    /// Like [`Self::find`], for the events of one client or all, and of one kind or all.
+    /// Like [`Self::find`], optionally filtered by client and event kind.
     pub fn search(
         &self,
         before: Option<u64>,

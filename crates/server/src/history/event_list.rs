@@ -1,4 +1,4 @@
-//! A list of events in memory, and its connection to the stored list.
+//! An in-memory list of events, kept in sync with storage.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use sluice_telemetry::clock;
 use super::Config;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Events that are not stored yet. Further ones are not recorded.
+/// The maximum number of events waiting to be stored. Further ones are not recorded.
 const PENDING_MAX: usize = 50_000;
 /// Limits the memory for JSON text when many clients connect at once.
 const EVENTS_PER_APPEND: usize = 500;
@@ -119,7 +119,7 @@ impl<E: Event> EventList<E> {
 }
 
 fn decode<E: Event>(page: Vec<StoredEvent>) -> Vec<(u64, E)> {
-    // Events of a later version may have an unknown type.
+    // Events from a later version may have an unknown type.
     let event = |(position, text): StoredEvent| Some((position, serde_json::from_str(&text).ok()?));
     page.into_iter().filter_map(event).collect()
 }
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn events_are_stored_and_found_from_the_newest() {
+    async fn events_are_stored_and_returned_newest_first() {
         let (log, list) = (Arc::new(MemoryLog::default()), Arc::new(EventList::default()));
         let now = clock::wall_ms();
         *log.fails.lock() = true;

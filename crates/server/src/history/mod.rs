@@ -41,7 +41,7 @@ impl Event for Change {
     }
 }
 
-/// Both lists of events.
+/// The client history and the audit log.
 #[derive(Debug, Default)]
 pub struct History {
     pub clients: EventList<ClientEvent>,
@@ -80,8 +80,8 @@ impl std::fmt::Debug for Stores {
     }
 }
 
-/// Stores and loads events until the task is aborted. Calls `on_clients` with the events of the
-/// clients of all nodes, each with its position: first with all stored ones, then with new ones.
+/// Stores and loads events until the task is aborted. Calls `on_clients` with the client events
+/// from all nodes, each with its position: first with all stored ones, then with new ones.
 pub async fn run(
     history: Arc<History>,
     stores: Stores,
@@ -93,7 +93,7 @@ pub async fn run(
     tokio::join!(clients, changes);
 }
 
-/// Stores the events that were recorded last, before the process ends.
+/// Stores any pending events before the process exits.
 pub async fn flush(history: &History, stores: &Stores) {
     history.clients.store(&*stores.clients).await;
     history.changes.store(&*stores.changes).await;

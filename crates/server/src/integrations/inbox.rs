@@ -11,8 +11,8 @@ use super::RESTART_DELAY;
 use super::status::{State, Status};
 use crate::session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
 
-/// The publisher is the client of the integration's session. Its subscriptions exclude its own
-/// messages, so they are not sent back to the target.
+/// Publishes under the client id of the integration's session. That session's subscriptions exclude
+/// its own messages, so they are not sent back to the target.
 pub(super) struct SessionInbox {
     sessions: Sessions,
     publisher: Arc<Publisher>,
@@ -25,7 +25,7 @@ impl SessionInbox {
         Self { sessions: sessions.clone(), publisher, status: Arc::clone(status) }
     }
 
-    /// Receives messages, if the target sends any. Connects again after a failure.
+    /// Receives messages, if the target sends any. Reconnects after a failure.
     pub(super) async fn run(&self, target: &dyn Target) -> Infallible {
         loop {
             let Some(receiving) = target.receive(self) else { return std::future::pending().await };

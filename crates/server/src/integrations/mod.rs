@@ -42,7 +42,8 @@ use crate::session::{IntegrationQueue, Sessions};
 const OWNERSHIP_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to apply the limits of a queue.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after an integration has failed, for example because storage was unavailable.
+/// The delay before restarting an integration that has failed, for example because storage was
+/// unavailable.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +51,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// because their errors name the field and the reason.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_NAME_CHARS: usize = 255;
-/// Each one has metrics of its own, and reads its own queue.
+/// Limited because each integration has its own metrics and reads its own queue.
 const MAX_INTEGRATIONS: usize = 100;
 
 /// An integration that an administrator wants to save or check.
@@ -90,14 +91,14 @@ pub struct Integrations {
     sessions: Sessions,
     permissions: Permissions,
     store: Arc<Store>,
-    /// Of the integrations that run on this node.
+    /// The status of each integration that runs on this node.
     statuses: Mutex<HashMap<String, Arc<Status>>>,
     targets: Mutex<HashMap<String, OpenTarget>>,
-    /// Only one change at a time.
+    /// Serializes changes.
     changes: tokio::sync::Mutex<()>,
 }
 
-/// The target of an integration that runs, or that sends its dead letters again.
+/// The target of an integration that is running or resending its dead letters.
 struct OpenTarget {
     r#type: String,
     configuration: Value,
@@ -207,7 +208,7 @@ impl Integrations {
         }
     }
 
-    /// Runs one integration until `stop` is cancelled. Starts again after a failure.
+    /// Runs one integration until `stop` is cancelled. Restarts it after a failure.
     async fn run_one(
         self: Arc<Self>,
         stored: Arc<StoredIntegration>,
@@ -250,7 +251,7 @@ impl Integrations {
         if !integration.enabled {
             status.set_state(State::Paused);
             tokio::select! {
-                failed = self.keep_limits(&queue, &settings, status, true) => return failed,
+                failed = self.retention_loop(&queue, &settings, status, true) => return failed,
                 () = stop.cancelled() => return Ok(()),
             }
         }
@@ -267,7 +268,7 @@ impl Integrations {
         let queues = Arc::clone(self.sessions.queues());
         let worker = Worker::new(sender, settings.clone(), queues, queue.clone(), position);
         tokio::select! {
-            failed = self.keep_limits(&queue, &settings, status, false) => failed,
+            failed = self.retention_loop(&queue, &settings, status, false) => failed,
             ended = worker.run() => Ok(ended?),
             never = inbox.run(&*target) => match never {},
         }
@@ -296,8 +297,7 @@ impl Integrations {
         Ok(target)
     }
 
-    /// Moves the position of the queue back. The change of the stored integration then starts it
-    /// again.
+    /// Rewinds the queue position. Saving the updated integration then restarts it.
     async fn rewind_queue(
         &self,
         stored: &StoredIntegration,
@@ -307,7 +307,7 @@ impl Integrations {
         let queues = self.sessions.queues();
         let (key, incarnation) = (&queue.key, queue.incarnation);
         let found = queues.find_received(key, incarnation, since_ms).await?;
-        // Messages that wait are sent in any case.
+        // Never move the position forward, which would skip unsent messages.
         queues.set_position(key, incarnation, found.min(queue.state.sent_below.max(1)));
         let _change = self.changes.lock().await;
         let is_current = |now: &Arc<StoredIntegration>| now.revision == stored.revision;
@@ -318,8 +318,8 @@ impl Integrations {
         Ok(())
     }
 
-    /// Regularly applies the limits of the queue. Returns only if that fails.
-    async fn keep_limits(
+    /// Periodically applies the queue's retention limits. Returns only if that fails.
+    async fn retention_loop(
         &self,
         queue: &IntegrationQueue,
         settings: &Settings,
@@ -465,8 +465,8 @@ impl Integrations {
         Ok(target.preview(&example(&settings)))
     }
 
-    /// Sends an example message to the target, also while the integration is paused. Returns
-    /// what it has sent.
+    /// Sends an example message to the target, even while the integration is paused. Returns what
+    /// it has sent.
     pub async fn send_example(&self, id: &str) -> Result<Value, IntegrationError> {
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let integration = &stored.integration;
@@ -475,7 +475,7 @@ impl Integrations {
         if settings.filters.is_empty() {
             return Err(invalid(
                 "topicFilters",
-                "there are none, so this integration sends nothing",
+                "no filters are set, so this integration sends nothing",
             ));
         }
         let target = self.open_target(integration)?;
@@ -498,7 +498,7 @@ impl Integrations {
     }
 
     /// Saves an integration. From then on, its queue receives all messages that match its filters.
-    /// `checks_target`: fails if the target cannot be reached.
+    /// If `checks_target` is set, fails when the target cannot be reached.
     pub async fn save(
         &self,
         draft: Draft,
@@ -539,7 +539,7 @@ impl Integrations {
         self.change(id, |integration| integration.enabled = enabled).await
     }
 
-    /// Starts the integration again, for example after its target was repaired.
+    /// Restarts the integration, for example after its target was repaired.
     pub async fn restart(&self, id: &str) -> Result<Integration, IntegrationError> {
         self.change(id, |_| {}).await
     }
@@ -558,7 +558,8 @@ impl Integrations {
         Ok(without_secrets(&stored.integration))
     }
 
-    /// Sends dead letters again, and deletes those that the target accepts. Returns their number.
+    /// Resends dead letters and deletes those that the target accepts. Returns how many were
+    /// deleted.
     pub async fn send_dead_letters(
         &self,
         id: &str,
@@ -622,14 +623,14 @@ async fn check_target(target: &dyn Target) -> Result<(), IntegrationError> {
 }
 
 fn no_response() -> IntegrationError {
-    invalid("clientConfiguration", "the target does not respond")
+    invalid("clientConfiguration", "the target did not respond")
 }
 
 /// A message that the integration would receive.
 fn example(settings: &Settings) -> Message {
     let filter = settings.filters.first().map_or("example", |filter| filter.as_str());
     Message {
-        // No real message has this ID, so the target takes none of them for a duplicate.
+        // No real message has this ID, so the target cannot mistake one for a duplicate.
         id: MessageId { incarnation: 0, seq: 0 },
         topic: filter.replace(['+', '#'], "example"),
         payload: json!({ "temperature": 21.5 }).to_string().into(),

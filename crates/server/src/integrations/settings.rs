@@ -11,7 +11,7 @@ use sluice_storage::RetentionLimits;
 /// The maximum number of topic filters.
 const MAX_FILTERS: usize = 100;
 
-/// The part of `configuration` that all types of integrations have.
+/// The part of `configuration` that is common to all integration types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Settings {
     pub(super) filters: Vec<TopicFilter>,
@@ -20,7 +20,7 @@ pub(super) struct Settings {
     pub(super) batch_bytes: usize,
     /// How long to wait for more messages if a batch is not full.
     pub(super) batch_wait: Duration,
-    /// The maximum number of requests at the same time.
+    /// The maximum number of concurrent requests.
     pub(super) parallel_requests: usize,
     pub(super) retention: RetentionLimits,
 }
@@ -73,7 +73,7 @@ impl Fields<'_> {
 
     fn filters(&mut self) -> Vec<TopicFilter> {
         let list = self.configuration.get("topicFilters").and_then(Value::as_array);
-        // An MQTT bridge can only receive messages.
+        // A receive-only MQTT bridge needs no topic filters.
         let receives = self.configuration.pointer("/clientConfiguration/receiveTopicFilters");
         let min = if receives.is_some() { 0 } else { 1 };
         let Some(list) = list.filter(|list| (min..=MAX_FILTERS).contains(&list.len())) else {

@@ -1,4 +1,4 @@
-//! What an integration does at the moment, and what it has done since the node started.
+//! The current state of an integration, and its counters since the node started.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,13 +12,14 @@ use sluice_telemetry::clock;
 pub enum State {
     Running,
     Paused,
-    /// The target does not accept messages at the moment. They wait.
+    /// The target is not accepting messages, so they stay in the queue.
     Retrying {
         error: String,
         /// When the next attempt begins, in milliseconds since the epoch.
         next_ms: u64,
     },
-    /// The integration cannot run, for example because of an invalid setting. It tries again.
+    /// The integration cannot run, for example because of an invalid setting. It is restarted
+    /// automatically.
     Failed {
         error: String,
     },
@@ -33,14 +34,14 @@ pub(super) struct Status {
     /// Messages that the settings exclude.
     pub(super) skipped: AtomicU64,
     pub(super) rejected: AtomicU64,
-    /// Requests that were repeated.
+    /// Requests that were retried.
     pub(super) retries: AtomicU64,
     /// When the broker received the oldest message that is being sent. 0: there is none.
     oldest_ms: AtomicU64,
     history: Mutex<QueueHistory>,
 }
 
-/// A copy of the status.
+/// A snapshot of the status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct StatusView {

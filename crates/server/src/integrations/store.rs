@@ -26,7 +26,7 @@ const MAX_DEAD_LETTER_BYTES: usize = 16 << 20;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An integration as it is stored. The names are those of TBMQ.
+/// An integration as it is stored. The field names match TBMQ's.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Integration {
@@ -127,7 +127,7 @@ impl Store {
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<(), StorageError> {
-        let invalid = || StorageError::Damaged("invalid key of an integration".into());
+        let invalid = || StorageError::Damaged("invalid integration key".into());
         let key = std::str::from_utf8(key).map_err(|_| invalid())?;
         match key.split_once('/') {
             None => self.set_integration(revision, key, value),
@@ -320,7 +320,7 @@ mod tests {
         DeadLetter { seq, reason: "invalid".into(), failed_ms: 1, message }
     }
 
-    /// INT-3: a target can reject messages while its integration is deleted.
+    /// INT-3: a target can reject messages while its integration is being deleted.
     #[tokio::test]
     async fn dead_letters_of_deleted_integrations_are_removed() {
         let storage = Memory::new(MemoryConfig::default());

@@ -1,9 +1,9 @@
 //! Sends the messages of one integration to its target.
 //!
 //! The worker reads the queue in order, and distributes the messages among shards by publisher and
-//! topic. A shard sends one batch at a time, and repeats it until the target has accepted or
+//! topic. A shard sends one batch at a time, and retries it until the target has accepted or
 //! rejected each message, so messages of one publisher and topic stay in order. The integration's
-//! position moves only over messages that are done.
+//! position advances only past completed messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,24 +23,25 @@ use super::status::{State, Status};
 use super::store::{DeadLetter, Store};
 use crate::session::IntegrationQueue;
 
-/// Messages that were read and are not done, for each shard. Above it, the worker stops reading.
+/// How many batches per shard may be read but not yet completed. At this limit, the worker stops
+/// reading.
 const BATCHES_PER_SHARD: usize = 2;
-/// The same in bytes, for all shards. One more page may follow.
+/// The byte limit for such messages across all shards. It can be exceeded by one page.
 const MAX_PENDING_BYTES: usize = 32 << 20;
 const PAGE_MESSAGES: usize = 1000;
 const PAGE_BYTES: usize = 4 << 20;
 /// The pause before an empty queue is read again. It doubles up to the maximum.
 const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(50);
-/// The pause before a failed request is repeated. It doubles up to the maximum.
+/// The delay before a failed request is retried. It doubles up to the maximum.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// The pause before rejected messages are stored again.
+/// The delay before retrying a failed write of dead letters.
 const STORE_RETRY: Duration = Duration::from_secs(1);
 /// The longest pause that a target can ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// What the requests of one integration share.
+/// State shared by all requests of one integration.
 #[derive(Clone)]
 pub(super) struct Sender {
     pub(super) id: Arc<str>,
@@ -64,7 +65,7 @@ pub(super) struct Worker {
 
 struct Shard {
     waiting: VecDeque<Item>,
-    /// When the next batch is sent although it is not full.
+    /// When the next batch is sent even if it is not full.
     due: Instant,
     is_sending: bool,
 }
@@ -83,7 +84,7 @@ struct SentBatch {
     done: Vec<u64>,
 }
 
-/// The messages that were read from the queue, until all earlier ones are done.
+/// Tracks each message read from the queue until it and all earlier ones are done.
 struct PendingMessages {
     /// The last sequence number that was read.
     read_to: u64,
@@ -143,7 +144,7 @@ impl Worker {
         let mut next_read = Instant::now();
         while !stop.is_cancelled() {
             if self.can_read_more() || Instant::now() >= next_read {
-                let read = if self.has_room() { self.read().await? } else { 0 };
+                let read = if self.has_capacity() { self.read().await? } else { 0 };
                 pause = if read > 0 { POLL_MIN } else { (2 * pause).min(POLL_MAX) };
                 next_read = Instant::now() + pause;
             }
@@ -165,17 +166,17 @@ impl Worker {
         Ok(())
     }
 
-    /// Whether unread messages are known to wait, and there is room for them.
+    /// Whether the queue is known to have unread messages and the worker has capacity for them.
     fn can_read_more(&self) -> bool {
-        self.pending.read_to + 1 < self.pending.next_seq && self.has_room()
+        self.pending.read_to + 1 < self.pending.next_seq && self.has_capacity()
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         let max = self.shards.len() * self.settings.batch_messages * BATCHES_PER_SHARD;
         self.pending.messages.len() < max && self.pending.bytes < MAX_PENDING_BYTES
     }
 
-    /// Reads the next messages of the queue. Returns their number.
+    /// Reads the next messages of the queue. Returns how many were read.
     async fn read(&mut self) -> Result<usize, StorageError> {
         let IntegrationQueue { key, incarnation, .. } = &self.queue;
         let after = self.pending.read_to;
@@ -255,8 +256,8 @@ impl Worker {
 }
 
 impl Sender {
-    /// Sends the messages, and repeats that until the target has accepted or rejected all of them,
-    /// or until the integration stops. Returns those that are done.
+    /// Sends the messages, retrying until the target has accepted or rejected all of them, or until
+    /// the integration stops. Returns those that are done.
     async fn send(&self, batch: Vec<Item>) -> Vec<u64> {
         let (stored, messages): (Vec<(u64, MessageRef)>, Vec<Message>) =
             batch.into_iter().map(|item| ((item.seq, item.stored), item.message)).unzip();
@@ -321,7 +322,7 @@ impl Sender {
     async fn pause(&self, error: TemporaryError, failures: u32) -> Option<()> {
         let TemporaryError { message, retry_after, .. } = error;
         let longest = RETRY_MIN.saturating_mul(1 << failures.clamp(1, 20)).min(RETRY_MAX);
-        // Without jitter, all integrations would return at the same moment.
+        // Without jitter, all integrations would retry at the same moment.
         let jitter = ahash::RandomState::new().hash_one(failures) % 512;
         let pause = longest / 2 + longest * jitter as u32 / 1024;
         let pause = pause.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
@@ -381,7 +382,7 @@ mod tests {
 
     use super::*;
 
-    /// A message that is no JSON object.
+    /// A message that is not a JSON object.
     fn message() -> MessageRef {
         let client_id = ClientId::new("publisher");
         let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
@@ -399,8 +400,8 @@ mod tests {
         MessageRef::new(batch.finish(), 0)
     }
 
-    /// INT-3: an integration stops although storage refuses its rejected messages. It sends them
-    /// again when it continues.
+    /// INT-3: an integration can stop even if its dead letters cannot be stored. It resends those
+    /// messages when it resumes.
     #[tokio::test]
     async fn a_stop_does_not_wait_for_storage() {
         let storage = Memory::new(MemoryConfig::default());

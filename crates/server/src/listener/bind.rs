@@ -52,7 +52,7 @@ impl ListeningSocket {
         Ok(Self::Tcp(listener, address))
     }
 
-    /// Replaces a socket that no process listens on. Fails if there is any other file.
+    /// Replaces a socket that no process listens on. Fails if any other file exists at the path.
     pub(super) fn unix(path: &Path, mode: u32) -> io::Result<Self> {
         let is_socket = std::fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket());
         if is_socket {

@@ -20,16 +20,16 @@ pub struct Config {
     pub so_receive_buffer_bytes: Option<usize>,
     /// SO_SNDBUF (OUT-1). `None` keeps the default of the operating system.
     pub so_send_buffer_bytes: Option<usize>,
-    /// Maximum number of connections to all listeners. Further clients wait in the backlogs of the
-    /// sockets. `None`: no limit. The broker derives a limit from the number of open files.
+    /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
+    /// `None`: no limit. The broker derives a limit from the open file limit.
     pub max_connections: Option<usize>,
     /// Maximum number of connections from one address to all listeners. Further ones are closed.
     pub max_connections_per_address: Option<usize>,
     /// Maximum rate of new connections to all listeners. Further ones are closed.
     pub connection_rate: ConnectionRateConfig,
-    /// Maximum number of connections that have not sent a complete CONNECT, over all listeners. A
-    /// further one displaces the oldest if that is older than `HANDSHAKE_GRACE_MS`. Otherwise, it
-    /// waits.
+    /// Maximum number of connections that have not sent a complete CONNECT, across all listeners.
+    /// At the limit, a new connection displaces the oldest one if that connection is older than
+    /// `HANDSHAKE_GRACE_MS`. Otherwise, it waits.
     pub max_handshakes: usize,
     /// Maximum time from accept to a complete CONNECT (KAL-4).
     pub connect_timeout: Duration,

@@ -97,7 +97,7 @@ impl ListenerLimit {
     }
 }
 
-/// Takes a permit that [`ConnectionPermit`] returns.
+/// Takes a permit, which [`ConnectionPermit`] releases on drop.
 async fn acquire(semaphore: &Semaphore) {
     // Acquiring fails only if the semaphore is closed, which never happens.
     if let Ok(permit) = semaphore.acquire().await {

@@ -163,7 +163,7 @@ impl Listener {
     }
 
     /// While a connection limit is reached, nothing is accepted, and new connections wait in the
-    /// backlog of the socket.
+    /// listen backlog.
     async fn accept_loop(self, sessions: Sessions) {
         loop {
             self.limit.ready().await;

@@ -1,5 +1,5 @@
-//! What happens to a connection between accept and its session: PROXY header, TLS handshake and
-//! WebSocket upgrade. They share one deadline with the CONNECT that follows.
+//! The steps between accepting a connection and starting its session: PROXY header, TLS handshake
+//! and WebSocket upgrade. They share one deadline with the CONNECT that follows.
 
 use std::io;
 use std::net::SocketAddr;
@@ -138,8 +138,8 @@ struct Established<S> {
     address_permit: Option<Box<AddressPermit>>,
 }
 
-/// Does the handshakes of a connection over plain TCP, and starts its session task. That is a new
-/// task, so that an idle connection does not keep the memory for the handshakes.
+/// Performs the handshakes for a plain TCP connection, then spawns its session task. Using a new
+/// task frees the memory needed for the handshakes, so idle connections do not hold it.
 pub(super) async fn serve_tcp(
     stream: TcpStream,
     pending: Box<PendingConnection>,

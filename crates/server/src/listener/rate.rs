@@ -1,5 +1,5 @@
-//! Limits the rate of new connections, to this node and from one source. The limit applies as soon
-//! as the client's address is known, before the TLS handshake. A client that reconnects in a loop
+//! Limits the rate of new connections, per node and per source. The limit applies as soon as the
+//! client's address is known, before the TLS handshake. A client that reconnects in a loop
 //! therefore costs only an accept and a close (QTA-2).
 
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ pub struct ConnectionRateConfig {
     pub source: Option<RateWindows>,
 }
 
-/// Its memory is limited by the number of sources that connect within the longest window.
+/// Memory use is bounded by the number of sources that connect within the longest window.
 #[derive(Debug)]
 pub(super) struct ConnectionRate {
     node: Option<RateTable>,

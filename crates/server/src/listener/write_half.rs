@@ -27,7 +27,7 @@ struct TcpSocket {
 
 impl Socket for TcpSocket {
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        // `send` uses a tenth less CPU time than `writev` (docs/performance.md).
+        // `send` uses 10% less CPU time than `writev` (docs/performance.md).
         match slices {
             [one] => self.half.try_write(one),
             _ => self.half.try_write_vectored(slices),
@@ -46,7 +46,7 @@ impl WriteHalf {
         Self(Arc::new(TcpSocket { half, runtime: Handle::current() }))
     }
 
-    /// The socket, for writes that do not wait.
+    /// The socket, for non-blocking writes.
     pub(super) fn socket(&self) -> Arc<dyn Socket> {
         Arc::clone(&self.0) as Arc<dyn Socket>
     }

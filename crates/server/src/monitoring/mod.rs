@@ -24,7 +24,7 @@ use report::Reporter;
 use series::Recorder;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// A node without a newer report is considered down.
+/// A node that has not reported for this long is considered down.
 const DOWN_AFTER_MS: u64 = 20_000;
 /// After this time, a node that is down is not shown any more.
 const FORGOTTEN_AFTER_MS: u64 = 24 * 3600 * 1000;
@@ -127,8 +127,8 @@ impl Monitoring {
         }
     }
 
-    /// Returns the reports of the other nodes. If the store is not available, they stay as they
-    /// were.
+    /// Returns the reports of the other nodes. If the store is not available, returns the previous
+    /// reports.
     async fn exchange(&self, store: &dyn NodeReports, own: &NodeReport) -> Vec<NodeReport> {
         let text = serde_json::to_string(own).unwrap_or_default();
         let is_other = |report: &NodeReport| report.node_id != *self.node;
@@ -140,7 +140,7 @@ impl Monitoring {
         let mut others: Vec<NodeReport> = reports.filter(is_other).collect();
         for gone in others.extract_if(.., |one| one.updated_at + FORGOTTEN_AFTER_MS < now_ms) {
             if let Err(error) = store.remove(&gone.node_id).await {
-                tracing::debug!(%error, node = gone.node_id, "cannot remove the report of a node");
+                tracing::debug!(%error, node = gone.node_id, "cannot remove a stale node report");
             }
         }
         others

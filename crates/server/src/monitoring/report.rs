@@ -8,7 +8,7 @@ use serde_json::Value;
 use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far, metrics};
 use tokio::time::Instant;
 
-/// A component of a node that does not work as it should.
+/// A component of a node that is unhealthy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     pub component: String,
@@ -25,7 +25,8 @@ pub struct NodeReport {
     /// `UP`, `DEGRADED` or `DOWN`.
     pub status: String,
     pub problems: Vec<Problem>,
-    /// An administrator has taken the node out of service. `connections` are the clients left.
+    /// An administrator has taken the node out of service. `connections` counts the remaining
+    /// clients.
     pub draining: bool,
     pub started_at: u64,
     pub updated_at: u64,
@@ -62,7 +63,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// The load of two nodes together.
+    /// The combined load of two nodes.
     pub fn and(self, other: &Load) -> Load {
         Load {
             connections: self.connections + other.connections,
@@ -91,7 +92,7 @@ impl NodeReport {
     }
 }
 
-/// What this node has counted since it started.
+/// This node's counters since startup.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
     pub connects: u64,

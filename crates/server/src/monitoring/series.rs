@@ -17,7 +17,7 @@ struct Step {
     kept: usize,
 }
 
-/// What is measured, with its names in responses.
+/// A quantity that is recorded as a time series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
     Connections,
@@ -81,7 +81,7 @@ pub struct TimeSeries {
     /// The time of the first value, in milliseconds since 1970-01-01 UTC.
     pub from: u64,
     pub step_ms: u64,
-    /// By measure. `None`: there is no measurement of this time.
+    /// By measure. `None`: there is no measurement for this step.
     pub series: Vec<(Measure, Vec<Option<f32>>)>,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct Recorder {
     coarse: Samples,
 }
 
-/// Samples with the number of their step since 1970.
+/// Samples, each with its step number counted from the Unix epoch.
 #[derive(Debug, Default)]
 struct Samples(VecDeque<(u64, u32, Values)>);
 

@@ -1,5 +1,5 @@
-//! Messages that administrators and integrations publish, and what administrators can see of
-//! messages and their subscribers.
+//! Publishes messages for administrators and integrations, and lets administrators inspect live
+//! messages and subscribers.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::wills;
 /// The client id of messages that administrators publish.
 const PUBLISHER: &str = "sluice-administration";
 
-/// A message that no client has sent.
+/// A message from an administrator or an integration rather than from an MQTT client.
 #[derive(Clone, Debug)]
 pub struct ServerMessage {
     pub topic: String,
@@ -41,7 +41,7 @@ pub enum PublishError {
 }
 
 impl Sessions {
-    /// Publishes a message of an administrator. Returns when it is stored, and whether it has
+    /// Publishes an administrator's message and waits until it is stored. Returns whether it has
     /// subscribers.
     pub async fn publish(&self, message: ServerMessage) -> Result<bool, PublishError> {
         let (topic, epoch) = (message.topic.clone(), self.context.next_epoch());

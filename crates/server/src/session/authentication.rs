@@ -1,5 +1,5 @@
 //! Authenticates clients at CONNECT, with an exchange of AUTH packets if the client requests one,
-//! and again while they are connected (MQTT 5 section 4.12). The module `security` makes the
+//! and again while they are connected (MQTT 5 section 4.12). The `sluice-security` crate makes the
 //! decisions.
 
 use std::sync::Arc;
@@ -97,8 +97,8 @@ where
     Ok(Authenticated { grant: Some(grant), method: Some(method.to_owned()), data: Some(data) })
 }
 
-/// Sends a challenge and reads the response. The client may otherwise only send DISCONNECT now
-/// (MQTT-3.1.2-30), which ends the handshake, too.
+/// Sends a challenge and reads the response. The only other packet that the client may send at this
+/// point is DISCONNECT (MQTT-3.1.2-30), which ends the handshake, too.
 async fn send_challenge<R, W>(
     stream: &mut HandshakeStream<R, W>,
     challenge: &Packet<'_>,

@@ -16,7 +16,7 @@ use super::{cluster, groups, lifecycle};
 
 /// Short enough for a keep alive of one second.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
-/// Limits how often sessions are stored again.
+/// The delay between retries of failed session writes.
 const STORE_AGAIN_PAUSE: Duration = Duration::from_millis(5);
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ async fn session_timers(context: Arc<Context>) {
     }
 }
 
-/// Stores sessions again whose rows could not be stored.
+/// Retries failed writes of session rows.
 async fn store_again(context: Arc<Context>) {
     loop {
         let (client_id, row) = context.unstored_sessions.next().await;
@@ -62,8 +62,8 @@ async fn store_again(context: Arc<Context>) {
     }
 }
 
-/// When the wall clock jumps, offline sessions keep their remaining time. Their rows contain times
-/// of the wall clock, so they are stored again. Otherwise, the sessions would end too early or too
+/// When the wall clock jumps, offline sessions keep their remaining time. Their rows contain
+/// wall-clock times, so they are stored again. Otherwise, the sessions would end too early or too
 /// late after a restart.
 async fn check_clock(context: Arc<Context>) {
     let (mut stored_forward_ms, mut changed) = (0, Instant::now());
@@ -175,7 +175,7 @@ async fn monitor_log(context: Arc<Context>) {
         let age_max_ms = context.config.dispatch_lag_max_age.as_millis();
         let lags = bytes > context.config.dispatch_lag_max_bytes || u128::from(age_ms) > age_max_ms;
         if lags != context.is_lagging() {
-            // Near the limit, the state can change often, so the log lines are limited.
+            // Near the limit, the state can change often, so the log lines are throttled.
             if lags {
                 if let Some(suppressed) = PAUSED_LOG.ready() {
                     tracing::warn!(

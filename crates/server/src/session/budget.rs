@@ -1,4 +1,4 @@
-//! Limits the memory of one node for messages that are not in the log yet (IN-4). Readers get
+//! Limits the memory that a node uses for messages that are not in the log yet (IN-4). Readers get
 //! memory in the order of their requests.
 
 use sluice_telemetry::metrics;

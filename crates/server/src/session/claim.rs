@@ -36,7 +36,7 @@ pub(super) async fn claim(
 ) -> Result<Arc<Conn>, ReasonCode> {
     let client_id = request.client_id.clone();
     let deadlines = Deadlines::from_now(context.config.claim_timeout);
-    let claimed = match timeout_at(deadlines.claim, context.turns.next(&client_id)).await {
+    let claimed = match timeout_at(deadlines.claim, context.claim_order.next(&client_id)).await {
         Ok(_turn) => claim_in_turn(context, request, connack, deadlines).await,
         Err(_) => Err(ReasonCode::ServerUnavailable),
     };
@@ -91,7 +91,7 @@ async fn claim_in_turn(
         Arc::clone(&context.delivery),
         Arc::clone(&context.queues),
     );
-    // A resumed session also delivers its queue if it ends with this connection.
+    // A resumed session delivers its queued messages even if it ends with this connection.
     let persistent = request.expiry_s > 0 || session_present;
     let conn =
         Conn::new(&request, &row, persistent, Arc::clone(&outbox), Arc::clone(&inbound_state));
@@ -139,8 +139,8 @@ async fn claim_in_turn(
     Ok(conn)
 }
 
-/// Locks the session after its older connection has handled all received packets. A session of
-/// another identity is left unchanged.
+/// Locks the session after its older connection has handled all received packets. A session owned
+/// by another identity is left unchanged.
 async fn lock<'a>(
     context: &'a Context,
     request: &ConnectRequest,
@@ -201,7 +201,8 @@ fn new_session_permit(
         return Err(ExceededLimit::Sessions.reject());
     }
     let permit = match &context.directory {
-        // The position of the claim in the log decides. This check avoids hopeless claims.
+        // The position of the claim in the log decides. This check only avoids writing claims that
+        // would be rejected.
         Some(all) => {
             (!all.is_full(ExceededLimit::Sessions)).then(|| context.session_counter.acquire())
         }
@@ -318,7 +319,7 @@ async fn store_rows(
 /// Opens the session's queue before CONNACK if the queue is on another server, where this can fail.
 /// All changes by the previous connection are complete by now.
 ///
-/// The queue is opened only once: a second opening would treat all reserved packet ids as used.
+/// The queue is opened only once: opening it again would treat all reserved packet ids as used.
 /// `None`: the queue is opened after CONNACK.
 async fn open_before_connack(
     context: &Context,
@@ -337,7 +338,7 @@ async fn open_before_connack(
     opened.map(Some)
 }
 
-/// Gives up a stored claim. No CONNACK was sent, so the session is offline, and the Will of this
+/// Abandons a stored claim. No CONNACK was sent, so the session is offline, and the Will of this
 /// CONNECT does not apply.
 fn abandon_claim(context: &Arc<Context>, client_id: &ClientId, locked: &mut Locked<'_>) {
     if let Some(session) = locked.session() {
@@ -350,7 +351,7 @@ fn abandon_claim(context: &Arc<Context>, client_id: &ClientId, locked: &mut Lock
 
 fn attach_to_routing(context: &Context, client_id: &ClientId, view: SlotView) {
     if context.directory.is_some() {
-        // The observer of the log sets the other fields, in the order of the log.
+        // The table observer sets the other fields in log order.
         if let (Some(slot), Some(outbox)) =
             (context.slots.by_client(client_id.as_str()), view.outbox)
         {

@@ -13,10 +13,10 @@ use super::registry::Locked;
 use super::rows::{SessionCommand, SessionRow};
 use super::{cluster_claim, groups, lifecycle};
 
-/// Rows in one write.
+/// The maximum number of rows per write.
 const ROWS_PER_WRITE: usize = 1000;
 
-/// Applies changes of sessions and nodes, until the task is aborted.
+/// Applies session and membership changes until the task is aborted.
 pub(super) async fn run(context: Arc<Context>) {
     let Some(directory) = &context.directory else { return };
     let mut members = directory.peers.watch();
@@ -114,7 +114,7 @@ fn take_over(
     groups::client_disconnected(context, client_id);
 }
 
-/// Executes a command of another node, unless the session has been claimed since.
+/// Executes a command from another node, unless the session has been claimed since.
 async fn execute(
     context: &Arc<Context>,
     client_id: &ClientId,

@@ -99,11 +99,12 @@ pub(super) async fn claim_offline(
 
 /// Stores the claim. Returns its position and its result, or `None` if the claim has no effect.
 ///
-/// A claim has no effect if another one overtakes it. It is then repeated, but only while its
-/// CONNECT is not refused. So the claim of a refused CONNECT never displaces a newer connection.
+/// A claim has no effect if another one overtakes it. It is then retried, unless its CONNECT has
+/// been refused by then. So the claim of a refused CONNECT never displaces a newer connection.
 ///
-/// A member of shared groups returns its messages before a claim ends its session, because a
-/// crash afterwards would lose them. For this, a first claim moves the session to this node.
+/// A member of shared groups returns its messages before a claim ends its session, because a crash
+/// afterwards would lose them. To make that possible, a preliminary claim moves the session to this
+/// node.
 async fn store_claim(
     context: &Arc<Context>,
     directory: &Directory,
@@ -176,7 +177,8 @@ async fn prepare_end(
     groups::return_messages(context, client_id, session).await;
 }
 
-/// Returns the session when its client is not connected to another node, or at the deadline.
+/// Waits until the client is no longer connected to another node or the deadline passes, then
+/// returns the session's row.
 ///
 /// If the client has just sent a DISCONNECT to that node, this packet determines what happens to
 /// the Will and the session (MQTT-3.14.4-3), but its row may not be in the log yet.
@@ -258,7 +260,7 @@ pub(super) fn session_of_other_node(
     session
 }
 
-/// The claim is stored, but its connection has failed. The session belongs to this node, and its
+/// Abandons a stored claim whose connection has failed. The session belongs to this node, and its
 /// client is offline.
 fn abandon(
     context: &Arc<Context>,
@@ -285,7 +287,8 @@ fn abandon(
     groups::client_disconnected(context, client_id);
 }
 
-/// The claim exceeds a limit: ends the session, including the one before the claim.
+/// Withdraws a claim that exceeds a limit. This ends the session, along with any session that
+/// existed before the claim.
 fn withdraw(
     context: &Arc<Context>,
     client_id: &ClientId,

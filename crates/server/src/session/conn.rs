@@ -122,12 +122,12 @@ pub(super) struct Conn {
     /// When the oldest pending append began, in milliseconds since `started`, plus one. 0: there is
     /// none.
     oldest_append_ms: AtomicU64,
-    /// The number of requests to process the received packets. Newer connections of the client make
-    /// them.
+    /// How many times newer connections from the same client have asked this one to process the
+    /// packets that it has received.
     catch_up_requests: AtomicU32,
     /// The newest of these requests that is complete.
     catch_ups_completed: AtomicU32,
-    /// The first reason for which another task has ended the connection.
+    /// Why another task ended the connection. Only the first reason is kept.
     end_reason: Mutex<Option<Box<EndReason>>>,
     /// Notified when `catch_ups_completed` or `end_reason` changes.
     changed: Notify,
@@ -297,7 +297,7 @@ impl Conn {
         Poll::Ready(Ok(bytes))
     }
 
-    /// A complete packet has arrived. Single bytes do not extend the keep alive (KAL-2).
+    /// A complete packet has arrived. Partial packets do not reset the keep-alive timer (KAL-2).
     pub(super) fn packet_received(&self) {
         self.last_packet_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
     }

@@ -41,7 +41,7 @@ const EXPIRY_NOT_ALLOWED: DecodeError = DecodeError::protocol(
     "DISCONNECT sets a Session Expiry Interval, but CONNECT set none (MQTT 5 section 3.14.2.2.2)",
 );
 const UNEXPECTED: DecodeError =
-    DecodeError::protocol("client sent a packet that is not allowed now");
+    DecodeError::protocol("client sent a packet that is not allowed in this state");
 
 /// A client that was accepted, and the read side of its connection.
 pub(crate) struct AcceptedClient<R> {
@@ -265,7 +265,7 @@ impl SessionTask {
         Ok(step)
     }
 
-    /// Handles one packet. Returns a step if something has to be waited for.
+    /// Handles one packet. Returns a step if decoding has to stop.
     fn handle_packet<'a>(
         inbound: impl FnOnce() -> &'a mut Inbound,
         acks: &mut Vec<ClientAck>,
@@ -311,7 +311,8 @@ impl SessionTask {
             || self.outbox_is_full()
     }
 
-    /// The client does not read its acknowledgements, so no further packet may require one (OUT-4).
+    /// Whether too much output is unsent. If so, reading pauses, because more packets would produce
+    /// more acknowledgements (OUT-4).
     fn outbox_is_full(&self) -> bool {
         self.conn.outbox.exceeds(self.outbox_limit())
     }
@@ -324,13 +325,13 @@ impl SessionTask {
     async fn pause_reading(&mut self) -> Result<(), EndReason> {
         self.conn.set_read_paused(true);
         let paused = CountGuard::new(&metrics::HELD_READERS);
-        let result = self.wait_for_room().await;
+        let result = self.wait_for_capacity().await;
         drop(paused);
         self.conn.set_read_paused(false);
         result
     }
 
-    async fn wait_for_room(&mut self) -> Result<(), EndReason> {
+    async fn wait_for_capacity(&mut self) -> Result<(), EndReason> {
         let append_timeout = self.context.config.append_timeout;
         loop {
             // Check every reason once, and use the same result for the decision to wait and for

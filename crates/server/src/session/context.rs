@@ -28,11 +28,11 @@ use super::directory::Directory;
 use super::large_packets::LargePackets;
 use super::readiness::Rejections;
 use super::registry::{Registry, Session};
-use super::replays::working_replays;
+use super::replays::replay_permits;
 use super::rows::SessionRow;
 use super::session_counter::SessionCounter;
 use super::timers::Timers;
-use super::turns::Turns;
+use super::turns::ClaimOrder;
 use super::unstored_sessions::{SessionRowSink, UnstoredRow, UnstoredSessions};
 use crate::history::{ClientEvent, ClientEventKind, History};
 use crate::system_topics::SystemTopics;
@@ -53,7 +53,7 @@ pub struct Handles {
     pub queue_writer: Arc<QueueWriter>,
     pub security: Arc<Security>,
     pub limits: Arc<RateLimits>,
-    /// Messages that administrators watch.
+    /// The live message feed for administrators.
     pub live_messages: Arc<LiveMessages>,
     pub history: Arc<History>,
     pub system_topics: Arc<SystemTopics>,
@@ -68,14 +68,14 @@ pub struct Handles {
     pub refill_limit: u64,
 }
 
-/// Members of shared groups that may hold messages which other members could receive. Their number
-/// is limited by that of the sessions.
+/// Members of shared groups that may hold messages which other members could receive. Bounded by
+/// the number of sessions.
 #[derive(Debug, Default)]
 pub(super) struct GroupMembers {
     /// Offline clients, and when to try next to reassign their messages. After a failed attempt,
     /// the next one is delayed.
     pub(super) offline: Mutex<BTreeMap<ClientId, Instant>>,
-    /// Clients that have left a group, and may still hold messages of it.
+    /// Clients that have left a group, and may still hold its messages.
     pub(super) left: Mutex<BTreeSet<ClientId>>,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Context {
     handles: Handles,
     pub(super) registry: Registry,
     /// Orders the claims of one client id.
-    pub(super) turns: Turns,
+    pub(super) claim_order: ClaimOrder,
     pub(super) session_counter: SessionCounter,
     /// Counts persistent APPLICATION clients.
     pub(super) application_counter: SessionCounter,
@@ -93,8 +93,8 @@ pub(super) struct Context {
     pub(super) timers: Timers,
     pub(super) group_members: GroupMembers,
     pub(super) unstored_sessions: Arc<UnstoredSessions>,
-    /// Limits how many long retained replays work at the same time.
-    pub(super) working_replays: Semaphore,
+    /// Limits how many long retained replays run at the same time.
+    pub(super) replay_permits: Semaphore,
     /// The sessions of all nodes. `None`: there is only one node.
     pub(super) directory: Option<Directory>,
     last_epoch: AtomicU64,
@@ -129,7 +129,7 @@ impl Context {
         Arc::new(Self {
             directory,
             registry: Registry::default(),
-            turns: Turns::default(),
+            claim_order: ClaimOrder::default(),
             session_counter: SessionCounter::default(),
             application_counter: SessionCounter::default(),
             budget,
@@ -137,7 +137,7 @@ impl Context {
             timers: Timers::default(),
             group_members: GroupMembers::default(),
             unstored_sessions: Arc::default(),
-            working_replays: working_replays(),
+            replay_permits: replay_permits(),
             last_epoch: AtomicU64::new(0),
             lagging: AtomicBool::new(false),
             caught_up: Notify::new(),
@@ -150,7 +150,7 @@ impl Context {
         })
     }
 
-    /// An event of a client for its history, without details.
+    /// Creates a history event for a client, without connection details.
     pub(super) fn event(&self, kind: ClientEventKind, client_id: &ClientId) -> ClientEvent {
         ClientEvent {
             time: clock::wall_ms(),
@@ -165,7 +165,7 @@ impl Context {
         }
     }
 
-    /// An event of a connected client for its history.
+    /// Creates a history event for a connected client.
     pub(super) fn event_of(&self, kind: ClientEventKind, conn: &Conn) -> ClientEvent {
         let username = conn.grant.as_ref().and_then(|grant| grant.username());
         ClientEvent {
@@ -176,7 +176,7 @@ impl Context {
         }
     }
 
-    /// Records the end of a connection that was lost with its node. `row` is the session's row of
+    /// Records the end of a connection that was lost with its node. `row` is the session's row at
     /// that time.
     pub(super) fn record_lost_connection(&self, client_id: &ClientId, row: &SessionRow, time: u64) {
         let client = row.client.as_deref();
@@ -193,8 +193,8 @@ impl Context {
         });
     }
 
-    /// Stores rows without waiting for the result. If that fails, it is logged that `what` could
-    /// not be stored.
+    /// Stores rows without waiting for the result. If that fails, logs that `what` could not be
+    /// stored.
     pub(super) fn put(&self, rows: Vec<Row>, what: &'static str) {
         self.tables.put(rows, Durability::Durable, Arc::new(WarnOnFailure(what)), 0);
     }

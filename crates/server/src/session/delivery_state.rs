@@ -1,4 +1,4 @@
-//! What the messages of one client wait for, for administration.
+//! Reports a client's backlog and flow control state to administrators.
 
 use sluice_delivery::OutboxStatus;
 use sluice_limits::RateWindows;
@@ -56,7 +56,7 @@ impl Sessions {
         (context.config.incoming_rate.as_ref(), context.delivery.outgoing_rate.as_ref())
     }
 
-    /// The session belongs to another node.
+    /// Returns the state of a session that another node owns.
     async fn delivery_state_elsewhere(&self, client_id: &ClientId) -> Option<DeliveryState> {
         let row = self.context.directory.as_ref()?.get(client_id)?;
         let backlog = match row.is_application() {

@@ -1,4 +1,4 @@
-//! Knows which node owns which session of the cluster (docs/decisions/008). Every node derives this
+//! Tracks which node owns each session in the cluster (docs/decisions/008). Every node derives this
 //! from the same log, so all nodes agree once they have read the same position.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -15,7 +15,7 @@ use super::registry::all_clients;
 use super::rows::{SessionCommand, SessionRow};
 use super::session_index::{ExceededLimit, SessionIndex};
 
-/// The result of a successful claim of this node.
+/// The result of a successful claim by this node.
 #[derive(Debug)]
 pub(super) struct ClaimResult {
     pub(super) before: Option<SessionRow>,
@@ -26,7 +26,7 @@ pub(super) struct ClaimResult {
     pub(super) exceeded_limit: Option<ExceededLimit>,
 }
 
-/// Its size is limited by the number of sessions of the cluster.
+/// Bounded by the number of sessions in the cluster.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) peers: Arc<Peers>,
@@ -58,14 +58,14 @@ impl Drop for ClaimInProgress<'_> {
     }
 }
 
-/// Work that the thread which reads the log leaves to a task. It contains each session only once.
+/// Work that the log reader thread defers to a task. It contains each session only once.
 #[derive(Debug, Default)]
 pub(super) struct PendingWork {
     /// Sessions that this node has to compare with the log.
     pub(super) clients: BTreeSet<ClientId>,
     /// Sessions that this node has claimed although nobody waits for the claim any more.
     pub(super) abandoned_claims: BTreeSet<ClientId>,
-    /// Commands of other nodes for sessions of this node, with the session's epoch.
+    /// Commands from other nodes for this node's sessions, with the session's epoch.
     pub(super) commands: BTreeMap<ClientId, (u64, SessionCommand)>,
     /// Rows that delete subscriptions of ended sessions.
     pub(super) stale_rows: Vec<Row>,
@@ -89,7 +89,7 @@ impl Directory {
         self.index.lock().get(client_id)
     }
 
-    /// Returns the fencing epoch of the session, as far as the log was read.
+    /// Returns the fencing epoch of the session, as of the last log record read.
     pub(super) fn epoch(&self, client_id: &ClientId) -> Option<u64> {
         self.index.lock().epoch(client_id)
     }
@@ -103,22 +103,22 @@ impl Directory {
         self.get(client_id).is_some_and(|row| row.belongs_to_another(identity))
     }
 
-    /// Whether the limit is reached, as far as the log was read.
+    /// Whether the limit is reached, as of the last log record read.
     pub(super) fn is_full(&self, of: ExceededLimit) -> bool {
         self.index.lock().is_full(of)
     }
 
-    /// Returns the memory of all sessions.
+    /// Returns the memory used by all sessions.
     pub(super) fn bytes(&self) -> u64 {
         self.index.lock().bytes()
     }
 
-    /// Returns the memory of one session. 0: it does not exist.
+    /// Returns the memory used by one session. 0: it does not exist.
     pub(super) fn bytes_of(&self, client_id: &ClientId) -> u64 {
         self.index.lock().bytes_of(client_id)
     }
 
-    /// Iterates over all clients. The index is locked for short times only.
+    /// Iterates over all clients. The index is locked only briefly.
     pub(super) fn clients(&self) -> impl Iterator<Item = ClientId> {
         all_clients(|after, max| self.clients_after(after, max))
     }
@@ -128,7 +128,7 @@ impl Directory {
         self.index.lock().clients_after(after, max)
     }
 
-    /// Whether this node owns the session, as far as the log was read.
+    /// Whether this node owns the session, as of the last log record read.
     pub(super) fn owns(&self, client_id: &ClientId, row: &SessionRow) -> bool {
         self.peers.owns(client_id.as_str(), &row.node, row.epoch)
     }

@@ -1,7 +1,7 @@
 //! Finds connections that were lost with their node before the other nodes noticed its failure.
 //!
 //! When a client moves to another node, its old node ends the old connection and records why. If
-//! the old node has failed, it can't: the node that has claimed the session records the event.
+//! the old node has failed, the node that has claimed the session records the event instead.
 
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
@@ -20,8 +20,8 @@ pub(super) struct DisplacedConnection {
     claimed: u64,
 }
 
-/// Connections to other nodes whose sessions this node has claimed, until their nodes have read the
-/// claim or have failed, which takes seconds.
+/// Connections to other nodes whose sessions this node has claimed. Each is kept until its node has
+/// read the claim or has failed, which takes seconds.
 #[derive(Debug, Default)]
 pub(super) struct DisplacedConnections(Mutex<Vec<DisplacedConnection>>);
 

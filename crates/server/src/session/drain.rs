@@ -19,8 +19,8 @@ const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(5);
 
 impl Sessions {
     /// Disconnects the connected clients in steps with 0x8B (v3.x: closes the connection), so that
-    /// they do not all connect to the other nodes at once. With 0, it does nothing, and
-    /// [`Self::stop`] disconnects all of them at once.
+    /// they do not all connect to the other nodes at once. If `per_second` is 0, this does nothing,
+    /// and [`Self::stop`] disconnects all of them at once.
     pub async fn move_clients(&self, per_second: usize) {
         if per_second > 0 {
             let step_size = per_second.div_ceil(10).max(self.connected().div_ceil(SHUTDOWN_STEPS));
@@ -38,8 +38,8 @@ impl Sessions {
         &self.context.draining
     }
 
-    /// Disconnects the clients in steps whenever the node is draining, until the task is aborted. 0
-    /// disconnects all of them at once.
+    /// Disconnects the clients in steps whenever the node is draining, until the task is aborted.
+    /// If `per_second` is 0, all clients are disconnected at once.
     pub async fn drain_when_requested(self, per_second: usize) {
         let step_size = if per_second == 0 { usize::MAX } else { per_second.div_ceil(10) };
         let mut draining = self.context.draining.subscribe();

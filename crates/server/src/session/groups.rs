@@ -16,8 +16,8 @@ use super::context::Context;
 use super::registry::Session;
 use super::rows::SessionRow;
 
-/// Pause while messages wait and no member can take them: acknowledgements do not wake the task.
-/// The pause is doubled up to the maximum.
+/// The polling interval while messages are waiting and no member can take them, because
+/// acknowledgements do not wake the task. It doubles up to the maximum.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(80);
 /// Pause after a wake-up, because several often arrive together.
@@ -25,7 +25,7 @@ const WAKE_UP_DELAY: Duration = Duration::from_millis(2);
 /// How often to remove backlogs of groups that no longer exist.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to retry messages that no connected member was allowed to receive.
-const UNREADABLE_INTERVAL: Duration = Duration::from_secs(5);
+const DENIED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after a storage error.
 const STORAGE_RETRY: Duration = Duration::from_millis(500);
 
@@ -67,7 +67,7 @@ pub(super) async fn run(context: Arc<Context>) {
             context.groups.remove_unused_backlogs().await;
             last_cleanup = Instant::now();
         }
-        if last_retry.elapsed() >= UNREADABLE_INTERVAL {
+        if last_retry.elapsed() >= DENIED_RETRY_INTERVAL {
             context.groups.retry_denied();
             last_retry = Instant::now();
         }

@@ -242,7 +242,7 @@ fn check_early_packets(
     Err(ReasonCode::QuotaExceeded)
 }
 
-/// Checks limits and state of this node, which the codec does not know.
+/// Checks the CONNECT against this node's limits and state, which the codec cannot do.
 fn check_limits(context: &Context, connect: &Connect) -> Result<(), ReasonCode> {
     if context.is_stopping() {
         // CONNACK has no reason code for a shutdown (MQTT 5 table 3-1).
@@ -266,8 +266,8 @@ fn check_limits(context: &Context, connect: &Connect) -> Result<(), ReasonCode> 
     Ok(())
 }
 
-/// Returns a random client id of 128 bits for a client that sent none. `RandomState` gets its keys
-/// from the operating system.
+/// Returns a random 128-bit client id for a client that sent none. `RandomState` gets its keys from
+/// the operating system.
 fn generated_id() -> String {
     let bits = || RandomState::new().hash_one(clock::wall_ms());
     format!("auto-{:016x}{:016x}", bits(), bits())
@@ -331,8 +331,8 @@ struct ErrorConnack {
 }
 
 impl ErrorConnack {
-    /// Encodes the packet for the client's protocol version. Empty if the client accepts no packet
-    /// of this size.
+    /// Encodes the packet for the client's protocol version. Empty if the client does not accept
+    /// packets of this size.
     fn encode(self) -> Vec<u8> {
         let Self { version, reason, maximum_packet_size } = self;
         let code = if version.is_v5() { reason.byte() } else { connack_v3_code(reason) };

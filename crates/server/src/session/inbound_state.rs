@@ -22,9 +22,9 @@ pub(super) enum ExchangeState {
 }
 
 /// The *owner* is the connection that may append to the log. A claim changes it before its own row
-/// is appended. Nothing of an earlier connection can therefore follow the claim in the log: no late
-/// message, and no old retained value over a newer one. For the same reason, the new connection
-/// acknowledges no QoS 2 id before its record is durable.
+/// is appended. No record from an earlier connection can therefore follow the claim in the log, so
+/// a message cannot arrive late and an old retained value cannot overwrite a newer one. For the
+/// same reason, the new connection acknowledges no QoS 2 id before its record is durable.
 #[derive(Debug, Default)]
 pub(super) struct InboundState {
     owner: Mutex<u64>,
@@ -51,7 +51,7 @@ impl InboundState {
     }
 }
 
-/// Its size is limited by the Receive Maximum (v5: of the broker; v3.x: 65 535 ids).
+/// Bounded by the broker's Receive Maximum for v5 clients, and by the 65 535 packet ids for v3.x.
 #[derive(Debug, Default)]
 pub(super) struct OpenExchanges(Option<Box<Ids>>);
 

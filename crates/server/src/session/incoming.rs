@@ -24,10 +24,10 @@ pub struct TlsPeer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub listener: ListenerKind,
-    /// The client's own address, also behind a load balancer that forwards it. `None` for a UNIX
+    /// The client's own address, even behind a load balancer that forwards it. `None` for a UNIX
     /// socket.
     pub address: Option<SocketAddr>,
-    /// The client may be on another host although `address` is local: it is a web page of another
+    /// The client may be on another host although `address` is local: it is a web page from another
     /// site in a browser on this machine, or it uses a proxy that forwards no address.
     pub may_be_remote: bool,
     /// `None`: the connection is not encrypted.
@@ -50,8 +50,8 @@ pub struct IncomingConnection {
     pub max_packet_bytes: u32,
     /// The deadline for a complete CONNECT.
     pub connect_by: Instant,
-    /// The socket below the stream, if it can be written to directly. Then a writer task is only
-    /// needed while the socket is full.
+    /// The underlying socket, if it can be written to directly. Then a writer task is only needed
+    /// while the socket is full.
     pub socket: Option<Arc<dyn Socket>>,
     /// Resolves when the listener closes this connection in favour of a newer one. Only awaited
     /// until CONNECT has arrived.

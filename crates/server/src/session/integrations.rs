@@ -46,7 +46,7 @@ pub fn integration_client(id: &str) -> ClientId {
 }
 
 fn unavailable() -> StorageError {
-    StorageError::Unavailable("the session of the integration cannot be stored".into())
+    StorageError::Unavailable("cannot store the integration's session".into())
 }
 
 impl Sessions {

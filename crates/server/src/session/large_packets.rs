@@ -1,5 +1,5 @@
 //! Limits the memory for packets that are larger than one read. Each connection can buffer one such
-//! packet. Before its buffer grows, it takes the memory from a budget of the node. The memory is
+//! packet. Before its buffer grows, it takes the memory from a node-wide budget. The memory is
 //! returned when the log has stored the message.
 
 use std::future::poll_fn;
@@ -144,7 +144,7 @@ mod tests {
     /// IN-4: a client that has memory for a large packet but stops sending is disconnected when
     /// others need the memory.
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_large_packet_is_given_up_when_others_need_memory() {
+    async fn a_stalled_large_packet_is_abandoned_when_others_need_memory() {
         let node = Node::new(1 << 20);
         let (mut stuck, mut next) = (node.connect(4, b's').await, node.connect(4, b'n').await);
         // QoS 1 on topic `t`, 917 507 bytes.
@@ -164,7 +164,7 @@ mod tests {
 
     /// IN-4: this also applies to a client that would need the memory for longer than 30 s.
     #[tokio::test(start_paused = true)]
-    async fn a_slow_large_packet_is_given_up_when_others_need_memory() {
+    async fn a_slow_large_packet_is_abandoned_when_others_need_memory() {
         let node = Node::new(1 << 20);
         let (mut slow, mut next) = (node.connect(4, b's').await, node.connect(4, b'n').await);
         let mut packet = vec![0x32, 0xff, 0xff, 0x37, 0, 1, b't', 0, 7];

@@ -138,7 +138,8 @@ pub(super) fn publish_wills(context: &Arc<Context>, client_id: &ClientId, sessio
     }
 }
 
-/// The Will is stored in the log. The session removes it, and ends if it has expired.
+/// Removes a Will from the session once it is stored in the log, and ends the session if it has
+/// expired.
 async fn will_stored(context: &Arc<Context>, client_id: &ClientId, epoch: u64) {
     let mut locked = context.registry.lock(client_id).await;
     let Some(session) = locked.session() else { return };
@@ -182,7 +183,7 @@ pub(super) fn keep_session(context: &Arc<Context>, client_id: &ClientId, locked:
     }
 }
 
-/// Ends the connection for an administrator. Returns `false` if there is none.
+/// Ends the connection at an administrator's request. Returns `false` if there is none.
 pub(super) fn disconnect(session: &Session) -> bool {
     if let Some(conn) = &session.conn {
         conn.end(EndReason::Server(ReasonCode::AdministrativeAction));
@@ -190,8 +191,8 @@ pub(super) fn disconnect(session: &Session) -> bool {
     session.conn.is_some()
 }
 
-/// Ends the session for an administrator: together with its connection, or at once if there is
-/// none.
+/// Ends the session at an administrator's request: together with its connection, or at once if
+/// there is none.
 pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut Locked<'_>) {
     let Some(session) = locked.session() else { return };
     if !is_integration(client_id.as_str()) {
@@ -323,7 +324,7 @@ fn store_end(context: &Context, client_id: &ClientId, epoch: u64) {
     context.put_session(client_id, rows::ended(client_id, epoch), about);
 }
 
-/// Stores a session again whose row could not be stored.
+/// Retries a failed write of a session's row.
 pub(super) async fn store_again(context: &Arc<Context>, client_id: &ClientId, row: UnstoredRow) {
     let mut locked = context.registry.lock(client_id).await;
     match locked.session() {
@@ -339,6 +340,6 @@ pub(super) async fn restore_row(context: &Arc<Context>, client_id: &ClientId) {
     let mut locked = context.registry.lock(client_id).await;
     match locked.session() {
         Some(session) => store(context, client_id, session),
-        None => context.put(vec![rows::tombstone(client_id)], "the end of a claim"),
+        None => context.put(vec![rows::tombstone(client_id)], "the removal of a failed claim"),
     }
 }

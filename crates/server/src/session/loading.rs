@@ -15,10 +15,10 @@ use super::context::Context;
 use super::rows::{self, SessionRow};
 use super::table_observer::{self, SessionsObserver};
 
-/// Rows in one write.
+/// The maximum number of rows per write.
 const ROWS_PER_WRITE: usize = 1000;
 
-/// Rows in one page.
+/// The maximum number of rows per page.
 const PAGE_ROWS: usize = 1024;
 /// Pages that may wait to be applied. If all are used, reading pauses.
 const PAGES: usize = 8;
@@ -36,8 +36,8 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
     };
     if context.directory.is_some() {
         let sessions = Resolver { resolve: Arc::new(rows::resolve), needs_previous: true };
-        context.tables.resolve_by(Table::Sessions, sessions);
-        context.tables.resolve_by(Table::Subscriptions, subscription_resolver(context));
+        context.tables.set_resolver(Table::Sessions, sessions);
+        context.tables.set_resolver(Table::Subscriptions, subscription_resolver(context));
     }
     context.tables.load(Table::Sessions, &mut |position, key, value| {
         let client_id = ClientId::new(&String::from_utf8_lossy(key));
@@ -117,8 +117,8 @@ fn load_session(
     if was_connected {
         context.record_lost_connection(client_id, &row, clock::wall_ms());
     }
-    // If the clock is behind, the stored time is in the future. The session must not stay until
-    // then.
+    // If the clock is behind, the stored time is in the future. Cap it so that the session does not
+    // expire late.
     let latest_ms = clock::wall_ms() + will_grace.as_millis() as u64;
     row.offline_since_ms = Some(row.offline_since_ms.unwrap_or(latest_ms).min(latest_ms));
     if row.will.is_some() {

@@ -6,7 +6,7 @@
 //! starts and stops this module.
 //!
 //! To follow a client, begin with `connection` and read ARCHITECTURE.md, "Life of a CONNECT". A
-//! module imports only modules of the same or a lower line, and never in a cycle:
+//! module imports only modules on the same or a lower line of this table, and never in a cycle:
 //!
 //! ```text
 //! sessions, drain, overview, shares, orphan_topics,  the interface for other modules

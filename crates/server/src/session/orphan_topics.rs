@@ -13,8 +13,8 @@ use super::sessions::Sessions;
 
 /// How often one node of the cluster searches for such topics.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
-/// A topic is deleted after it has been without an owner for this long, because a node may just be
-/// using it.
+/// A topic is deleted after it has been without an owner for this long, because a node may
+/// currently be using it.
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Topics without an owner, and when they were first found. Their number is limited by the number
@@ -42,7 +42,7 @@ impl Sessions {
         &self,
         topics: &dyn ApplicationTopics,
     ) -> Result<Vec<String>, StorageError> {
-        let unavailable = || StorageError::Unavailable("the log does not answer".into());
+        let unavailable = || StorageError::Unavailable("the log is not responding".into());
         let directory = self.context.directory.as_ref().ok_or_else(unavailable)?;
         let listed = topics.list().await?;
         // This row has no effect. When it has been read back, all rows before it have been read,

@@ -45,8 +45,8 @@ pub struct SessionView {
     /// A persistent session keeps the type with which it was created. Otherwise, this is the type
     /// of the client.
     pub client_type: ClientType,
-    /// Messages that are waiting or unacknowledged, as far as this node knows the number without
-    /// asking the storage engine.
+    /// Messages that are waiting or unacknowledged, if this node knows the number without querying
+    /// the storage engine.
     pub lag: Option<u64>,
     pub username: Option<String>,
     /// The authentication provider that accepted the client. `None`: the client is anonymous, or
@@ -344,7 +344,7 @@ impl Sessions {
     }
 
     /// Waits until the session is deleted, and the deletion is stored durably. Otherwise, the
-    /// session would be back after a restart. A newer session of the client is ignored.
+    /// session would reappear after a restart. A newer session of the client is ignored.
     async fn wait_until_removed(&self, client_id: &ClientId, epoch: u64) {
         loop {
             let mut locked = self.context.registry.lock(client_id).await;

@@ -12,8 +12,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 /// Number of unused buffers that a thread keeps. TLS connections use the same ones.
 const MAX_POOLED: usize = 4;
-/// A partial packet up to this size is moved to a buffer of its own size while the connection
-/// waits.
+/// A partial packet up to this size is moved to an exactly sized buffer while the connection waits.
 const SMALL_PACKET: usize = 2048;
 
 thread_local! {

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use tokio::time::Instant;
 
-/// The node is not ready while deliveries are later than this.
+/// The node is not ready while the delivery delay exceeds this.
 const MAX_DELIVERY_DELAY: Duration = Duration::from_secs(10);
 /// The node is not ready after this many consecutive rejected clients.
 const MAX_REJECTED_CLIENTS: u32 = 3;
@@ -51,8 +51,8 @@ impl Rejections {
     }
 }
 
-/// Returns the reason if the node is not ready. `late`: the age of the oldest message that waits
-/// for its delivery.
+/// Returns the reason if the node is not ready. `late`: the age of the oldest message awaiting
+/// delivery.
 pub(super) fn problem(late: Duration, rejections: &Rejections) -> Option<String> {
     if late > MAX_DELIVERY_DELAY {
         return Some(format!("deliveries are {} s late", late.as_secs()));

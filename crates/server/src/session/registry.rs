@@ -23,7 +23,7 @@ use super::session_counter::{SessionPermit, session_bytes};
 
 const SHARDS: usize = 16;
 
-/// Clients that [`all_clients`] reads at once.
+/// How many clients [`all_clients`] reads at a time.
 const CLIENTS_PER_PAGE: usize = 1024;
 
 /// Estimates the memory of a session.
@@ -31,22 +31,22 @@ pub(super) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
     session_bytes(client_id.as_str().len() + will.map_or(0, WillRow::bytes))
 }
 
-/// How long a CONNECT waits at most until this node has processed what the client sent on its
+/// The maximum time that a CONNECT waits for this node to process what the client sent on its
 /// previous connection. Only a client that keeps sending, or an overloaded node, needs that long.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a CONNECT waits at most for the end of a previous connection to another node. It always
-/// waits that long if the client has lost that connection.
+/// The maximum time that a CONNECT waits for the end of a previous connection to another node. It
+/// always waits that long if the client has lost that connection.
 const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
 
-/// When a CONNECT that takes over a session stops waiting.
+/// The deadlines for a CONNECT that takes over a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadlines {
-    /// For what the client sent on its previous connection to this node.
+    /// For processing the packets that the client sent on its previous connection to this node.
     pub(super) catch_up: Instant,
     /// For the end of a previous connection to another node.
     pub(super) disconnect: Instant,
-    /// For everything that the CONNECT waits for.
+    /// For the claim as a whole.
     pub(super) claim: Instant,
 }
 
@@ -213,7 +213,7 @@ pub(super) fn all_clients(
     std::iter::successors(Some(first), next).flatten()
 }
 
-/// Its size is limited by the number of sessions (`mqtt.sessions-limit`, if set).
+/// Bounded by the number of sessions (`mqtt.sessions-limit`, if set).
 pub(super) struct Registry {
     entries: [Mutex<BTreeMap<ClientId, Arc<SessionEntry>>>; SHARDS],
     /// All connections, by their epochs.

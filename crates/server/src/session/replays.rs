@@ -1,5 +1,5 @@
 //! The subscriptions of a connection that have not received their retained messages yet, and the
-//! limit of concurrent replays. `retained_replay` sends the messages.
+//! limit on concurrent replays. `retained_replay` sends the messages.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 
 /// A permit for each long replay that may run at the same time. Half of the processors stay free
 /// for everything else.
-pub(super) fn working_replays() -> Semaphore {
+pub(super) fn replay_permits() -> Semaphore {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     Semaphore::new((processors / 2).max(1))
 }

@@ -1,10 +1,9 @@
 //! Sends retained messages to new subscribers (OUT-2, docs/decisions/022).
 //!
-//! Each connection has one task for this. It handles SUBSCRIBE packets in their order, and sends as
-//! fast as the client reads. Messages for the queue of a persistent session go through the log.
-//! Their number is limited, so that they never displace live messages from the queue. Long replays
-//! work in short steps, and only a few at the same time, so that they do not delay other
-//! connections.
+//! Each connection has one task for this. It handles SUBSCRIBE packets in order, and sends as fast
+//! as the client reads. Messages for the queue of a persistent session go through the log. Their
+//! number is limited, so that they never displace live messages from the queue. Long replays work
+//! in short steps, and only a few at the same time, so that they do not delay other connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,18 +58,18 @@ struct Replay {
     context: Arc<Context>,
     conn: Arc<Conn>,
     slot: SlotId,
-    /// Messages found and searches made: see [`SHORT_REPLAY`].
+    /// The cost of the replay so far; see [`SHORT_REPLAY`].
     work: usize,
 }
 
 type Copy = (MessageRef, Delivery);
 
-/// What may be appended to the session's queue before its length has to be checked again.
+/// How much may be appended to the session's queue before its length has to be checked again.
 #[derive(Default)]
 struct QueueSpace {
     copies: usize,
     bytes: usize,
-    /// Appends whose result is unknown yet.
+    /// Appends whose result is not known yet.
     appends: Vec<PendingAppend>,
 }
 
@@ -114,7 +113,7 @@ impl Replay {
         }
     }
 
-    /// Sends the newest messages below `$SYS/broker`. The throughput quota does not apply to them.
+    /// Sends the newest messages under `$SYS/broker`. The throughput quota does not apply to them.
     async fn send_broker_state(&self, filter: &TopicFilter) {
         let state = self.context.system_topics.state(filter.plain());
         let Some(options) = self.subscription(filter).filter(|_| !state.is_empty()) else { return };
@@ -139,7 +138,7 @@ impl Replay {
         }
         tokio::task::yield_now().await;
         // The semaphore is never closed.
-        self.context.working_replays.acquire().await.ok()
+        self.context.replay_permits.acquire().await.ok()
     }
 
     /// Sends one page. Returns `false` if no further page is to be sent.
@@ -160,9 +159,9 @@ impl Replay {
         };
         let mut copies: Vec<Copy> =
             page.into_iter().filter(|one| !options.no_local || !is_own(one)).map(copy).collect();
-        let affordable = self.affordable(copies.len()).await;
-        let is_incomplete = affordable < copies.len();
-        copies.truncate(affordable);
+        let allowed = self.reserve_quota(copies.len()).await;
+        let is_incomplete = allowed < copies.len();
+        copies.truncate(allowed);
         let is_queued =
             |(_, delivery): &Copy| self.conn.persistent && delivery.qos.is_acknowledged();
         let (queued, direct): (Vec<Copy>, Vec<Copy>) = copies.into_iter().partition(is_queued);
@@ -174,7 +173,7 @@ impl Replay {
 
     /// QUO-4: retained messages are charged on SUBSCRIBE. If the quota is exhausted, the replay
     /// ends early, and nothing is counted as dropped (QUO-5).
-    async fn affordable(&self, copies: usize) -> usize {
+    async fn reserve_quota(&self, copies: usize) -> usize {
         match &self.context.limits.throughput {
             None => copies,
             Some(quota) => quota.reserve_up_to(copies as u64).await.available() as usize,
@@ -207,7 +206,7 @@ impl Replay {
         true
     }
 
-    /// Appends messages to the session's queue as fast as it has space. Returns `false` if the
+    /// Appends messages to the session's queue as space becomes available. Returns `false` if the
     /// replay of this filter has to end.
     async fn enqueue(
         &self,

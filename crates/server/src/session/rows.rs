@@ -34,7 +34,7 @@ pub(super) struct WillRow {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PendingWill {
     pub(super) incarnation: u64,
-    /// The epoch of the connection whose Will it is.
+    /// The epoch of the connection that set the Will.
     pub(super) epoch: u64,
     pub(super) will: Box<WillRow>,
 }
@@ -63,8 +63,8 @@ pub(super) struct SessionRow {
     pub(super) client: Option<Box<ClientDetails>>,
     /// In a cluster: a command that an administrator has sent from another node.
     pub(super) command: Option<SessionCommand>,
-    /// The identity that owns the session. This field must stay the last one, because rows of
-    /// earlier versions do not have it.
+    /// The identity that owns the session. This field must stay the last one, because rows written
+    /// by earlier versions do not have it.
     #[serde(deserialize_with = "missing_as_none")]
     pub(super) owner: Option<Arc<str>>,
 }
@@ -199,7 +199,7 @@ impl SessionRow {
     }
 
     /// Makes the claim conditional on the newest claim that this node knows of (`None`: there is no
-    /// session). Claims of earlier versions are unconditional.
+    /// session). Claims written by earlier versions are unconditional.
     pub(super) fn expecting(mut self, epoch: Option<u64>) -> Self {
         self.epoch = epoch.unwrap_or(NO_CONNECTION);
         self
@@ -458,7 +458,7 @@ mod tests {
         assert_eq!(by("you"), None);
     }
 
-    /// SEC-10: a claim of another identity has no effect while the session exists. Any client can
+    /// SEC-10: a claim by another identity has no effect while the session exists. Any client can
     /// claim a session without an owner.
     #[test]
     fn a_claim_cannot_take_a_session_of_another_identity() {

@@ -1,5 +1,5 @@
-//! Limits the number of sessions, exactly even if many clients connect at once (QTA-5), and adds
-//! up their memory.
+//! Counts sessions and their memory. The session limit is exact even if many clients connect at
+//! once (QTA-5).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -75,7 +75,7 @@ impl LimitedCount {
     }
 }
 
-/// Its size is limited by the number of sessions of the cluster and of claims in progress.
+/// Bounded by the number of sessions in the cluster plus the claims in progress.
 #[derive(Debug, Default)]
 pub(super) struct SessionIndex {
     entries: BTreeSet<ByClientId<Box<IndexEntry>>>,

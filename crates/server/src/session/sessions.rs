@@ -64,7 +64,7 @@ impl Sessions {
         background::start(&self.context)
     }
 
-    /// Starts a task that stores and loads the history, and publishes new events of clients below
+    /// Starts a task that stores and loads the history, and publishes new client events under
     /// `$SYS`.
     pub fn start_history(
         &self,
@@ -109,7 +109,7 @@ impl Sessions {
         readiness::problem(late, &self.context.rejections)
     }
 
-    /// What happened to the clients of all nodes.
+    /// The client history and audit log of all nodes.
     pub fn history(&self) -> &Arc<History> {
         &self.context.history
     }

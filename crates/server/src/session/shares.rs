@@ -13,7 +13,7 @@ use super::sessions::Sessions;
 
 /// Maximum length of a name in bytes.
 const MAX_NAME_BYTES: usize = 255;
-/// Limit of the partition count, which is more than a Kafka topic should have.
+/// The maximum partition count. It is already more than a Kafka topic should have.
 const MAX_PARTITIONS: u64 = 1000;
 
 /// A request to create or change a shared subscription.
@@ -78,7 +78,7 @@ impl ShareDraft {
     fn checked(&self) -> Result<SharedSubscription, ShareError> {
         let name = self.name.trim();
         if name.is_empty() || name.len() > MAX_NAME_BYTES {
-            return invalid(format!("name must have 1 to {MAX_NAME_BYTES} bytes"));
+            return invalid(format!("name must be 1 to {MAX_NAME_BYTES} bytes long"));
         }
         let filter = match TopicFilter::new(&self.filter) {
             Ok(filter) => filter,

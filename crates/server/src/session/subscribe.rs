@@ -42,7 +42,7 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Subtracts the filter. `None`: the limit is reached.
+    /// Deducts one subscription from the allowance. `None`: the limit is reached.
     fn take(&mut self, filter: &TopicFilter) -> Option<()> {
         let subscriptions = self.subscriptions.checked_sub(1)?;
         let bytes = self.bytes.checked_sub(subscription_bytes(filter))?;
@@ -51,7 +51,7 @@ impl Allowance {
     }
 }
 
-/// Handles both packets for one connection.
+/// Handles SUBSCRIBE and UNSUBSCRIBE for one connection.
 pub(super) struct Subscriber<'a> {
     pub(super) context: &'a Arc<Context>,
     pub(super) conn: &'a Arc<Conn>,
@@ -68,9 +68,9 @@ impl Subscriber<'_> {
         if durable { Durability::Durable } else { Durability::Relaxed }
     }
 
-    /// Locks the session while its subscriptions change. A row of this connection can therefore not
-    /// follow a newer connection's claim, and the session cannot end while a row is being stored.
-    /// The lock is held no longer than the timeout of one append.
+    /// Locks the session while its subscriptions change. A row from this connection therefore
+    /// cannot follow a newer connection's claim, and the session cannot end while a row is being
+    /// stored. The lock is held no longer than the timeout of one append.
     async fn lock(&self) -> Result<Locked<'_>, EndReason> {
         let locked = self.context.registry.lock(self.client_id()).await;
         if locked.is_current(self.conn) { Ok(locked) } else { Err(EndReason::TakenOver) }
@@ -194,7 +194,8 @@ impl Subscriber<'_> {
     }
 
     fn row(&self, requested: &SubscribeFilter, filter: &TopicFilter, slot: &Slot) -> Row {
-        // A replaced subscription keeps its start, so that no message is missed (MQTT-3.8.4-4).
+        // A replaced subscription keeps its start offset, so that no message is missed
+        // (MQTT-3.8.4-4).
         let since = self.context.subscriptions.get(slot.id(), filter).map(|entry| entry.since);
         let row = SubscriptionRow {
             options: requested.options,

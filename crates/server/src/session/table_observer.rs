@@ -1,5 +1,5 @@
 //! Applies session rows to the directory and to routing, in a cluster. The thread that reads the
-//! log calls it in the order of the log.
+//! log calls it in log order.
 
 use std::sync::Weak;
 

@@ -172,11 +172,11 @@ impl Node {
             body.extend([5, 0x11, 0, 0, 1, 0]);
         }
         body.extend([0, 1, id]);
-        self.connect_by(level, &body).await
+        self.connect_with(level, &body).await
     }
 
-    /// Connects a client with this body of a CONNECT.
-    pub(super) async fn connect_by(&self, level: u8, body: &[u8]) -> Client {
+    /// Connects a client with the given CONNECT body.
+    pub(super) async fn connect_with(&self, level: u8, body: &[u8]) -> Client {
         let (ours, theirs) = tokio::io::duplex(1 << 16);
         let (read, write) = tokio::io::split(theirs);
         let sessions = self.sessions.clone();
@@ -276,8 +276,8 @@ impl Client {
     }
 }
 
-/// QOS-1, IN-2: if a QoS 2 message was not stored, a repeated one is stored. An MQTT 3.1.1 client
-/// was disconnected before, an MQTT 5 client received an error.
+/// QOS-1, IN-2: if a QoS 2 message was not stored, a repeated one is stored. The first failure
+/// disconnects an MQTT 3.1.1 client and is reported to an MQTT 5 client as an error.
 #[tokio::test(start_paused = true)]
 async fn a_repeated_message_is_stored_if_the_first_one_was_not() {
     for level in [4, 5] {
@@ -372,8 +372,8 @@ async fn acknowledgements_keep_their_order() {
     assert_eq!(client.expect(PUBREC).await, [0, 8, 0x90]);
 }
 
-/// TKO-2: while a claim is being stored, the previous connection cannot append. No message of it
-/// follows the claim, or marks the packet id of the repeated message as known.
+/// TKO-2: while a claim is being stored, the previous connection cannot append. None of its
+/// messages follows the claim, or marks the packet id of the repeated message as known.
 #[tokio::test(start_paused = true)]
 async fn the_previous_connection_cannot_append_after_a_claim() {
     let node = Node::new(1 << 20);
@@ -461,7 +461,7 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
     assert_eq!(client.receive().await, b'2', "the client is still subscribed");
 }
 
-/// A removed session must not be back after a restart, so its removal has to be stored.
+/// A removed session must not reappear after a restart, so its removal has to be stored.
 #[tokio::test(start_paused = true)]
 async fn a_removal_is_repeated_until_it_is_stored() {
     let node = Node::new(1 << 20);

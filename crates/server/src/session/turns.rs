@@ -9,20 +9,20 @@ use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-/// Its size is limited by the number of claims in progress.
+/// Bounded by the number of claims in progress.
 #[derive(Debug, Default)]
-pub(super) struct Turns(Mutex<HashMap<ClientId, Arc<AsyncMutex<()>>, ahash::RandomState>>);
+pub(super) struct ClaimOrder(Mutex<HashMap<ClientId, Arc<AsyncMutex<()>>, ahash::RandomState>>);
 
 /// The turn of one claim, or its position in the queue.
 #[derive(Debug)]
 pub(super) struct Turn<'a> {
-    turns: &'a Turns,
+    turns: &'a ClaimOrder,
     client_id: &'a ClientId,
     mutex: Arc<AsyncMutex<()>>,
     held: Option<OwnedMutexGuard<()>>,
 }
 
-impl Turns {
+impl ClaimOrder {
     /// Waits for the claims before this one. Cancel safe: yes.
     pub(super) async fn next<'a>(&'a self, client_id: &'a ClientId) -> Turn<'a> {
         let mutex = Arc::clone(self.0.lock().entry(client_id.clone()).or_default());
@@ -55,7 +55,7 @@ mod tests {
     /// behind.
     #[tokio::test(start_paused = true)]
     async fn claims_take_turns() {
-        let (turns, client_id) = (Turns::default(), ClientId::new("c"));
+        let (turns, client_id) = (ClaimOrder::default(), ClientId::new("c"));
         let first = turns.next(&client_id).await;
         let short = Duration::from_millis(1);
         assert!(timeout(short, turns.next(&client_id)).await.is_err());

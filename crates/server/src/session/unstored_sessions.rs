@@ -1,5 +1,5 @@
-//! Sessions of a cluster whose last change could not be stored. They are stored again. Otherwise,
-//! other nodes would treat their clients as connected, and publish their Wills.
+//! In a cluster, tracks sessions whose last change could not be stored so that the write can be
+//! retried. Otherwise, other nodes would treat their clients as connected, and publish their Wills.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl UnstoredSessions {
     }
 }
 
-/// Receives the outcome of a session's row.
+/// Receives the outcome of writing a session's row.
 pub(super) struct SessionRowSink {
     pub(super) unstored: Arc<UnstoredSessions>,
     pub(super) client_id: ClientId,
@@ -54,7 +54,7 @@ impl AppendSink for SessionRowSink {
         }
         if let Some(suppressed) = FAILED.ready() {
             let client = &self.client_id;
-            tracing::warn!(%client, ?outcome, suppressed, "cannot store a session, will retry");
+            tracing::warn!(%client, ?outcome, suppressed, "cannot store a session; will retry");
         }
         self.unstored.rows.lock().insert(self.client_id.clone(), self.row);
         self.unstored.added.notify_one();

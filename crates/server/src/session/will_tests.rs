@@ -15,7 +15,7 @@ async fn with_will(node: &Node, expiry_s: u8, will: u8) -> Client {
     let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x0C, 0, 0];
     body.extend([5, 0x11, 0, 0, 0, expiry_s]);
     body.extend([0, 1, b'w', 0, 0, 1, b't', 0, 1, will]);
-    node.connect_by(5, &body).await
+    node.connect_with(5, &body).await
 }
 
 /// WIL-9, INV-1: the session's row keeps the Will until it is stored, so that a crash cannot lose

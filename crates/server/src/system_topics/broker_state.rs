@@ -1,4 +1,4 @@
-//! The state of the broker below `$SYS/broker`, with the names and formats of Mosquitto.
+//! The state of the broker under `$SYS/broker`, with Mosquitto's topic names and formats.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub(super) struct BrokerState {
     monitoring: Arc<Monitoring>,
     subscriptions: Arc<Subscriptions>,
     started: Instant,
-    /// The most clients that were connected at the same time.
+    /// The peak number of connected clients.
     maximum: u64,
 }
 
@@ -55,7 +55,7 @@ impl BrokerState {
         ]
     }
 
-    /// What this node has counted since it started, and the memory that it uses.
+    /// This node's counters since startup, and its memory use.
     fn node_counts(&self) -> [(&'static str, u64); 7] {
         let totals = Totals::now();
         [

@@ -16,11 +16,11 @@ pub(super) fn topic(event: &ClientEvent) -> Option<String> {
     };
     let (node, client) = (level(&event.node_id), level(&event.client_id));
     let topic = format!("$SYS/brokers/{node}/clients/{client}/{kind}");
-    // A client id can be too long for this.
+    // A client id can be too long to fit in a topic.
     topic_str(&topic).is_ok().then_some(topic)
 }
 
-/// Encodes the special characters of topics like in URLs, so that the text is one topic level.
+/// Percent-encodes the characters that are special in topics, so that the text is one topic level.
 fn level(text: &str) -> String {
     text.replace('%', "%25").replace('/', "%2F").replace('+', "%2B").replace('#', "%23")
 }

@@ -1,4 +1,4 @@
-//! Topics below `$SYS`: the state of the broker, and clients that connect or disconnect.
+//! Topics under `$SYS`: the state of the broker, and clients that connect or disconnect.
 //!
 //! Their messages are not in the log. They go directly to the subscribers that are connected to
 //! this node, at QoS 0. Only the newest state is kept, for new subscribers.
@@ -24,7 +24,7 @@ pub struct SystemTopics {
     publisher: Arc<Publisher>,
     /// When this node started.
     started_ms: u64,
-    /// The newest messages below `$SYS/broker`.
+    /// The newest messages under `$SYS/broker`.
     state: RwLock<Option<Arc<Batch>>>,
 }
 

@@ -1,13 +1,13 @@
 //! Collects records into produce requests, as a group commit does (docs/decisions/012).
 //!
-//! One request is in flight at a time. The next one is sent when it was answered and the linger
-//! time has passed since it was sent, or as soon as it is large enough. After an idle period, a
-//! record is sent at once.
+//! One request is in flight at a time. Once Kafka has responded, the next request is sent as soon
+//! as it is large enough, or when the linger time has passed since the previous send. After an idle
+//! period, a record is sent at once.
 //!
 //! The `linger.ms` of librdkafka does not achieve this. When an idempotent producer has five
 //! requests in flight and another record is overdue, librdkafka polls the socket in a busy loop, so
-//! a pause of the broker costs a whole processor. Therefore librdkafka only gets records that it
-//! can send immediately.
+//! a stalled Kafka broker keeps a whole CPU core busy. Therefore librdkafka only gets records that
+//! it can send immediately.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const REPLY_TIME: Duration = Duration::from_micros(500);
 /// this number, whatever the size of the request: records sent earlier would only wait to be read.
 const BACKLOG_FACTOR: u32 = 2;
 
-/// Records that wait to be sent, in order. Callers limit how many there are, as for
+/// Records waiting to be sent, in order. Callers limit how many there are, as for
 /// [`PendingAppends`](super::pending_appends::PendingAppends).
 pub(super) struct RecordAccumulator<T> {
     linger: Duration,
@@ -38,7 +38,7 @@ struct Inner<T> {
     /// Records with their sizes.
     records: Vec<(usize, T)>,
     bytes: usize,
-    /// Records of the last request that were not answered.
+    /// The number of records in the last request that still await a response.
     in_flight: usize,
     last_sent: Option<Instant>,
     /// When the last request was answered, if no record had arrived by then.
@@ -140,7 +140,7 @@ impl<T> RecordAccumulator<T> {
         }
     }
 
-    /// Wakes the sending thread, unless it knows already; with `force`, in any case.
+    /// Wakes the sending thread if it has not been notified yet, or if `force` is set.
     fn notify(&self, inner: &mut Inner<T>, force: bool) {
         let was_notified = std::mem::replace(&mut inner.is_notified, true);
         if !was_notified || force {
@@ -166,7 +166,7 @@ impl<T> RecordAccumulator<T> {
         false
     }
 
-    /// Discards all records, and no longer waits for the answers to the last request.
+    /// Discards all records, and stops waiting for the response to the last request.
     pub(super) fn clear(&self) {
         let mut inner = self.inner.lock();
         inner.records.clear();
@@ -194,7 +194,7 @@ mod tests {
 
     /// One request is in flight at a time, and no record overtakes another (docs/decisions/012).
     #[test]
-    fn the_next_request_waits_for_the_answer_to_the_last() {
+    fn only_one_request_is_in_flight() {
         let accumulator = RecordAccumulator::new(Duration::ZERO, 100);
         accumulator.push(1, 10);
         assert_eq!(take(&accumulator), [1], "the first record is sent at once");
@@ -262,7 +262,8 @@ mod tests {
         }
     }
 
-    /// A new producer does not wait for answers to its predecessor, and closing ends the wait.
+    /// A new producer does not wait for responses to the old producer's requests, and closing ends
+    /// the wait.
     #[test]
     fn after_clear_the_next_record_is_sent_at_once() {
         let accumulator = RecordAccumulator::new(LONG, 100);

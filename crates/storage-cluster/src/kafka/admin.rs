@@ -27,7 +27,7 @@ use crate::TopicConfig;
 
 /// How long one request for metadata may take while the node waits for the first broker.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// After this time without an answer, the start fails. The caller logs that and tries again.
+/// Startup fails if no broker responds within this time. The caller logs that and tries again.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -55,8 +55,8 @@ pub(super) struct TopicAdmin {
     timeout: Duration,
 }
 
-/// Waits until a broker answers. Fails at once if Kafka rejects this node: the metadata request
-/// itself only times out then.
+/// Waits until a broker answers. Fails at once if Kafka rejects this node: in that case the
+/// metadata request alone would just time out.
 pub(super) fn await_broker(
     settings: &KafkaSettings,
     health: &Arc<KafkaHealth>,
@@ -261,7 +261,7 @@ impl TopicAdmin {
         Ok(())
     }
 
-    /// Warns about settings of existing topics that can cause a loss of data.
+    /// Warns about settings of existing topics that can cause data loss.
     fn check_settings(&self, settings: &KafkaSettings, topics: &[(String, RequiredTopic<'_>)]) {
         if topics.is_empty() {
             return;
@@ -315,7 +315,7 @@ impl TopicAdmin {
     }
 }
 
-/// The number of partitions of each topic, without topics that have no leader yet.
+/// The number of partitions of each topic, excluding topics that have no leader yet.
 fn partition_counts(metadata: &Metadata) -> BTreeMap<String, u32> {
     let usable = metadata.topics().iter().filter(|topic| {
         let has_leaders = topic.partitions().iter().all(|partition| partition.leader() >= 0);
@@ -324,7 +324,8 @@ fn partition_counts(metadata: &Metadata) -> BTreeMap<String, u32> {
     usable.map(|topic| (topic.name().to_owned(), topic.partitions().len() as u32)).collect()
 }
 
-/// Whether a topic's setting prevents a loss of data. Larger messages than expected do no harm.
+/// Whether a topic's setting is safe from data loss. A message size limit above the expected one is
+/// fine.
 fn is_sufficient(setting: &str, value: &str, expected: &str) -> bool {
     let number = |text: &str| text.parse::<u64>().ok();
     value == expected || setting == MAX_MESSAGE_BYTES && number(value) > number(expected)
@@ -443,8 +444,8 @@ impl TopicKind {
     /// What can happen if a requirement is not met.
     fn consequence(self) -> &'static str {
         match self {
-            Self::Log | Self::Application => "this topic setting can cause a loss of messages",
-            Self::Table | Self::State => "this topic setting can cause a loss of table rows",
+            Self::Log | Self::Application => "this topic setting can cause message loss",
+            Self::Table | Self::State => "this topic setting can cause table rows to be lost",
         }
     }
 }
@@ -459,7 +460,7 @@ impl Wake for Unpark {
     }
 }
 
-/// Blocks this thread until an answer arrives, which one of librdkafka's threads receives.
+/// Blocks this thread until one of librdkafka's threads completes the future.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));

@@ -28,7 +28,7 @@ const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(200);
 const ROWS_PER_WRITE: usize = 4096;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often to check how far the log was read.
+/// How often to check how far the log has been read.
 const TICK: Duration = Duration::from_millis(5);
 
 /// The next commit to write.
@@ -46,7 +46,7 @@ pub(super) struct Checkpointer {
     pub(super) admin: TopicAdmin,
     pub(super) log_topic: String,
     pub(super) state_topic: String,
-    /// This run of the program.
+    /// The id of this run of the process.
     pub(super) run: u64,
     pub(super) queue: Arc<ConsumerQueue>,
     pub(super) tables: Arc<Tables>,
@@ -103,8 +103,8 @@ impl Checkpointer {
         self.wakeup.notify_one();
     }
 
-    /// Runs until `stopped` returns true. If `flushes` returns true then, it writes the last commit
-    /// and all rows first.
+    /// Runs until `stopped` returns true. If `flushes` also returns true, writes the last commit
+    /// and all rows before returning.
     pub(super) fn run(
         &self,
         committed: Commit,
@@ -133,7 +133,7 @@ impl Checkpointer {
             pending.is_woken = false;
             drop(pending);
             if !stopped() {
-                // Several commits become one write.
+                // Coalesce several commits into one write.
                 std::thread::sleep(self.settings.commit_interval);
             }
         }
@@ -195,7 +195,7 @@ impl Checkpointer {
         };
         let written = thread.commit_writer.write(&[record], cancelled);
         if written.is_err() {
-            // Unless a newer commit was requested meanwhile.
+            // Retry this commit, unless a newer one has been requested in the meantime.
             self.pending.lock().commit.get_or_insert(commit);
             return written;
         }
@@ -309,7 +309,8 @@ impl Checkpointer {
         is_up_to_date.map(|is_up_to_date| is_up_to_date && is_chosen())
     }
 
-    /// Waits until the log was read to `end`. Returns `false` if `stops` returned true before.
+    /// Waits until the log has been read up to `end`. Returns `false` if `stops` returns true
+    /// first.
     fn wait_until_read(&self, end: u64, stops: &dyn Fn() -> bool) -> bool {
         while self.queue.read_to() < end {
             if stops() {

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use super::checkpointer::Checkpointer;
 use super::tables::Tables;
 
-/// Messages that were read from Kafka and wait for the dispatcher. More stay in Kafka.
+/// Limits on the messages buffered for the dispatcher. The rest stay in Kafka.
 const QUEUE_BYTES: usize = 32 << 20;
 const QUEUE_MESSAGES: usize = 262_144;
 
@@ -29,10 +29,11 @@ enum Entry {
     Messages {
         item: LogItem,
         count: usize,
-        /// The rows of retained messages. They take effect after the messages were routed.
+        /// The rows of retained messages. They take effect once the messages have been routed.
         retained: Vec<Row>,
     },
-    /// Retained rows without messages. They take effect after everything before them was routed.
+    /// Retained rows without messages. They take effect once everything before them has been
+    /// routed.
     Retained(Vec<Row>),
     /// A change that the dispatcher must apply before the records after it.
     Change(ClusterChange, NewBatch),
@@ -259,7 +260,7 @@ pub(super) struct KafkaLogConsumer {
     pub(super) incarnation: u64,
     /// The cluster members at the last commit and after each later change, by log offset.
     pub(super) members: VecDeque<(u64, Arc<Members>)>,
-    /// Retained rows of the last batch, which take effect when it was routed.
+    /// Retained rows of the last batch, which take effect once it has been routed.
     pub(super) retained: Option<(Position, Vec<Row>)>,
 }
 
@@ -350,7 +351,7 @@ mod tests {
         assert_eq!(queue.lag(), (0, 0));
     }
 
-    /// A retained message takes effect after it was routed, and before the next one is.
+    /// A retained message takes effect after it is routed, and before the next one is.
     #[test]
     fn a_retained_message_ends_its_batch() {
         let queue = ConsumerQueue::new(1);

@@ -7,16 +7,16 @@
 //! header `sluice`: version u8 · kind u8 · writer u64 · number u64, little endian
 //!
 //! kind         payload                                               number
-//! Publishes    the batch                                             of the writer's appends
-//! Retaining    count u32 · index u32 of each retained message ·      likewise
+//! Publishes    the batch                                             writer's append counter
+//! Retaining    count u32 · index u32 of each retained message ·      as above
 //!              the batch
-//! Direct       metadata length u32 · metadata · the batch            likewise
-//! Moved        as Direct, with the source of each copy in the        likewise
+//! Direct       metadata length u32 · metadata · the batch            as above
+//! Moved        as Direct, with the source of each copy in the        as above
 //!              metadata
-//! Rows         the rows of one put                                   of the writer's puts
-//! RelaxedRows  likewise                                              likewise
+//! Rows         the rows of one put                                   writer's put counter
+//! RelaxedRows  as above                                              as above
 //! TableRow     version u8 · value; no payload if deleted             position in the log
-//! State        version u8 · fields                                   of a commit: its position
+//! State        version u8 · fields                                   position, for a commit
 //! Membership   version u8 · fields                                   0
 //! ```
 
@@ -51,7 +51,7 @@ pub(super) enum RecordKind {
     State = 5,
     /// Rows that a restart may forget: they are applied, but not copied to their table's topic.
     RelaxedRows = 6,
-    /// What a node says about itself or another node.
+    /// A node's report on its own status or that of another node.
     Membership = 7,
     /// Publishes that set or delete retained messages.
     Retaining = 8,
@@ -63,7 +63,7 @@ pub(super) enum RecordKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     pub(super) kind: RecordKind,
-    /// The run of the program that wrote the record.
+    /// The id of the run that wrote the record.
     pub(super) writer: u64,
     pub(super) number: u64,
 }
@@ -91,7 +91,7 @@ impl RecordHeader {
         let bytes: &[u8; HEADER_BYTES] =
             value.try_into().map_err(|_| damaged("a record header has the wrong size"))?;
         if bytes[0] != VERSION {
-            return Err(damaged(&format!("a record has the unknown version {}", bytes[0])));
+            return Err(damaged(&format!("a record has unknown version {}", bytes[0])));
         }
         let kind = match bytes[1] {
             1 => RecordKind::Publishes,
@@ -103,7 +103,7 @@ impl RecordHeader {
             7 => RecordKind::Membership,
             8 => RecordKind::Retaining,
             9 => RecordKind::Moved,
-            other => return Err(damaged(&format!("a record has the unknown kind {other}"))),
+            other => return Err(damaged(&format!("a record has unknown kind {other}"))),
         };
         let u64_at = |index: usize| {
             let mut eight = [0_u8; 8];
@@ -154,7 +154,7 @@ fn queue_key(kind: u8, name: &str) -> Result<QueueKey, StorageError> {
         1 => Ok(QueueKey::DeviceGroup(Arc::from(name))),
         2 => Ok(QueueKey::Application(ClientId::new(name))),
         3 => Ok(QueueKey::ApplicationGroup(Arc::from(name))),
-        other => Err(damaged(&format!("a queue has the unknown kind {other}"))),
+        other => Err(damaged(&format!("a queue has unknown kind {other}"))),
     }
 }
 
@@ -275,7 +275,7 @@ fn decode_direct(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError
     let to = queue_key(metadata.queue_kind, metadata.queue)?;
     let batch = Arc::new(Batch::parse(Bytes::copy_from_slice(body))?);
     if batch.len() != deliveries.len() {
-        return Err(damaged("a direct record has more or fewer deliveries than messages"));
+        return Err(damaged("a direct record's delivery and message counts differ"));
     }
     let deliveries = Arc::from(deliveries);
     Ok(LogItem::Direct { to, incarnation: metadata.incarnation, batch, deliveries })
@@ -365,15 +365,15 @@ pub(super) fn decode_value(payload: &[u8]) -> Result<Bytes, StorageError> {
 
 // === records of the state topic ===
 
-/// The start of the keys of [`Pinned`] in the state topic.
+/// The key prefix of [`PinnedProperties`] records in the state topic.
 pub(super) const PINNED_KEY: &str = "pinned";
 
-/// The start of the keys of the data formats that were ever written (`DataFormat`), as text.
+/// The key prefix of the `DataFormat` records: one text record for each format ever written.
 pub(super) const FORMAT_KEY: &str = "format";
 
 /// Properties of the cluster that are fixed at its first start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Pinned {
+pub(super) struct PinnedProperties {
     /// The log's incarnation.
     pub(super) incarnation: u64,
     /// The number of partitions of each topic.
@@ -383,9 +383,9 @@ pub(super) struct Pinned {
 /// How far a node has processed the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Commit {
-    /// The dispatcher has processed all records below it.
+    /// The dispatcher has processed all records below this position.
     pub(super) position: u64,
-    /// All rows below it are in their table topics.
+    /// All rows below this position are in their table topics.
     pub(super) tables: u64,
     /// The cluster members at `position`.
     pub(super) members: Members,

@@ -1,4 +1,4 @@
-//! The health of Kafka, as far as librdkafka reports it.
+//! Kafka's health as reported by librdkafka.
 
 use std::sync::Arc;
 
@@ -75,7 +75,7 @@ impl ClientContext for HealthCallbacks {
 
 impl ConsumerContext for HealthCallbacks {}
 
-/// Writes a log line of librdkafka to our log.
+/// Forwards a librdkafka log line to our log.
 pub(super) fn log_line(level: RDKafkaLogLevel, facility: &str, message: &str) {
     let is_detail = matches!(level, RDKafkaLogLevel::Info | RDKafkaLogLevel::Debug);
     // Sluice sets this one itself. Warnings about the operator's settings are shown.
@@ -90,7 +90,7 @@ pub(super) fn log_line(level: RDKafkaLogLevel, facility: &str, message: &str) {
     }
 }
 
-/// Converts an error of Kafka, and names a missing permission.
+/// Converts a Kafka error. For an authorization failure, the message names the missing permission.
 pub(super) fn unavailable(what: &str, error: &KafkaError) -> StorageError {
     let missing = match error.rdkafka_error_code() {
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => "the topic",

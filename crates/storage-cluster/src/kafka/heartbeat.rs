@@ -34,8 +34,8 @@ impl Heartbeat {
                 continue;
             }
             last_sent = Some(Instant::now());
-            // No timeout: a late heartbeat counts like the next one, and a new producer would be
-            // even later.
+            // No timeout: a late heartbeat is as good as the next one, and replacing the producer
+            // would take even longer.
             self.announce(&mut writer, &self.peers.heartbeat(), stopped);
             for (node, run) in self.peers.failed_nodes() {
                 tracing::warn!(node, "a node has missed its heartbeats, declaring it dead");

@@ -24,7 +24,7 @@ pub(super) struct KafkaLog {
     pub(super) checkpointer: Arc<Checkpointer>,
     pub(super) tables: Arc<Tables>,
     pub(super) health: Arc<KafkaHealth>,
-    /// The commit from which this node started.
+    /// The commit that this node started from.
     pub(super) committed: Commit,
     /// Decisions for shared groups that the log contained after that commit.
     pub(super) decided: Vec<(Position, GroupDecision)>,

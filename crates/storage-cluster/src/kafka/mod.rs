@@ -127,7 +127,7 @@ impl Kafka {
         self.log.checkpointer.wake();
         self.log.writer.stop_sending();
         for thread in self.threads.lock().drain(..) {
-            // The panic of a thread was already logged.
+            // If the thread panicked, that has already been logged.
             drop(thread.join());
         }
     }

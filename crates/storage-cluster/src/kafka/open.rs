@@ -22,8 +22,8 @@ use super::admin::{RequiredTopic, TopicAdmin, TopicKind, await_broker};
 use super::checkpointer::{Checkpointer, commit_key_prefix};
 use super::consumer_queue::ConsumerQueue;
 use super::format::{
-    Commit, FORMAT_KEY, PINNED_KEY, Pinned, RecordHeader, RecordKind, decode_messages, decode_rows,
-    decode_state, encode_state, retained_rows,
+    Commit, FORMAT_KEY, PINNED_KEY, PinnedProperties, RecordHeader, RecordKind, decode_messages,
+    decode_rows, decode_state, encode_state, retained_rows,
 };
 use super::health::KafkaHealth;
 use super::heartbeat::{Heartbeat, announce};
@@ -41,7 +41,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The contents of the state topic.
 #[derive(Default)]
 struct StoredState {
-    pinned: Option<Pinned>,
+    pinned: Option<PinnedProperties>,
     /// The commit of each node.
     commits: BTreeMap<String, Commit>,
     /// The newest format that any node has written.
@@ -95,14 +95,15 @@ impl StoredState {
     }
 }
 
-/// The key of the record that this run writes at the first start. Each run has its own: of records
-/// with the same key, Kafka keeps only the last, and nodes that start later would read another
-/// incarnation than the running ones. Queues would then accept the same messages twice.
+/// The key of the record that this run writes at the first start. Each run uses its own key,
+/// because compaction keeps only the last record per key. With a shared key, nodes that start later
+/// would read a different incarnation from the running nodes. Queues would then accept the same
+/// messages twice.
 fn pinned_key(run: u64) -> String {
     format!("{PINNED_KEY}/{run:016x}")
 }
 
-/// A start in progress.
+/// The state of the backend during startup.
 struct Startup {
     settings: Arc<KafkaSettings>,
     health: Arc<KafkaHealth>,
@@ -113,7 +114,7 @@ struct Startup {
     run: u64,
     log_topic: String,
     state_topic: String,
-    /// Used by the heartbeat after the start.
+    /// Used by the heartbeat after startup.
     writer: Arc<Mutex<TransactionalWriter>>,
     phase: Arc<AtomicU8>,
 }
@@ -146,7 +147,7 @@ pub(super) fn open(settings: KafkaSettings) -> Result<Kafka, StorageError> {
         writer: Arc::new(Mutex::new(writer)),
         phase: Arc::clone(&phase),
     };
-    // If the start fails, stop the heartbeat thread.
+    // If startup fails, stop the heartbeat thread.
     startup.open().inspect_err(|_| phase.store(STOPPED, Ordering::Release))
 }
 
@@ -162,7 +163,7 @@ fn is_later_than(deadline: Instant) -> impl Fn() -> bool {
     move || Instant::now() > deadline
 }
 
-/// What the log contains after the commit from which this node starts.
+/// A summary of the log after this node's starting commit.
 struct LogTail {
     /// The end of the log when it was read.
     end: u64,
@@ -192,7 +193,7 @@ impl Startup {
         if !stored.commits.contains_key(&self.settings.node) {
             self.write_first_commit(&committed)?;
         }
-        // Send heartbeats from here on: the rest of the start may take longer than the failure
+        // Send heartbeats from here on: the rest of startup may take longer than the failure
         // timeout.
         let heartbeat = Arc::new(Heartbeat {
             settings: Arc::clone(&self.settings),
@@ -294,7 +295,7 @@ impl Startup {
 
     /// Checks that the topics have as many partitions as at the first start, or records the numbers
     /// if this is the first start (docs/decisions/005).
-    fn pin(&self, pinned: Option<Pinned>) -> Result<Pinned, StorageError> {
+    fn pin(&self, pinned: Option<PinnedProperties>) -> Result<PinnedProperties, StorageError> {
         if let Some(pinned) = pinned {
             for (topic, expected) in &pinned.partitions {
                 let found = self.partitions.get(topic).copied().unwrap_or(0);
@@ -319,17 +320,17 @@ impl Startup {
             })
             .collect();
         // The lowest bit makes sure that it is not 0.
-        let pinned = Pinned { incarnation: random() | 1, partitions };
+        let pinned = PinnedProperties { incarnation: random() | 1, partitions };
         self.write_state(pinned_key(self.run), encode_state(&pinned))?;
-        // Another node may have written its record first. After a commit, Kafka needs a moment
-        // until the records can be read.
+        // Another node may have written its record first. After a commit, the records take a moment
+        // to become readable.
         let is_late = is_later_than(Instant::now() + self.settings.config.command_timeout);
         loop {
             if let Some(pinned) = self.read_state()?.pinned {
                 return Ok(pinned);
             }
             if is_late() {
-                let text = "the record of the first start cannot be read yet";
+                let text = "the cluster's initial state record is not readable yet";
                 return Err(StorageError::Unavailable(text.into()));
             }
             std::thread::sleep(RETRY_INTERVAL);
@@ -370,7 +371,7 @@ impl Startup {
         }
         Err(StorageError::Damaged(format!(
             "topic {} contains positions {low} to {end}, but {needed_from} to {needed_to} are \
-             needed: the topic was created again, or another program has deleted records",
+             needed: the topic was recreated, or another program has deleted records",
             self.log_topic,
         )))
     }
@@ -385,8 +386,8 @@ impl Startup {
         announce(&mut self.writer.lock(), &self.log_topic, self.run, &record, &is_late)
     }
 
-    /// Stores the commit from which a new node starts as its own. Otherwise, a node that starts before
-    /// this one's next commit could begin above messages that only this one still has to store.
+    /// Stores a new node's starting commit under its own name. Otherwise, another node that starts
+    /// before this node's next commit could skip messages that only this node has yet to store.
     fn write_first_commit(&self, committed: &Commit) -> Result<(), StorageError> {
         let key = format!("{}{}", commit_key_prefix(&self.settings), self.settings.node);
         self.write_state(key, encode_state(committed))
@@ -492,7 +493,7 @@ mod tests {
     #[test]
     fn compaction_does_not_change_the_incarnation() {
         let records = [1, 2].map(|run| {
-            let pinned = Pinned { incarnation: run, partitions: Vec::new() };
+            let pinned = PinnedProperties { incarnation: run, partitions: Vec::new() };
             (pinned_key(run), encode_state(&pinned))
         });
         let read = |records: &[&(String, Vec<u8>)]| {

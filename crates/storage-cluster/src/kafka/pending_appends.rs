@@ -36,9 +36,10 @@ struct Inner {
 #[derive(Default)]
 pub(super) struct PendingAppends {
     inner: Mutex<Inner>,
-    /// Held while sinks are called, so that two threads keep the order. Appending does not need it.
+    /// Held while sinks are called, so that outcomes stay in order across threads. Appending does
+    /// not need it.
     settling: Mutex<()>,
-    /// Above every position that a caller knows of.
+    /// Higher than every position reported to a caller.
     end: AtomicU64,
 }
 
@@ -66,7 +67,7 @@ impl PendingAppends {
         });
     }
 
-    /// Sets the outcome of an append, unless it is known.
+    /// Sets the outcome of an append, unless it is already known.
     pub(super) fn complete(&self, number: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         if let Some(append) = inner.get_mut(number) {
@@ -86,14 +87,14 @@ impl PendingAppends {
         }
     }
 
-    /// Sets the outcome of all appends for which it is not known.
+    /// Sets the outcome of every append that does not have one yet.
     pub(super) fn complete_all(&self, outcome: AppendOutcome) {
         for append in &mut self.inner.lock().appends {
             append.outcome.get_or_insert(outcome);
         }
     }
 
-    /// Tells callers the outcomes, up to the first append that has none.
+    /// Reports outcomes to callers, up to the first append that has none.
     pub(super) fn settle(&self) {
         let _settling = self.settling.lock();
         loop {

@@ -25,8 +25,8 @@ use super::scan::{StoredRecord, is_missing, is_permanent, parse, unreadable};
 use super::tables::Tables;
 use super::writer::LogWriter;
 
-/// Slightly above whole milliseconds: librdkafka waits only for whole ones, and polls in a busy
-/// loop for the rest.
+/// The timeout is just over a whole number of milliseconds, because librdkafka sleeps only in whole
+/// milliseconds and busy-polls for the remainder.
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -37,7 +37,7 @@ pub(super) struct LogReader {
     pub(super) writer: Arc<LogWriter>,
     pub(super) tables: Arc<Tables>,
     pub(super) health: Arc<KafkaHealth>,
-    /// The rows and membership records below it were applied when the node started.
+    /// The rows and membership records below this position were applied when the node started.
     pub(super) applied_at_start: u64,
     pub(super) peers: Arc<Peers>,
     /// The cluster members at this thread's position in the log.
@@ -104,8 +104,9 @@ impl LogReader {
         }
     }
 
-    /// Whether a record has no effect because the node that wrote it was declared dead before,
-    /// which it may not know yet. Only the messages that clients have published through it count.
+    /// Whether a record has no effect because the node that wrote it had already been declared
+    /// dead, possibly without knowing it. Messages that clients published through such a node still
+    /// count.
     fn is_void(&self, record: &StoredRecord<'_>) -> Result<bool, StorageError> {
         if self.members.lock().is_active(record.header.writer) {
             return Ok(false);
@@ -160,7 +161,7 @@ impl LogReader {
         if !retained.is_empty() {
             self.apply_rows(at, retained.clone(), true);
         }
-        // The publisher gets its acknowledgement before anybody receives the message.
+        // The publisher gets its acknowledgement before any subscriber receives the message.
         self.complete_append(record, AppendOutcome::Stored(at));
         self.queue.push_messages(at.offset, item, retained);
         Ok(())

@@ -155,7 +155,7 @@ pub(super) fn watermarks(
     }
 }
 
-/// Whether an error remains until somebody resolves its cause.
+/// Whether an error persists until an operator fixes its cause.
 pub(super) fn is_permanent(error: &KafkaError) -> bool {
     matches!(
         error.rdkafka_error_code(),
@@ -168,8 +168,8 @@ pub(super) fn is_permanent(error: &KafkaError) -> bool {
     )
 }
 
-/// Whether Kafka does not know the topic. That is also the answer for a new topic, until all
-/// brokers know it.
+/// Whether Kafka reports the topic as unknown. It also does so for a new topic until the metadata
+/// has reached all brokers.
 pub(super) fn is_missing(error: &KafkaError) -> bool {
     matches!(
         error.rdkafka_error_code(),

@@ -10,8 +10,8 @@ use crate::{KafkaConfig, TopicConfig};
 /// The largest record of the state topic.
 pub(super) const STATE_BYTES: usize = 16 << 20;
 
-/// Milliseconds between two small requests to the log. At 5 000 messages a second, this takes half
-/// as much CPU time of Kafka and the node as 1 ms.
+/// Milliseconds between two small requests to the log. At 5 000 messages a second, Kafka and the
+/// node use half as much CPU time as with 1 ms.
 const LOG_LINGER_MS: &str = "3";
 const LINGER_MS: &str = "1";
 
@@ -67,7 +67,7 @@ pub struct KafkaSettings {
     /// How long log records are kept after the last node has processed them.
     pub log_retention: Duration,
     pub heartbeat_interval: Duration,
-    /// A node without heartbeats for this time is declared dead.
+    /// A node that sends no heartbeat for this long is declared dead.
     pub failure_timeout: Duration,
 }
 
@@ -220,7 +220,8 @@ impl KafkaSettings {
     }
 }
 
-/// Applies an operator's settings. Some names of the Java client are translated.
+/// Applies an operator's settings. Some Java client property names are translated to their
+/// librdkafka equivalents.
 fn apply(config: &mut ClientConfig, settings: &[(String, String)]) {
     for (name, value) in settings {
         let name = match name.as_str() {

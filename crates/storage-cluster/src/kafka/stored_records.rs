@@ -16,7 +16,7 @@ use sluice_storage_testing::contract::batch_of;
 use sluice_storage_testing::stored;
 
 use super::format::{
-    Commit, Pinned, RecordHeader, RecordKind, decode_messages, decode_rows, decode_state,
+    Commit, PinnedProperties, RecordHeader, RecordKind, decode_messages, decode_rows, decode_state,
     decode_value, encode_direct, encode_retaining, encode_rows, encode_state, encode_value,
     retained_rows,
 };
@@ -73,7 +73,10 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("commit", encode_state(&commit())),
         (
             "pinned",
-            encode_state(&Pinned { incarnation: 3, partitions: vec![("topic".into(), 12)] }),
+            encode_state(&PinnedProperties {
+                incarnation: 3,
+                partitions: vec![("topic".into(), 12)],
+            }),
         ),
         ("format", encode_state(&DataFormat::current().encode())),
         ("joined", encode_state(&MembershipRecord::Joined { node: node(), commit: 4 })),
@@ -113,7 +116,7 @@ fn read(name: &str, bytes: &[u8]) -> String {
         "rows" => format!("{:?}", decode_rows(bytes)),
         "table_row" => format!("{:?}", decode_value(bytes)),
         "commit" => format!("{:?}", decode_state::<Commit>(bytes)),
-        "pinned" => format!("{:?}", decode_state::<Pinned>(bytes)),
+        "pinned" => format!("{:?}", decode_state::<PinnedProperties>(bytes)),
         "format" => format!("{:?}", decode_state::<String>(bytes).map(|text| text.len() > 3)),
         _ => format!("{:?}", decode_state::<MembershipRecord>(bytes)),
     }

@@ -22,7 +22,8 @@ use super::health::KafkaHealth;
 use super::scan::{StoredRecord, scan_topic};
 use super::writer::{Content, LogWriter};
 
-/// Rows that arrive between `load` and `observe`, per table. A node that starts needs far fewer.
+/// The maximum number of rows buffered per table between `load` and `observe`. A normal startup
+/// needs far fewer.
 const BACKLOG_ROWS: usize = 1_000_000;
 
 /// A valid claim: the client, and the node that claimed its session.
@@ -46,7 +47,7 @@ struct Observers {
 }
 
 impl Observers {
-    fn resolve_by(&mut self, table: Table, resolver: Resolver) {
+    fn set_resolver(&mut self, table: Table, resolver: Resolver) {
         self.waiting_resolvers.insert(table, resolver);
     }
 
@@ -79,7 +80,7 @@ impl Observers {
         Some(resolved)
     }
 
-    /// Starts to use the resolver of a loaded table, beginning with the rows that were read so far.
+    /// Activates the resolver of a loaded table, beginning with the rows that were read so far.
     fn resolve_found(&mut self, table: Table, newest: &NewestRows, unwritten: &mut UnwrittenRows) {
         let Some(resolver) = self.waiting_resolvers.remove(&table) else { return };
         self.resolvers.insert(table, resolver.clone());
@@ -113,7 +114,7 @@ pub(super) struct UnwrittenRows {
     /// Can be written at once.
     pub(super) immediate: VecDeque<(u64, Row)>,
     /// Subscriptions and retained messages. They must not be written before a commit has passed
-    /// them: a restart routes messages again from the last commit, with the rows of that time.
+    /// them: a restart routes messages again from the last commit, with the rows as they were then.
     pub(super) after_commit: VecDeque<(u64, Row)>,
 }
 
@@ -212,8 +213,8 @@ impl Tables {
 
     /// Adds the rows of a put that was found in the log at startup.
     pub(super) fn add_found(&self, position: u64, rows: Vec<Row>) {
-        // The messages after the commit are routed again, with the subscriptions of that time. So
-        // the observer gets later subscriptions in order.
+        // The messages after the commit are routed again, with the subscriptions as they were then,
+        // so the observer gets later subscriptions in order.
         if position >= *self.committed.lock() {
             let backlog = &mut self.observers.lock().backlog;
             for row in rows.iter().filter(|row| row.table == Table::Subscriptions) {
@@ -225,7 +226,7 @@ impl Tables {
 
     /// Applies the rows of a put. `durable` rows are also copied to their table topics.
     pub(super) fn apply(&self, position: u64, rows: Vec<Row>, durable: bool) -> Vec<Claim> {
-        // Locked until the end, so that a concurrent `observe` or `load` sees each row once.
+        // Hold the lock throughout, so that a concurrent `observe` or `load` sees each row once.
         let mut observers = self.observers.lock();
         let mut claims = Vec::new();
         let mut accepted = Vec::with_capacity(rows.len());
@@ -360,8 +361,8 @@ impl TableStore for Tables {
         Ok(())
     }
 
-    fn resolve_by(&self, table: Table, resolver: Resolver) {
-        self.observers.lock().resolve_by(table, resolver);
+    fn set_resolver(&self, table: Table, resolver: Resolver) {
+        self.observers.lock().set_resolver(table, resolver);
     }
 
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
@@ -397,8 +398,10 @@ mod tests {
         let only_updates =
             |_, before: Option<&[u8]>, row| before.map(|_| ResolvedRow { row, claimed: None });
         let (mut observers, mut unwritten) = (Observers::default(), UnwrittenRows::default());
-        observers
-            .resolve_by(table, Resolver { resolve: Arc::new(only_updates), needs_previous: true });
+        observers.set_resolver(
+            table,
+            Resolver { resolve: Arc::new(only_updates), needs_previous: true },
+        );
         for key in [key.clone(), "unknown".into()] {
             let arrived = observers.resolve(20, Row { table, key, value: Some("new".into()) });
             unwritten.push(20, arrived.into_iter().map(|resolved| resolved.row).collect());

@@ -1,5 +1,5 @@
-//! Appends while Kafka fails, on librdkafka's mock cluster. The contract tests run on a real Kafka
-//! (`tests/cluster`).
+//! Tests appends during Kafka failures, using librdkafka's mock cluster. The contract tests run on
+//! a real Kafka (`tests/cluster`).
 
 use std::sync::Arc;
 use std::time::Duration;

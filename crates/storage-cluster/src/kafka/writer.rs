@@ -21,11 +21,12 @@ use super::health::{KafkaHealth, log_line, unavailable};
 use super::pending_appends::PendingAppends;
 use super::position;
 
-/// How often the thread checks whether it must stop, and whether librdkafka has given up. Slightly
-/// above whole milliseconds: librdkafka waits only for whole ones, and polls in a busy loop for the
-/// rest.
+/// How often the thread checks whether it must stop, and whether librdkafka has given up. The
+/// timeout is just over a whole number of milliseconds, because librdkafka sleeps only in whole
+/// milliseconds and busy-polls for the remainder.
 const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
-/// A reader that keeps up never has more unrouted bytes than this: a few hundredths of a second.
+/// A reader that keeps up never has more unrouted bytes than this: a few tens of milliseconds'
+/// worth.
 const READ_BACKLOG_BYTES: u64 = 2 << 20;
 /// The `linger.ms` of librdkafka: long enough to hand over all records of a request.
 const HANDOVER_TIME: Duration = Duration::from_micros(50);
@@ -38,7 +39,8 @@ const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct Pending {
     /// Messages settle with their delivery report.
     pub(super) messages: PendingAppends,
-    /// Rows settle when the reader has applied them. Their delivery reports only tell failures.
+    /// Rows settle when the reader has applied them. Their delivery reports are used only to detect
+    /// failures.
     pub(super) rows: PendingAppends,
 }
 
@@ -131,9 +133,9 @@ impl ProducerContext for DeliveryReports {
     }
 }
 
-/// The outcome of an append whose delivery failed. Only if the broker rejects the record itself, it
-/// is certainly not stored. After any other error, an earlier attempt may have stored it although
-/// its answer was lost.
+/// The outcome of an append whose delivery failed. The record is known not to be stored only if the
+/// broker rejected the record itself. After any other error, an earlier attempt may have succeeded
+/// and its response been lost.
 fn outcome_of(error: &KafkaError) -> AppendOutcome {
     match error.rdkafka_error_code() {
         Some(
@@ -149,7 +151,7 @@ fn outcome_of(error: &KafkaError) -> AppendOutcome {
 pub(super) struct LogWriter {
     config: ClientConfig,
     topic: String,
-    /// This run of the program, by which the reader recognizes its own records.
+    /// The id of this run. The reader uses it to recognize this node's records.
     pub(super) run: u64,
     pub(super) pending: Arc<Pending>,
     accumulator: Arc<RecordAccumulator<QueuedRecord>>,
@@ -268,16 +270,16 @@ impl LogWriter {
                 self.accumulator.answered();
             }
         }
-        // The first record has woken librdkafka's thread, which found it too young to be sent and
-        // would look again after a millisecond. An immediate flush after the linger time makes it
-        // send all records in one request now.
+        // The first record has woken librdkafka's thread, which saw that its linger time had not
+        // elapsed and would check again after a millisecond. An immediate flush after the linger
+        // time makes it send all records in one request now.
         while started.elapsed() < HANDOVER_TIME {
             std::hint::spin_loop();
         }
         drop(producer.flush(Duration::ZERO));
     }
 
-    /// Tells how many bytes the reader has read that are not routed yet.
+    /// Sets the number of bytes that have been read but not yet routed.
     pub(super) fn set_unrouted_bytes(&self, bytes: u64) {
         self.accumulator.set_read_backlog(bytes > READ_BACKLOG_BYTES);
     }
@@ -350,7 +352,7 @@ impl LogWriter {
 mod tests {
     use super::*;
 
-    /// A message may be rejected only if it is certainly not stored (docs/decisions/021).
+    /// A message may be rejected only if it is known not to be stored (docs/decisions/021).
     #[test]
     fn only_a_rejected_record_is_certainly_not_stored() {
         let outcome = |code| outcome_of(&KafkaError::MessageProduction(code));

@@ -16,9 +16,9 @@ use super::script::Script;
 use super::shards::{Purpose, Shard, Shards};
 use crate::redis_settings::RedisKind;
 
-/// As many as a master processes in about 10 ms.
+/// Roughly the number of appends that a master processes in 10 ms.
 const QUEUES_PER_PIPELINE: usize = 512;
-/// How many times an append is sent before it fails. A cluster has its own setting.
+/// How many times an append is sent before it fails. Redis Cluster uses `max_redirects` instead.
 const ATTEMPTS: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -26,7 +26,7 @@ pub(super) struct Appender {
     shards: Arc<Shards>,
 }
 
-/// An append that was not executed yet.
+/// An append that has not been executed yet.
 struct PendingAppend<'a> {
     append: &'a QueueAppend,
     keys: Arc<RedisKeys>,
@@ -123,9 +123,9 @@ impl Appender {
             }
         };
         let sent = appends.into_iter().zip(writes);
-        let (again, misses_scripts) =
+        let (again, needs_scripts) =
             self.handle_replies(shard, &connection, sent.zip(values), replies)?;
-        if misses_scripts {
+        if needs_scripts {
             connection.load_scripts().await?;
         }
         Ok(again)
@@ -168,7 +168,7 @@ impl Appender {
         replies: &mut [Appended],
     ) -> Result<(Vec<PendingAppend<'a>>, bool), StorageError> {
         let mut again = Vec::new();
-        let mut misses_scripts = false;
+        let mut needs_scripts = false;
         let mut executed = Vec::new();
         let mut failed = None;
         for ((append, write), value) in answered {
@@ -176,7 +176,7 @@ impl Appender {
                 Reply::Value(value) => match self.parse_reply(&append, value) {
                     Ok(reply) => {
                         replies[append.index] = reply;
-                        // Without entries, nothing has changed that a new master could lack.
+                        // An empty append changes nothing, so there is nothing to replay.
                         if let Appended::Added { first_seq, skipped } = reply
                             && !append.append.entries.is_empty()
                         {
@@ -192,7 +192,7 @@ impl Appender {
                     Err(error) => failed = Some(error),
                 },
                 Reply::NoScript => {
-                    misses_scripts = true;
+                    needs_scripts = true;
                     again.push(append);
                 }
                 Reply::Moved => again.push(append),
@@ -213,7 +213,7 @@ impl Appender {
             shard.drop_connection(Purpose::Append, connection);
             return Err(error);
         }
-        failed.map_or(Ok((again, misses_scripts)), Err)
+        failed.map_or(Ok((again, needs_scripts)), Err)
     }
 
     fn parse_reply(

@@ -22,7 +22,7 @@ impl RedisBucket {
         Self { shards, windows, key, slot: slot(b"sluice") }
     }
 
-    /// Returns tokens, and takes up to `wanted`. Returns how many were taken.
+    /// Puts `returned` tokens back and takes up to `wanted`. Returns how many were taken.
     async fn change(&self, wanted: u64, returned: u64) -> Result<u64, StorageError> {
         if self.windows.is_empty() {
             return Ok(wanted);

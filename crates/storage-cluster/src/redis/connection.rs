@@ -1,8 +1,8 @@
 //! A connection to one Redis master.
 //!
 //! A *term* is the time during which one server process is the master with one replication history.
-//! All commands of a connection go to the same process. So while the term of a connection does not
-//! change, no write that went through it was lost.
+//! All commands of a connection go to the same process. As long as the term stays the same, no
+//! write sent over the connection has been lost.
 
 use std::fmt;
 use std::path::Path;
@@ -55,7 +55,7 @@ fn failed(error: &RedisError) -> StorageError {
 /// Codes of errors that only an operator can resolve.
 const REJECTIONS: [&str; 3] = ["NOAUTH", "NOPERM", "WRONGPASS"];
 
-/// Converts the error of a server.
+/// Converts a server error.
 fn server_error(server: &str, error: &RedisError) -> StorageError {
     let text = format!("{server}: {error}");
     let is_rejected = error.code().is_some_and(|code| REJECTIONS.contains(&code))
@@ -160,7 +160,7 @@ impl MasterConnection {
         values.map_err(|error| failed(&error))
     }
 
-    /// Sends commands. Returns their replies, without those that are ignored.
+    /// Sends commands. Returns their replies, except the ignored ones.
     pub(super) async fn query<T: FromRedisValue>(&self, commands: &Pipeline) -> RedisResult<T> {
         commands.query_async(&mut self.connection.clone()).await
     }

@@ -54,7 +54,7 @@ impl DeliveryStateStore {
         self.run(session, "claim", &[], true).await
     }
 
-    /// Returns the session's state without fencing anybody.
+    /// Returns the session's state without fencing any connection.
     pub(crate) async fn read(&self, session: &SessionRef) -> Result<Option<Vec<u8>>, StorageError> {
         self.run(session, "read", &[], false).await
     }

@@ -1,7 +1,7 @@
 //! Shares the statistics of dropped messages between the nodes.
 //!
-//! Each node writes its own rows into one hash, and reads those of the others. The caller defines
-//! the content of the rows. They are not in the log, because nothing depends on them.
+//! Each node writes its rows to its own hash, and reads those of the others. The caller defines the
+//! content of the rows. They are not in the log, because nothing depends on them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

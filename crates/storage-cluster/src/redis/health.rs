@@ -12,7 +12,7 @@ use super::connection::Term;
 
 #[derive(Debug)]
 pub(super) struct RedisHealth {
-    /// How long Redis may still lose a write.
+    /// The time window in which Redis may still lose a write.
     replica_lag: Duration,
     inner: Mutex<Inner>,
 }
@@ -75,7 +75,7 @@ impl RedisHealth {
         let seconds = since.elapsed().as_secs();
         let others = match inner.unavailable.len() - 1 {
             0 => String::new(),
-            count => format!(" ({count} more are unavailable, too)"),
+            count => format!(" (other unavailable masters: {count})"),
         };
         Some(format!("Redis {master} has been unavailable for {seconds} s{others}: {error}"))
     }

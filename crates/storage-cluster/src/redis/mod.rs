@@ -1,8 +1,8 @@
 //! DEVICE queues, the delivery state of APPLICATION clients, and token buckets, stored in Redis.
 //!
-//! Every change of a queue is one script call, and calls for the same master share a pipeline.
-//! Redis may run alone, with Sentinel, or as a Cluster. After a failover, the new master may lack
-//! the last writes, so each node first replays its own there (`recent_writes.rs`).
+//! Every change to a queue is one script call, and calls for the same master share a pipeline.
+//! Redis may run standalone, with Sentinel, or as a Cluster. After a failover, the new master may
+//! lack the last writes, so each node first replays its own there (`recent_writes.rs`).
 
 mod append;
 mod bucket;
@@ -126,7 +126,7 @@ impl Redis {
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "device-bucket", windows))
     }
 
-    /// The statistics of dropped messages that the nodes share.
+    /// Dropped-message statistics shared by all nodes.
     pub fn drop_stats(&self, node: &str) -> Arc<dyn DropStats> {
         Arc::new(ClusterDropStats::new(Arc::clone(&self.shards), node))
     }
@@ -136,7 +136,7 @@ impl Redis {
         Arc::new(EventStream::new(Arc::clone(&self.shards), name, max_events))
     }
 
-    /// What the nodes report about themselves.
+    /// The status reports of the nodes.
     pub fn node_reports(&self, node: &str) -> Arc<dyn NodeReports> {
         Arc::new(ClusterNodeReports::new(Arc::clone(&self.shards), node))
     }
@@ -169,8 +169,8 @@ impl Redis {
         Ok(())
     }
 
-    /// Opening a queue invalidates the cursor that its last connection has reported. If nothing was
-    /// sent since, this reports it again, so that the next connection does not set DUP.
+    /// Opening a queue invalidates the cursor that its last connection has reported. If nothing has
+    /// been sent since, this reports it again, so that the next connection does not set DUP.
     fn report_unused_cursors(&self) {
         for (epoch, cursor) in self.shards.open_queues.unused_cursors() {
             let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &cursor.queue));

@@ -1,4 +1,4 @@
-//! What this node knows about the queues that its sessions have open.
+//! Cached state of the queues that this node's sessions have open.
 
 use std::collections::HashMap;
 
@@ -23,7 +23,7 @@ pub(super) struct OpenQueue {
     pub(super) unused_cursor: Option<UnusedCursor>,
 }
 
-/// How far the last connection of a queue has sent messages.
+/// The final send position of a queue's previous connection.
 #[derive(Clone, Debug)]
 pub(super) struct UnusedCursor {
     pub(super) queue: QueueKey,
@@ -84,7 +84,7 @@ impl OpenQueues {
         self.part(tag).lock().get(&tag).map_or(0, |queue| queue.epoch)
     }
 
-    /// The connection sends messages, or reports its cursor itself.
+    /// Discards the previous cursor, because the connection is sending or has reported its own.
     pub(super) fn cursor_used(&self, tag: u128) {
         if let Some(queue) = self.part(tag).lock().get_mut(&tag) {
             queue.unused_cursor = None;

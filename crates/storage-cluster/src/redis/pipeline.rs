@@ -1,12 +1,12 @@
 //! The calls from sessions to one Redis master.
 //!
 //! All waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
-//! An acknowledgement, a mark or a removal must not get lost, so it waits until a master has
+//! An acknowledgement, a PUBREC mark or a removal must not be lost, so it waits until a master has
 //! executed it; all of them can safely be sent twice. A call whose caller waits for a reply fails
 //! at its deadline.
 //!
-//! The callers limit the number of waiting calls: acknowledgements of a queue are merged and are no
-//! more than the messages in flight, and the others have a caller that waits.
+//! The callers limit the number of waiting calls: a queue's acknowledgements are merged and cannot
+//! outnumber its messages in flight, and every other call has a caller waiting for it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use super::script::Script;
 use super::shards::{Purpose, Shard, Shards};
 
 const CALLS_PER_PIPELINE: usize = 256;
-/// The time between two attempts while a master is unavailable.
+/// The delay between retries while a master is unavailable.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(1000);
 /// The timeout of one WAIT command. It is repeated until a replica has the writes.
@@ -42,7 +42,7 @@ pub(super) struct Call {
     pub(super) waiter: Waiter,
 }
 
-/// Who waits for the reply to a call.
+/// The recipient of the reply to a call.
 pub(super) enum Waiter {
     None,
     /// A task, which gives up at the deadline.
@@ -54,14 +54,15 @@ pub(super) enum Waiter {
     Sink(Arc<dyn AppendSink>, u64),
 }
 
-/// What an acknowledgement reports about the position up to which messages were sent.
+/// What an acknowledgement says about the connection's send position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cursor {
-    /// The connection continues, and may already have sent more.
+    /// The connection is still open and may already have sent more.
     Provisional,
     /// The connection has ended: nothing above the position was sent.
     Final,
-    /// Nothing: the entries were not acknowledged, but moved to another queue or dropped.
+    /// The position is unaffected: the entries were not acknowledged, but moved to another queue or
+    /// dropped.
     Unchanged,
 }
 
@@ -95,11 +96,11 @@ pub(super) enum Operation {
     },
     /// Describes the queue for an administrator.
     Backlog,
-    /// Does nothing. The reply arrives when all earlier calls were executed.
+    /// Does nothing. The reply arrives once all earlier calls have been executed.
     Barrier,
 }
 
-/// The waiting calls of one purpose for one master.
+/// The queued calls for one master and one [`Purpose`].
 pub(super) struct CallPipeline {
     purpose: Purpose,
     waiting: Mutex<WaitingCalls>,
@@ -109,7 +110,7 @@ pub(super) struct CallPipeline {
 #[derive(Default)]
 struct WaitingCalls {
     calls: VecDeque<Call>,
-    /// How many calls were taken so far, which is the number of the first waiting call.
+    /// The number of calls taken so far, which is also the index of the first waiting call.
     first: u64,
     /// For each queue whose last call is an acknowledgement, the number of that call. The next
     /// acknowledgement is merged into it.
@@ -141,7 +142,7 @@ impl WaitingCalls {
         self.calls.drain(..count).collect()
     }
 
-    /// Puts calls that were not executed back to the front.
+    /// Puts calls that were not executed back at the front.
     fn put_back(&mut self, calls: Vec<Call>) {
         self.last_acks.clear();
         for call in calls.into_iter().rev() {
@@ -185,7 +186,7 @@ impl Call {
 
     fn fail(self, error: StorageError) {
         match self.waiter {
-            // Fails if the task no longer waits.
+            // Fails if the task is no longer waiting.
             Waiter::Task { reply, .. } => drop(reply.send(Err(error))),
             Waiter::Sink(sink, ticket) => {
                 tracing::error!(%error, "cannot store a PUBREC or packet ids in Redis");
@@ -276,7 +277,7 @@ impl Call {
     fn complete(self, value: Value, open_queues: &OpenQueues) {
         let is_removal = matches!(self.operation, Operation::Remove);
         match (self.waiter, value) {
-            // Fails if the task no longer waits.
+            // Fails if the task is no longer waiting.
             (Waiter::Task { reply, .. }, value) => drop(reply.send(Ok(value))),
             (Waiter::Sink(sink, ticket), _) => {
                 sink.settled(ticket, AppendOutcome::Stored(Position::default()));
@@ -318,7 +319,7 @@ fn pack_seqs(seqs: &[u64]) -> Vec<u8> {
     packed
 }
 
-/// The meaning of a reply from Redis for the caller.
+/// A Redis reply, classified by what the caller must do next.
 #[derive(Debug)]
 pub(super) enum Reply {
     Value(Value),
@@ -490,14 +491,14 @@ async fn handle_replies(
 ) -> Result<(), StorageError> {
     let mut unanswered = Vec::new();
     let mut has_moved = false;
-    let mut misses_scripts = false;
+    let mut needs_scripts = false;
     let mut error = None;
     for (call, value) in answered {
         match Reply::new(value) {
             Reply::Value(value) => call.complete(value, &shards.open_queues),
             Reply::Failed(error) => call.fail(error),
             Reply::NoScript => {
-                misses_scripts = true;
+                needs_scripts = true;
                 unanswered.push(call);
             }
             Reply::Moved => {
@@ -513,7 +514,7 @@ async fn handle_replies(
             }
         }
     }
-    if misses_scripts {
+    if needs_scripts {
         connection.load_scripts().await?;
     }
     if has_moved {
@@ -525,7 +526,7 @@ async fn handle_replies(
 }
 
 /// Refreshes the slots, and passes all waiting calls to the shards that own their slots now. They
-/// are older than the calls that wait there, so they go to the front.
+/// are older than the calls already queued there, so they go to the front.
 async fn redistribute(
     shards: &Arc<Shards>,
     shard: &Arc<Shard>,
@@ -561,7 +562,7 @@ async fn wait_for_replica(connection: &MasterConnection) -> Result<(), StorageEr
         metrics::REDIS_REPLICA_LATE.inc();
         // The replica may be gone. Asking for the role also updates the number of replicas.
         if !connection.role().await?.is_master {
-            return Err(unavailable("Redis is not a master any more"));
+            return Err(unavailable("the server is no longer the Redis master"));
         }
     }
     Ok(())

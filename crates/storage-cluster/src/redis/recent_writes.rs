@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::keys::RedisKeys;
 
-/// Recent writes to one Redis master, which are replayed after a failover. Above this, the oldest
-/// are discarded and a warning is logged.
+/// The size limit for the recent writes to one Redis master. Above it, the oldest are discarded,
+/// which is logged.
 const RECENT_WRITES_BYTES: usize = 64 << 20;
 
 /// Estimated memory of a command, without its arguments.
@@ -32,10 +32,10 @@ pub(super) struct RecentWrite {
     pub(super) command: Cmd,
     /// The session's incarnation, and the next sequence number of the queue before this write.
     pub(super) queue: Option<(u64, u64)>,
-    /// The number of entries, if the queue already contained all of them. Then its next sequence
-    /// number does not tell theirs.
+    /// The number of entries, if the queue already contained all of them. In that case, their
+    /// sequence numbers cannot be derived from the queue's next one.
     pub(super) repeated: u64,
-    /// It removes entries that have moved to other queues.
+    /// Whether the write removes entries that have moved to other queues.
     pub(super) removes_entries: bool,
     pub(super) bytes: usize,
 }
@@ -43,7 +43,7 @@ pub(super) struct RecentWrite {
 /// The recent writes of one master. Above [`RECENT_WRITES_BYTES`], the oldest are discarded.
 #[derive(Debug)]
 pub(super) struct RecentWrites {
-    /// How long Redis may still lose a write (`redis.replica-lag-ms`).
+    /// The time window in which Redis may still lose a write (`redis.replica-lag-ms`).
     window: Duration,
     inner: Mutex<Inner>,
 }
@@ -108,8 +108,8 @@ impl RecentWrites {
     }
 }
 
-/// For each queue and incarnation, the sequence number at which its first write continues. A new
-/// master may not have the queue, or may have lost its end.
+/// For each queue and incarnation, the sequence number at which the replay starts. A new master may
+/// not have the queue, or may have lost its end.
 pub(super) fn first_seqs(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> HashMap<(u128, u64), ReplayStart> {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_are_discarded_when_the_master_has_answered_for_long_enough() {
+    async fn old_writes_are_discarded_only_while_the_master_is_responding() {
         let recent = RecentWrites::new(Duration::from_secs(5));
         recent.add([write(1), write(2)]);
         tokio::time::advance(Duration::from_secs(60)).await;

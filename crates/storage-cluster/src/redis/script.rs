@@ -18,7 +18,7 @@ pub(super) enum Script {
     DeliveryState,
 }
 
-/// Concatenates the common start of all queue scripts with the given parts.
+/// Concatenates the prelude shared by all queue scripts with the given parts.
 macro_rules! queue_script {
     ($($part:literal),+) => {
         concat!(include_str!("lua/core.lua"), $("\n", include_str!($part)),+)

@@ -47,8 +47,8 @@ pub(super) enum Purpose {
     Durable,
 }
 
-/// A part of the slots and its master. Without Redis Cluster, there is one shard with all slots,
-/// whose master may change its address.
+/// A set of slots and their master. Without Redis Cluster, there is one shard with all slots, whose
+/// master may change its address.
 pub(super) struct Shard {
     /// `None` without Redis Cluster.
     address: Option<RedisAddress>,
@@ -206,8 +206,8 @@ impl Shards {
 
     // === connections ===
 
-    /// Returns the connection to a shard's master, and connects if there is none. Recent writes
-    /// were replayed on that master.
+    /// Returns the connection to a shard's master, and connects if there is none. By the time this
+    /// returns, recent writes have been replayed on that master.
     pub(super) async fn connection(
         &self,
         shard: &Shard,
@@ -242,7 +242,7 @@ impl Shards {
         purpose: Purpose,
         call: &Pipeline,
     ) -> Result<(Value, Arc<MasterConnection>), StorageError> {
-        let mut last_error = unavailable("Redis does not respond");
+        let mut last_error = unavailable("Redis is not responding");
         for _ in 0..SCRIPT_ATTEMPTS {
             let shard = self.of_slot(slot);
             let connection = self.connection(&shard, purpose).await?;
@@ -271,7 +271,7 @@ impl Shards {
         let open = MasterConnection::open(&self.settings, &address);
         let connection = tokio::time::timeout(timeout, open)
             .await
-            .map_err(|_| unavailable(format!("Redis at {address} does not respond")))??;
+            .map_err(|_| unavailable(format!("Redis at {address} is not responding")))??;
         self.health.saw_term(connection.term);
         self.replay_recent_writes(shard, &connection).await?;
         Ok(Arc::new(connection))
@@ -390,7 +390,7 @@ impl Shards {
     // === health ===
 
     /// Asks the master on every open connection for its role, and drops connections to servers that
-    /// do not respond or are no longer the master. Returns whether there was no problem.
+    /// do not respond or are no longer the master. Returns whether all connections were healthy.
     async fn check(&self, shard: &Shard) -> bool {
         let mut connections = shard.open_connections();
         if connections.is_empty() {
@@ -403,7 +403,7 @@ impl Shards {
         for (purpose, connection) in connections {
             let error = match connection.role().await {
                 Ok(role) if role.is_master && role.term == connection.term => {
-                    // This also renews the time of the last reply of an idle master.
+                    // This also keeps `last_reply` current for an idle master.
                     self.record_writes(shard, &connection, None).ok();
                     continue;
                 }
@@ -549,7 +549,7 @@ pub(super) async fn monitor(shards: Arc<Shards>) {
     }
 }
 
-/// Parses the reply of `asked` to CLUSTER SLOTS.
+/// Parses a CLUSTER SLOTS reply from the node `asked`.
 fn parse_slots(value: &Value, asked: &RedisAddress) -> Option<Vec<SlotRange>> {
     let Value::Array(ranges) = value else { return None };
     let number = |value: &Value| match value {

@@ -23,7 +23,7 @@ impl SharedKeys {
         format!("{}{{sluice}}{name}", self.shards.settings.prefix).into_bytes()
     }
 
-    /// Runs the commands. Returns their replies, without those that are ignored.
+    /// Runs the commands. Returns their replies, except the ignored ones.
     pub(super) async fn run<T: FromRedisValue>(
         &self,
         commands: &Pipeline,

@@ -20,7 +20,7 @@ use bytes::BufMut;
 use sluice_storage::{DataFormat, FieldReader, StorageError};
 
 const MAGIC: [u8; 8] = *b"SluiceBk";
-/// The version for single nodes. A cluster's backup of this version contains no sessions.
+/// The version for single nodes. A cluster backup in this version contains no sessions.
 pub(super) const FIRST_VERSION: u32 = 1;
 /// Adds the sessions and queues of a cluster.
 pub(super) const FORMAT_VERSION: u32 = 2;
@@ -77,14 +77,14 @@ impl BlockKind {
 
 /// When a backup was made, and by which release.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct About {
+pub struct BackupInfo {
     pub created_at_ms: u64,
     pub format: DataFormat,
     /// The approximate size of the backup.
     pub expected_bytes: u64,
 }
 
-impl About {
+impl BackupInfo {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_u64_le(self.created_at_ms);
@@ -168,7 +168,7 @@ impl<R: Read> BlockReader<R> {
         source.by_ref().take(FILE_HEADER_BYTES as u64).read_to_end(&mut header)?;
         let Some(version) = header.strip_prefix(&MAGIC).and_then(|rest| rest.try_into().ok())
         else {
-            return Err(BackupError::new("this is not a backup of Sluice"));
+            return Err(BackupError::new("this is not a Sluice backup"));
         };
         let version = u32::from_le_bytes(version);
         if !(FIRST_VERSION..=FORMAT_VERSION).contains(&version) {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::BackupError;
 
-/// How much the log may grow while a backup copies it. Then the backup is cancelled.
+/// How much the log may grow during a backup before the backup is cancelled.
 const GROWTH_MAX: u64 = 8 << 30;
 
 #[derive(Debug)]
@@ -45,8 +45,8 @@ impl LogHold {
     /// Fails if the backup was cancelled.
     pub(super) fn check(&self) -> Result<(), BackupError> {
         if self.is_cancelled.load(Ordering::Acquire) {
-            let text = "the broker has cancelled the backup, because the log has grown by 8 GiB \
-                        meanwhile, or because the disk is full or fails";
+            let text = "the broker cancelled the backup because the log grew by 8 GiB \
+                        while it was running, or because the disk is full or failing";
             return Err(BackupError::new(text));
         }
         Ok(())

@@ -1,12 +1,12 @@
 //! Backups of the running storage.
 //!
 //! A backup is what a crash at one moment would leave on disk: the files of the log up to that
-//! moment, and the rows of the state database as of the last checkpoint before it. A restored
-//! folder starts like one after a crash, and replays the rest of the log.
+//! moment, and the rows of the state database as of the last checkpoint before it. A broker starts
+//! from a restored folder as it would after a crash, by replaying the rest of the log.
 //!
-//! The backup does not stop anything. The state database provides a snapshot, and the log keeps
-//! its segments until they are copied. If this needs too much space on the disk, the broker cancels
-//! the backup, and continues.
+//! The broker keeps running during a backup. The state database provides a snapshot, and the log
+//! keeps its segments until they are copied. If that takes too much disk space, the broker cancels
+//! the backup.
 
 mod file;
 mod hold;
@@ -28,7 +28,7 @@ use super::fjall_state::keyspace_name;
 use super::projection::{Rows, Space};
 use super::wal::SegmentInfo;
 
-pub use self::file::{About, BackupError};
+pub use self::file::{BackupError, BackupInfo};
 pub use self::read::{BackupReader, Contents};
 pub use self::tables::{ClusterBackupWriter, ClusterItem};
 
@@ -42,9 +42,9 @@ pub struct Backups {
     events: PathBuf,
 }
 
-/// A backup that has begun. Later changes are not part of it.
+/// A backup in progress. Later changes are not part of it.
 pub struct Backup {
-    about: About,
+    about: BackupInfo,
     segments: Vec<SegmentInfo>,
     spaces: Vec<(Space, Rows)>,
     hold: Arc<LogHold>,
@@ -66,7 +66,7 @@ impl Backups {
     /// Starts a backup. Returns `None` if another one is running. Blocks.
     pub fn start(&self) -> Result<Option<Backup>, StorageError> {
         let checkpointer = &self.checkpointer;
-        // The restored broker has less to replay.
+        // Checkpoint first, so that the restored broker has less to replay.
         checkpointer.write(CheckpointKind::Early)?;
         // While this is locked, no checkpoint changes the projection or removes segments.
         let mut progress = checkpointer.progress.lock();
@@ -81,7 +81,7 @@ impl Backups {
         let log: u64 = segments.iter().map(|segment| segment.end - segment.base).sum();
         let state: u64 =
             spaces.iter().map(|(space, _)| checkpointer.projection.bytes(*space)).sum();
-        let about = About {
+        let about = BackupInfo {
             created_at_ms: wall_ms(),
             format: DataFormat::current(),
             expected_bytes: log + state,
@@ -91,7 +91,8 @@ impl Backups {
 }
 
 impl Backup {
-    /// Writes the backup. Blocks while `out` does. If the backup fails, `out` receives the reason.
+    /// Writes the backup. Blocks whenever `out` blocks. If the backup fails, `out` receives the
+    /// reason.
     pub fn write(self, out: &mut dyn Write) -> Result<(), BackupError> {
         let mut out = BlockWriter::new(out, FIRST_VERSION)?;
         let hold = Arc::clone(&self.hold);
@@ -167,7 +168,7 @@ impl Backup {
         for entry in entries {
             let entry = entry?;
             let file = match File::open(entry.path()) {
-                // The history has deleted its oldest file meanwhile.
+                // The event log has deleted its oldest file in the meantime.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };

@@ -4,7 +4,7 @@ use std::io::Read;
 
 use sluice_storage::{FieldReader, Table};
 
-use super::file::{About, BackupError, BlockKind, BlockReader, FIRST_VERSION, read_row};
+use super::file::{BackupError, BackupInfo, BlockKind, BlockReader, FIRST_VERSION, read_row};
 use crate::fjall_state::space_of;
 use crate::projection::Space;
 
@@ -21,7 +21,7 @@ pub struct Contents {
 
 /// Receives the contents of a backup in order.
 pub(super) trait Target {
-    /// Starts a file. Its path was checked.
+    /// Starts a file. Its path has been validated.
     fn file(&mut self, path: &str) -> Result<(), BackupError>;
     fn data(&mut self, bytes: &[u8]) -> Result<(), BackupError>;
     fn row(&mut self, space: Space, key: &[u8], value: &[u8]) -> Result<(), BackupError>;
@@ -53,24 +53,24 @@ impl Target for Discard {
 #[derive(Debug)]
 pub struct BackupReader<R> {
     blocks: BlockReader<R>,
-    about: About,
+    about: BackupInfo,
 }
 
 impl<R: Read> BackupReader<R> {
     pub fn open(source: R) -> Result<Self, BackupError> {
         let mut blocks = BlockReader::open(source)?;
         let about = match blocks.next()? {
-            (BlockKind::About, data) => About::decode(data)?,
+            (BlockKind::About, data) => BackupInfo::decode(data)?,
             _ => return Err(unexpected(&blocks)),
         };
         Ok(Self { blocks, about })
     }
 
-    pub fn about(&self) -> &About {
+    pub fn about(&self) -> &BackupInfo {
         &self.about
     }
 
-    /// Whether this is the backup of a cluster with its sessions. Earlier releases have omitted them.
+    /// Whether this is the backup of a cluster with its sessions. Earlier releases omitted them.
     pub fn has_cluster_sessions(&self) -> bool {
         self.blocks.version > FIRST_VERSION
     }
@@ -162,7 +162,7 @@ fn checked_path(data: &[u8]) -> Result<&str, BackupError> {
 fn keyspace(data: &[u8]) -> Result<Space, BackupError> {
     let name = text(data)?;
     let unknown = || {
-        let text = format!("the backup has an unknown table: {name}; it may be of a newer release");
+        let text = format!("unknown table {name} in the backup; it may be from a newer release");
         BackupError::new(text)
     };
     space_of(name).ok_or_else(unknown)

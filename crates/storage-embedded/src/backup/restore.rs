@@ -25,8 +25,8 @@ const PARTS: [&str; 3] = ["log", "state", "events"];
 const CACHE_BYTES: u64 = 1 << 20;
 
 impl<R: Read> BackupReader<R> {
-    /// Writes the backup into a data folder, and creates it if necessary. Existing data is replaced
-    /// only with `overwrite`, and only after the whole backup was read.
+    /// Writes the backup into a data folder, creating the folder if necessary. Existing data is
+    /// replaced only with `overwrite`, and only after the whole backup has been read.
     pub fn restore(
         self,
         folder: &Path,

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use sluice_storage::{DataFormat, StorageError, Table};
 use sluice_telemetry::clock::wall_ms;
 
-use super::file::{About, BackupError, BlockKind, BlockWriter, FORMAT_VERSION, put_row};
+use super::file::{BackupError, BackupInfo, BlockKind, BlockWriter, FORMAT_VERSION, put_row};
 use super::read::{BackupReader, Contents, Target};
 use crate::checkpoint::BATCH_BYTES;
 use crate::fjall_state::keyspace_name;
@@ -29,7 +29,7 @@ impl std::fmt::Debug for ClusterBackupWriter<'_> {
 impl<'a> ClusterBackupWriter<'a> {
     pub fn start(out: &'a mut dyn Write) -> Result<Self, BackupError> {
         let format = DataFormat::current();
-        let about = About { created_at_ms: wall_ms(), format, expected_bytes: 0 };
+        let about = BackupInfo { created_at_ms: wall_ms(), format, expected_bytes: 0 };
         let mut out = BlockWriter::new(out, FORMAT_VERSION)?;
         out.block(BlockKind::About, &about.encode())?;
         Ok(Self { out, block: Vec::new(), kind: BlockKind::Rows })
@@ -67,7 +67,7 @@ impl<'a> ClusterBackupWriter<'a> {
         Ok(())
     }
 
-    /// Ends the backup. If it has failed, the reader learns why.
+    /// Ends the backup. If it failed, the reason is written to the file.
     pub fn finish(mut self, written: Result<(), BackupError>) -> Result<(), BackupError> {
         match written.and_then(|()| self.write_rows()) {
             Ok(()) => self.out.block(BlockKind::End, &[]),
@@ -89,7 +89,7 @@ pub enum ClusterItem<'a> {
 /// Passes on rows and messages.
 struct Visitor<'a>(&'a mut dyn FnMut(ClusterItem<'_>) -> Result<(), StorageError>);
 
-fn of_single_node() -> BackupError {
+fn single_node_error() -> BackupError {
     BackupError::new(
         "this is the backup of a single node: restore it with storage.type=embedded, not in a cluster",
     )
@@ -97,15 +97,15 @@ fn of_single_node() -> BackupError {
 
 impl Target for Visitor<'_> {
     fn file(&mut self, _: &str) -> Result<(), BackupError> {
-        Err(of_single_node())
+        Err(single_node_error())
     }
 
     fn data(&mut self, _: &[u8]) -> Result<(), BackupError> {
-        Err(of_single_node())
+        Err(single_node_error())
     }
 
     fn row(&mut self, space: Space, key: &[u8], value: &[u8]) -> Result<(), BackupError> {
-        let Space::Table(table) = space else { return Err(of_single_node()) };
+        let Space::Table(table) = space else { return Err(single_node_error()) };
         Ok((self.0)(ClusterItem::Row { table, key, value })?)
     }
 

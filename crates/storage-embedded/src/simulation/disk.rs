@@ -1,10 +1,10 @@
-//! A disk in memory that can fail and lose power. It is deterministic.
+//! An in-memory disk that can fail and lose power. It is deterministic.
 //!
-//! It guarantees as little as a real disk:
-//! * Written data is durable after the file was synced. Before that, a power failure keeps any
+//! It guarantees no more than a real disk does:
+//! * Written data is durable once the file has been synced. Before that, a power failure keeps any
 //!   subset of its sectors.
-//! * File names are durable after the folder was synced. Before that, a power failure keeps some of
-//!   the first changes.
+//! * File names are durable once the folder has been synced. Before that, a power failure keeps an
+//!   arbitrary prefix of the changes.
 //! * A failed sync keeps any part of the data. A later sync does not repair this.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::wal::{Disk, DiskFile};
 
 const SECTOR: usize = 512;
-/// The trace keeps at least half as many operations.
+/// When the trace reaches this length, its older half is discarded.
 const TRACE_MAX: usize = 1 << 16;
 
 /// An operation in the trace. Tests use it to check the order of operations.
@@ -91,7 +91,7 @@ enum NameOp {
     Removed(String),
 }
 
-/// SplitMix64, a small generator with a seed.
+/// SplitMix64, a small seeded random number generator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Random(pub(crate) u64);
 
@@ -207,7 +207,7 @@ impl State {
         self.name_ops.push(op);
     }
 
-    fn room_for(&self, more: u64) -> io::Result<()> {
+    fn check_space(&self, more: u64) -> io::Result<()> {
         match self.faults.bytes_max {
             Some(max) if self.used() + more > max => Err(io::ErrorKind::StorageFull.into()),
             Some(_) | None => Ok(()),
@@ -246,15 +246,16 @@ impl SimDisk {
         Arc::new(self.clone())
     }
 
-    /// The disk after a power failure at this moment. It is a new disk without faults. This one
-    /// continues, so a running engine does not affect the new disk.
+    /// The disk after a power failure at this moment. It is a new disk without faults. The original
+    /// keeps working, so a running engine does not affect the new disk.
     #[must_use]
     pub fn crash(&self) -> SimDisk {
         self.state.lock().crash()
     }
 
-    /// Simulates a power failure before the change that follows after `changes` more.
-    /// [`Self::crashed`] then returns the disk of that moment, while this one continues.
+    /// Simulates a power failure after `changes` more changes, just before the next one.
+    /// [`Self::crashed`] then returns an image of the disk at that moment, while the original keeps
+    /// working.
     pub fn crash_in(&self, changes: u64) {
         self.state.lock().faults.crash_in = Some(changes);
     }
@@ -294,7 +295,7 @@ impl SimDisk {
         self.state.lock().syncs
     }
 
-    /// The newest operations, at least 32,768 if there were as many.
+    /// The most recent operations. At least the last 32,768 are kept.
     pub fn trace(&self) -> Vec<SimOp> {
         self.state.lock().trace.clone()
     }
@@ -329,7 +330,7 @@ impl Disk for SimDisk {
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         state.tick();
-        state.room_for(bytes)?;
+        state.check_space(bytes)?;
         let data = vec![0; bytes as usize];
         let pending = vec![Change::Len(data.len())];
         let inode = Arc::new(Mutex::new(Inode { data, durable: Vec::new(), pending }));
@@ -443,7 +444,7 @@ impl DiskFile for SimFile {
         state.tick();
         let len = self.bytes()?;
         if bytes > len {
-            state.room_for(bytes - len)?;
+            state.check_space(bytes - len)?;
             self.inode.lock().resize(bytes as usize);
         }
         Ok(())

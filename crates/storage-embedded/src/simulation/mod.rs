@@ -1,5 +1,5 @@
-//! Simulated storage media, and the engine on top of them. Only tests contain this module: it needs
-//! the feature `test-util`.
+//! Simulated storage media, and the engine on top of them. This module is compiled only for tests,
+//! or with the `test-util` feature.
 
 mod disk;
 mod projection;

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::harness::{Harness, numbers, settings};
 use crate::{BackupReader, Embedded};
 
-/// Runs `change` when the first megabyte of the backup is written.
+/// Runs `change` on the first write to the backup.
 struct Interrupted<F> {
     bytes: Vec<u8>,
     change: Option<F>,
@@ -79,7 +79,7 @@ async fn later_changes_are_not_part_of_a_backup() {
     assert_eq!(engine.read().await, numbers(201..202));
 }
 
-/// Every cut and every changed byte is noticed.
+/// Truncation and corruption are detected wherever they occur.
 #[tokio::test]
 async fn an_incomplete_or_damaged_backup_is_refused() {
     let mut engine = Harness::new(settings());

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use proptest::prelude::{any, prop, prop_assert, prop_assert_eq, proptest};
 use sluice_mqtt::{Delivery, QoS};
 
-use crate::chunks::{Chunks, Entry, PageSources, Stored, visit_chunk};
+use crate::chunks::{Chunks, Entry, MessageLocation, PageSources, visit_chunk};
 use crate::ranges::Ranges;
 
 fn entry(seq: u64) -> Entry {
     let stored = match seq % 50 {
-        0 => Stored::Inline(Bytes::from(vec![seq as u8; 40])),
-        _ => Stored::Pointer { offset: seq * 1000, index: seq as u32 % 7 },
+        0 => MessageLocation::Inline(Bytes::from(vec![seq as u8; 40])),
+        _ => MessageLocation::Pointer { offset: seq * 1000, index: seq as u32 % 7 },
     };
     let qos = if seq.is_multiple_of(3) { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
     Entry {

@@ -1,4 +1,4 @@
-//! A checkpoint consists of several batches, and everything else continues in between. These tests
+//! A checkpoint consists of several batches, and the engine keeps running between them. These tests
 //! make changes at the worst moments.
 
 use std::fmt;

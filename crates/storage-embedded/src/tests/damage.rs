@@ -59,7 +59,7 @@ async fn an_incomplete_data_folder_is_rejected() {
 
 /// STO-11: the error for an unsupported record version names the version.
 #[tokio::test]
-async fn unsupported_record_versions_are_named() {
+async fn the_error_names_an_unsupported_record_version() {
     for (space, key, expected) in [
         (Space::Meta, CHECKPOINT_KEY.to_vec(), "checkpoint record: unsupported version 9"),
         (Space::Queues, b"cc".to_vec(), "queue record: unsupported version 9"),
@@ -79,8 +79,8 @@ async fn unsupported_record_versions_are_named() {
     }
 }
 
-/// IN-2, IN-8: while the projection fails, nothing is lost and `problem` reports the problem. It
-/// ends without a restart.
+/// IN-2, IN-8: while the projection is failing, nothing is lost and `problem` reports the failure.
+/// The engine recovers without a restart.
 #[tokio::test]
 async fn failed_checkpoints_are_reported_and_repeated() {
     let mut engine = Harness::new(settings());
@@ -154,8 +154,8 @@ async fn rows_are_rejected_while_too_many_are_unsaved() {
     engine.outcomes.stored(101).await;
 }
 
-/// IN-2: a full disk is reported and nothing is acknowledged falsely. The engine recovers without a
-/// restart.
+/// IN-2: a full disk is reported and nothing is acknowledged that was not stored. The engine
+/// recovers without a restart.
 #[tokio::test(start_paused = true)]
 async fn the_engine_recovers_from_a_full_disk() {
     let mut engine = Harness::new(settings());
@@ -185,7 +185,7 @@ async fn appends_succeed_again_after_a_failed_sync() {
     let mut engine = Harness::new(settings());
     engine.publish(&["before"]).await;
     engine.disk.fail_syncs(1);
-    assert_eq!(engine.append(&["invalidate"]).await, AppendOutcome::InDoubt);
+    assert_eq!(engine.append(&["in doubt"]).await, AppendOutcome::InDoubt);
     engine.publish(&["after"]).await;
     let mut engine = engine.crash();
     let mut texts = Vec::new();
@@ -195,10 +195,7 @@ async fn appends_succeed_again_after_a_failed_sync() {
             texts.push(String::from_utf8_lossy(batch.view(0).payload).into_owned());
         }
     }
-    assert!(
-        texts == ["before", "after"] || texts == ["before", "invalidate", "after"],
-        "{texts:?}"
-    );
+    assert!(texts == ["before", "after"] || texts == ["before", "in doubt", "after"], "{texts:?}");
 }
 
 /// MQTT-3.3.1-1: the sender's position may be older than the crash, so all reserved packet ids

@@ -131,7 +131,7 @@ async fn the_messages_of_an_integration_stay_in_the_log() {
     assert_eq!(texts(&engine, &queues[0]).await, numbers(1..251));
 }
 
-/// INT-4: the messages for a target that is unavailable leave memory, and none is lost.
+/// INT-4: messages for an unavailable target are evicted from memory, and none is lost.
 #[tokio::test]
 async fn a_lagging_integration_keeps_no_messages_in_memory() {
     let mut engine = Harness::new(settings());

@@ -53,9 +53,9 @@ async fn a_slow_consumer_reads_older_items_from_the_log() {
     }
 }
 
-/// INV-5: queued messages leave memory after checkpoints have stored them.
+/// INV-5: queued messages are evicted from memory after checkpoints have stored them.
 #[tokio::test]
-async fn stored_messages_leave_memory() {
+async fn stored_messages_are_evicted_from_memory() {
     let mut engine = Harness::new(settings());
     engine.open().await;
     for n in 1..=300_u64 {
@@ -90,7 +90,7 @@ async fn appends_never_wait_for_a_checkpoint() {
     for n in 1..=400_u64 {
         engine.publish(&[&n.to_string()]).await;
         let routed = tokio::time::timeout(Duration::from_secs(20), engine.route()).await;
-        routed.expect("an append waits for a checkpoint");
+        routed.expect("appends must not wait for a checkpoint");
         // The last append may exceed the limit.
         assert!(engine.embedded.checkpointer.queues.hot_bytes() <= 2 * 5_000 + 500);
     }

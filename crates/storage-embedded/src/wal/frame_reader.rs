@@ -12,18 +12,18 @@ use super::types::FrameKind;
 pub(super) struct FrameReader {
     file: Arc<dyn DiskFile>,
     pub(super) base: u64,
-    /// The end of what may be read.
+    /// The end of the readable range.
     pub(super) end: u64,
     incarnation: u64,
-    /// The size of one read from disk. A larger frame needs a larger one.
+    /// The size of one read from disk. Larger frames are read in one larger read.
     read_bytes: usize,
     /// The offset of the first byte in the buffer.
     start: u64,
     buffer: Vec<u8>,
 }
 
-/// What is at an offset.
-pub(super) enum Found {
+/// The result of reading at an offset.
+pub(super) enum FrameRead {
     Frame {
         kind: FrameKind,
         metadata: Bytes,
@@ -47,41 +47,41 @@ impl FrameReader {
         Self { file, base, end, incarnation, read_bytes, start: base, buffer: Vec::new() }
     }
 
-    pub(super) fn frame(&mut self, at: u64) -> io::Result<Found> {
+    pub(super) fn frame(&mut self, at: u64) -> io::Result<FrameRead> {
         let incarnation = self.incarnation;
         let header = FrameHeader::decode(self.bytes(at, FRAME_HEADER)?, at, incarnation);
         let Some(header) = header else {
-            return Ok(Found::Nothing("no frame starts here"));
+            return Ok(FrameRead::Nothing("no frame starts here"));
         };
         if matches!(header.kind, format::KIND_SEAL | format::KIND_CLOSE) {
-            return Ok(Found::Mark(header.kind));
+            return Ok(FrameRead::Mark(header.kind));
         }
         let Some(kind) = FrameKind::from_u8(header.kind) else {
-            return Ok(Found::UnknownKind(header.kind));
+            return Ok(FrameRead::UnknownKind(header.kind));
         };
         let metadata_len = header.metadata_len as usize;
         let frame = FRAME_HEADER..FRAME_HEADER + metadata_len + header.body_len as usize;
         let Some(data) = self.bytes(at, frame.end)?.get(frame.clone()) else {
-            return Ok(Found::Nothing("the file ends inside a frame"));
+            return Ok(FrameRead::Nothing("the file ends inside a frame"));
         };
         if crc32c::crc32c(data) != header.data_crc {
-            return Ok(Found::Nothing("the checksum of the frame is wrong"));
+            return Ok(FrameRead::Nothing("frame checksum mismatch"));
         }
         let data = if self.start == at && self.buffer.len() == frame.end {
             Bytes::from(std::mem::take(&mut self.buffer)).slice(frame)
         } else {
-            // The copy lets the buffer leave memory before its messages.
+            // Copy, so that the messages do not keep the whole buffer alive.
             Bytes::copy_from_slice(&self.bytes(at, frame.end)?[frame])
         };
         let (metadata, body) = (data.slice(..metadata_len), data.slice(metadata_len..));
-        Ok(Found::Frame { kind, metadata, body, end: at + header.frame_len() })
+        Ok(FrameRead::Frame { kind, metadata, body, end: at + header.frame_len() })
     }
 
     /// Returns at least `len` bytes from `at` on, or fewer at the end.
     pub(super) fn bytes(&mut self, at: u64, len: usize) -> io::Result<&[u8]> {
         let buffered_to = self.start + self.buffer.len() as u64;
         if at < self.start || at + len as u64 > buffered_to {
-            // A damaged length must not cause a larger allocation than the segment.
+            // A damaged length must not cause an allocation larger than the segment.
             let left = self.end.saturating_sub(at);
             self.buffer.resize((len.max(self.read_bytes) as u64).min(left) as usize, 0);
             self.start = at;

@@ -16,9 +16,9 @@ const FRAMES_MIN: usize = 3;
 #[derive(Debug)]
 pub(super) struct GroupCommit {
     interval: Duration,
-    /// How many syncs follow the next useless wait without waiting.
+    /// How many syncs will skip the wait after the next useless wait.
     back_off: u32,
-    /// How many of these are left.
+    /// How many more syncs skip the wait.
     skip: u32,
 }
 
@@ -27,7 +27,8 @@ impl GroupCommit {
         Self { interval, back_off: 0, skip: 0 }
     }
 
-    /// Until when to collect frames after a sync that began at `started`. `None`: do not wait.
+    /// The deadline for collecting frames after a sync that began at `started`. `None`: do not
+    /// wait.
     pub(super) fn deadline(&mut self, started: Instant, now: Instant) -> Option<Instant> {
         if self.skip > 0 {
             self.skip -= 1;

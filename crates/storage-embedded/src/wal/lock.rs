@@ -28,7 +28,7 @@ impl FolderLock {
         options.create(true).truncate(false).read(true).write(true);
         let file = options
             .open(folder.join("LOCK"))
-            .map_err(|error| refused("cannot write into folder", error))?;
+            .map_err(|error| refused("cannot write to folder", error))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(FolderLock { file }),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(StorageError::Unavailable(format!(
@@ -40,24 +40,24 @@ impl FolderLock {
     }
 }
 
-/// Detects folders that were copied while a broker used them.
+/// Detects folders that were copied while a broker was using them.
 ///
-/// The files of such a copy are from different moments, and not every mixture can be recognized. So
-/// `LOCK` contains its own creation time while the folder is in use. A copy has a later one. After
-/// a crash, and in a snapshot of the whole file system, it is still the same.
+/// The files in such a copy date from different moments, and the inconsistency cannot always be
+/// detected. While the folder is in use, `LOCK` therefore contains its own creation time. A copied
+/// `LOCK` has a later creation time, whereas a crash or a file system snapshot preserves it.
 impl FolderLock {
     /// Call this before reading the data.
     pub fn begin_use(&self, folder: &Path) -> Result<(), StorageError> {
         let refused = |error: io::Error| {
-            StorageError::Unavailable(format!("cannot write into {}: {error}", folder.display()))
+            StorageError::Unavailable(format!("cannot write to {}: {error}", folder.display()))
         };
         let mut found = String::new();
         (&self.file).read_to_string(&mut found).map_err(refused)?;
         let Some(in_use) = self.in_use_text() else { return Ok(()) };
         if !found.is_empty() && found != in_use {
             return Err(StorageError::Damaged(format!(
-                "{0} was copied while a broker used it, or after a crash. If the broker was \
-                 running, the copy can lack messages: restore a backup made with `sluice backup`. \
+                "{0} was copied while it was in use, or after a crash. If the broker was \
+                 running, messages may be missing: restore a backup made with `sluice backup`. \
                  If no broker was running, the copy is complete: delete {0}/LOCK, and start again",
                 folder.display()
             )));
@@ -99,7 +99,7 @@ fn create(folder: &Path) -> io::Result<()> {
         Ok(()) | Err(_) => {}
     }
     // Also sync if the folder exists: another process may have created it without syncing. If we
-    // may not read the parent, somebody else has created the folder.
+    // lack permission to read the parent, someone else created the folder.
     match parent.map(File::open) {
         Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Some(parent) => parent?.sync_all(),

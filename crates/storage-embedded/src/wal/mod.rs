@@ -191,8 +191,9 @@ impl Wal {
         self.inner.segments.infos()
     }
 
-    /// Opens the file of a segment to copy it: its name, the file, and how many bytes to copy. Of
-    /// the segment that is being written, these end with the last frame below `segment.end`. Blocks.
+    /// Opens a segment for copying. Returns the file name, the file, and the number of bytes to
+    /// copy. For the active segment, that number covers only the frames below `segment.end`.
+    /// Blocks.
     pub fn open_segment(
         &self,
         segment: &SegmentInfo,

@@ -108,7 +108,7 @@ impl NextSegment {
         self.in_background = true;
     }
 
-    /// Starts to create the next segment. Errors are reported by `take`.
+    /// Starts creating the next segment. Errors are reported by `take`.
     pub(super) fn request(&mut self, header: SegmentHeader) {
         if !self.in_background {
             return;
@@ -136,7 +136,7 @@ impl NextSegment {
         }
     }
 
-    /// Returns an unused segment, so that the next `take` gets it.
+    /// Puts back an unused segment, so that the next `take` gets it.
     pub(super) fn put_back(&mut self, prepared: PreparedSegment) {
         self.state = State::Ready(prepared);
     }

@@ -53,7 +53,7 @@ impl Disk for RealDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.folder)? {
-            // The log has no files with other names.
+            // Skip names that are not UTF-8: they cannot belong to the log.
             if let Ok(name) = entry?.file_name().into_string() {
                 names.push(name);
             }

@@ -3,7 +3,7 @@
 //!
 //! An unreadable frame counts as a torn tail only if no later frame says that it was durable.
 //! Otherwise, the log refuses to open and reports file and offset. Replayed frames are synced
-//! first, because after a crash of the process they may exist only in the page cache.
+//! first, because after a process crash they may exist only in the page cache.
 
 use std::io;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(super) fn recover(
     let base = top.unwrap_or(format::FIRST_BASE);
     if replay_from > base || (all.is_empty() && replay_from > 0) {
         return Err(StorageError::Damaged(format!(
-            "the log in {} ends before offset {replay_from}, although it was longer: segment \
+            "the log in {} ends before the expected offset {replay_from}: segment \
              files are missing",
             disk.location()
         )));
@@ -99,9 +99,9 @@ fn find_segments(
     Ok((all, damage))
 }
 
-/// Replaces unreadable headers of old segments. Their frames can be read without it, because each
-/// has its own checksum. A segment that must be replayed needs its own header. `problems` contains
-/// the problem of each header.
+/// Replaces unreadable headers of old segments. Their frames can be read without a header, because
+/// each has its own checksum. A segment that must be replayed needs its own header. `problems` says
+/// what is wrong with each header, if anything.
 fn replace_headers(
     all: &mut [SegmentReader],
     problems: Vec<Option<String>>,

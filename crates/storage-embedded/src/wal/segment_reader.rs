@@ -9,7 +9,7 @@ use sluice_storage::StorageError;
 
 use super::disk::{Disk, DiskFile};
 use super::format::{self, BadHeader, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
-use super::frame_reader::{Found, FrameReader};
+use super::frame_reader::{FrameRead, FrameReader};
 use super::types::FrameKind;
 
 /// The size of one read from disk.
@@ -23,7 +23,7 @@ pub(super) struct SegmentReader {
     disk: Arc<dyn Disk>,
 }
 
-/// Where reading has stopped.
+/// Where reading stopped, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stop {
     pub(super) at: u64,
@@ -32,7 +32,7 @@ pub(super) struct Stop {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StopReason {
-    /// The next segment continues.
+    /// The log continues in the next segment.
     Sealed,
     /// A clean shutdown.
     Closed,
@@ -135,17 +135,17 @@ impl SegmentReader {
         let mut at = self.header.base;
         while at < limit {
             let reason = match frames.frame(at).map_err(|error| self.unreadable(&error))? {
-                Found::Frame { kind, metadata, body, end } => {
+                FrameRead::Frame { kind, metadata, body, end } => {
                     visit(at, end, kind, metadata, body)?;
                     at = end;
                     continue;
                 }
-                Found::UnknownKind(kind) => {
+                FrameRead::UnknownKind(kind) => {
                     return Err(self.damaged(at, &format!("unknown frame kind {kind}")));
                 }
-                Found::Mark(format::KIND_SEAL) => StopReason::Sealed,
-                Found::Mark(_) => StopReason::Closed,
-                Found::Nothing(_) => StopReason::Broken,
+                FrameRead::Mark(format::KIND_SEAL) => StopReason::Sealed,
+                FrameRead::Mark(_) => StopReason::Closed,
+                FrameRead::Nothing(_) => StopReason::Broken,
             };
             return Ok(Stop { at, reason });
         }

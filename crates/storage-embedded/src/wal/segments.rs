@@ -11,7 +11,7 @@ use sluice_storage::StorageError;
 
 use super::disk::{Disk, DiskFile};
 use super::format::{self, HEADER_BLOCK};
-use super::frame_reader::{Found, FrameReader};
+use super::frame_reader::{FrameRead, FrameReader};
 use super::types::{FrameKind, SegmentInfo};
 
 /// How many files stay open for reading.
@@ -107,7 +107,7 @@ impl Segments {
         list.segments.iter().map(info).collect()
     }
 
-    /// Removes segments whose successor starts at or below `offset`. So a replay from `offset`
+    /// Removes segments whose successor starts at or below `offset`, so that a replay from `offset`
     /// still finds its first segment.
     pub(super) fn remove_before(&self, offset: u64) -> Result<(), StorageError> {
         let _removing = self.removing.lock();
@@ -180,12 +180,12 @@ impl Segments {
         at: u64,
     ) -> Result<Option<(FrameKind, Bytes, Bytes, u64)>, StorageError> {
         match reader.frame(at).map_err(|error| self.read_error(reader.base, &error))? {
-            Found::Frame { kind, metadata, body, end } => Ok(Some((kind, metadata, body, end))),
-            Found::Mark(_) => Ok(None),
-            Found::UnknownKind(kind) => {
+            FrameRead::Frame { kind, metadata, body, end } => Ok(Some((kind, metadata, body, end))),
+            FrameRead::Mark(_) => Ok(None),
+            FrameRead::UnknownKind(kind) => {
                 Err(self.damaged(reader.base, at, &format!("unknown frame kind {kind}")))
             }
-            Found::Nothing(why) => Err(self.damaged(reader.base, at, why)),
+            FrameRead::Nothing(why) => Err(self.damaged(reader.base, at, why)),
         }
     }
 

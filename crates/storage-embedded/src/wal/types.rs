@@ -76,8 +76,8 @@ pub enum SyncMode {
     /// Sync after each group of frames that contains a durable one.
     #[default]
     Always,
-    /// Never sync. **Unsafe**: a power failure loses acknowledged messages. A crash of the process
-    /// does not. Intended for development and load tests.
+    /// Never sync. **Unsafe**: a power failure loses acknowledged messages. A process crash does
+    /// not. Intended for development and load tests.
     Never,
 }
 

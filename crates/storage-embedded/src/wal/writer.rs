@@ -5,7 +5,7 @@
 //! writing ──segment full──▶ next segment ──▶ writing
 //!    │                          └─not available─▶ frames that still fit are written, others are
 //!    │                                            rejected; retry after `retry_after` ──▶ writing
-//!    └─write or sync failed─▶ segment abandoned; the header of the next one says up to where it
+//!    └─write or sync failed─▶ segment abandoned; the header of the next one says how much of it
 //!                             is valid ──▶ writing
 //! ```
 
@@ -83,7 +83,7 @@ impl std::fmt::Debug for Reply {
 }
 
 #[derive(Debug)]
-struct Active {
+struct ActiveSegment {
     header: SegmentHeader,
     file: Arc<dyn DiskFile>,
     /// The offset of the next frame.
@@ -97,7 +97,7 @@ pub(super) struct Writer {
     config: WalConfig,
     segments: Arc<Segments>,
     problem: Arc<Mutex<Option<String>>>,
-    active: Active,
+    active: ActiveSegment,
     next: NextSegment,
     /// Everything below this offset is durable. Stays 0 if syncing is disabled.
     synced: u64,
@@ -123,7 +123,7 @@ impl Writer {
     ) -> Self {
         let synced = if config.sync == SyncMode::Always { prepared.header.base } else { 0 };
         segments.push_active(prepared.header.base, Arc::clone(&prepared.file));
-        let active = Active {
+        let active = ActiveSegment {
             at: prepared.header.base,
             header: prepared.header,
             file: prepared.file,
@@ -159,7 +159,7 @@ impl Writer {
 
     // === writing ===
 
-    /// Stages at least one frame, and as many as one write can contain. Returns their number.
+    /// Stages at least one frame, and as many as one write can contain. Returns the count.
     fn stage_run(&mut self, submissions: &[Submission]) -> usize {
         self.staging.clear();
         let incarnation = self.segments.incarnation();
@@ -241,8 +241,8 @@ impl Writer {
             return false;
         }
         let need = submission.header(0).frame_len() + SEAL_BYTES;
-        let room = self.active.header.capacity_end() - self.active.at;
-        if self.active.valid_end.is_none() && need <= room {
+        let free_bytes = self.active.header.capacity_end() - self.active.at;
+        if self.active.valid_end.is_none() && need <= free_bytes {
             return true;
         }
         if self.retry_at.is_some_and(|at| Instant::now() < at) {
@@ -283,7 +283,7 @@ impl Writer {
         {
             self.abandon_segment("seal", &error);
         }
-        match self.adapt(&mut prepared, need) {
+        match self.update_header(&mut prepared, need) {
             Ok(()) => {}
             // The next attempt can use the segment.
             Err((error, SegmentState::Unchanged)) => {
@@ -294,7 +294,7 @@ impl Writer {
             Err((error, SegmentState::Unknown)) => return Err(error),
         }
         self.segments.push_active(prepared.header.base, Arc::clone(&prepared.file));
-        self.active = Active {
+        self.active = ActiveSegment {
             at: prepared.header.base,
             header: prepared.header,
             file: prepared.file,
@@ -309,7 +309,7 @@ impl Writer {
 
     /// Rewrites the segment's header if the next frame is larger than the segment, or if the
     /// previous segment was abandoned. A successful write also proves that the disk works again.
-    fn adapt(
+    fn update_header(
         &self,
         prepared: &mut PreparedSegment,
         need: u64,
@@ -377,7 +377,7 @@ impl Writer {
     fn report_recovery(&mut self) {
         self.retry_at = None;
         if self.problem.lock().take().is_some() {
-            tracing::info!("log in {}: writes succeed again", self.disk.location());
+            tracing::info!("log in {}: writes have resumed", self.disk.location());
         }
     }
 

@@ -37,7 +37,7 @@ struct Waiting {
     last_arrival: Option<Instant>,
     /// The group is full, or contains a frame that a session or the dispatcher waits for.
     urgent: bool,
-    /// Whether the loop sleeps, or is about to, and must be woken.
+    /// Whether the loop is asleep or about to sleep, and must be woken.
     sleeping: bool,
     closed: bool,
 }
@@ -105,7 +105,7 @@ impl SubmissionQueue {
     }
 }
 
-/// The writer and what its loop needs.
+/// The writer and the state of its loop.
 pub(super) struct WriterLoop {
     writer: Writer,
     applier: Box<dyn Applier>,
@@ -160,12 +160,12 @@ impl WriterLoop {
     }
 }
 
-/// Where the loop's state is between two steps, so that a stop can finish it.
+/// Holds the loop's state between steps, so that `stop` can finish the remaining work.
 pub(super) type WriterSlot = Arc<Mutex<Option<WriterLoop>>>;
 
 /// Writes groups until the queue is closed and empty.
 ///
-/// Cancel safe: yes. A group is always written to its end.
+/// Cancel safe: yes. A group is always written in full.
 pub(super) async fn run(
     slot: WriterSlot,
     queue: Arc<SubmissionQueue>,

@@ -1,4 +1,4 @@
-//! What a node has read from the log and not routed yet, and the dispatcher's end of it.
+//! The queue of records that a node has read but not yet routed, and the consumer that drains it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use super::node::{INCARNATION, NodeLog, at};
 const BATCH_ITEMS: u64 = 64;
 
 enum Entry {
-    /// The retained rows take effect after the messages were routed.
+    /// The retained rows take effect once the messages have been routed.
     Messages(LogItem, Vec<Row>),
-    /// Retained rows without messages. They take effect after everything before them was routed.
+    /// Retained rows without messages. They take effect once everything before them has been
+    /// routed.
     Retained(Vec<Row>),
     /// A change that the dispatcher must apply before the records after it.
     Change(ClusterChange, NewBatch),
@@ -39,7 +40,7 @@ pub(super) struct Unrouted {
 
 struct Inner {
     entries: VecDeque<(u64, Entry)>,
-    /// The node has read everything below.
+    /// The node has read everything below this position.
     read_to: u64,
     /// The end of the last batch.
     delivered_to: u64,
@@ -145,7 +146,7 @@ impl Unrouted {
 
 pub(super) struct NodeConsumer {
     node: Arc<NodeLog>,
-    /// Retained rows of the last batch, which take effect when it was routed.
+    /// Retained rows of the last batch, which take effect once it has been routed.
     retained: Option<(u64, Vec<Row>)>,
 }
 

@@ -1,4 +1,4 @@
-//! Describes what the nodes store, for the analysis of a single run.
+//! Traces what the nodes store, for debugging a single run.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,13 +11,13 @@ use super::shared_log::Record;
 /// Receives the name of a node, and what it has done.
 type Observer = Box<dyn Fn(&str, String) + Send + Sync>;
 
-/// Without an observer, nothing is described.
+/// Does nothing until an observer is set.
 #[derive(Clone, Default)]
 pub(super) struct Journal(Arc<OnceLock<Observer>>);
 
 impl Journal {
     pub(super) fn observe(&self, observer: Observer) {
-        // Fails if there is an observer, which then stays.
+        // An existing observer is not replaced.
         drop(self.0.set(observer));
     }
 

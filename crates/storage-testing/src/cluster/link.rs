@@ -1,4 +1,4 @@
-//! The connection of a node to the services.
+//! The simulated network link from a node to the shared log and queues.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ impl Link {
         self.changed.notify_waiters();
     }
 
-    /// The node has lost power: nothing that it still does has an effect.
+    /// The node has lost power: nothing it does from now on has any effect.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
     }
@@ -85,7 +85,7 @@ impl Link {
     }
 
     /// Whether the next append fails without an answer, and whether it is stored.
-    pub(super) fn draw_doubt(&self) -> Option<bool> {
+    pub(super) fn draw_in_doubt(&self) -> Option<bool> {
         let in_doubt = u64::from(self.state.lock().faults.in_doubt);
         (in_doubt > 0 && self.draw(1000) < in_doubt).then(|| self.draw(2) == 0)
     }

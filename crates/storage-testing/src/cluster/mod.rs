@@ -1,10 +1,10 @@
 //! Several nodes that share a log and queues in memory, as they share Kafka and Redis in production.
 //! All of them run in one process.
 //!
-//! The services keep exactly what Kafka and Redis promise. Another node reads a record later, a
-//! request can be executed although its answer is lost, and the records of a node that was declared
-//! dead have no effect. The queues can lose their newest writes, which the nodes then repeat
-//! (docs/decisions/013).
+//! The simulated services give exactly the guarantees of Kafka and Redis, and no more. Other nodes
+//! see a record after a delay, a request can be executed even though its response is lost, and the
+//! records of a node that was declared dead have no effect. The queues can lose their newest
+//! writes, which the nodes then replay (docs/decisions/013).
 //!
 //! ```text
 //! append, put ─▶ write ─▶ SharedLog ─▶ read ─┬─▶ Unrouted ─▶ dispatcher
@@ -45,18 +45,18 @@ use crate::memory::Rng;
 /// How long the queues can lose a write (`redis.replica-lag-ms`).
 pub const REPLICA_LAG: Duration = Duration::from_secs(5);
 
-/// What can go wrong between a node and the services. By default, nothing does.
+/// Faults to inject between a node and the services. By default, there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkFaults {
     /// Each request and each answer takes up to this long.
     pub delay: Duration,
-    /// Of a thousand appends to the log, how many fail without an answer. Half of these are stored.
+    /// How many log appends per thousand fail without an answer. Half of these are stored.
     pub in_doubt: u32,
     /// The node reaches neither the log nor the queues, as if it were suspended.
     pub is_cut: bool,
 }
 
-/// The services. Clones share the same state.
+/// The simulated log and queues. Clones share the same state.
 #[derive(Clone)]
 pub struct Cluster {
     log: Arc<SharedLog>,
@@ -85,7 +85,7 @@ impl Cluster {
         self.journal.observe(Box::new(observer));
     }
 
-    /// Starts the storage of a node. The caller must load the node before it waits for anything.
+    /// Starts the storage of a node. The caller must load the node before it awaits anything else.
     pub async fn start(&self, name: &str) -> ClusterNode {
         let rng = self.rng.lock().fork();
         let log = NodeLog::join(Arc::clone(&self.log), name, rng).await;
@@ -98,7 +98,8 @@ impl Cluster {
         ClusterNode { log, queues, tasks }
     }
 
-    /// From now on, the replica of the queues lags behind. Writes that must be permanent wait.
+    /// From now on, the replica of the queues lags behind. Durable writes block until replication
+    /// resumes.
     pub fn stop_replication(&self) {
         self.queues.stop_replication();
     }
@@ -113,8 +114,8 @@ impl Cluster {
         self.queues.fail_over();
     }
 
-    /// The number of records that nodes have written, except heartbeats. It does not change any more
-    /// when the cluster has become quiet.
+    /// The number of records that nodes have written, except heartbeats. It stops changing once the
+    /// cluster is idle.
     pub fn records(&self) -> u64 {
         self.log.records()
     }
@@ -125,7 +126,7 @@ impl Cluster {
         keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect()
     }
 
-    /// The queues that contain messages, with their numbers.
+    /// The queues that contain messages, with their depths.
     pub fn backlogs(&self) -> Vec<(String, u64)> {
         self.queues.backlogs()
     }
@@ -160,7 +161,7 @@ impl ClusterNode {
         self.log.link().set_faults(faults);
     }
 
-    /// Waits until the other nodes continue without this one. The real program then exits.
+    /// Waits until this node is fenced. The real program then exits.
     pub async fn fenced(&self) {
         self.log.peers.fenced().await;
     }

@@ -38,9 +38,9 @@ pub(super) struct NodeLog {
     pub(super) peers: Arc<Peers>,
     /// The commit from which the node has started.
     pub(super) committed: Commit,
-    /// The end of the log when the node has loaded its tables.
+    /// The end of the log when the node loaded its tables.
     pub(super) end_at_start: u64,
-    /// Above every position that a caller knows of.
+    /// Higher than every position reported to a caller.
     known_end: AtomicU64,
     /// Records of the next request, with their numbers.
     unsent: Mutex<Unsent>,
@@ -209,7 +209,8 @@ impl NodeLog {
                 if is_new {
                     self.shared.store_rows(position, retained);
                 }
-                // The publisher gets its acknowledgement before anybody receives the message.
+                // The publisher gets its acknowledgement before any subscriber receives the
+                // message.
                 complete(AppendOutcome::Stored(at(position)));
                 self.unrouted.push_messages(position, item.clone(), retained.clone());
             }
@@ -238,13 +239,13 @@ impl NodeLog {
 
 // === tasks ===
 
-/// Sends the records that have collected since the last request.
+/// Sends the records that have accumulated since the last request.
 pub(super) async fn write(node: Arc<NodeLog>) {
     loop {
         node.has_unsent.notified().await;
         while !node.unsent.lock().records.is_empty() {
             node.link.transfer().await;
-            if let Some(is_stored) = node.link.draw_doubt() {
+            if let Some(is_stored) = node.link.draw_in_doubt() {
                 let request = node.take_request();
                 if is_stored {
                     node.shared.append(node.peers.run(), node.peers.node(), request);

@@ -13,7 +13,7 @@ struct Pending {
     outcome: Option<AppendOutcome>,
 }
 
-/// In the order in which callers are told the outcomes.
+/// Pending appends, in the order in which they settle.
 #[derive(Default)]
 pub(super) struct PendingAppends(Mutex<VecDeque<Pending>>);
 
@@ -22,7 +22,7 @@ impl PendingAppends {
         self.0.lock().push_back(Pending { number, sink, ticket, outcome: None });
     }
 
-    /// Sets the outcome of an append, unless it is known.
+    /// Sets the outcome of an append, unless it is already known.
     pub(super) fn complete(&self, number: u64, outcome: AppendOutcome) {
         let mut pending = self.0.lock();
         if let Some(append) = pending.iter_mut().find(|append| append.number == number) {
@@ -32,7 +32,7 @@ impl PendingAppends {
         self.settle();
     }
 
-    /// Sets the outcome of all appends for which it is not known.
+    /// Sets the outcome of every append that does not have one yet.
     pub(super) fn complete_all(&self, outcome: AppendOutcome) {
         for append in &mut *self.0.lock() {
             append.outcome.get_or_insert(outcome);

@@ -1,6 +1,6 @@
 //! Calls of one node to the queues, which are executed in order.
 //!
-//! An acknowledgement, a mark or a removal must not get lost, so it is repeated until it is
+//! An acknowledgement, a PUBREC mark or a removal must not be lost, so it is repeated until it is
 //! answered. A call whose caller waits for a reply fails at its deadline.
 
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) enum Request {
     Write(Write),
     Read(QueueKey, u64, Read),
-    /// Is answered when all earlier calls were executed.
+    /// Answered once all earlier calls have been executed.
     Barrier,
 }
 
@@ -57,7 +57,7 @@ impl Pipeline {
         calls
     }
 
-    /// Puts calls that were not answered back to the front, except those whose callers have given
+    /// Puts calls that were not answered back at the front, except those whose callers have given
     /// up.
     fn put_back(&self, calls: Vec<Call>) {
         let now = Instant::now();
@@ -67,7 +67,7 @@ impl Pipeline {
         others.into_iter().rev().for_each(|call| waiting.push_front(call));
         *self.in_progress.lock() = 0;
         drop(waiting);
-        let error = || StorageError::Unavailable("the queues do not answer".into());
+        let error = || StorageError::Unavailable("the queues are not responding".into());
         overdue.into_iter().for_each(|call| (call.on_reply)(Err(error())));
     }
 }

@@ -14,12 +14,12 @@ use crate::memory::MemoryQueue;
 
 const QUEUE_LIMIT: u64 = 10_000;
 
-/// A change of one queue. Repeating it has no effect.
+/// A change to one queue. Repeating it has no effect.
 #[derive(Clone, Debug)]
 pub(super) struct Write {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
-    /// The connection that makes the change. 0: it is made for the node.
+    /// The connection that makes the change. 0: the node itself makes it.
     pub(super) epoch: u64,
     pub(super) change: Change,
 }
@@ -38,7 +38,7 @@ pub(super) enum Change {
     Received(Vec<u64>),
     Reserve(PacketIdRange),
     Remove,
-    /// Creates a lost queue again, or continues a truncated one at this sequence number.
+    /// Recreates a lost queue, or continues a truncated one at this sequence number.
     Restore(ReplayStart),
 }
 
@@ -169,7 +169,7 @@ impl QueueServer {
         self.replicated.notify_waiters();
     }
 
-    /// Waits until the replica has all writes, or replaces the master.
+    /// Waits until the replica has caught up or has been promoted.
     pub(super) async fn wait_for_replica(&self) {
         loop {
             let replicated = self.replicated.notified();

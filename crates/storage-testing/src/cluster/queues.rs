@@ -25,7 +25,7 @@ const TTL_MS: u64 = 604_800_000;
 /// How often a node checks whether there is a new master.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What this node knows about a queue that it has opened.
+/// Cached state of a queue that this node has opened.
 #[derive(Clone, Copy, Debug, Default)]
 struct OpenQueue {
     epoch: u64,
@@ -50,7 +50,7 @@ struct RecentWrite {
     repeated: u64,
 }
 
-/// For each queue and incarnation, the sequence number at which its first write continues.
+/// For each queue and incarnation, the sequence number at which the replay starts.
 fn first_seqs(writes: &VecDeque<RecentWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
     let mut first_seqs = BTreeMap::new();
     for RecentWrite { write, next_seq, repeated, .. } in writes.iter().rev() {
@@ -107,7 +107,7 @@ impl NodeQueues {
         tasks
     }
 
-    /// Waits until all calls were executed.
+    /// Waits until all calls have been executed.
     pub(super) async fn drain(&self) {
         while [&self.appends, &self.sessions, &self.durable].iter().any(|calls| !calls.is_idle()) {
             sleep(Duration::from_millis(2)).await;
@@ -116,7 +116,7 @@ impl NodeQueues {
 
     // === the master ===
 
-    /// Repeats this node's recent writes if there is a new master. Returns its term.
+    /// Replays this node's recent writes if there is a new master. Returns its term.
     pub(super) fn use_master(&self) -> u64 {
         let (term, now) = (self.server.term(), Instant::now());
         let mut master = self.master.lock();
@@ -131,7 +131,7 @@ impl NodeQueues {
                     self.execute_write(&Write { epoch: 0, change, ..write.clone() });
                 }
                 self.execute_write(write);
-                // It can be lost again.
+                // The replayed write can be lost again.
                 *at = now;
             }
             // After a take-over, an append can follow the removal of its entries: remove them again.
@@ -181,7 +181,7 @@ impl NodeQueues {
                 open.insert(write.queue.clone(), OpenQueue { epoch, next_seq });
                 (Some(next_seq), 0)
             }
-            // Without entries, nothing has changed that a new master could lack.
+            // An empty append changes nothing, so there is nothing to replay.
             (Change::Append(entries), _) if entries.is_empty() => return,
             (Change::Append(entries), Reply::Appended(Appended::Added { first_seq, skipped })) => {
                 if let Some(known) = open.get_mut(&write.queue) {
@@ -233,7 +233,7 @@ impl NodeQueues {
         request: Request,
     ) -> impl Future<Output = Result<Reply, StorageError>> + Send + use<> {
         let (sender, reply) = oneshot::channel();
-        // Fails if the caller no longer waits.
+        // Fails if the caller is no longer waiting.
         let on_reply: OnReply = Box::new(|reply| drop(sender.send(reply)));
         pipeline.push(Call { request, on_reply, deadline: Some(Instant::now() + TIMEOUT) });
         async move {

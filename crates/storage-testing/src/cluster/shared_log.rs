@@ -1,4 +1,4 @@
-//! The log that all nodes write and read, and what they store beside it. In production, these are
+//! The log that all nodes write and read, plus their commits and tables. In production, these are
 //! topics in Kafka.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,8 @@ use tokio::sync::Notify;
 
 use super::journal::{self, Journal};
 
-/// Nodes that write more are in an endless loop, during which simulated time may stand still.
+/// More records than this mean that the nodes are in an endless loop, during which simulated time
+/// may stand still.
 const MAX_RECORDS: u64 = 20_000;
 
 /// A record of the log. Its position is its index plus 1.
@@ -22,9 +23,9 @@ pub(super) struct Logged {
     /// Identifies an append of this run.
     pub(super) number: u64,
     pub(super) record: Record,
-    /// The node that wrote it was declared dead before, so it has no effect.
+    /// The node that wrote it had already been declared dead, so it has no effect.
     pub(super) is_void: bool,
-    /// The nodes after this record.
+    /// The cluster members after this record.
     pub(super) members: Arc<Members>,
 }
 
@@ -43,8 +44,8 @@ pub(super) enum Record {
 }
 
 impl Record {
-    /// Whether only a living node can write it. The messages of clients always count.
-    fn needs_living_node(&self) -> bool {
+    /// Whether the record counts only if a live node wrote it. Messages from clients always count.
+    fn needs_live_node(&self) -> bool {
         match self {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {
                 batch.views().all(|view| view.kind == Kind::Will)
@@ -63,7 +64,7 @@ pub(super) struct Commit {
     pub(super) state: Vec<u8>,
 }
 
-/// The rows of a table that have taken effect, in the order of the log.
+/// The rows of a table that have taken effect, in log order.
 #[derive(Default)]
 struct TableRows {
     rows: Vec<(u64, Row)>,
@@ -97,8 +98,8 @@ impl SharedLog {
         let first = state.log.len() as u64 + 1;
         for (number, record) in records {
             let position = state.log.len() as u64 + 1;
-            assert!(position <= MAX_RECORDS, "the nodes write to the log endlessly");
-            let is_void = record.needs_living_node() && !state.members.is_active(run);
+            assert!(position <= MAX_RECORDS, "the nodes are stuck in a loop writing to the log");
+            let is_void = record.needs_live_node() && !state.members.is_active(run);
             self.journal.note(node, || journal::record(position, &record, is_void));
             if let Record::Membership(membership) = &record {
                 let is_heartbeat = matches!(membership, MembershipRecord::Heartbeat { .. });
@@ -135,7 +136,7 @@ impl SharedLog {
         }
     }
 
-    /// The nodes before the record at this position.
+    /// The cluster members before the record at this position.
     pub(super) fn members_at(&self, position: u64) -> Arc<Members> {
         let state = self.state.lock();
         let before = position.checked_sub(2).and_then(|index| state.log.get(index as usize));
@@ -153,7 +154,8 @@ impl SharedLog {
         self.state.lock().commits.insert(node.to_owned(), commit);
     }
 
-    /// Until a new node has a commit of its own, others that start must not begin later than it.
+    /// Until a new node has a commit of its own, other nodes must not start from a later position
+    /// than it did.
     pub(super) fn store_first_commit(&self, node: &str, commit: &Commit) {
         let mut state = self.state.lock();
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());
@@ -176,8 +178,8 @@ impl SharedLog {
 
     // === tables ===
 
-    /// The rows of a table that have taken effect below `end`, in the order of the log. `resolve`
-    /// decides what happens to those that no node has read yet.
+    /// The rows of a table that have taken effect below `end`, in log order. `resolve` decides what
+    /// happens to those that no node has read yet.
     pub(super) fn table(
         &self,
         table: Table,

@@ -113,7 +113,7 @@ impl TableStore for LogStores {
         table: Table,
         visit: &mut dyn FnMut(Position, &[u8], &[u8]),
     ) -> Result<(), StorageError> {
-        // The messages after the commit are routed with the rows of that time.
+        // The messages after the commit are routed with the rows as they were then.
         let end = match table {
             Table::Subscriptions | Table::Retained => self.0.committed.position,
             Table::Sessions
@@ -140,7 +140,7 @@ impl TableStore for LogStores {
         Ok(())
     }
 
-    fn resolve_by(&self, table: Table, resolver: Resolver) {
+    fn set_resolver(&self, table: Table, resolver: Resolver) {
         self.0.observers.lock().resolvers.insert(table, resolver);
     }
 

@@ -269,7 +269,7 @@ impl Harness {
     pub async fn any_next(&mut self) -> LogBatch {
         let next = within_timeout("a batch", self.stores.consumer().next()).await;
         let batch = next.expect("a healthy log reads");
-        assert!(batch.end > self.read, "the end rises with each batch");
+        assert!(batch.end > self.read, "the end advances with each batch");
         self.read = batch.end;
         batch
     }
@@ -285,8 +285,8 @@ impl Harness {
     }
 
     /// Like [`Self::next`], but returns `None` after the timeout.
-    pub async fn next_within(&mut self, patience: Duration) -> Option<LogBatch> {
-        tokio::time::timeout(patience, self.next()).await.ok()
+    pub async fn next_within(&mut self, max_wait: Duration) -> Option<LogBatch> {
+        tokio::time::timeout(max_wait, self.next()).await.ok()
     }
 
     pub fn commit(&mut self, state: &str) {
@@ -294,7 +294,7 @@ impl Harness {
         self.stores.consumer().commit(read, &mut || state.as_bytes().to_vec());
     }
 
-    /// Reads all published messages that were not read yet, and returns their texts.
+    /// Reads all published messages that have not been read yet, and returns their texts.
     pub async fn drain(&mut self) -> Vec<String> {
         let mut texts = Vec::new();
         while self.read <= self.last {
@@ -304,7 +304,7 @@ impl Harness {
         texts
     }
 
-    /// Appends everything that was not read yet to the queue, as the dispatcher does.
+    /// Appends all unread messages to the queue, as the dispatcher does.
     pub async fn route(&mut self, queue: &QueueKey, incarnation: u64) -> Vec<Appended> {
         let mut results = Vec::new();
         while self.read <= self.last {

@@ -15,7 +15,7 @@ use super::{Factory, Harness};
 const SHORT_WAIT: Duration = Duration::from_millis(30);
 
 /// IN-1, IN-2: appends of one publisher are stored, settled and consumed in the order of the calls.
-/// Each settles exactly once, and below the end of the log.
+/// Each settles exactly once, at a position below the end of the log.
 pub async fn appends_settle_and_are_consumed_in_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let texts: Vec<String> = (0..200).map(|n| n.to_string()).collect();
@@ -24,7 +24,7 @@ pub async fn appends_settle_and_are_consumed_in_order(factory: &dyn Factory) {
     let mut last = None;
     for ticket in &tickets {
         let position = harness.outcomes.stored(*ticket).await;
-        assert!(Some(position) > last, "positions rise in the order of the calls");
+        assert!(Some(position) > last, "positions increase in the order of the calls");
         last = Some(position);
         assert!(position < harness.stores.log.end(0), "stored records are below the end");
     }
@@ -34,7 +34,7 @@ pub async fn appends_settle_and_are_consumed_in_order(factory: &dyn Factory) {
     while got.len() < texts.len() {
         let batch = harness.next().await;
         for (position, _) in &batch.items {
-            assert!(Some(*position) > at, "positions rise in and between batches");
+            assert!(Some(*position) > at, "positions increase within and between batches");
             at = Some(*position);
         }
         assert!(batch.end > batch.items[batch.items.len() - 1].0);
@@ -59,7 +59,7 @@ pub async fn relaxed_appends_keep_their_order(factory: &dyn Factory) {
     assert_eq!(got, (0..20).map(|n| n.to_string()).collect::<Vec<_>>());
 }
 
-/// Durable records that were settled as `Stored` are there after a crash.
+/// Durable records that were settled as `Stored` survive a crash.
 pub async fn durable_records_survive_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     harness.publish(&["one", "two"]).await;
@@ -72,14 +72,14 @@ pub async fn durable_records_survive_a_crash(factory: &dyn Factory) {
 }
 
 /// No offset is used twice, even if a crash has removed the record.
-pub async fn positions_rise_after_crashes(factory: &dyn Factory) {
+pub async fn positions_increase_across_crashes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut last = harness.publish(&["0"]).await;
     for n in 1..5 {
         harness.append(&["may be lost"], Durability::Relaxed);
         let end = harness.stores.log.end(0);
         harness.crash().await;
-        assert!(harness.stores.log.end(0) >= end, "the end never falls");
+        assert!(harness.stores.log.end(0) >= end, "the end never decreases");
         let position = harness.publish(&[&n.to_string()]).await;
         assert!(position > last && position >= end, "{position:?} after {last:?}, {end:?}");
         last = position;

@@ -1,4 +1,4 @@
-//! Test cases for every sentence of the contracts in `sluice_storage::traits`.
+//! Test cases for every guarantee in `sluice_storage::traits`.
 //!
 //! An engine implements [`Factory`], and `contract::suite!(factory)` generates a test for each
 //! case. An engine must pass all cases unchanged. The cases do not know how an engine works.
@@ -23,7 +23,7 @@ pub use log_cases::{
     appends_settle_and_are_consumed_in_order, cancelling_next_loses_nothing,
     direct_copies_are_returned_unchanged, durable_records_survive_a_crash,
     group_decisions_after_the_commit_are_returned, lag_includes_unprocessed_records,
-    positions_rise_after_crashes, relaxed_appends_keep_their_order,
+    positions_increase_across_crashes, relaxed_appends_keep_their_order,
     the_consumer_reaches_the_end_of_the_log,
     uncommitted_messages_are_replayed_with_the_same_identity,
 };
@@ -35,7 +35,7 @@ pub use queue_cases::{
     messages_with_a_pubrec_are_never_dropped, messages_without_an_expiry_get_the_configured_one,
     moved_messages_leave_their_queue, packet_ids_are_returned_until_acknowledged,
     pages_respect_their_limits, pubrecs_are_stored_when_they_settle,
-    the_backlog_has_a_number_and_an_age, the_oldest_messages_are_dropped_above_the_limit,
+    the_backlog_reports_its_size_and_age, the_oldest_messages_are_dropped_above_the_limit,
     the_token_bucket_is_limited, unsent_messages_are_not_marked_as_duplicates,
 };
 pub use random::queues_survive_random_crashes;
@@ -48,7 +48,7 @@ pub use recovery_cases::{
 pub use table_cases::{
     a_put_is_applied_before_it_settles, load_returns_the_newest_row_of_each_key,
     relaxed_and_durable_rows_of_a_key_keep_their_order, retained_rows_wait_for_the_consumer,
-    row_positions_rise_after_restarts, rows_of_one_put_are_applied_together,
+    row_positions_increase_across_restarts, rows_of_one_put_are_applied_together,
     subscriptions_are_loaded_as_of_the_last_commit,
 };
 
@@ -130,9 +130,9 @@ macro_rules! storage_contract {
             pubrecs_and_packet_ids_survive_a_crash
             opened_and_removed_queues_survive_crashes
             the_oldest_messages_are_dropped_above_the_limit
-            the_backlog_has_a_number_and_an_age
+            the_backlog_reports_its_size_and_age
             pages_respect_their_limits
-            positions_rise_after_crashes
+            positions_increase_across_crashes
             queues_survive_random_crashes
             messages_that_were_sent_are_never_dropped
             messages_with_a_pubrec_are_never_dropped
@@ -142,7 +142,7 @@ macro_rules! storage_contract {
             a_removed_queue_is_empty
             packet_ids_are_returned_until_acknowledged
             retained_rows_wait_for_the_consumer
-            row_positions_rise_after_restarts
+            row_positions_increase_across_restarts
             rows_of_one_put_are_applied_together
             subscriptions_are_loaded_as_of_the_last_commit
             the_token_bucket_is_limited

@@ -24,7 +24,8 @@ fn seqs(queue: &[(u64, String)]) -> Vec<u64> {
     queue.iter().map(|one| one.0).collect()
 }
 
-/// DEV-8: sequence numbers start at 1 and rise by one. Appended entries are visible immediately.
+/// DEV-8: sequence numbers start at 1 and increase by one. Appended entries are visible
+/// immediately.
 pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let (queue, group) = (client("c"), QueueKey::DeviceGroup(Arc::from("g")));
@@ -64,7 +65,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     assert_eq!(depths, [3, 1, 0]);
 }
 
-/// DEV-8: each source is added only once, even if only a part of the entries is new.
+/// DEV-8: each source is added only once, even if only some of the entries are new.
 pub async fn each_source_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -186,7 +187,7 @@ pub async fn the_oldest_messages_are_dropped_above_the_limit(factory: &dyn Facto
 
 /// ADM-12: the number and the age of the waiting messages are known, even after acknowledgements in
 /// any order.
-pub async fn the_backlog_has_a_number_and_an_age(factory: &dyn Factory) {
+pub async fn the_backlog_reports_its_size_and_age(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     let queues = Arc::clone(&harness.stores.queues);
@@ -252,8 +253,8 @@ pub async fn pubrecs_are_stored_when_they_settle(factory: &dyn Factory) {
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3]);
 }
 
-/// A run of packet ids (docs/decisions/016) is returned as long as it covers a message that is not
-/// acknowledged, or still to come.
+/// A range of packet ids (docs/decisions/016) is returned as long as it covers a message that is
+/// not acknowledged, or still to come.
 pub async fn packet_ids_are_returned_until_acknowledged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -318,8 +319,8 @@ pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     assert_eq!(harness.queue(&queue, 1).await, []);
 }
 
-/// DEV-6: the publisher's expiry counts. Without one, the configured time to live starts at the
-/// time of receipt.
+/// DEV-6: the publisher's expiry takes precedence. Without one, the configured time to live starts
+/// at the time of receipt.
 pub async fn messages_without_an_expiry_get_the_configured_one(factory: &dyn Factory) {
     let options = Options { queue_ttl_ms: 5_000, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
@@ -343,8 +344,8 @@ pub async fn the_token_bucket_is_limited(factory: &dyn Factory) {
     assert_eq!(bucket.draw(4).await.expect("draws"), 4);
     assert_eq!(bucket.draw(100).await.expect("draws"), 6);
     assert_eq!(bucket.draw(1).await.expect("draws"), 0);
-    bucket.give_back(3).await.expect("takes them");
+    bucket.give_back(3).await.expect("returns the tokens");
     assert_eq!(bucket.draw(100).await.expect("draws"), 3);
-    bucket.give_back(1000).await.expect("takes them");
+    bucket.give_back(1000).await.expect("returns the tokens");
     assert_eq!(bucket.draw(1000).await.expect("draws"), 10);
 }

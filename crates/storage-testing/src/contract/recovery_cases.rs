@@ -60,7 +60,7 @@ pub async fn the_replay_restores_a_queue_lost_in_a_crash(factory: &dyn Factory) 
     assert_eq!(harness.stores.queues.depth(&queue), 120);
 }
 
-/// MQTT-4.3.3, docs/decisions/016: a PUBREC and a run of packet ids are durable when they settle,
+/// MQTT-4.3.3, docs/decisions/016: a PUBREC and a range of packet ids are durable when they settle,
 /// even if the message itself must be restored by the replay.
 pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
@@ -127,7 +127,7 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
     assert!(harness.open(&queue, 1).await.sent_below >= 4);
 }
 
-/// Opened and removed queues are in order with the messages, even after a crash.
+/// Opening and removing queues stays ordered with the messages, even after a crash.
 pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let (kept, gone) = (client("kept"), client("gone"));

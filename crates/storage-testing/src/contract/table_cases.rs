@@ -78,7 +78,7 @@ pub async fn load_returns_the_newest_row_of_each_key(factory: &dyn Factory) {
     }
 }
 
-/// INV-2: a replay is routed as the first time. `load` returns the subscriptions as of the
+/// INV-2: a replay is routed as it was the first time. `load` returns the subscriptions as of the
 /// consumer's commit, and the observer receives later ones in order.
 pub async fn subscriptions_are_loaded_as_of_the_last_commit(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
@@ -112,8 +112,8 @@ pub async fn subscriptions_are_loaded_as_of_the_last_commit(factory: &dyn Factor
     }
 }
 
-/// The positions of a key rise, also across restarts. They are used as fencing epochs.
-pub async fn row_positions_rise_after_restarts(factory: &dyn Factory) {
+/// The positions of a key increase, even across restarts. They are used as fencing epochs.
+pub async fn row_positions_increase_across_restarts(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut last = Position::default();
     for n in 0..8 {
@@ -149,7 +149,7 @@ pub async fn relaxed_and_durable_rows_of_a_key_keep_their_order(factory: &dyn Fa
         .map(|value| String::from_utf8_lossy(value).into_owned())
         .collect();
     assert_eq!(values, (0..40).map(|n| n.to_string()).collect::<Vec<_>>());
-    assert!(rows.windows(2).all(|pair| pair[0].0 < pair[1].0), "positions rise");
+    assert!(rows.windows(2).all(|pair| pair[0].0 < pair[1].0), "positions increase");
     assert_eq!(rows[39].0, newest);
     let settled = harness.outcomes.all();
     assert!(settled.iter().all(|(_, outcome)| matches!(outcome, AppendOutcome::Stored(_))));

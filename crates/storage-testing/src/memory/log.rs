@@ -12,7 +12,7 @@ use super::engine::{Engine, Logged, Record, State};
 
 /// The maximum number of items in a batch.
 const BATCH_ITEMS: u64 = 64;
-/// One of this many commits creates a snapshot.
+/// On average, one in this many commits creates a snapshot.
 const SNAPSHOT_EVERY: u64 = 3;
 
 #[derive(Debug)]

@@ -1,8 +1,8 @@
-//! A storage engine in memory that can inject faults.
+//! An in-memory storage engine that can inject faults.
 //!
-//! It uses all freedom that the contracts allow: late outcomes, rejected appends, appends in doubt,
-//! and crashes that restore an older state. It is deterministic: it has one task, uses Tokio's
-//! clock and a seeded random generator, and needs no threads or files.
+//! It exercises every behaviour that the contracts allow: late outcomes, rejected appends, appends
+//! in doubt, and crashes that restore an older state. It is deterministic: it has one task, uses
+//! Tokio's clock and a seeded random generator, and needs no threads or files.
 
 mod engine;
 mod log;
@@ -26,11 +26,11 @@ use self::tables::MemoryTables;
 /// Faults to inject. By default, there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// Appends settle up to this much later, in order.
+    /// The maximum delay before an append settles. Appends still settle in order.
     pub delay: Duration,
-    /// Of a thousand appends, how many are rejected (`NotStored`).
+    /// How many appends per thousand are rejected (`NotStored`).
     pub not_stored: u32,
-    /// Of a thousand appends, how many end as `InDoubt`. Some of these are stored.
+    /// How many appends per thousand end as `InDoubt`. Some of these are stored.
     pub in_doubt: u32,
     /// Rejects all messages and accepts table rows.
     pub no_messages: bool,
@@ -62,8 +62,8 @@ impl Default for MemoryConfig {
     }
 }
 
-/// A running engine. It needs a Tokio runtime. Dropping it does not settle pending appends, like a
-/// crash.
+/// A running engine. It needs a Tokio runtime. As in a crash, dropping it leaves pending appends
+/// unsettled.
 #[derive(Debug)]
 pub struct Memory {
     engine: Arc<Engine>,

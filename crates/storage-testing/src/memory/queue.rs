@@ -18,7 +18,7 @@ pub(crate) struct MemoryQueue {
     last_sources: BTreeMap<(u64, u32), SourceId>,
     id_ranges: BTreeMap<u64, PacketIdRange>,
     received: BTreeSet<u64>,
-    /// Entries that the limit has removed while they were possibly in flight.
+    /// Entries removed by the queue limit while they may have been in flight.
     trimmed: BTreeSet<u64>,
     pub(crate) sent_below: u64,
     sent_below_exact: bool,

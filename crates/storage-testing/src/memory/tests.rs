@@ -1,4 +1,4 @@
-//! Runs the contract tests on the engine in memory, and tests the injected faults.
+//! Runs the contract tests on the in-memory engine, and tests the injected faults.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Detects failed nodes by their missing heartbeats.
+//! Detects node failures from missed heartbeats.
 
 use std::collections::HashMap;
 
@@ -20,12 +20,12 @@ impl FailureDetector {
         Self { timeout_ms, own_timeout_ms, received: HashMap::new(), own_heartbeats: None }
     }
 
-    /// Called when a heartbeat of another run was read.
+    /// Records a heartbeat from another run.
     pub fn received(&mut self, run: u64, now_ms: u64) {
         self.received.insert(run, now_ms);
     }
 
-    /// Called when a heartbeat of this node was read.
+    /// Records that this node has read back its own heartbeat.
     pub fn received_own(&mut self, now_ms: u64) {
         let since = match self.own_heartbeats {
             Some((last, since)) if now_ms.saturating_sub(last) <= self.own_timeout_ms => since,
@@ -37,12 +37,12 @@ impl FailureDetector {
     /// Returns which of these runs have failed. Time during which the log was unavailable does not
     /// count.
     pub fn failed(&mut self, runs: impl Iterator<Item = u64>, now_ms: u64) -> Vec<u64> {
-        let awake = self
+        let recent_own = self
             .own_heartbeats
             .filter(|(last, _)| now_ms.saturating_sub(*last) <= self.own_timeout_ms);
         let runs: Vec<u64> = runs.collect();
         self.received.retain(|run, _| runs.contains(run));
-        let Some((_, since)) = awake else { return Vec::new() };
+        let Some((_, since)) = recent_own else { return Vec::new() };
         let mut failed = Vec::new();
         for run in runs {
             let last = *self.received.entry(run).or_insert(now_ms);
@@ -58,14 +58,14 @@ impl FailureDetector {
 mod tests {
     use super::*;
 
-    fn run_for(detector: &mut FailureDetector, from: u64, to: u64, talking: &[u64]) {
+    fn run_for(detector: &mut FailureDetector, from: u64, to: u64, live_runs: &[u64]) {
         for now in (from..to).step_by(1000) {
             detector.received_own(now);
-            talking.iter().for_each(|run| detector.received(*run, now));
+            live_runs.iter().for_each(|run| detector.received(*run, now));
         }
     }
 
-    /// A node without a heartbeat for six seconds has failed.
+    /// A node is declared failed after six seconds without a heartbeat.
     #[test]
     fn a_node_without_heartbeats_has_failed() {
         let mut detector = FailureDetector::new(6000, 2500);

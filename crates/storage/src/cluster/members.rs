@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::placement::rendezvous;
 
-/// What a node writes into the log about itself or another node.
+/// A log record in which a node reports its own status or that of another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipRecord {
-    /// The node starts a new run. It has received everything that it needs to route from `commit`
-    /// on.
+    /// The node starts a new run, which lasts until its process exits. It has received everything
+    /// that it needs to route from `commit` on.
     Joined { node: String, commit: u64 },
     /// The node has shut down cleanly.
     Left { node: String },
@@ -30,13 +30,12 @@ pub struct Member {
     pub tables: u64,
     /// The position at which it left or failed.
     pub left_at: Option<u64>,
-    /// It has failed. Not stored: a node that starts later does not know it.
+    /// Whether the node failed. This is not stored, so nodes that start later do not see it.
     #[serde(skip)]
     pub failed: bool,
 }
 
-/// The nodes that are alive, and those that have left or failed while some of their work may not
-/// have been taken over yet.
+/// The live nodes, plus departed or failed nodes whose work may not have been fully taken over yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
     nodes: BTreeMap<String, Member>,
@@ -50,7 +49,7 @@ impl Members {
     pub fn apply(&mut self, position: u64, run: u64, record: &MembershipRecord) -> bool {
         let changed = match record {
             MembershipRecord::Joined { node, commit } => {
-                // What an earlier run has routed need not be routed again.
+                // Records that an earlier run routed need not be routed again.
                 let commit = self.nodes.get(node).map_or(*commit, |old| old.commit.min(*commit));
                 let (joined, tables) = (position, 0);
                 let member = Member { run, joined, commit, tables, left_at: None, failed: false };
@@ -156,7 +155,7 @@ impl Members {
         }
     }
 
-    /// Chooses the node that is responsible for a key among those that are alive.
+    /// Chooses the live node that is responsible for a key.
     pub fn rendezvous(&self, key: u64) -> Option<&str> {
         rendezvous(key, self.alive().map(|(name, _)| name))
     }
@@ -234,7 +233,7 @@ mod tests {
         assert_eq!(Members::default().owner(7, "b", 1), None);
     }
 
-    /// Records are kept until the work of all nodes that have left is taken over.
+    /// Records are kept until the work of every departed node has been taken over.
     #[test]
     fn a_node_is_kept_until_its_work_is_taken_over() {
         let mut members = three();

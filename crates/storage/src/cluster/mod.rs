@@ -2,8 +2,8 @@
 //! and shared group.
 //!
 //! Nodes write what they know about themselves and others into the log ([`MembershipRecord`]). This
-//! module applies these records in the order of the log. All nodes get the same result, because
-//! nothing else has an influence. The module contains no I/O and no clock.
+//! module applies these records in log order. All nodes get the same result, because it depends
+//! only on the log. The module performs no I/O and reads no clock.
 
 mod failure_detector;
 mod members;

@@ -10,13 +10,13 @@ pub(super) const MESSAGES: (&str, &str) = (
      were sent, because of the limits of the integration (lost).",
 );
 pub(super) const RETRIES: (&str, &str) =
-    ("integrationRetries_total", "Requests that were repeated, by integration.");
+    ("integrationRetries_total", "Retried requests, by integration.");
 pub(super) const LAG_MESSAGES: (&str, &str) =
-    ("integrationLagMsgs", "Messages that wait to be sent, by integration.");
+    ("integrationLagMsgs", "Messages waiting to be sent, by integration.");
 pub(super) const LAG_SECONDS: (&str, &str) =
-    ("integrationLagSeconds", "Age of the oldest message that waits to be sent, by integration.");
+    ("integrationLagSeconds", "Age of the oldest message waiting to be sent, by integration.");
 
-/// What an integration has done since the node started, and what waits.
+/// An integration's totals since the node started, and its current backlog.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct IntegrationMetrics {
     /// The name that the administrator has given it.

@@ -78,7 +78,7 @@ catalogue! {
     "lastWillClients", "Clients of this node that have a Will." =>
         UpDownCounter LAST_WILL_CLIENTS;
     "nonWritableClients",
-    "Clients that read too slowly: the data that waits for them has reached the high-water mark, and \
+    "Clients that read too slowly: their unsent data has reached the high-water mark, and \
      has not fallen below the low one since." =>
         UpDownCounter NON_WRITABLE_CLIENTS;
     "subscriptionTopicTrieSize",
@@ -86,7 +86,7 @@ catalogue! {
         Gauge TRIE_SIZE;
     "subscriptionTrieNodes", "Nodes of the subscription trie." =>
         Gauge TRIE_NODES;
-    "retainMsgTrieSize", "The same as retainedMessages, for dashboards of TBMQ." =>
+    "retainMsgTrieSize", "The same as retainedMessages, for TBMQ dashboards." =>
         Gauge RETAIN_TRIE_SIZE;
 
     // The authentication providers add more series: see `Authentications`.
@@ -111,7 +111,7 @@ catalogue! {
         Gauge CREDENTIALS;
     "unauthorizedClients", "Clients in this node's list of unauthorized clients." =>
         Gauge UNAUTHORIZED_CLIENTS;
-    "adminLoginsRefused_total", "Failed logins to the console and the REST API." =>
+    "adminLoginsRefused_total", "Console and REST API logins refused after too many failures." =>
         Counter LOGINS_REFUSED;
 
     "incomingPublishMsg_published_total",
@@ -138,7 +138,7 @@ catalogue! {
     "activeAppProcessors", "Persistent APPLICATION clients connected to this node." =>
         UpDownCounter ACTIVE_APP_PROCESSORS;
     "activeSharedAppProcessors",
-    "Memberships in shared groups of the persistent APPLICATION clients connected to this node." =>
+    "Shared group memberships of the persistent APPLICATION clients connected to this node." =>
         UpDownCounter ACTIVE_SHARED_APP_PROCESSORS;
     "appProcessor_total",
     "Acknowledgements from persistent APPLICATION clients: PUBACK and PUBREC \
@@ -154,7 +154,7 @@ catalogue! {
 
     "delivery_seconds",
     "Time from adding a packet to the empty write buffer of a client until the whole buffer is \
-     written to the socket. One of eight is measured, and counts eight times." =>
+     written to the socket. Sampled one in eight; each sample is counted eight times." =>
         Timer DELIVERY;
     "notPersistentMessagesProcessing_seconds",
     "Time to add one batch of messages to the write buffers of clients, and to collect those for \
@@ -195,7 +195,7 @@ catalogue! {
     "QoS 1 and 2 messages that were sent, but are not acknowledged yet." =>
         UpDownCounter INFLIGHT;
     "flowControl_delayedQueueSize",
-    "QoS 1 and 2 messages that wait in memory, because a client without a persistent session does \
+    "QoS 1 and 2 messages held in memory because a client without a persistent session does \
      not read, or has too many unacknowledged messages." =>
         UpDownCounter DELAYED;
 
@@ -207,7 +207,7 @@ catalogue! {
     "publishedWills_total", "Published Wills." =>
         Counter WILLS_PUBLISHED;
     "heldReaders",
-    "Connections from which the node does not read at the moment, because the publish log is \
+    "Connections on which the node has paused reading, because the publish log is \
      behind or a memory limit is reached." =>
         UpDownCounter HELD_READERS;
     "inboundBudgetUsedBytes",

@@ -53,7 +53,7 @@ fn status_number(field: &str) -> Option<f64> {
 }
 
 fn open_fds() -> Option<f64> {
-    // The open folder itself is also counted.
+    // Exclude the descriptor used to read the directory.
     fs::read_dir("/proc/self/fd").ok().map(|fds| fds.count().saturating_sub(1) as f64)
 }
 

@@ -75,7 +75,7 @@ fn each_name_has_one_entry_with_the_same_labels() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn there_are_metrics_of_the_process() {
+fn process_metrics_are_exported() {
     let page = page();
     assert!(value(&page, "process_resident_memory_bytes") > 1e6);
     assert!(value(&page, "process_cpu_seconds_total") > 0.0);
@@ -232,7 +232,7 @@ fn the_documentation_lists_all_metrics() {
         text.push_str("| Name and labels | Type | Meaning |\n|---|---|---|\n");
         for name in names {
             let index = families.iter().position(|family| family.name == *name);
-            let family = families.remove(index.unwrap_or_else(|| panic!("{name} is no metric")));
+            let family = families.remove(index.unwrap_or_else(|| panic!("{name} is not a metric")));
             let kind = format!("{:?}", family.kind).to_lowercase();
             let labels = match family.labels.join(", ") {
                 labels if labels.is_empty() => labels,
@@ -273,7 +273,7 @@ fn meaning(reason: DropReason) -> &'static str {
         DropReason::DeliveryFailed => {
             "The topic is reserved or has too many levels, or Kafka rejected the message."
         }
-        DropReason::ProcessingGiveUp => "Exists only in TBMQ; always 0.",
+        DropReason::ProcessingGiveUp => "An MQTT bridge's incoming message has no valid topic.",
         DropReason::InternalError => "A QoS 0 message could not be stored.",
         DropReason::NotAuthorized => "The publisher or the subscriber may not use the topic.",
         DropReason::StorageDamaged => "The stored message cannot be read.",

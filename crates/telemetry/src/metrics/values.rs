@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Further threads share cache lines, which is slower but still correct.
+/// With more threads than shards, threads share cache lines, which is slower but still correct.
 const SHARDS: usize = 8;
 
 thread_local! {
@@ -107,9 +107,9 @@ pub struct Timer {
     sum_ns: AtomicU64,
 }
 
-/// The values of a timer at one time.
+/// The values of a timer at one instant.
 pub(super) struct TimerSnapshot {
-    /// For each bound, the number of durations that are not longer.
+    /// For each bound, the number of durations less than or equal to it.
     pub(super) cumulative: [u64; BOUNDS_US.len()],
     pub(super) count: u64,
     pub(super) sum_seconds: f64,

@@ -26,7 +26,7 @@ export function access({ path, query }) {
 }
 
 const test = ({ clientId, username, topic }) => panel('Test', check,
-  h('p', 'May a client use a topic, and which rule decides?'),
+  h('p', 'Check whether a client is allowed to use a topic, and which rule applies.'),
   field('Client ID', input('clientId', { value: clientId, required: true })),
   field('User name', input('username', { value: username })),
   field('Wants to', select('operation', { PUBLISH: 'publish to', SUBSCRIBE: 'subscribe to' })),
@@ -55,7 +55,7 @@ function blocked() {
       { title: 'Why', class: 'wide', cell: ({ description }) => description },
       { title: 'Since', class: 'wide', sort: 'createdTime', cell: ({ createdTime }) => ago(createdTime) },
       { title: 'Until', sort: 'expirationTime', cell: ({ status, expirationTime }) =>
-        (status === 'EXPIRED' ? badge('muted', 'Expired') : (expirationTime && moment(expirationTime)) || 'no end') },
+        (status === 'EXPIRED' ? badge('muted', 'Expired') : (expirationTime && moment(expirationTime)) || 'indefinitely') },
       canChange() && {
         title: 'Actions', class: 'buttons', cell: (row) => button('Unblock', () => unblock(row, list.refresh)),
       },
@@ -95,5 +95,5 @@ export const block = (type, value, onDone) => ask({
 });
 
 const refused = () => timeline({ type: 'REFUSED' }, () => empty('No connection was refused',
-  h('p', 'Clients that fail to connect appear here with the reason. To let a client in, ',
+  h('p', 'Clients that fail to connect appear here with the reason. To allow a client to connect, ',
     link(['access'], {}, 'create credentials'), '.')));

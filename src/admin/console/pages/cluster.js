@@ -22,7 +22,7 @@ export function cluster() {
       problems.length
         ? problems.map(({ nodeId, component, message, status }) => notice(status === 'DOWN' ? 'error' : 'warning',
           h('strong', `${nodeId}, ${component}: `), message, h('p', prose(COMPONENTS[component] ?? ''))))
-        : notice('ok', isCluster ? 'All nodes, Kafka and Redis work.' : 'The node and its storage work.'),
+        : notice('ok', isCluster ? 'All nodes, Kafka and Redis are healthy.' : 'The node and its storage are healthy.'),
       nodes.filter(({ draining }) => draining).map((node) => notice('info', drainProgress(node),
         h('p', '“Resume” or a restart puts it back into service.'))),
       nodeTable(state, canChange() && ((node) => (node.draining
@@ -63,7 +63,7 @@ function drain(node, nodes) {
   ask({
     title: `Drain ${node.nodeId}?`,
     content: [
-      h('p', 'It accepts no new clients, and disconnects its clients in steps. No acknowledged message is lost.'),
+      h('p', 'It accepts no new clients, and disconnects its clients gradually. No acknowledged message is lost.'),
       force
         ? notice('warning', 'No other node accepts clients. They cannot connect until you resume this node.')
         : h('p', 'The clients connect to the other nodes.'),
@@ -71,12 +71,12 @@ function drain(node, nodes) {
     submit: 'Drain',
     async run() {
       await request('POST', path(node, 'drain'), { force });
-      return `${node.nodeId} starts to drain within ten seconds`;
+      return `${node.nodeId} will start draining within ten seconds`;
     },
   });
 }
 
 async function resume(node) {
   await request('POST', path(node, 'resume'));
-  announce(`${node.nodeId} accepts clients again within ten seconds`);
+  announce(`${node.nodeId} will accept clients again within ten seconds`);
 }

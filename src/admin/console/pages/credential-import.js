@@ -7,7 +7,7 @@ import { number } from '../format.js';
 import { ask } from '../forms.js';
 import { field, input, prose } from '../ui.js';
 
-/** On a slow or busy machine, 100 passwords would take longer than a request may. */
+/** On a slow or busy machine, 100 passwords would take longer than the request timeout. */
 const PART_LINES = 20;
 /** Less than the broker accepts, because some characters have several bytes. */
 const PART_LENGTH = 20_000;
@@ -22,7 +22,7 @@ export function importCredentials(onDone) {
       field('CSV file', input('file', { type: 'file', accept: '.csv,text/csv', required: true })),
       h('p', prose('The first line names the columns, for example `username,password`. Other columns are `name`, '
         + '`client_id`, `client_type`, `password_hash`, `pub_auth_rule_patterns` and `sub_auth_rule_patterns`.')),
-      h('p', 'A name that already exists is changed. A large file takes some minutes: keep this dialog open.'),
+      h('p', 'Credentials with existing names are updated. A large file takes a few minutes: keep this dialog open.'),
       progress,
     ],
     submit: 'Import',
@@ -48,7 +48,7 @@ export function importCredentials(onDone) {
         if (!progress.isConnected) break;
         const result = await send(part, false);
         if (result.errors) {
-          throw new Error(`The lines before ${part.firstLine} are imported.\n${result.errorsList.join('\n')}`);
+          throw new Error(`The lines before ${part.firstLine} were imported.\n${result.errorsList.join('\n')}`);
         }
         for (const name of Object.keys(total)) total[name] += result[name];
       }

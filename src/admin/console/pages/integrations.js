@@ -17,7 +17,7 @@ const STATES = {
   FAILED: ['error', 'Failed'],
 };
 
-/** The limit is reached soon. */
+/** The percentage of the limit at which a warning is shown. */
 const NEARLY_FULL = 80;
 
 export const integrations = ({ path }) => (path[1] ? details(path[1]) : [heading('Integrations'), list()]);
@@ -86,7 +86,7 @@ function details(id) {
     return [
       heading(name,
         action('Edit', () => edit(integration, main.refresh)),
-        enabled ? action('Pause', control('pause', 'Messages wait now'))
+        enabled ? action('Pause', control('pause', 'Sending is paused'))
           : action('Resume', control('resume', 'Sending has resumed')),
         configuration.topicFilters.length > 0 && action('Send an example', () => sendExample(path, configuration)),
         action('Rewind…', () => rewind(path, main.refresh)),
@@ -95,18 +95,18 @@ function details(id) {
         status.nextAttempt && [h('br'), `Messages wait. The next attempt is in ${duration(status.nextAttempt - Date.now())}. `,
           action('Try now', async () => { await request('POST', path); main.refresh(); })]),
       status?.limitUsedPercent >= NEARLY_FULL && notice('error',
-        `The messages that wait use ${status.limitUsedPercent} % of the limit. At 100 %, the oldest are lost. `,
+        `The backlog uses ${status.limitUsedPercent} % of the limit. At 100 %, the oldest are lost. `,
         'To keep them, raise the limit, or repair the target.'),
       facts(
         ['State', state(integration)],
         ['Type', type],
         ['Topics', configuration.topicFilters.map((filter) => h('div.id', filter))],
         ['Waiting', status && waiting(status)],
-        ['Sent since the start', status && number(status.sent)],
+        ['Sent since startup', status && number(status.sent)],
         ['Sent per second', number(rates(integration))],
         ['Excluded by the settings', status?.skipped],
-        ['Repeated requests', status?.retries],
-        ['Lost because of the limit since the start', status?.lost],
+        ['Retried requests', status?.retries],
+        ['Lost because of the limit since startup', status?.lost],
         ['Rejected', deadLetters]),
     ];
   });
@@ -188,20 +188,20 @@ const rewind = (path, onDone) => ask({
   title: 'Send messages again',
   content: [
     h('p', 'The target receives these messages a second time, with the same IDs.'),
-    field('Messages of', select('hours', HOURS, '1')),
+    field('Period', select('hours', HOURS, '1')),
   ],
   submit: 'Rewind',
   async run(form) {
     const hours = form.get('hours');
     await request('POST', `${path}/rewind`, {}, { since: hours ? Date.now() - hours * 3_600_000 : 0 });
     onDone();
-    return 'The messages are sent again';
+    return 'The messages will be sent again';
   },
 });
 
 // === the form ===
 
-/** What each type needs at least. */
+/** The minimum settings for each type. */
 const EXAMPLES = {
   FILE: { folder: 'plant' },
   MQTT: { host: 'broker.example.com', clientId: 'plant-1-bridge' },
@@ -212,7 +212,7 @@ const EXAMPLES = {
 const FORMATS = {
   SINGLE: 'one message per request',
   JSON_ARRAY: 'many messages, as a JSON array',
-  JSON_LINES: 'many messages, as lines of JSON',
+  JSON_LINES: 'many messages, as JSON Lines',
 };
 
 async function edit(integration, onDone) {

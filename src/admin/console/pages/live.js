@@ -30,7 +30,7 @@ function watcher(topicFilter) {
     render(state, h('p',
       watching ? `Watching ${watching.filter}. ` : 'Stopped. ',
       !list.children.length && 'No message has arrived yet. ',
-      skipped > 0 && `${count(skipped, 'message is', 'messages are')} not shown: at most 50 per second are.`));
+      skipped > 0 && `${count(skipped, 'message is', 'messages are')} not shown: the limit is 50 per second.`));
   };
 
   const receive = (type, data) => {

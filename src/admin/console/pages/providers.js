@@ -15,7 +15,7 @@ const PROVIDERS = {
 };
 
 const ANONYMOUS = {
-  true: 'Clients without credentials can connect from everywhere, and use all topics.',
+  true: 'Clients without credentials can connect from anywhere, and use all topics.',
   loopback: 'Clients without credentials can connect from the same machine, as long as everything above is off.',
   false: 'Clients without credentials are refused.',
 };
@@ -35,12 +35,12 @@ export function providers() {
       list.refresh();
     };
     return [
-      h('p', 'The broker asks in this order. The first one that accepts or refuses a client decides.'),
+      h('p', 'The broker tries the providers in this order. The first one that accepts or refuses a client decides.'),
       h('ol.providers',
         data.map((provider) => configured(provider, enabled, select)),
         missing.map(incomplete)),
       canChange() && data.some((provider) => provider.enabled !== provider.enabledBySettings)
-        && notice('info', 'This selection applies instead of the settings. ', button('Use the settings', reset)),
+        && notice('info', 'This selection overrides the settings. ', button('Use the settings', reset)),
       notice(anonymous === 'true' ? 'warning' : 'info',
         ANONYMOUS[anonymous], prose(' This is `security.allow-anonymous`.')),
     ];

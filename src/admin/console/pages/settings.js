@@ -41,7 +41,7 @@ function configuration({ search = '' }) {
     const rest = found.length - SHOWN;
     render(list,
       found.length > 0 && settingList(found.slice(0, SHOWN)),
-      rest > 0 && h('p', `${count(rest, 'more setting')}. Search for more words to see them.`),
+      rest > 0 && h('p', `${count(rest, 'more setting')}. Refine your search to see them.`),
       search ? !found.length && h('p.empty', 'No setting matches.')
         : h('p.muted', `${count(all.length - found.length, 'other setting')} have default values. Search for them.`));
   };
@@ -80,7 +80,7 @@ const settingList = (found) => grid([
 function logging() {
   const change = async (form) => {
     await request('PUT', 'log-level', {}, Object.fromEntries(form));
-    return notice('ok', 'The log level is changed.');
+    return notice('ok', 'The log level was changed.');
   };
   return live(0, () => get('log-level'), ({ level }) => panel(canChange() && 'Change', change,
     field('Log level of this node', input('level', { value: level, required: true, readonly: !canChange() }),
@@ -98,12 +98,12 @@ function certificates() {
     h('p', prose('To encrypt connections, set `listener.ssl.enabled`, and name a certificate and its key.')))));
   const reload = async () => {
     await request('POST', 'certificates/reload');
-    announce('The certificates are loaded');
+    announce('The certificates were reloaded');
     area.refresh();
   };
   return [
     h('div.toolbar',
-      h('p.muted', 'The broker notices new files by itself within seconds.'),
+      h('p.muted', 'The broker detects new files automatically within seconds.'),
       h('div.actions', action('Load now', reload))),
     area,
   ];
@@ -196,7 +196,7 @@ const password = (label, name, autocomplete) =>
 async function changePassword(form) {
   const { token } = await request('POST', 'auth/changePassword', {}, Object.fromEntries(form));
   await startSession(token);
-  announce('Your password is changed');
+  announce('Your password was changed');
 }
 
 const api = () => h('div.panel',

@@ -58,7 +58,7 @@ function follow({ topic }) {
       subscribers.total > SHOWN && h('p', `The first ${SHOWN} are shown.`)),
     h('section', h('h2', 'Dropped messages'),
       drops.length ? h('ul.findings', drops.map(drop))
-        : h('p', 'No message of this topic was dropped in the last seven days.')),
+        : h('p', 'No message on this topic was dropped in the last seven days.')),
     h('section', h('h2', 'Retained message'),
       message
         ? h('p', `${bytes(message.payloadSize)} from `, clientLink(message.publisher), ', received ',
@@ -167,7 +167,7 @@ async function view(topicName) {
       ),
       payload(decode(message.payload)),
     ]
-    : notice('info', 'This message was deleted meanwhile.'));
+    : notice('info', 'This message has since been deleted.'));
 }
 
 const shared = () => table({

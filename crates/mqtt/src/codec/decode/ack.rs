@@ -12,8 +12,8 @@ pub(super) fn decode(
     version: ProtocolVersion,
 ) -> Result<Ack> {
     let mut ack = Ack::new(reader.packet_id()?, ReasonCode::Success);
-    // The short forms of v5: without a reason code it is 0x00, without a length there are no
-    // properties.
+    // v5 allows short forms: an omitted reason code means 0x00, and an omitted property length
+    // means no properties.
     if version.is_v5() && !reader.is_empty() {
         let reason = ReasonCode::from_byte(reader.u8()?).filter(|code| is_allowed(kind, *code));
         ack.reason = reason.ok_or(BAD_REASON)?;

@@ -12,7 +12,7 @@ pub(super) fn decode(
     from: Peer,
 ) -> Result<Disconnect> {
     let mut disconnect = Disconnect::new(ReasonCode::Success);
-    // The short forms: without a reason code it is 0x00, without a length there are no properties.
+    // An omitted reason code means 0x00, and an omitted property length means no properties.
     if version.is_v5() && !reader.is_empty() {
         disconnect.reason = reason(reader.u8()?, from)?;
         if !reader.is_empty() {
@@ -23,7 +23,7 @@ pub(super) fn decode(
     Ok(disconnect)
 }
 
-/// Checks the reason code and its sender with the table in section 3.14.2.1.
+/// Checks the reason code and its sender against the table in section 3.14.2.1.
 fn reason(byte: u8, from: Peer) -> Result<ReasonCode> {
     let not_allowed =
         DecodeError::malformed("reason code is not allowed in DISCONNECT (section 3.14.2.1)");

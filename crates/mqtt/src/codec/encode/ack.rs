@@ -1,6 +1,6 @@
 //! PUBACK, PUBREC, PUBREL, PUBCOMP, SUBACK and UNSUBACK.
 
-use super::{Explanation, Result};
+use super::{Diagnostics, Result};
 use crate::codec::frame::PacketType;
 use crate::codec::writer::{put_block, put_packet, put_u16};
 use crate::codec::{Ack, AckKind, AckProperties, Suback, Unsuback};
@@ -40,13 +40,13 @@ pub(super) fn encode(
     kind: AckKind,
     ack: &Ack,
     version: ProtocolVersion,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     let properties = ack.properties.as_deref().filter(|properties| {
         version.is_v5()
-            && explanation != Explanation::None
-            && !properties.is_empty_with(explanation)
+            && diagnostics != Diagnostics::None
+            && !properties.is_empty_with(diagnostics)
     });
     let Some(properties) = properties else {
         encode_ack(kind, ack.packet_id, ack.reason, version, out);
@@ -55,24 +55,24 @@ pub(super) fn encode(
     put_packet(out, kind.packet_type().first_byte(), |out| {
         put_u16(out, ack.packet_id.get());
         out.push(ack.reason.byte());
-        put_properties(Some(properties), explanation, out)
+        put_properties(Some(properties), diagnostics, out)
     })
 }
 
 impl AckProperties {
-    fn is_empty_with(&self, explanation: Explanation) -> bool {
-        let no_users = self.user_properties.is_empty() || explanation != Explanation::All;
+    fn is_empty_with(&self, diagnostics: Diagnostics) -> bool {
+        let no_users = self.user_properties.is_empty() || diagnostics != Diagnostics::All;
         self.reason_string.is_none() && no_users
     }
 }
 
 fn put_properties(
     properties: Option<&AckProperties>,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     put_block(out, |out| match properties {
-        Some(found) => explanation.put(out, found.reason_string.as_deref(), &found.user_properties),
+        Some(found) => diagnostics.put(out, found.reason_string.as_deref(), &found.user_properties),
         None => Ok(()),
     })
 }
@@ -80,14 +80,14 @@ fn put_properties(
 pub(super) fn suback(
     suback: &Suback,
     version: ProtocolVersion,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     put_packet(out, PacketType::Suback.first_byte(), |out| {
         put_u16(out, suback.packet_id.get());
         match version {
             ProtocolVersion::V5 => {
-                put_properties(suback.properties.as_deref(), explanation, out)?;
+                put_properties(suback.properties.as_deref(), diagnostics, out)?;
                 out.extend(suback.codes.iter().map(|code| code.byte()));
             }
             // v3.x has only one code for errors.
@@ -104,13 +104,13 @@ pub(super) fn suback(
 pub(super) fn unsuback(
     unsuback: &Unsuback,
     version: ProtocolVersion,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     put_packet(out, PacketType::Unsuback.first_byte(), |out| {
         put_u16(out, unsuback.packet_id.get());
         if version.is_v5() {
-            put_properties(unsuback.properties.as_deref(), explanation, out)?;
+            put_properties(unsuback.properties.as_deref(), diagnostics, out)?;
             out.extend(unsuback.codes.iter().map(|code| code.byte()));
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! CONNACK.
 
-use super::{Explanation, Result};
+use super::{Diagnostics, Result};
 use crate::codec::frame::PacketType;
 use crate::codec::properties::id;
 use crate::codec::writer::{
@@ -13,7 +13,7 @@ use crate::{ProtocolVersion, QoS, ReasonCode};
 pub(super) fn encode(
     connack: &Connack,
     version: ProtocolVersion,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     put_packet(out, PacketType::Connack.first_byte(), |out| {
@@ -22,7 +22,7 @@ pub(super) fn encode(
         out.push(u8::from(session_present));
         if version.is_v5() {
             out.push(connack.code);
-            return put_block(out, |out| put_properties(&connack.properties, explanation, out));
+            return put_block(out, |out| put_properties(&connack.properties, diagnostics, out));
         }
         // Convert a reason code of v5, so that the client never gets a code that v3.x does not
         // have.
@@ -37,7 +37,7 @@ pub(super) fn encode(
 
 fn put_properties(
     properties: &ConnackProperties,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     put_u32_property(out, id::SESSION_EXPIRY, properties.session_expiry_s);
@@ -52,7 +52,7 @@ fn put_properties(
     put_u32_property(out, id::MAXIMUM_PACKET_SIZE, properties.maximum_packet_size);
     put_text_property(out, id::ASSIGNED_CLIENT_ID, properties.assigned_client_id.as_deref())?;
     put_u16_property(out, id::TOPIC_ALIAS_MAXIMUM, properties.topic_alias_maximum);
-    explanation.put(out, properties.reason_string.as_deref(), &properties.user_properties)?;
+    diagnostics.put(out, properties.reason_string.as_deref(), &properties.user_properties)?;
     flag(out, id::WILDCARD_SUBSCRIPTION_AVAILABLE, properties.wildcard_subscription_available);
     flag(out, id::SUBSCRIPTION_IDS_AVAILABLE, properties.subscription_ids_available);
     flag(out, id::SHARED_SUBSCRIPTION_AVAILABLE, properties.shared_subscription_available);
@@ -64,7 +64,7 @@ fn put_properties(
     put_binary_property(out, id::AUTHENTICATION_DATA, properties.authentication_data.as_deref())
 }
 
-/// Returns the v3.x return code for a v5 reason code. If there is no similar one, returns 3 (server
+/// Returns the v3.x return code for a v5 reason code. If there is no equivalent, returns 3 (server
 /// unavailable).
 pub fn connack_v3_code(reason: ReasonCode) -> u8 {
     if !reason.is_error() {

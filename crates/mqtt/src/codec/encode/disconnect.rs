@@ -1,6 +1,6 @@
 //! DISCONNECT and AUTH.
 
-use super::{Explanation, Result};
+use super::{Diagnostics, Result};
 use crate::ProtocolVersion;
 use crate::codec::frame::PacketType;
 use crate::codec::properties::id;
@@ -14,7 +14,7 @@ use crate::codec::{Auth, Disconnect, EncodeError};
 pub(super) fn disconnect(
     disconnect: &Disconnect,
     version: ProtocolVersion,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     put_packet(out, PacketType::Disconnect.first_byte(), |out| {
@@ -24,7 +24,7 @@ pub(super) fn disconnect(
         out.push(disconnect.reason.byte());
         put_block(out, |out| {
             put_u32_property(out, id::SESSION_EXPIRY, disconnect.session_expiry_s);
-            explanation.put(
+            diagnostics.put(
                 out,
                 disconnect.reason_string.as_deref(),
                 &disconnect.user_properties,
@@ -37,7 +37,7 @@ pub(super) fn disconnect(
 pub(super) fn auth(
     auth: &Auth,
     version: ProtocolVersion,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     if !version.is_v5() {
@@ -50,7 +50,7 @@ pub(super) fn auth(
             put_text_property(out, id::AUTHENTICATION_METHOD, method)?;
             let data = auth.authentication_data.as_deref();
             put_binary_property(out, id::AUTHENTICATION_DATA, data)?;
-            explanation.put(out, auth.reason_string.as_deref(), &auth.user_properties)
+            diagnostics.put(out, auth.reason_string.as_deref(), &auth.user_properties)
         })
     })
 }

@@ -34,16 +34,16 @@ impl Default for EncodeLimits {
     }
 }
 
-/// Which of the properties that only explain a packet are encoded.
+/// Selects which optional diagnostic properties are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Explanation {
+enum Diagnostics {
     /// Reason String and User Properties.
     All,
     ReasonString,
     None,
 }
 
-impl Explanation {
+impl Diagnostics {
     fn put(
         self,
         out: &mut Vec<u8>,
@@ -51,12 +51,12 @@ impl Explanation {
         user_properties: &[UserProperty],
     ) -> Result<()> {
         match self {
-            Explanation::All => {
+            Diagnostics::All => {
                 put_text_property(out, id::REASON_STRING, reason_string)?;
                 put_user_properties(out, user_properties)
             }
-            Explanation::ReasonString => put_text_property(out, id::REASON_STRING, reason_string),
-            Explanation::None => Ok(()),
+            Diagnostics::ReasonString => put_text_property(out, id::REASON_STRING, reason_string),
+            Diagnostics::None => Ok(()),
         }
     }
 }
@@ -65,9 +65,9 @@ impl Explanation {
 ///
 /// A CONNECT is encoded in its own version. Acknowledgements use the short forms of MQTT 5.
 /// DISCONNECT and CONNACK always contain a property length, because some clients misread them
-/// without.
+/// otherwise.
 pub fn encode(packet: &Packet<'_>, version: ProtocolVersion, out: &mut Vec<u8>) -> Result<()> {
-    encode_with(packet, version, Explanation::All, out)
+    encode_with(packet, version, Diagnostics::All, out)
 }
 
 /// Like [`encode`], but respects the receiver's limits. If a response is too large, User Properties
@@ -82,26 +82,26 @@ pub fn encode_within(
 ) -> Result<()> {
     let start = out.len();
     let limit = limits.maximum_packet_size;
-    let explanations: &[Explanation] = match packet {
+    let candidates: &[Diagnostics] = match packet {
         Packet::Connack(_) | Packet::Disconnect(_) => {
-            &[Explanation::All, Explanation::ReasonString, Explanation::None]
+            &[Diagnostics::All, Diagnostics::ReasonString, Diagnostics::None]
         }
         Packet::Ack(..) | Packet::Suback(_) | Packet::Unsuback(_) | Packet::Auth(_) => {
             match limits.problem_information {
-                true => &[Explanation::All, Explanation::ReasonString, Explanation::None],
-                false => &[Explanation::None],
+                true => &[Diagnostics::All, Diagnostics::ReasonString, Diagnostics::None],
+                false => &[Diagnostics::None],
             }
         }
-        // The User Properties of these packets are not explanations.
+        // The User Properties of these packets are application data, so they are never omitted.
         Packet::Connect(_)
         | Packet::Publish(_)
         | Packet::Subscribe(_)
         | Packet::Unsubscribe(_)
         | Packet::Pingreq
-        | Packet::Pingresp => &[Explanation::All],
+        | Packet::Pingresp => &[Diagnostics::All],
     };
-    for explanation in explanations {
-        encode_with(packet, version, *explanation, out)?;
+    for diagnostics in candidates {
+        encode_with(packet, version, *diagnostics, out)?;
         if out.len() - start <= limit as usize {
             return Ok(());
         }
@@ -113,25 +113,25 @@ pub fn encode_within(
 fn encode_with(
     packet: &Packet<'_>,
     version: ProtocolVersion,
-    explanation: Explanation,
+    diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
     match packet {
-        Packet::Connack(connack) => connack::encode(connack, version, explanation, out),
+        Packet::Connack(connack) => connack::encode(connack, version, diagnostics, out),
         Packet::Publish(publish) => {
             PublishHeader::of(publish, version).encode(out)?;
             out.extend_from_slice(publish.payload);
             Ok(())
         }
-        Packet::Ack(kind, ack) => ack::encode(*kind, ack, version, explanation, out),
-        Packet::Suback(suback) => ack::suback(suback, version, explanation, out),
-        Packet::Unsuback(unsuback) => ack::unsuback(unsuback, version, explanation, out),
+        Packet::Ack(kind, ack) => ack::encode(*kind, ack, version, diagnostics, out),
+        Packet::Suback(suback) => ack::suback(suback, version, diagnostics, out),
+        Packet::Unsuback(unsuback) => ack::unsuback(unsuback, version, diagnostics, out),
         Packet::Pingreq => put_packet(out, PacketType::Pingreq.first_byte(), |_| Ok(())),
         Packet::Pingresp => put_packet(out, PacketType::Pingresp.first_byte(), |_| Ok(())),
         Packet::Disconnect(disconnect) => {
-            disconnect::disconnect(disconnect, version, explanation, out)
+            disconnect::disconnect(disconnect, version, diagnostics, out)
         }
-        Packet::Auth(auth) => disconnect::auth(auth, version, explanation, out),
+        Packet::Auth(auth) => disconnect::auth(auth, version, diagnostics, out),
         #[cfg(any(test, feature = "client"))]
         Packet::Connect(_) | Packet::Subscribe(_) | Packet::Unsubscribe(_) => {
             client::encode(packet, version, out)

@@ -1,5 +1,5 @@
 //! Encodes PUBLISH for delivery. The header is encoded once for each combination of version, QoS
-//! and options, and then copied for each subscriber, with another packet id.
+//! and options, and then copied for each subscriber, with a different packet id.
 
 use crate::codec::frame::{MAX_PACKET_SIZE, MAX_REMAINING};
 use crate::codec::properties::id;

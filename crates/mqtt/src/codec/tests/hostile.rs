@@ -156,7 +156,7 @@ proptest! {
     }
 
     #[test]
-    fn changed_packets_are_handled(
+    fn mutated_packets_are_handled(
         (version, from, sample) in exchange(),
         changes in vec((any::<Index>(), any::<u8>()), 1..4),
     ) {
@@ -241,7 +241,7 @@ fn invalid_packets_are_rejected_before_their_body_arrives() {
     assert_eq!(largest.total, MAX_PACKET_SIZE as usize);
 }
 
-/// Also if only the start of the packet is available.
+/// This works even if only the start of the packet is available.
 #[test]
 fn the_level_and_size_of_rejected_packets_are_known() {
     let v5 = b"\x10\x0f\x00\x04MQTT\x05\x02";
@@ -365,7 +365,7 @@ fn other_v5_errors() {
         ("auth without a block", Peer::Client, b"\xf0\x01\0", Malformed, 0x81),
         ("pubrel reason", Peer::Client, b"\x62\x03\0\x01\x10", Malformed, 0x81),
         ("suback without code", Peer::Server, b"\x90\x03\0\x01\0", Malformed, 0x81),
-        ("session of a refusal", Peer::Server, b"\x20\x03\x01\x87\0", ProtocolError, 0x82),
+        ("session present", Peer::Server, b"\x20\x03\x01\x87\0", ProtocolError, 0x82),
     ];
     for (name, from, frame, kind, reason) in rows {
         let error = decode(frame, V5, from).expect_err(name);
@@ -373,7 +373,7 @@ fn other_v5_errors() {
     }
 }
 
-/// SUB-7: in v3.x, it closes the connection.
+/// SUB-7: in v3.x, an invalid wildcard closes the connection.
 #[test]
 fn an_invalid_wildcard_in_v5_rejects_only_one_filter() {
     let frame = b"\x82\x0e\0\x0a\0\0\x03a#x\x01\0\x02ok\x02";

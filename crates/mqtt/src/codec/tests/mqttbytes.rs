@@ -120,7 +120,7 @@ proptest! {
         }
     }
 
-    /// Compares the names of properties. A round trip would not notice if two were exchanged.
+    /// Compares properties by name. A round trip would not detect two swapped identifiers.
     #[test]
     fn connect_properties_have_the_same_meaning_in_mqttbytes(
         packet in super::arbitrary::connect(ProtocolVersion::V5),

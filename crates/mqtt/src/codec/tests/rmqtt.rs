@@ -26,7 +26,8 @@ fn reencode_v3(frame: &[u8]) -> Result<Vec<u8>, String> {
 fn reencode_v5(frame: &[u8]) -> Result<Vec<u8>, String> {
     let mut codec = v5::Codec::new(0, 0);
     let (packet, _) = read(&mut codec, frame)?;
-    // Another codec, because the first would respect the Request Problem Information of a CONNECT.
+    // Use a new codec, because the first would respect the Request Problem Information of a
+    // CONNECT.
     let mut out = BytesMut::new();
     v5::Codec::new(0, 0).encode(packet, &mut out).map_err(|error| format!("{error:?}"))?;
     Ok(out.to_vec())

@@ -154,8 +154,8 @@ proptest! {
         prop_assert_eq!(&encoded[..], &rest.properties[..]);
     }
 
-    /// PRP-3, PRP-10, MQTT-3.2.2-19, -20, MQTT-3.4.2-2, MQTT-3.9.2-1: only explanations are left
-    /// out.
+    /// PRP-3, PRP-10, MQTT-3.2.2-19, -20, MQTT-3.4.2-2, MQTT-3.9.2-1: only diagnostic properties
+    /// are left out.
     #[test]
     fn responses_respect_the_limits_of_the_receiver(
         (version, from, sample) in exchange(),
@@ -173,14 +173,14 @@ proptest! {
             Ok(()) => {
                 prop_assert!(out.len() - 1 <= maximum_packet_size as usize);
                 let read = decode(&out[1..], sample.known_version(version), from).unwrap();
-                prop_assert_eq!(without_explanation(&read), without_explanation(&packet));
+                prop_assert_eq!(without_diagnostics(&read), without_diagnostics(&packet));
                 let fits = encoded(&packet, version).len() <= maximum_packet_size as usize;
                 let may_explain = problem_information || !needs_problem_information(&packet);
                 if fits && may_explain {
                     prop_assert_eq!(&read, &packet);
                 }
                 if !may_explain {
-                    prop_assert_eq!(&read, &without_explanation(&packet));
+                    prop_assert_eq!(&read, &without_diagnostics(&packet));
                 }
             }
         }
@@ -191,8 +191,8 @@ fn needs_problem_information(packet: &Packet<'_>) -> bool {
     matches!(packet, Packet::Ack(..) | Packet::Suback(_) | Packet::Unsuback(_) | Packet::Auth(_))
 }
 
-/// Removes Reason String and User Properties if they only explain the packet.
-fn without_explanation<'a>(packet: &Packet<'a>) -> Packet<'a> {
+/// Removes Reason String and User Properties where they are purely diagnostic.
+fn without_diagnostics<'a>(packet: &Packet<'a>) -> Packet<'a> {
     let mut packet = packet.clone();
     match &mut packet {
         Packet::Connack(connack) => {

@@ -57,7 +57,7 @@ fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     let config = settings(r);
     if config.service.url.is_empty() {
         if enabled {
-            r.contradiction(&[ENABLED], "security.mqtt.http.url must be set, too");
+            r.contradiction(&[ENABLED], "security.mqtt.http.url must also be set");
         }
         return None;
     }
@@ -163,7 +163,7 @@ struct ResponseBody {
     client_type: Option<String>,
     #[serde(default)]
     auth_rules: AuthRules,
-    /// An extension of TBMQ: the connection ends after this time.
+    /// A Sluice extension to TBMQ's format: the connection ends after this time.
     expires_in_seconds: Option<u64>,
 }
 
@@ -228,7 +228,7 @@ impl HttpAuthenticator {
                 self.store(key, &decision);
                 outcome(decision, attempt)
             }
-            Err(error) => AuthOutcome::Unavailable(format!("the service: {error}")),
+            Err(error) => AuthOutcome::Unavailable(format!("request failed: {error}")),
         })
     }
 
@@ -329,8 +329,8 @@ impl HttpAuthenticator {
     }
 }
 
-/// Interprets a response like TBMQ: an HTTP error means that the service does not decide, and an
-/// empty body accepts the client. In addition, an invalid body rejects it.
+/// Interprets a response like TBMQ: an HTTP error means that the provider is skipped, and an empty
+/// body accepts the client. In addition, an invalid body rejects it.
 fn decision(response: &HttpResponse) -> Decision {
     if !(200..300).contains(&response.status) {
         return Decision::Skipped(format!("the service responded with status {}", response.status));
@@ -412,7 +412,7 @@ mod tests {
         let full = r#"{"result":"success","clientType":"APPLICATION","expiresInSeconds":5,
             "authRules":{"pubAuthRulePatterns":["a/.*"],"subAuthRulePatterns":[]}}"#;
         let Decision::Success { client_type, rules, expires_at_ms } = decide(200, full) else {
-            panic!("a success");
+            panic!("expected a success");
         };
         assert_eq!(client_type, ClientType::Application);
         assert_eq!(rules.publish, Some(vec!["a/.*".to_owned()]));

@@ -71,7 +71,7 @@ fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     let config = settings(r);
     if config.secret.is_none() && config.public_key_file.is_none() && config.key_set.is_none() {
         if enabled {
-            let text = "security.mqtt.jwt.secret, public-key-file or jwks-url must be set, too";
+            let text = "security.mqtt.jwt.secret, public-key-file or jwks-url must also be set";
             r.contradiction(&[ENABLED], text);
         }
         return None;

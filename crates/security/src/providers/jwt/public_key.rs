@@ -76,7 +76,7 @@ oCcfrmz8S6/xXwTdqFiwI6xBT3RJ6H6taLBZ/d8P/VX8Sk9M1Edvw7DoQOxH98wf
 Zd2GF5Cge5A9cHPlzwIDAQAB
 -----END PUBLIC KEY-----";
 
-    /// The modulus of an RSA key, or the point of another one.
+    /// The modulus of an RSA key, or the point of an elliptic-curve key.
     fn number(pem: &str) -> Result<Vec<u8>, &'static str> {
         let (_, key) = from_pem(pem.as_bytes())?;
         Ok(match key.kind() {

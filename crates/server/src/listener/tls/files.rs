@@ -70,7 +70,7 @@ pub(in crate::listener) fn load(config: &TlsConfig) -> Result<LoadedTls, Vec<Tls
     };
     let mut server = builder.with_cert_resolver(Arc::new(CertificateResolver { identities }));
     // Sessions are resumed with tickets, which need no memory on the server. Each configuration has
-    // its own ticket key. After a reload, revoked clients can therefore not resume a session.
+    // its own ticket key. After a reload, revoked clients therefore cannot resume a session.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.ticketer = ring::Ticketer::new().map_err(suites_error)?;
     Ok(LoadedTls { config: Arc::new(server), anchors: anchors.unwrap_or_default() })
@@ -168,9 +168,9 @@ fn client_verifier(
 fn read_roots(path: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in read_certificates(path)? {
-        roots.add(certificate).map_err(|error| {
-            format!("{}: not a certificate of an authority: {error}", path.display())
-        })?;
+        roots
+            .add(certificate)
+            .map_err(|error| format!("{}: not a valid CA certificate: {error}", path.display()))?;
     }
     Ok(roots)
 }

@@ -17,7 +17,7 @@ use super::super::{Identity, Secret};
 use super::files::{TlsConfigError, read_certificates, read_text, setting};
 
 const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
-/// In the header of encrypted PKCS #1 and SEC 1 keys.
+/// Appears in the header of encrypted PKCS #1 and SEC 1 keys.
 const LEGACY_ENCRYPTION: &str = "Proc-Type: 4,ENCRYPTED";
 
 /// Selects a certificate by the host name that the client requests (SNI).
@@ -133,7 +133,7 @@ fn der_value(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     [head, content].concat()
 }
 
-/// Reads the first private key in the file: PKCS #8 (also encrypted), PKCS #1 or SEC 1.
+/// Reads the first private key in the file: PKCS #8 (plain or encrypted), PKCS #1 or SEC 1.
 fn read_private_key(
     path: &Path,
     password: Option<&Secret>,

@@ -21,8 +21,8 @@ use crate::listener::{TlsConfig, Transport};
 pub struct TlsServer(Arc<ReloadableTls>);
 
 impl TlsServer {
-    /// Reads the files of the settings below `section`, and adds them to `certificates`, so that
-    /// changes are noticed. Blocks.
+    /// Reads the files configured under `section`, and adds them to `certificates`, so that changes
+    /// are noticed. Blocks.
     pub fn load(
         section: &'static str,
         config: &TlsConfig,

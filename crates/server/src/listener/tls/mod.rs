@@ -51,7 +51,7 @@ pub(super) fn join_errors(errors: &[TlsConfigError]) -> String {
     texts.collect::<Vec<String>>().join("; ")
 }
 
-/// Performs the handshake. The returned flag tells whether it resumed an earlier session.
+/// Performs the handshake. The returned flag indicates whether it resumed an earlier session.
 pub(super) async fn accept(
     stream: TcpStream,
     tls: LoadedTls,

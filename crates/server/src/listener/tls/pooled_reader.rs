@@ -1,5 +1,5 @@
 //! A buffered reader for TLS connections. rustls reads only 4 KiB at a time, and this reader needs
-//! fewer system calls. Buffers come from a pool of the thread, so that idle connections hold none.
+//! fewer system calls. Buffers come from a thread-local pool, so that idle connections hold none.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -31,7 +31,8 @@ impl ReloadableTls {
         section: &'static str,
         config: &TlsConfig,
     ) -> Result<Self, Vec<TlsConfigError>> {
-        // Before reading the files, so that a later check notices files that change meanwhile.
+        // Record the versions before reading the files, so that a later check notices files that
+        // change meanwhile.
         let loaded_files = Mutex::new(file_versions(config));
         let current = RwLock::new(load(config)?);
         Ok(Self { section, config: config.clone(), current, loaded_files })
@@ -111,7 +112,7 @@ impl Certificates {
         self.0.lock().is_empty()
     }
 
-    /// The certificate files of all listeners, with their sections of the configuration.
+    /// The certificate files of all listeners, with their configuration sections.
     pub(super) fn files(&self) -> Vec<(&'static str, PathBuf)> {
         let all = self.all();
         let files = all.iter().flat_map(|tls| {

@@ -1,5 +1,5 @@
-//! Finds the certificates that connect a client's certificate with a trusted authority. A client
-//! can also send unrelated certificates, which nobody has verified.
+//! Finds the certificates that link a client's certificate to a trusted authority. A client can
+//! also send unrelated certificates, which nobody has verified.
 
 use std::sync::Arc;
 

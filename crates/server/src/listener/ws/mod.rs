@@ -159,7 +159,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         }
     }
 
-    /// Queues a close frame, unless there was one.
+    /// Queues a close frame, unless one was already queued.
     fn queue_close(&mut self) {
         if self.close_is_sent {
             return;

@@ -65,8 +65,8 @@ struct Request {
 pub(super) struct Upgraded {
     /// The client's address: from a trusted proxy, or otherwise from the socket.
     pub(super) address: Option<SocketAddr>,
-    /// Whether `address` does not show who controls the connection, because a web page from another
-    /// machine has opened it, or because a proxy on another machine has forwarded it.
+    /// Set if `address` may not identify who controls the connection, because a web page from
+    /// another machine has opened it, or because a proxy on another machine has forwarded it.
     pub(super) may_be_remote: bool,
     /// Bytes that arrived together with the request.
     pub(super) early: Vec<u8>,

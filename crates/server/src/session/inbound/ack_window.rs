@@ -20,8 +20,8 @@ use crate::session::budget::Budget;
 use crate::session::conn::{Conn, EndReason};
 use crate::session::context::Context;
 
-/// The first capacity of a `VecDeque`. A publisher that needs no more is idle most of the time, so
-/// its list is freed whenever it is empty.
+/// The initial capacity of a `VecDeque`. A publisher that needs no more is idle most of the time,
+/// so its list is freed whenever it is empty.
 const SMALLEST_CAPACITY: usize = 4;
 
 /// The appends of one connection that have not been acknowledged yet. Their number is limited by
@@ -78,9 +78,9 @@ pub(super) struct Append {
     /// Number of results still expected: one for the batch, and one for its retained rows. 0: there
     /// is nothing to store, but the acknowledgements have to wait for earlier ones.
     pub(super) pending_results: u8,
-    /// Retained messages of the batch, which the retained table expects.
+    /// Retained messages of the batch, for which the retained table has reserved space.
     pub(super) retained: Vec<MessageRef>,
-    /// What the quota was charged for the batch.
+    /// The amount charged to the quota for the batch.
     pub(super) charge: Charge,
 }
 
@@ -262,7 +262,7 @@ impl AppendSink for AckWindow {
     }
 }
 
-/// Tells the table not to expect this retained message. Deletions were never expected.
+/// Releases the table's reservation for this retained message. Deletions have no reservation.
 pub(super) fn release_retained(table: &RetainedTable, message: &MessageView<'_>) {
     if !message.payload.is_empty() {
         table.abandon(message.topic);

@@ -55,8 +55,8 @@ pub(super) struct Inbound {
     aliases: Vec<Option<Box<str>>>,
     /// `None` while the connection is idle, to save memory.
     current: Option<Box<CurrentRead>>,
-    /// What was not in the log yet when this was last updated. Since then it can only have
-    /// decreased.
+    /// A snapshot of the totals not yet in the log. They can only have decreased since it was
+    /// taken.
     pending: PendingTotals,
     limiter: PublishLimiter,
     /// The client has sent a PUBLISH on this connection.
@@ -89,7 +89,7 @@ struct CurrentRead {
     qos0_messages: u64,
     /// Number of QoS 1 and 2 messages, which count towards the broker's Receive Maximum.
     exchanges: usize,
-    /// What the quota was charged for the batch.
+    /// The amount charged to the quota for the batch.
     charge: Charge,
 }
 
@@ -206,7 +206,7 @@ impl Inbound {
         denied
     }
 
-    /// Whether this node accepts no messages with this topic.
+    /// Whether this node rejects all messages with this topic.
     fn is_invalid_topic(&self, topic: &str) -> bool {
         let levels = self.context.config.max_topic_segments.map_or(usize::MAX, usize::from);
         let has_too_many_levels = levels != usize::MAX && topic.split('/').count() > levels;
@@ -224,8 +224,8 @@ impl Inbound {
         self.limiter.check(&context.limits, subscriptions, publisher, (topic, publish), is_repeated)
     }
 
-    /// Waits for the quota of the packet that has to be passed in again. The quota has a timeout,
-    /// and meanwhile the keep alive does not expire (IN-5). Cancel safe: yes.
+    /// Waits for quota for the packet that returned [`PublishResult::WaitForQuota`]. The quota has
+    /// a timeout, and meanwhile the keep alive does not expire (IN-5). Cancel safe: yes.
     pub(super) async fn wait_for_quota(&mut self) -> Result<(), EndReason> {
         self.conn.set_read_paused(true);
         let end = tokio::select! {
@@ -439,8 +439,8 @@ impl Inbound {
         });
     }
 
-    /// Gives up messages that are not in the log yet. They are unacknowledged, so the client
-    /// repeats them, except for QoS 0.
+    /// Discards messages that are not in the log yet. They are unacknowledged, so the client
+    /// resends them, except for QoS 0.
     pub(super) fn abandon(&mut self) {
         let waiting = self.limiter.abandon();
         let charged = self.current.as_ref().map_or(waiting, |current| current.charge.and(waiting));
@@ -457,7 +457,7 @@ impl Inbound {
         }
     }
 
-    /// Whether to stop reading because deliveries are late (IN-8). Clients that only subscribe are
+    /// Whether to stop reading because routing is lagging (IN-8). Clients that only subscribe are
     /// never paused: their acknowledgements reduce the backlog.
     pub(super) fn is_paused_by_lag(&self) -> bool {
         self.has_published && self.context.is_lagging()

@@ -11,7 +11,7 @@ use sluice_mqtt::{ClientId, QoS};
 use sluice_routing::{RateLimits, Subscriptions};
 use sluice_telemetry::metrics;
 
-/// Topics whose number of recipients is cached: most publishers use few topics.
+/// How many topics have their recipient count cached. Most publishers use few topics.
 const CACHED_TOPICS: usize = 4;
 
 /// The result of a check.
@@ -46,14 +46,14 @@ pub struct PublishLimiter {
     key: Option<RateKey>,
     waiting: Option<WaitingPacket>,
     fan_outs: Option<Box<[CachedFanOut; CACHED_TOPICS]>>,
-    /// How many messages with DUP=1 are still exempt from the limits. A client repeats its
+    /// How many messages with DUP=1 are still exempt from the limits. A client resends its
     /// unacknowledged messages first after it has resumed a session, and the log may contain them
     /// already (docs/decisions/015).
     exempt_resends: u16,
 }
 
 impl PublishLimiter {
-    /// `resends`: how many unacknowledged messages the client may repeat.
+    /// `resends`: how many unacknowledged messages the client may resend.
     pub fn new(limits: &RateLimits, client_id: &ClientId, resends: u16) -> Self {
         let key = limits.incoming.as_ref().map(|table| table.key(client_id.as_str()));
         Self { key, waiting: None, fan_outs: None, exempt_resends: resends }
@@ -106,7 +106,7 @@ impl PublishLimiter {
         }
     }
 
-    /// The waiting packet will not be sent again. Returns what the quota was charged for it.
+    /// Abandons the waiting packet. Returns the amount charged to the quota for it.
     pub(super) fn abandon(&mut self) -> Charge {
         self.waiting.take().and_then(|waiting| waiting.answer.flatten()).unwrap_or_default()
     }
@@ -116,7 +116,7 @@ impl PublishLimiter {
             return false;
         }
         let resend = publish.dup && self.exempt_resends > 0;
-        // A client repeats its messages in order, before it sends new ones (MQTT-4.6.0-1).
+        // A client resends its messages in order, before it sends new ones (MQTT-4.6.0-1).
         self.exempt_resends = if resend { self.exempt_resends - 1 } else { 0 };
         resend
     }

@@ -41,8 +41,8 @@ impl Inner {
         let stored = self.context.states.read(&session).await?;
         let Some(log) = self.log_or_new(queue, incarnation) else { return Ok(None) };
         log.extend_to(bounds.end);
-        // Unless a connection has opened the log here meanwhile, use the stored state to tell the
-        // log's depth.
+        // Unless a connection has opened the log here meanwhile, use the stored state to determine
+        // the log's depth.
         if let Some(stored) = stored
             && log.epoch.load(Ordering::Acquire) == 0
         {
@@ -88,8 +88,8 @@ impl Inner {
         Ok(appended)
     }
 
-    /// Appends each message by itself, to find the one that the topic rejects: Kafka rejects whole
-    /// batches. That message is dropped, and all others are stored (IN-9).
+    /// Appends the messages one at a time, to find the one that the topic rejects: Kafka rejects
+    /// whole batches. That message is dropped, and all others are stored (IN-9).
     async fn append_one_by_one(
         &self,
         append: &QueueAppend,
@@ -116,7 +116,7 @@ impl Inner {
                     log.drop_rejected(entry);
                     break;
                 }
-                // The producer is replaced meanwhile.
+                // Allow time for the producer to be replaced.
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -124,9 +124,9 @@ impl Inner {
     }
 }
 
-/// A rewind searches Kafka's timestamps, so those of an integration are the times at which the
-/// messages were received. Otherwise, it could begin at a duplicate that another node has appended
-/// later, and send it with a new ID.
+/// A rewind searches by Kafka timestamp, so an integration's records are stamped with the time the
+/// message was received. Otherwise, a rewind could begin at a duplicate that another node has
+/// appended later, and send it with a new ID.
 fn log_record(log: &ApplicationLog, entry: &QueueEntry) -> LogRecord {
     let received_ms = i64::try_from(entry.message.batch().received_at_ms()).ok();
     let time_ms = received_ms.filter(|_| log.queue.is_integration());

@@ -34,9 +34,9 @@ pub(super) struct ConsumerPool {
     /// A client for metadata and commits. A commit in progress would delay the start of a stream on
     /// the same client.
     control: Arc<SharedConsumer>,
-    /// The consumer of the next stream.
+    /// Selects the consumer for the next stream, round-robin.
     next: AtomicUsize,
-    /// How long Kafka may take until a new topic can be read.
+    /// How long to wait for a new topic to become readable.
     command_timeout: Duration,
 }
 
@@ -72,8 +72,8 @@ impl ConsumerPool {
         })
     }
 
-    /// Handles the events of one Kafka client; each has its own thread. Records do not arrive here,
-    /// but in the queue of their log.
+    /// Handles the events of one Kafka client; each has its own thread. Records bypass this loop
+    /// and go to their log's queue.
     pub(super) fn serve(&self, client: usize, health: &KafkaHealth, stopped: &dyn Fn() -> bool) {
         let client = self.consumers.get(client).unwrap_or(&self.control);
         while !stopped() {
@@ -159,7 +159,7 @@ impl ConsumerPool {
             .collect())
     }
 
-    /// Commits a client's position to the consumer group, for lag tools. Does not wait.
+    /// Commits a client's position to the consumer group, for lag monitoring tools. Does not wait.
     pub(super) fn commit(&self, topic: &str, acked_below: u64) {
         let list = partition_at(topic, acked_below);
         if let Err(error) = self.control.commit(&list, CommitMode::Async) {
@@ -167,7 +167,7 @@ impl ConsumerPool {
         }
     }
 
-    /// Starts to read a log at a sequence number. Blocks, because it waits for librdkafka's thread.
+    /// Starts reading a log at a sequence number. Blocks, because it waits for librdkafka's thread.
     pub(super) fn open_stream(
         &self,
         topic: &str,
@@ -216,7 +216,7 @@ pub(super) enum NextRecord {
     Message(u64, Box<(SourceId, QueuedMessage)>),
     /// A record without a payload, which Sluice does not write.
     Empty(u64),
-    /// No record was fetched yet.
+    /// No record has been fetched yet.
     None,
     /// Retention has removed the next record.
     Removed,
@@ -284,7 +284,7 @@ mod tests {
 
     /// APP-1: Kafka has created a topic, but its brokers show it to clients only seconds later.
     #[test]
-    fn a_new_log_is_waited_for() {
+    fn bounds_waits_until_a_new_topic_is_visible() {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         let servers = mock.bootstrap_servers();
         let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });

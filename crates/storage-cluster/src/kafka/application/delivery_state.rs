@@ -1,11 +1,11 @@
-//! Which messages of its log an APPLICATION client has received and acknowledged.
+//! Tracks which messages in its log an APPLICATION client has received and acknowledged.
 //!
 //! A sequence number is the Kafka offset of the record plus one. After a failover, another node may
 //! have appended some messages again. Without such duplicates, sources only increase, so a record
 //! is skipped if its source is not above all earlier ones. This depends only on the log: all
 //! readers skip the same records.
 //!
-//! There is no I/O and no clock here.
+//! This module performs no I/O and reads no clock.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -26,10 +26,10 @@ pub(super) struct DeliveryState {
     window: VecDeque<Option<SourceId>>,
     /// Acknowledged sequence numbers from `acked_below` on.
     acked: BTreeSet<u64>,
-    /// Those for which PUBREC has arrived.
+    /// Sequence numbers whose PUBREC has arrived.
     received: BTreeSet<u64>,
     id_ranges: VecDeque<PacketIdRange>,
-    /// The connection has sent messages up to here, as far as it has reported.
+    /// The send position that the connection last reported.
     sent_below: u64,
     /// The connection has ended after it reported `sent_below`, so nothing above it was sent.
     sent_below_exact: bool,
@@ -65,8 +65,8 @@ impl DeliveryState {
         self.sent_below_exact
     }
 
-    /// The number of records below `end` that are not acknowledged. Duplicates count until they
-    /// were read.
+    /// The number of records below `end` that are not acknowledged. Duplicates are included until
+    /// they have been read.
     pub(super) fn depth(&self, end: u64) -> u64 {
         let skipped = self.window.iter().filter(|source| source.is_none()).count() as u64;
         end.saturating_sub(self.acked_below).saturating_sub(self.acked.len() as u64 + skipped)
@@ -116,7 +116,7 @@ impl DeliveryState {
         self.sent_below = seq;
     }
 
-    /// Acknowledges messages. Without any, the connection has ended.
+    /// Acknowledges messages. An empty `seqs` means that the connection has ended.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) {
         let acked_below = self.acked_below;
         self.acked.extend(seqs.iter().filter(|seq| **seq >= acked_below));
@@ -216,7 +216,7 @@ impl DeliveryState {
     }
 }
 
-/// Whether a record is not a duplicate, when `last` is the source of the last one that was not.
+/// Whether a record is new rather than a duplicate. `last` is the source of the last new record.
 fn is_after(source: SourceId, last: Option<SourceId>) -> bool {
     last.is_none_or(|last| last.incarnation != source.incarnation || last < source)
 }

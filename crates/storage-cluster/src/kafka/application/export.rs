@@ -61,7 +61,7 @@ impl ApplicationExport {
                 Some(Err(_)) if !admin.topic_exists(&topic)? => break,
                 Some(Err(error)) if is_permanent(&error) => return Err(unreadable(&topic, &error)),
                 Some(Err(_)) | None if last_record.elapsed() > settings.config.command_timeout => {
-                    let text = format!("topic {topic} does not return its records");
+                    let text = format!("timed out reading topic {topic}");
                     return Err(StorageError::Unavailable(text));
                 }
                 Some(Err(_)) | None => {}

@@ -22,13 +22,13 @@ use super::consumer_pool::{ConsumerPool, LogStream, NextRecord};
 use super::delivery_state::DeliveryState;
 use crate::redis::{DeliveryStateStore, SessionRef};
 
-/// The time between two saves, unless somebody waits for one.
+/// The interval between saves, unless a caller is waiting for one.
 const SAVE_INTERVAL: Duration = Duration::from_millis(20);
-/// The time between two attempts while Redis is unavailable.
+/// The delay between retries while Redis is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The minimum time between two commits to Kafka's consumer group.
 const GROUP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long Kafka may take to return records that it has.
+/// How long to wait for Kafka to return records that are known to exist.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to poll a stream, in case a notification was missed.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ struct SaveQueue {
     /// The delivery state has changed since the last save.
     is_changed: bool,
     waiters: Vec<Waiter>,
-    /// A task saves the state.
+    /// The task that saves the state is running.
     is_running: bool,
     last_group_commit: Option<Instant>,
 }
@@ -80,7 +80,7 @@ pub(super) struct ApplicationLog {
     pub(super) limits: Mutex<Option<RetentionLimits>>,
 }
 
-/// What the logs of a node share.
+/// Resources shared by all logs on a node.
 #[derive(Clone)]
 pub(super) struct LogContext {
     pub(super) states: DeliveryStateStore,
@@ -175,7 +175,7 @@ impl ApplicationLog {
         let mut read_ahead = self.read_ahead.lock().await;
         let after = after.max(self.state.lock().acked_below() - 1);
         if after < read_ahead.sent_to {
-            // The connection asks again for messages that it got before.
+            // The connection is re-reading messages that it has already fetched.
             stream = self.reopen_stream(consumers, &stream, after + 1).await?;
             *read_ahead = ReadAhead { messages: VecDeque::new(), sent_to: after, next: after + 1 };
         }
@@ -192,12 +192,12 @@ impl ApplicationLog {
             }
             let end = self.end().max(read_ahead.next);
             if !read_ahead.messages.is_empty() || read_ahead.next >= end {
-                // The messages stay in `read_ahead` until the next call tells how many were sent.
+                // The messages stay in `read_ahead` until the next call shows how many were sent.
                 let messages = read_ahead.messages.iter().take(max_messages).cloned().collect();
                 return Ok(Page { messages, next_seq: end });
             }
             if Instant::now() > deadline {
-                let text = format!("topic {} does not return its records", self.topic);
+                let text = format!("timed out reading topic {}", self.topic);
                 return Err(StorageError::Unavailable(text));
             }
             stream.wait(STREAM_POLL_INTERVAL).await;
@@ -294,9 +294,9 @@ impl ApplicationLog {
 
     // === appending ===
 
-    /// The error if the topic cannot accept messages at the moment.
+    /// The error to return when the topic cannot accept messages at the moment.
     pub(super) fn append_failed(&self) -> StorageError {
-        StorageError::Unavailable(format!("topic {} does not accept messages", self.topic))
+        StorageError::Unavailable(format!("topic {} is not accepting messages", self.topic))
     }
 
     /// Drops a message that the topic will never accept (IN-9).
@@ -398,7 +398,8 @@ impl ApplicationLog {
         }
     }
 
-    /// Commits the client's position to Kafka's consumer group, where lag tools can see it.
+    /// Commits the client's position to Kafka's consumer group, where lag monitoring tools can see
+    /// it.
     fn commit_to_group(&self, context: &LogContext) {
         let (acked_below, sent_below_exact) = {
             let state = self.state.lock();
@@ -430,7 +431,7 @@ impl ApplicationLog {
     }
 }
 
-/// Runs a blocking call of librdkafka on a thread for such calls.
+/// Runs a blocking librdkafka call on Tokio's blocking thread pool.
 pub(super) async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, StorageError> {

@@ -2,8 +2,8 @@
 //! (docs/decisions/009).
 //!
 //! [`ApplicationLogs`] implements `DurableQueues` for them, and forwards the calls for all other
-//! queues to the store behind it. Messages stay in Kafka: a connection reads them in pages. Which
-//! ones a client has acknowledged is stored in Redis ([`DeliveryStateStore`]).
+//! queues to the store that it wraps. Messages stay in Kafka: a connection reads them in pages. The
+//! client's acknowledgements are stored in Redis ([`DeliveryStateStore`]).
 //!
 //! A topic belongs to one session and has its incarnation in the name, so a new session never finds
 //! messages of an earlier one, even if the old topic is deleted late. After a failover, another
@@ -56,7 +56,7 @@ const APPLICATION_SHARD: usize = usize::MAX;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The logs of APPLICATION clients and groups on one node. Dropping it without
-/// [`ApplicationLogs::stop`] is a crash.
+/// [`ApplicationLogs::stop`] is equivalent to a crash.
 pub struct ApplicationLogs {
     inner: Arc<Inner>,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -160,7 +160,7 @@ impl ApplicationLogs {
     fn stop_threads(&self) {
         self.inner.is_stopped.store(true, Ordering::Release);
         for thread in self.threads.lock().drain(..) {
-            // The panic of a thread was already logged.
+            // If the thread panicked, that has already been logged.
             drop(thread.join());
         }
     }
@@ -247,8 +247,8 @@ impl Inner {
         })
         .await?;
         let mut state = state.unwrap_or_else(DeliveryState::new);
-        // If Redis has lost the state, the consumer group still knows roughly how far the client
-        // was.
+        // If Redis has lost the state, the consumer group still knows the client's approximate
+        // position.
         if is_new || !log.queue.is_integration() {
             state.discard_below(bounds.committed.min(bounds.end));
         }
@@ -333,7 +333,7 @@ impl Inner {
     }
 }
 
-/// The part of a topic's name that identifies a client. As in TBMQ, an id with other characters
+/// The part of a topic's name that identifies a client. As in TBMQ, an id with characters other
 /// than letters and digits is hashed.
 fn client_topic_part(client_id: &str) -> String {
     // A topic's name has at most 249 characters.
@@ -361,8 +361,7 @@ fn hex_digest(text: &str, bytes: usize) -> String {
     digest.iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// `DurableQueues` for all queues: those of APPLICATION clients and groups are here, all others in
-/// their own store.
+/// `DurableQueues` for all queues: handles APPLICATION queues itself and delegates the rest.
 struct ApplicationQueues(Arc<Inner>);
 
 /// Reports that a change was not stored, because this node does not have the log open.
@@ -441,8 +440,8 @@ impl DurableQueues for ApplicationQueues {
         if !queue.is_application() {
             return self.0.other_queues.read(queue, incarnation, after, max_messages, max_bytes);
         }
-        // The stream of the connection that calls, even if another one has opened the log by the
-        // time the future runs.
+        // Capture the calling connection's stream now: another connection may have opened the log
+        // by the time the future runs.
         let log = self.0.log(queue, incarnation);
         let open_log = log.and_then(|log| log.stream().map(|stream| (log, stream)));
         Box::pin(async move {

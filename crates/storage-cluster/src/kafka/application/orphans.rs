@@ -1,8 +1,8 @@
 //! Finds and deletes topics whose session or group no longer exists.
 //!
-//! A topic is left over if Kafka was unavailable when its session ended, or if the node died in
-//! that moment. The caller knows the existing sessions. This module recognizes topics of Sluice by
-//! their names, so that it never deletes one of another program.
+//! A topic is left over if Kafka was unavailable when its session ended, or if the node died at
+//! that moment. The caller knows the existing sessions. This module recognizes Sluice's topics by
+//! name, so it never deletes another program's topic.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::redis::SessionRef;
 #[derive(Clone)]
 pub(super) struct KafkaApplicationTopics(pub(super) Arc<Inner>);
 
-/// How the names of the topics begin.
+/// The prefixes of the topic names.
 #[derive(Clone, Debug)]
 struct TopicPrefixes {
     clients: String,
@@ -112,8 +112,8 @@ impl KafkaApplicationTopics {
     /// Deletes an orphaned topic, and the delivery state of its client.
     async fn delete_topic(&self, topic: String) -> Result<(), StorageError> {
         if let Some(TopicName::Client(owner, incarnation)) = self.prefixes().parse(&topic) {
-            // If the name contains a hash of the client id, the state is not found. It stays in
-            // Redis, with about a hundred bytes.
+            // If the name contains a hash of the client id, the state is not found. That leaks
+            // about a hundred bytes in Redis.
             let queue = QueueKey::Application(ClientId::new(owner));
             let session = SessionRef { queue, incarnation, epoch: u64::MAX };
             self.0.context.states.remove(&session).await?;

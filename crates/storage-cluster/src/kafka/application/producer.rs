@@ -1,7 +1,7 @@
 //! The producer of all APPLICATION logs of this node.
 //!
 //! It never skips a record of a log. After a fatal error it is replaced (docs/decisions/020), and
-//! the callers append their messages again. Readers skip those that were stored nevertheless.
+//! the callers append their messages again. Readers skip any resulting duplicates.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use crate::kafka::health::{KafkaHealth, log_line, unavailable};
 
-/// How often the thread checks whether it must stop, and whether librdkafka has given up. Slightly
-/// above whole milliseconds: librdkafka waits only for whole ones, and polls in a busy loop for the
-/// rest.
+/// How often the thread checks whether it must stop, and whether librdkafka has given up. The
+/// timeout is just over a whole number of milliseconds, because librdkafka sleeps only in whole
+/// milliseconds and busy-polls for the remainder.
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 /// How long a replaced producer may take to report its last deliveries.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -130,15 +130,15 @@ impl ProducerContext for DeliveryReports {
     }
 }
 
-/// Errors of records that a topic will never accept.
+/// Errors that mean a topic will never accept the record.
 const REJECTIONS: [RDKafkaErrorCode; 3] = [
     RDKafkaErrorCode::MessageSizeTooLarge,
     RDKafkaErrorCode::InvalidRecord,
     RDKafkaErrorCode::TopicAuthorizationFailed,
 ];
 
-/// Whether the reason of a fatal error contains one of [`REJECTIONS`]. librdkafka only has a text
-/// for it.
+/// Whether the reason for a fatal error contains one of [`REJECTIONS`]. librdkafka reports the
+/// reason only as a string.
 fn is_rejection(reason: &str) -> bool {
     REJECTIONS.into_iter().any(|code| {
         // `Name (description)`
@@ -180,7 +180,7 @@ impl ApplicationProducer {
             .map_err(|error| unavailable("cannot create a Kafka producer", &error))
     }
 
-    /// Starts to send records to a topic.
+    /// Starts sending records to a topic.
     pub(super) fn send(&self, topic: &str, records: &[LogRecord]) -> Arc<Delivery> {
         let producer = self.producer.read();
         let delivery = Delivery::new(records.len(), self.generation.load(Ordering::Acquire));
@@ -198,7 +198,7 @@ impl ApplicationProducer {
                 }
                 None => delivery.has_failed.store(true, Ordering::Release),
             }
-            // The records after it must not be stored without it.
+            // Fail the remaining records too, so that the log has no gap.
             delivery.complete((records.len() - index) as u64);
             break;
         }
@@ -275,7 +275,7 @@ impl ApplicationProducer {
 mod tests {
     use super::*;
 
-    /// IN-9: the texts are those of librdkafka.
+    /// IN-9: the strings are librdkafka's error messages.
     #[test]
     fn a_rejected_record_is_recognized_by_the_reason_of_the_fatal_error() {
         assert!(is_rejection(

@@ -9,13 +9,13 @@ use sluice_storage::{Batch, MessageRef, QueueEntry, QueuedMessage, SourceId, Sto
 
 use crate::kafka::format::{damaged, decode_state, encode_state};
 
-/// A flag beside the QoS: the number of a shared group follows the other fields.
+/// A flag in the QoS byte: the number of a shared group follows the other fields.
 const HAS_GROUP: u8 = 0x80;
 
 #[derive(Serialize, Deserialize)]
 struct StoredMessage<'a> {
     source: SourceId,
-    /// With [`HAS_GROUP`].
+    /// May include the [`HAS_GROUP`] flag.
     qos: u8,
     retain: bool,
     subscription_ids: Vec<u32>,

@@ -1,10 +1,10 @@
--- The other cases of an acknowledgement: with gaps, or out of order.
+-- The slow path of an acknowledgement: with gaps, or out of order.
 local head, has_gaps = 0, count_empty(m) > 0
 local base, stop = m.base, m.next
 for at = 1, #seqs, 6 do
   local seq = unpack_at('<I6', seqs, at)
-  local place = seq - base
-  if place < 0 then
+  local index = seq - base
+  if index < 0 then
     if m.parked > 0 and call('HDEL', KEYS[3], seq) == 1 then
       m.parked, m.depth = m.parked - 1, m.depth - 1
     else
@@ -12,10 +12,10 @@ for at = 1, #seqs, 6 do
       if known then m.trimmed = without(m.trimmed, known, 6) end
     end
   elseif seq < stop then
-    if place == head and not has_gaps then
+    if index == head and not has_gaps then
       head, m.depth = head + 1, m.depth - 1
-    elseif place >= head and call('LINDEX', KEYS[2], place) ~= '' then
-      call('LSET', KEYS[2], place, '')
+    elseif index >= head and call('LINDEX', KEYS[2], index) ~= '' then
+      call('LSET', KEYS[2], index, '')
       m.depth = m.depth - 1
     else
       local known = find(m.trimmed, seq)

@@ -2,8 +2,8 @@
 -- parked entries (KEYS[3]).
 --
 -- The list contains the sequence numbers base to next - 1. An entry that was acknowledged before an
--- earlier one is replaced by an empty string until it is the first of the list. If there are too
--- many empty strings, the remaining entries are parked: they move to the hash.
+-- earlier one is replaced by an empty string until it reaches the head of the list. If there are
+-- too many empty strings, the remaining entries are parked: they move to the hash.
 --
 -- The meta string contains, little endian:
 --   version B, incarnation c8, epoch c8 (big endian), final term c8, next I6, base I6,
@@ -23,7 +23,7 @@ local pack, unpack_at, sub, call = struct.pack, struct.unpack, string.sub, redis
 local FORM = '<Bc8c8c8I6I6I6I4I4HHHHH'
 local ZERO = '\0\0\0\0\0\0\0\0'
 
--- Returns nil if there is no queue, or, unless `any` is set, if it has another incarnation.
+-- Returns nil if there is no queue, or, unless `any` is set, if it has a different incarnation.
 local function load(any)
   local s = call('GET', KEYS[1])
   if not s then return nil end
@@ -53,7 +53,8 @@ local function save(m)
     #m.trimmed / 6, #m.id) .. m.id .. m.last_sources .. m.id_ranges .. m.early_pubrecs .. m.trimmed)
 end
 
--- Returns whether the caller's epoch is older than the queue's. Stores a newer one.
+-- Returns whether the caller's epoch is older than the queue's. If it is newer, the queue adopts
+-- it.
 local function fenced(m, epoch)
   if epoch == m.epoch or epoch == ZERO then return false end
   local high, low = unpack_at('>I4I4', epoch)

@@ -18,7 +18,7 @@ if not m or m.incarnation ~= ARGV[2] then
 end
 local lost = #m.trimmed / 6
 local is_final = m.final_term == term
--- Keeps the ranges that an unacknowledged or a future entry needs.
+-- Keep the ranges needed by unacknowledged or future entries.
 local id_ranges, reserved, parked_seqs = '', 0, m.parked > 0 and parked(m) or {}
 for at = 1, #m.id_ranges, 10 do
   local start, _, count = unpack_at('<I6HH', m.id_ranges, at)
@@ -39,7 +39,7 @@ for at = 1, #m.id_ranges, 10 do
   end
   if is_needed then id_ranges = id_ranges .. sub(m.id_ranges, at, at + 9) end
 end
--- Entries that a failover has lost may be replayed. They may have been sent before.
+-- Entries lost in a failover may be replayed. They may have been sent before.
 if ARGV[6] ~= '1' then reserved = math.min(reserved, m.next) end
 local sent = m.sent_below
 if not is_final then sent = math.max(sent, reserved) end

@@ -11,7 +11,7 @@ local function full(entry)
   return n > 0 and (n >= max_messages or size > max_bytes)
 end
 -- Adds the entries of the list.
-local function listed()
+local function read_list()
   local at = math.max(after + 1 - m.base, 0)
   reply[#reply + 1] = m.base + at
   local length, step = m.next - m.base, math.min(max_messages, 32)
@@ -29,4 +29,4 @@ local function listed()
   end
   return reply
 end
-if m.parked == 0 and #m.trimmed == 0 then return listed() end
+if m.parked == 0 and #m.trimmed == 0 then return read_list() end

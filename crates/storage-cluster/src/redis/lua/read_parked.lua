@@ -1,5 +1,5 @@
--- The other case of a read: there are trimmed or parked entries.
--- This connection has sent nothing above `after`, so trimmed entries there are lost.
+-- The slow path of a read: there are trimmed or parked entries. This connection has sent nothing
+-- above `after`, so trimmed entries there are lost.
 if #m.trimmed > 0 then
   local kept = ''
   for at = 1, #m.trimmed, 6 do
@@ -23,4 +23,4 @@ for _, seq in ipairs(parked(m)) do
     reply[#reply + 1] = entry
   end
 end
-return listed()
+return read_list()

@@ -4,7 +4,7 @@ local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
 local first, _, count = unpack_at('<I6HH', ARGV[4])
 if count == 0 or first + count <= lowest_unacked(m) then return 0 end
-local place = 1
+local insert_at = 1
 for at = 1, #m.id_ranges, 10 do
   local start = unpack_at('<I6HH', m.id_ranges, at)
   if start == first then
@@ -12,9 +12,9 @@ for at = 1, #m.id_ranges, 10 do
     save(m)
     return 0
   end
-  if start < first then place = at + 10 end
+  if start < first then insert_at = at + 10 end
 end
-m.id_ranges = sub(m.id_ranges, 1, place - 1) .. ARGV[4] .. sub(m.id_ranges, place)
+m.id_ranges = sub(m.id_ranges, 1, insert_at - 1) .. ARGV[4] .. sub(m.id_ranges, insert_at)
 m.final_term = ZERO
 save(m)
 return 1

@@ -59,10 +59,10 @@ impl Model {
         let mut last = (0, None);
         for entry in replayed {
             let ticket = ticket_of(&entry.2);
-            assert!(entry.0 > last.0, "offsets rise");
+            assert!(entry.0 > last.0, "offsets increase");
             assert!(Some(ticket) > last.1, "ticket {ticket} after {:?}", last.1);
             last = (entry.0, Some(ticket));
-            assert!(!self.not_stored.contains(&ticket), "ticket {ticket} was certainly not stored");
+            assert!(!self.not_stored.contains(&ticket), "ticket {ticket} must not be in the log");
             let len = *self.lens.get(&ticket).expect("the frame was submitted");
             assert_same(entry, ticket, entry.0, len);
             found.insert(entry.0, ticket);
@@ -182,8 +182,8 @@ fn run_all(seeds: std::ops::Range<u64>, faults: bool) {
     }
 }
 
-/// INV-2: after any crash, all durable frames are there unchanged and in order. Rejected frames do
-/// not appear, and no offset is used twice.
+/// INV-2: after any crash, all durable frames are present, unchanged and in order. Rejected frames
+/// do not appear, and no offset is used twice.
 #[test]
 fn durable_frames_survive_crashes_at_any_point() {
     run_all(0..300, false);

@@ -15,7 +15,7 @@ fn open_real(folder: &Path) -> Result<(Wal, Replayed), StorageError> {
 }
 
 #[test]
-fn frames_of_many_threads_have_one_order() {
+fn frames_from_many_threads_are_totally_ordered() {
     let folder = tempfile::tempdir().expect("a folder");
     let inner = folder.path().join("not/there/yet");
     let (wal, replayed) = open_real(&inner).expect("creates the folder");
@@ -58,7 +58,7 @@ fn frames_of_many_threads_have_one_order() {
 }
 
 #[test]
-fn a_locked_folder_is_named() {
+fn the_error_names_a_locked_folder() {
     let folder = tempfile::tempdir().expect("a folder");
     let (wal, _) = open_real(folder.path()).expect("opens");
     let name = folder.path().display().to_string();
@@ -76,7 +76,7 @@ fn a_locked_folder_is_named() {
 }
 
 #[test]
-fn a_folder_that_cannot_be_created_is_named() {
+fn the_error_names_a_folder_that_cannot_be_created() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("file");
     std::fs::write(&file, b"").expect("writes");
@@ -97,7 +97,7 @@ fn a_full_disk_at_startup_leaves_no_file() {
     assert_eq!(disk.list().expect("lists"), ["LOCK"]);
 }
 
-/// A frame that is too large for the disk is rejected, and smaller ones are written.
+/// A frame that does not fit on the disk is rejected, and smaller ones are written.
 #[test]
 fn smaller_frames_are_written_when_a_large_one_does_not_fit() {
     let folder = tempfile::tempdir().expect("a folder");

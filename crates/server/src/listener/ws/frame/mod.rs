@@ -73,7 +73,7 @@ impl Decoder {
         }
     }
 
-    /// Decodes the next bytes of the stream, and moves the payload in them to their start.
+    /// Decodes the next bytes of the stream, and moves the payload to the start of `bytes`.
     pub(super) fn decode(&mut self, bytes: &mut [u8]) -> Decoded {
         let mut decoded = Decoded::default();
         let mut at = 0;
