@@ -11,7 +11,7 @@ use sluice_storage_testing::contract::AppendOutcomes;
 use crate::redis_helpers::{
     all, append, client, copy, expected, id_range, records, retry, texts, wait_until,
 };
-use crate::redis_server::{RedisCluster, RedisServer, Sentinel};
+use crate::redis_server::{RedisCluster, RedisServer, Sentinel, send_command};
 
 fn with_short_timeout(settings: RedisSettings) -> RedisSettings {
     RedisSettings { read_timeout: Duration::from_secs(1), ..settings }
@@ -43,6 +43,32 @@ async fn sentinel_promotes_a_lagging_replica() {
         found.iter().map(|(_, text, _)| text.split(' ').next().unwrap().parse().unwrap()).collect();
     assert_eq!(numbers, (0..440).collect::<Vec<u64>>());
     wait_until("a passing health check", async || redis.problem().is_none()).await;
+}
+
+/// After a manual failover, or one caused by a short stall, the old master keeps accepting writes
+/// until Sentinel turns it into a replica. That takes longer than a node keeps its recent writes.
+#[tokio::test]
+async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
+    let master = RedisServer::start();
+    let replica = RedisServer::replica_of(&master);
+    let sentinel = Sentinel::of(&master);
+    let redis = Redis::connect(sentinel.settings()).await.unwrap();
+    let queues = redis.queues();
+    let queue = client("c");
+    queues.open(&queue, 1).await.unwrap();
+    replica.wait_until_in_sync_with(&master);
+    let fail_over = || send_command(sentinel.port(), &["SENTINEL", "FAILOVER", "queues"]);
+    wait_until("a failover", async || fail_over().is_some_and(|reply| reply.contains("OK"))).await;
+    let role = || master.try_command(&["INFO", "replication"]).unwrap_or_default();
+    let mut sent = 0;
+    while !role().contains("role:slave") {
+        assert!(sent < 1000, "the old master never became a replica");
+        append(&*queues, &records(std::slice::from_ref(&queue), sent, sent + 1)).await;
+        sent += 1;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    append(&*queues, &records(std::slice::from_ref(&queue), sent, sent + 1)).await;
+    assert_eq!(texts(&*queues, &queue).await, expected(0, 1, sent + 1));
 }
 
 /// Every master has queues. Calls from sessions reach the new master, too.

@@ -19,6 +19,7 @@ mod pipeline;
 mod queues;
 mod recent_writes;
 mod script;
+mod sentinel;
 mod shards;
 mod shared_keys;
 

@@ -24,6 +24,7 @@ use super::keys::{KeyKind, RedisKeys};
 use super::open_queues::OpenQueues;
 use super::recent_writes::RecentWrite;
 use super::script::Script;
+use super::sentinel;
 use super::shards::{Purpose, Shard, Shards};
 
 const CALLS_PER_PIPELINE: usize = 256;
@@ -460,7 +461,7 @@ async fn execute(
         writes.into_iter().zip(&replies).filter_map(|(write, reply)| write?.if_executed(reply));
     shards.record_writes(shard, connection, executed)?;
     if purpose == Purpose::Durable {
-        wait_for_replica(connection).await?;
+        wait_for_replica(shards, connection).await?;
     }
     Ok(replies)
 }
@@ -557,10 +558,15 @@ async fn redistribute(
 }
 
 /// Waits until a replica has all writes of the connection, for as long as the server is a master.
-async fn wait_for_replica(connection: &MasterConnection) -> Result<(), StorageError> {
+async fn wait_for_replica(
+    shards: &Shards,
+    connection: &MasterConnection,
+) -> Result<(), StorageError> {
     while !connection.wait_for_replica(REPLICA_TIMEOUT).await? {
         metrics::REDIS_REPLICA_LATE.inc();
-        // The replica may be gone. Asking for the role also updates the number of replicas.
+        // The replica may have become the master.
+        connection.check_config_epoch(sentinel::config_epoch(&shards.settings).await)?;
+        // Or it may be gone. Asking for the role also updates the number of replicas.
         if !connection.role().await?.is_master {
             return Err(unavailable("the server is no longer the Redis master"));
         }

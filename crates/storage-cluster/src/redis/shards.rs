@@ -22,7 +22,8 @@ use super::open_queues::OpenQueues;
 use super::pipeline::{CallPipeline, Reply, run_pipeline, script_call};
 use super::recent_writes::{RecentWrite, RecentWrites, first_seqs};
 use super::script::Script;
-use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, Secret};
+use super::sentinel::{self, MasterLocation};
+use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings};
 
 /// The minimum time between two requests for the slots of Redis Cluster.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -266,9 +267,10 @@ impl Shards {
     }
 
     async fn connect(&self, shard: &Shard) -> Result<Arc<MasterConnection>, StorageError> {
-        let address = self.master_address(shard).await?;
+        let location = self.find_master(shard).await?;
+        let address = &location.address;
         let timeout = self.settings.connect_timeout + self.settings.read_timeout;
-        let open = MasterConnection::open(&self.settings, &address);
+        let open = MasterConnection::open(&self.settings, &location);
         let connection = tokio::time::timeout(timeout, open)
             .await
             .map_err(|_| unavailable(format!("Redis at {address} is not responding")))??;
@@ -277,40 +279,15 @@ impl Shards {
         Ok(Arc::new(connection))
     }
 
-    async fn master_address(&self, shard: &Shard) -> Result<RedisAddress, StorageError> {
-        match &self.settings.kind {
-            RedisKind::Standalone(address) => Ok(address.clone()),
+    async fn find_master(&self, shard: &Shard) -> Result<MasterLocation, StorageError> {
+        let address = match &self.settings.kind {
+            RedisKind::Standalone(address) => address.clone(),
             RedisKind::Cluster { .. } => {
-                shard.address.clone().ok_or_else(|| unavailable("Redis Cluster has no nodes"))
+                shard.address.clone().ok_or_else(|| unavailable("Redis Cluster has no nodes"))?
             }
-            RedisKind::Sentinel { master, sentinels, password } => {
-                let mut last_error = unavailable("no Sentinel is configured");
-                for sentinel in sentinels {
-                    match self.query_sentinel(sentinel, password.as_ref(), master).await {
-                        Ok(address) => return Ok(address),
-                        Err(error) => last_error = error,
-                    }
-                }
-                Err(last_error)
-            }
-        }
-    }
-
-    async fn query_sentinel(
-        &self,
-        sentinel: &RedisAddress,
-        password: Option<&Secret>,
-        master: &str,
-    ) -> Result<RedisAddress, StorageError> {
-        let settings = RedisSettings { db: 0, ..self.settings.clone() };
-        let mut connection = connect(&settings, sentinel, password, None).await?;
-        let mut command = redis::cmd("SENTINEL");
-        command.arg("GET-MASTER-ADDR-BY-NAME").arg(master);
-        match command.query_async(&mut connection).await {
-            Ok(Some((host, port))) => Ok(RedisAddress { host, port }),
-            Ok(None) => Err(unavailable(format!("Sentinel {sentinel}: unknown master {master:?}"))),
-            Err(error) => Err(unavailable(format!("Sentinel {sentinel}: {error}"))),
-        }
+            RedisKind::Sentinel { .. } => return sentinel::find_master(&self.settings).await,
+        };
+        Ok(MasterLocation { address, config_epoch: None })
     }
 
     // === recent writes ===
@@ -400,8 +377,13 @@ impl Shards {
             }
         }
         let mut is_healthy = true;
+        let config_epoch = sentinel::config_epoch(&self.settings).await;
         for (purpose, connection) in connections {
-            let error = match connection.role().await {
+            let role = async {
+                connection.check_config_epoch(config_epoch)?;
+                connection.role().await
+            };
+            let error = match role.await {
                 Ok(role) if role.is_master && role.term == connection.term => {
                     // This also keeps `last_reply` current for an idle master.
                     self.record_writes(shard, &connection, None).ok();
