@@ -25,7 +25,7 @@ use super::scan::watermarks;
 use super::settings::STATE_BYTES;
 use crate::TopicConfig;
 
-/// How long one request for metadata may take while the node waits for the first broker.
+/// The timeout of the first request to Kafka. It doubles with each attempt.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Startup fails if no broker responds within this time. The caller logs that and tries again.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,8 +67,10 @@ pub(super) fn await_broker(
             StorageError::Rejected(format!("invalid settings of the Kafka client: {error}"))
         })?;
     let deadline = Instant::now() + FIRST_CONTACT_TIMEOUT;
+    let log_topic = settings.topic_name(&settings.config.topics.log);
+    let mut timeout = FIRST_ANSWER_TIMEOUT;
     loop {
-        let metadata = client.fetch_metadata(None, FIRST_ANSWER_TIMEOUT);
+        let metadata = client.fetch_metadata(Some(&log_topic), timeout);
         // Runs the error callback.
         while client.poll(Duration::ZERO).is_some() {}
         match (metadata, health.rejection()) {
@@ -77,7 +79,7 @@ pub(super) fn await_broker(
             (Err(error), None) if Instant::now() > deadline => {
                 return Err(unavailable("no Kafka broker is responding", &error));
             }
-            (Err(_), None) => {}
+            (Err(_), None) => timeout *= 2,
         }
     }
 }
@@ -93,11 +95,26 @@ impl TopicAdmin {
         Ok(Self { client, timeout: settings.config.command_timeout })
     }
 
-    fn metadata(&self, topic: Option<&str>) -> Result<Metadata, StorageError> {
+    /// Asks about one topic only, because a cluster can have many thousands.
+    fn metadata(&self, topic: &str) -> Result<Metadata, StorageError> {
         self.client
             .inner()
-            .fetch_metadata(topic, self.timeout)
+            .fetch_metadata(Some(topic), self.timeout)
             .map_err(|error| unavailable("no Kafka broker is responding", &error))
+    }
+
+    fn broker_count(&self, settings: &KafkaSettings) -> Result<usize, StorageError> {
+        Ok(self.metadata(&settings.topic_name(&settings.config.topics.log))?.brokers().len())
+    }
+
+    /// Returns `None` if the topic does not exist, or if a partition has no leader yet.
+    fn partition_count(&self, topic: &str) -> Result<Option<u32>, StorageError> {
+        let metadata = self.metadata(topic)?;
+        let usable = metadata.topics().iter().find(|topic| {
+            let has_leaders = topic.partitions().iter().all(|partition| partition.leader() >= 0);
+            topic.error().is_none() && !topic.partitions().is_empty() && has_leaders
+        });
+        Ok(usable.map(|topic| topic.partitions().len() as u32))
     }
 
     /// Whether a broker answers.
@@ -117,30 +134,41 @@ impl TopicAdmin {
         settings: &KafkaSettings,
         required: &[RequiredTopic<'_>],
     ) -> Result<BTreeMap<String, u32>, StorageError> {
-        let metadata = self.metadata(None)?;
-        // At the first start, some of the listed brokers may not be up yet. Topics that were
-        // created without them would have too few replicas forever.
-        let listed_brokers = settings.config.servers.split(',').count();
-        let brokers = metadata.brokers().len().max(listed_brokers);
-        let partitions = partition_counts(&metadata);
-        let (existing, missing): (Vec<_>, Vec<_>) = required
-            .iter()
-            .map(|topic| (settings.topic_name(topic.config), *topic))
-            .partition(|(name, _)| partitions.contains_key(name));
+        let mut partitions = BTreeMap::new();
+        let (mut existing, mut missing) = (Vec::new(), Vec::new());
+        for topic in required {
+            let name = settings.topic_name(topic.config);
+            if let Some(count) = self.partition_count(&name)? {
+                partitions.insert(name.clone(), count);
+                existing.push((name, *topic));
+            } else {
+                missing.push((name, *topic));
+            }
+        }
         self.check_settings(settings, &existing);
         if missing.is_empty() {
             return Ok(partitions);
         }
-        self.create(settings, &missing, brokers)?;
+        // At the first start, some of the listed brokers may not be up yet. Topics that were
+        // created without them would have too few replicas forever.
+        let listed_brokers = settings.config.servers.split(',').count();
+        self.create(settings, &missing, self.broker_count(settings)?.max(listed_brokers))?;
         let deadline = Instant::now() + self.timeout;
+        for (name, _) in missing {
+            let count = self.await_leaders(&name, deadline)?;
+            partitions.insert(name, count);
+        }
+        Ok(partitions)
+    }
+
+    /// Waits until all partitions of a new topic have a leader, and returns their number.
+    fn await_leaders(&self, topic: &str, deadline: Instant) -> Result<u32, StorageError> {
         loop {
-            let partitions = partition_counts(&self.metadata(None)?);
-            if missing.iter().all(|(name, _)| partitions.contains_key(name)) {
-                return Ok(partitions);
+            if let Some(count) = self.partition_count(topic)? {
+                return Ok(count);
             }
             if Instant::now() > deadline {
-                let text = "the new topics have no leader yet";
-                return Err(StorageError::Unavailable(text.into()));
+                return Err(StorageError::Unavailable(format!("topic {topic} has no leader yet")));
             }
             std::thread::sleep(LEADER_POLL_INTERVAL);
         }
@@ -153,11 +181,8 @@ impl TopicAdmin {
         config: &TopicConfig,
         kind: TopicKind,
     ) -> Result<(), StorageError> {
-        // Asking for one topic avoids the metadata of all others.
-        let log_topic = settings.topic_name(&settings.config.topics.log);
-        let brokers = self.metadata(Some(&log_topic))?.brokers().len();
         let topic = (settings.topic_name(config), RequiredTopic { config, kind });
-        self.create(settings, &[topic], brokers)
+        self.create(settings, &[topic], self.broker_count(settings)?)
     }
 
     /// Changes how long the topic of an integration keeps its records.
@@ -177,9 +202,7 @@ impl TopicAdmin {
         let name = settings.topic_name(&config);
         let topic = RequiredTopic { config: &config, kind: TopicKind::Application };
         // This replaces all settings of the topic, so it must contain the others, too.
-        let log_topic = settings.topic_name(&settings.config.topics.log);
-        let brokers = self.metadata(Some(&log_topic))?.brokers().len();
-        let spec = TopicSpec::new(settings, &topic, brokers)?;
+        let spec = TopicSpec::new(settings, &topic, self.broker_count(settings)?)?;
         let change = AlterConfig::new(ResourceSpecifier::Topic(&name));
         let change = spec.settings.iter().fold(change, |all, (key, value)| all.set(key, value));
         let options = AdminOptions::new().request_timeout(Some(self.timeout));
@@ -313,15 +336,6 @@ impl TopicAdmin {
         }
         Ok(())
     }
-}
-
-/// The number of partitions of each topic, excluding topics that have no leader yet.
-fn partition_counts(metadata: &Metadata) -> BTreeMap<String, u32> {
-    let usable = metadata.topics().iter().filter(|topic| {
-        let has_leaders = topic.partitions().iter().all(|partition| partition.leader() >= 0);
-        topic.error().is_none() && !topic.partitions().is_empty() && has_leaders
-    });
-    usable.map(|topic| (topic.name().to_owned(), topic.partitions().len() as u32)).collect()
 }
 
 /// Whether a topic's setting is safe from data loss. A message size limit above the expected one is

@@ -122,6 +122,8 @@ impl KafkaSettings {
         let mut admin = self.base();
         apply(&mut admin, &self.config.common);
         apply(&mut admin, &self.config.admin);
+        // Looking up a topic must not create it with Kafka's default settings.
+        admin.set("allow.auto.create.topics", "false");
         admin
     }
 

@@ -140,7 +140,7 @@ impl ConsumerPool {
     pub(super) fn topics(&self) -> Result<Vec<String>, StorageError> {
         let metadata = self
             .control
-            .fetch_metadata(None, METADATA_TIMEOUT)
+            .fetch_metadata(None, self.command_timeout)
             .map_err(|error| unavailable("no Kafka broker is responding", &error))?;
         Ok(metadata.topics().iter().map(|topic| topic.name().to_owned()).collect())
     }
