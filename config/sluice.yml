@@ -161,8 +161,8 @@ queue:
     app-persisted-msg-shared:
       # [letters, digits, dot, _ and -, default tbmq.msg.app.shared] Prefix for the topics in which
       # messages wait for a shared subscription of APPLICATION clients. The name of a topic also
-      # contains the topic filter, with `-` instead of special characters, half of its SHA-256 hash,
-      # and the number of the group.
+      # contains the topic filter (with `-` for special characters), half of the filter's SHA-256
+      # hash, and the number of the group.
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC:tbmq.msg.app.shared}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
       # Settings used to create these topics. They always have one partition. `retention.bytes` and
@@ -639,8 +639,8 @@ mqtt:
     enabled: "${MQTT_FLOW_CONTROL_ENABLED:true}"
     # [s, 1 to 4294967295, default 600] How long QoS 1 and 2 messages of a non-persistent session
     # wait in memory while its client does not read, or has too many unacknowledged messages. When
-    # the client can receive messages again, older ones are dropped and counted as `Inflight window
-    # exceeded`. Messages of persistent sessions wait in their queues instead.
+    # the client can receive again, messages that have waited longer are dropped and counted as
+    # `Inflight window exceeded`. Messages of persistent sessions wait in their queues instead.
     ttl: "${MQTT_FLOW_CONTROL_TTL:600}"
     # [messages, 0 to 65535, default 10000] How many of these messages can wait for one session.
     # Further ones are dropped and counted as `Inflight window exceeded`, or as `Channel not
@@ -709,8 +709,9 @@ mqtt:
     # closed). `auto` means one per 2 KiB of memory (docs/limits.md). 0 means no limit.
     max-count: "${MQTT_RETAIN_MSG_MAX_COUNT:auto}"
     # [bytes, 0 to 1125899906842624, or auto, default auto] Maximum total size of retained messages,
-    # including topics and properties. At this limit, larger ones are refused in the same way.
-    # `auto` means an eighth of the memory (docs/limits.md). 0 means no limit.
+    # including topics and properties. A message that would exceed this limit is refused with 0x97
+    # (MQTT 3.x: the connection is closed). `auto` means an eighth of the memory (docs/limits.md). 0
+    # means no limit.
     max-bytes: "${MQTT_RETAIN_MSG_MAX_BYTES:auto}"
   client-session-expiry:
     # [s, 0 to 4294967294, default 604800] Longest Session Expiry Interval of MQTT 5 clients.
@@ -746,16 +747,18 @@ mqtt:
       # clients are disconnected.
       enabled: "${MQTT_INCOMING_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,bytes:bytes:seconds,…, default 10:1,300:60] Limits for the messages from
-      # one client. Up to four pairs are allowed, and all of them apply. After `bytes:`, a pair
-      # limits the bytes of topics, properties and payloads instead of messages.
+      # one client. Up to four pairs are allowed, and all of them apply. A pair with the prefix
+      # `bytes:`, as in `bytes:5000:1`, limits the bytes of topics, properties and payloads instead
+      # of messages.
       client-config: "${MQTT_INCOMING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     outgoing-publish:
       # [true or false, default false] Limit the QoS 0 messages to each subscriber. Above the limit,
       # they are dropped and counted.
       enabled: "${MQTT_OUTGOING_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,bytes:bytes:seconds,…, default 10:1,300:60] Limits for the messages to one
-      # subscriber. Up to four pairs are allowed, and all of them apply. After `bytes:`, a pair
-      # limits the bytes of topics, properties and payloads instead of messages.
+      # subscriber. Up to four pairs are allowed, and all of them apply. A pair with the prefix
+      # `bytes:`, as in `bytes:5000:1`, limits the bytes of topics, properties and payloads instead
+      # of messages.
       client-config: "${MQTT_OUTGOING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     device-persisted-messages:
       # [true or false, default false] Limit the messages that are added to the queues of all

@@ -47,9 +47,10 @@ pub struct RestoreArgs {
 }
 
 pub fn create_or_verify(args: &BackupArgs) -> ExitCode {
-    let made = if args.verify { verify(&args.file) } else { create(&args.connection, &args.file) };
-    finish(made.map(|(about, contents)| {
-        let created = local_time(about.created_at_ms);
+    let outcome =
+        if args.verify { verify(&args.file) } else { create(&args.connection, &args.file) };
+    finish(outcome.map(|(info, contents)| {
+        let created = local_time(info.created_at_ms);
         format!("the backup of {created} is complete: {}", describe(&contents))
     }))
 }
@@ -118,15 +119,15 @@ fn create(connection: &ConnectionArgs, file: &Path) -> Result<(BackupInfo, Conte
     // A backup contains the password hashes of clients and administrators.
     let copy = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&part);
     let copy = copy.map_err(file_error(&part))?;
-    let made = check(Tee { source, copy: &copy }).and_then(|made| {
+    let outcome = check(Tee { source, copy: &copy }).and_then(|outcome| {
         copy.sync_all().and_then(|()| fs::rename(&part, file)).map_err(file_error(file))?;
-        Ok(made)
+        Ok(outcome)
     });
-    if made.is_err() {
+    if outcome.is_err() {
         // Report the backup error rather than a failed cleanup.
         let _removed = fs::remove_file(&part);
     }
-    made
+    outcome
 }
 
 fn verify(file: &Path) -> Result<(BackupInfo, Contents)> {
@@ -143,11 +144,11 @@ fn open(file: &Path) -> Result<Box<dyn Read>> {
 
 fn check(source: impl Read) -> Result<(BackupInfo, Contents)> {
     let backup = BackupReader::open(source).map_err(failed)?;
-    let about = backup.about().clone();
-    let mut progress = Progress::new(about.expected_bytes);
+    let info = backup.info().clone();
+    let mut progress = Progress::new(info.expected_bytes);
     let contents = backup.verify(&mut |bytes| progress.show(bytes));
     progress.end();
-    Ok((about, contents.map_err(failed)?))
+    Ok((info, contents.map_err(failed)?))
 }
 
 /// A reader that also writes a copy of everything that it reads.
@@ -168,7 +169,7 @@ impl<R: Read, W: Write> Read for Tee<R, W> {
 
 fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, Contents)> {
     let backup = BackupReader::open(open(&args.backup)?).map_err(failed)?;
-    let mut progress = Progress::new(backup.about().expected_bytes);
+    let mut progress = Progress::new(backup.info().expected_bytes);
     let folder = &config.storage.embedded.path;
     let contents = backup.restore(folder, args.overwrite, &mut |bytes| progress.show(bytes));
     progress.end();

@@ -123,7 +123,7 @@ impl Activity {
         *current = (change(current.0), Instant::now());
     }
 
-    /// When the connection is closed if its activity does not change.
+    /// The time at which the connection times out, unless its activity changes.
     fn deadline(&self) -> Instant {
         let (requests, since) = self.get();
         if requests > 0 { Instant::now() + REQUEST_TIMEOUT } else { since + REQUEST_TIMEOUT }

@@ -91,8 +91,8 @@ impl Default for SaveOptions {
     }
 }
 
-/// An integration in a response. Passwords and keys are `null`. Viewers do not get the values of
-/// headers, and only the host of a URL.
+/// An integration in a response. Passwords and keys are `null`. For viewers, header values are
+/// hidden, and URLs are reduced to their host.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct IntegrationView {
@@ -261,8 +261,8 @@ fn reason_for<'a>(by: &Viewer, letter: &'a DeadLetter) -> &'a str {
     if by.0.role == Role::Viewer { without_response_body(&letter.reason) } else { &letter.reason }
 }
 
-/// Creates or changes an integration. From then on, all messages that match its filters wait until
-/// they are sent.
+/// Creates or changes an integration. From then on, all messages that match its filters are queued
+/// for it.
 #[utoipa::path(post, path = "/api/integration", tag = "integrations", params(SaveOptions),
     request_body = IntegrationBody,
     responses((status = 200, body = IntegrationView), (status = 400, body = ErrorBody)))]

@@ -134,7 +134,7 @@ fn a_variable_without_effect_is_reported() {
     assert!(loaded.warnings[0].contains("HTTP_BIND_PORT"), "{:?}", loaded.warnings);
 }
 
-/// One warning lists each key without effect once.
+/// A single warning lists all ignored keys, without duplicates.
 #[test]
 fn a_tbmq_file_is_accepted_with_one_warning() {
     let loaded = valid(TBMQ, &[]);

@@ -144,11 +144,11 @@ fn the_connection_ends_when_its_token_expires() {
 fn key_set_changes_are_followed() {
     let kinds = [Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA];
     let first: Vec<Issuer> = kinds.iter().map(|kind| Issuer::new(*kind, Some("first"))).collect();
-    let of = |issuers: &[Issuer]| {
+    let key_set = |issuers: &[Issuer]| {
         let keys = issuers.iter().map(Issuer::public).collect();
         serde_json::to_string(&JwkSet { keys }).unwrap()
     };
-    let response = Arc::new(Mutex::new((200, of(&first))));
+    let response = Arc::new(Mutex::new((200, key_set(&first))));
     let served = Arc::clone(&response);
     let service = HttpService::start(move |_| served.lock().clone());
     let broker = start()
@@ -163,7 +163,7 @@ fn key_set_changes_are_followed() {
     let other_issuer = Issuer::new(Algorithm::ES256, Some("first"));
     refused(&broker, &connect_with(other_issuer.token(&claims)), 0x86);
     let second = [Issuer::new(Algorithm::ES256, Some("second"))];
-    *response.lock() = (200, of(&second));
+    *response.lock() = (200, key_set(&second));
     broker.eventually("the new key is accepted", |broker| {
         is_accepted(broker, second[0].token(&claims))
     });

@@ -161,7 +161,7 @@ fn publishing_to_reserved_topics_does_no_harm() {
                 client.try_send(&wire::publish(level, flags, topic, 7, &[], "reserved"));
                 client.try_send(&wire::PINGREQ);
                 let first_packet = client.recv_within(Duration::from_secs(5));
-                assert_refused_or_plain(first_packet.as_ref(), topic);
+                assert_valid_response(first_packet.as_ref(), topic);
             }
         }
     }
@@ -171,7 +171,7 @@ fn publishing_to_reserved_topics_does_no_harm() {
 
 /// `first_packet` is the first packet after PUBLISH and PINGREQ, or `None` if the connection was
 /// closed.
-fn assert_refused_or_plain(first_packet: Option<&Packet>, topic: &str) {
+fn assert_valid_response(first_packet: Option<&Packet>, topic: &str) {
     let code = match first_packet {
         None | Some(Packet::Pingresp) => return,
         Some(Packet::Ack { code, .. } | Packet::Disconnect { code, .. }) => *code,

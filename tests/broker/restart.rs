@@ -100,7 +100,7 @@ fn kills_while_publishing_lose_nothing() {
 }
 
 /// INV-2, DEV-5: acknowledgements of subscribers are stored long before the next regular
-/// checkpoint. Otherwise, they would fill the queue again after each crash.
+/// checkpoint. Otherwise, the acknowledged messages would reappear in the queue after each crash.
 #[test]
 fn acknowledged_messages_are_not_redelivered_after_every_kill() {
     const MESSAGES: usize = 1000;
@@ -223,9 +223,9 @@ fn session_expiry_continues_after_a_stop() {
     check_session_expiry(Broker::stop, Broker::start_again);
 }
 
-/// WIL-11, section 3.1.2.5: after a crash, the broker publishes the Wills of clients that do not
-/// reconnect, once, and another crash does not delay them. Sessions without a client expire in
-/// time, however often the broker crashes.
+/// WIL-11, section 3.1.2.5: after a crash, if a client does not reconnect, the broker publishes its
+/// Will exactly once. A second crash does not delay it. Sessions without a client expire in time,
+/// however often the broker crashes.
 #[test]
 fn wills_are_published_and_sessions_expire_after_a_kill() {
     let mut broker = Broker::start();

@@ -52,16 +52,16 @@ fn exchange_messages(broker: &mut Broker, name: &str, value: &str) {
 }
 
 #[test]
-fn every_setting_at_0_works_or_is_refused_by_name() {
+fn every_setting_at_0_works_or_is_named_in_an_error() {
     each_setting_at("0");
 }
 
 #[test]
-fn every_setting_at_1_works_or_is_refused_by_name() {
+fn every_setting_at_1_works_or_is_named_in_an_error() {
     each_setting_at("1");
 }
 
 #[test]
-fn every_setting_at_its_maximum_works_or_is_refused_by_name() {
+fn every_setting_at_its_maximum_works_or_is_named_in_an_error() {
     each_setting_at("18446744073709551615");
 }

@@ -186,8 +186,8 @@ fn a_repeated_qos2_publish_is_delivered_once() {
     subscriber.expect_silence(Duration::from_millis(100));
 }
 
-/// SHR-1: members on two nodes, with persistent sessions and without, get each message once between
-/// them.
+/// SHR-1: each message goes to exactly one member. The members are on two nodes, and only some have
+/// persistent sessions.
 #[test]
 fn a_shared_subscription_has_members_on_every_node() {
     let Some(nodes) = nodes(2, &[]) else { return };

@@ -43,9 +43,14 @@ async fn check_memory(queues: u64, depth: u64, payload: usize, is_acked: fn(u64)
     let cost = used_bytes(&server) - before;
     let messages = queues * kept;
     let allowed = messages * (payload as u64 * 13 / 10 + 100) + queues * 500;
-    let (each, most) = (cost / messages, allowed / messages);
-    eprintln!("{queues} x {kept} of {depth}, {payload} B: {each} B per message, {most} allowed");
-    assert!(cost <= allowed, "{queues} queues of {kept}: {each} B per message, {most} allowed");
+    let (per_message, limit) = (cost / messages, allowed / messages);
+    eprintln!(
+        "{queues} x {kept} of {depth}, {payload} B: {per_message} B per message, {limit} allowed"
+    );
+    assert!(
+        cost <= allowed,
+        "{queues} queues of {kept}: {per_message} B per message, {limit} allowed"
+    );
 }
 
 #[tokio::test]

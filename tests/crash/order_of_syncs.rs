@@ -102,7 +102,7 @@ fn messages_are_logged_before_delivery() {
 }
 
 /// The shim sees all changes of the log and of the state database: data, directory entries and
-/// syncs. Otherwise, the crash tests could not lose them.
+/// syncs. The crash tests can simulate the loss of a change only if the shim has seen it.
 #[test]
 fn the_shim_sees_all_file_changes() {
     let Some(start) = on_lossy_disk(Start::new()) else { return };
@@ -135,11 +135,11 @@ fn the_shim_sees_all_file_changes() {
             _ => false,
         };
         assert!(journal.iter().filter(synced).count() > 0, "no sync of {folder}");
-        let named = |entry: &&Entry| match &entry.change {
+        let folder_synced = |entry: &&Entry| match &entry.change {
             Change::FolderSynced { path, .. } => path.starts_with(data.join(folder)),
             _ => false,
         };
-        assert!(journal.iter().filter(named).count() > 0, "no sync of the folder {folder}");
+        assert!(journal.iter().filter(folder_synced).count() > 0, "no sync of the folder {folder}");
     }
     // The shim must have seen every file that exists.
     let mut unseen = Vec::new();

@@ -11,11 +11,11 @@ use crate::oracle::{Counts, TICKS_PER_SECOND, Ticks};
 use crate::shared::{NODES, Refusal};
 
 /// A node that reports UP for longer than this while it does not serve its clients is a failure.
-const FALSE_UP: Ticks = 15 * TICKS_PER_SECOND;
+const MAX_FALSE_UP: Ticks = 15 * TICKS_PER_SECOND;
 
 pub(crate) const HEADER: &str = "\
     case                   rate    sent    lost order repeat  dup refused | \
-    before ms     during ms          after ms      | outage  back in | DOWN s a/b/c   false UP";
+    before ms     during ms          after ms      | outage recovery | DOWN s a/b/c   false UP";
 
 /// The columns with latencies are p50/p99/max.
 #[derive(Debug, Default)]
@@ -86,7 +86,7 @@ impl Report {
         self.nodes.iter().map(|node| node.false_up).max().unwrap_or(0)
     }
 
-    /// Everything that must not happen on any machine, however busy it is.
+    /// Describes the failed checks. These checks must pass even on a busy machine.
     pub(crate) fn failures(&self) -> Vec<String> {
         let Counts { lost, reordered, .. } = self.counts;
         let false_up = self.false_up();
@@ -96,7 +96,7 @@ impl Report {
             (self.missing > 0, format!("the wildcard subscriber missed {}", self.missing)),
             (self.sessions_lost > 0, format!("{} sessions were lost", self.sessions_lost)),
             (self.recovery.is_none(), "latency did not return to normal".to_owned()),
-            (self.extra_clients_waiting, "additional clients are not served again".to_owned()),
+            (self.extra_clients_waiting, "the additional clients did not recover".to_owned()),
             (self.disconnected > 0, format!("{} clients cannot connect", self.disconnected)),
             (
                 self.refused_after_recovery > 0,
@@ -110,7 +110,7 @@ impl Report {
             ),
             (!self.all_up, "not all nodes report UP at the end".to_owned()),
             (
-                false_up > FALSE_UP,
+                false_up > MAX_FALSE_UP,
                 format!("a node reported UP for {:.0} s without service", seconds(false_up)),
             ),
         ];

@@ -21,6 +21,7 @@ mod fault_injection;
 mod final_checks;
 mod history;
 mod host;
+mod one_shot_clients;
 mod plan;
 mod power;
 mod publisher;
@@ -29,7 +30,6 @@ mod run;
 mod shared_writer;
 mod subscriber;
 mod trace;
-mod visitors;
 mod will_client;
 mod wire;
 

@@ -23,7 +23,7 @@ use crate::rng::Rng;
 use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
-use crate::{cluster_faults, fault_injection, final_checks, visitors};
+use crate::{cluster_faults, fault_injection, final_checks, one_shot_clients};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
@@ -276,7 +276,7 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
         task::spawn("will client", will_client::run(Arc::clone(sim), number, rng.fork()));
     }
     if plan.nodes > 1 && plan.faults.storage_errors {
-        task::spawn("visitors", visitors::run(Arc::clone(sim), rng.fork()));
+        task::spawn("one-shot clients", one_shot_clients::run(Arc::clone(sim), rng.fork()));
     }
     task::spawn("probe", probe(Arc::clone(sim)));
 }

@@ -34,7 +34,7 @@ fn read_hidden(prompt: &str) -> io::Result<String> {
     hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
     hidden.special_codes[SpecialCodeIndex::VEOL] = ctrl_c;
     tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
-    let line = read_entered(prompt);
+    let line = prompt_and_read(prompt);
     tcsetattr(&stdin, OptionalActions::Now, &normal)?;
     writeln!(io::stderr())?;
     let line = line?;
@@ -47,7 +47,7 @@ fn read_hidden(prompt: &str) -> io::Result<String> {
 
 /// Reads from the terminal once, which returns one line. `read_line` would wait for more if
 /// it ends with Ctrl-C.
-fn read_entered(prompt: &str) -> io::Result<Vec<u8>> {
+fn prompt_and_read(prompt: &str) -> io::Result<Vec<u8>> {
     write!(io::stderr(), "{prompt}: ")?;
     let mut stdin = io::stdin().lock();
     let line = stdin.fill_buf()?.to_vec();

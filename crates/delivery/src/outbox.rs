@@ -352,7 +352,7 @@ impl Outbox {
             delayed: state.delayed_count(),
             buffered: state.watermark.buffered(),
             paused: !state.watermark.is_writable()
-                || queue.is_some_and(|queue| !queue.pause.is_over()),
+                || queue.is_some_and(|queue| !queue.pause.allows_sending()),
         }
     }
 

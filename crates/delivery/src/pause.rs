@@ -21,8 +21,8 @@ const JITTER_MAX_MS: u64 = 1000;
 ///
 /// ```text
 ///        above high mark             below low mark, messages in flight
-/// over ─────────────────→ congested ───────────────────────────────────→ draining
-///   ↑                        └──below low mark, nothing in flight──→ over
+/// sending ──────────────→ congested ───────────────────────────────────→ draining
+///   ↑                        └──below low mark, nothing in flight──→ sending
 ///   └──── nothing in flight (after an ack, or at a check), or after the last check ────┘
 /// ```
 ///
@@ -32,7 +32,7 @@ const JITTER_MAX_MS: u64 = 1000;
 pub(super) enum Pause {
     /// The session may send.
     #[default]
-    Over,
+    Sending,
     Congested,
     Draining {
         /// The number of checks so far.
@@ -42,20 +42,20 @@ pub(super) enum Pause {
 }
 
 impl Pause {
-    pub(super) fn is_over(self) -> bool {
-        self == Pause::Over
+    pub(super) fn allows_sending(self) -> bool {
+        self == Pause::Sending
     }
 
     pub(super) fn next_check(self) -> Option<Instant> {
         match self {
-            Pause::Over | Pause::Congested => None,
+            Pause::Sending | Pause::Congested => None,
             Pause::Draining { next_check, .. } => Some(next_check),
         }
     }
 
     /// The connection has become non-writable.
     pub(super) fn congested(&mut self) {
-        if *self == Pause::Over {
+        if *self == Pause::Sending {
             *self = Pause::Congested;
         }
     }
@@ -64,7 +64,7 @@ impl Pause {
     pub(super) fn writable(&mut self, in_flight: usize, now: Instant, jitter: u64) {
         if *self == Pause::Congested {
             *self = match in_flight {
-                0 => Pause::Over,
+                0 => Pause::Sending,
                 _ => Pause::Draining { checks: 0, next_check: now + interval(0, jitter) },
             };
         }
@@ -73,7 +73,7 @@ impl Pause {
     /// No message is in flight any more.
     pub(super) fn drained(&mut self, writable: bool) {
         match *self {
-            Pause::Over | Pause::Congested => {}
+            Pause::Sending | Pause::Congested => {}
             Pause::Draining { .. } => *self = Self::after_draining(writable),
         }
     }
@@ -93,7 +93,7 @@ impl Pause {
     }
 
     fn after_draining(writable: bool) -> Self {
-        if writable { Pause::Over } else { Pause::Congested }
+        if writable { Pause::Sending } else { Pause::Congested }
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
             at.push((now - start).as_secs_f64());
             pause.check(3, true, now, jitter);
         }
-        assert!(pause.is_over());
+        assert!(pause.allows_sending());
         at
     }
 
@@ -135,20 +135,20 @@ mod tests {
         let now = Instant::now();
         let mut pause = Pause::default();
         pause.writable(1, now, 0);
-        assert!(pause.is_over(), "it was not congested");
+        assert!(pause.allows_sending(), "it was not congested");
         pause.congested();
-        assert!(!pause.is_over() && pause.next_check().is_none());
+        assert!(!pause.allows_sending() && pause.next_check().is_none());
         pause.writable(0, now, 0);
-        assert!(pause.is_over());
+        assert!(pause.allows_sending());
         pause.congested();
         pause.writable(1, now, 0);
-        assert!(!pause.is_over());
+        assert!(!pause.allows_sending());
         pause.drained(true);
-        assert!(pause.is_over());
+        assert!(pause.allows_sending());
         pause.congested();
         pause.writable(1, now, 0);
         pause.check(0, true, now + Duration::from_secs(1), 0);
-        assert!(pause.is_over());
+        assert!(pause.allows_sending());
     }
 
     /// DEV-2: a connection that is non-writable when the pause ends is congested again. Becoming

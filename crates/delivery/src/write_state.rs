@@ -174,7 +174,8 @@ impl WriteState {
 
     /// Whether the next message of the queue could be sent now.
     pub(super) fn can_send_queued(&self) -> bool {
-        self.has_capacity() && self.queue.as_deref().is_some_and(|queue| queue.pause.is_over())
+        self.has_capacity()
+            && self.queue.as_deref().is_some_and(|queue| queue.pause.allows_sending())
     }
 
     pub(super) fn should_read_queue(&self) -> bool {

@@ -109,7 +109,8 @@ fn is_rejection(error: &KafkaError) -> bool {
 
 #[derive(Default)]
 struct DeliveryContext {
-    /// Why connections fail. Requests only report that there is no connection.
+    /// The cause of a connection failure. A failed request only reports that there is no
+    /// connection.
     connect_error: Mutex<Option<FieldError>>,
 }
 

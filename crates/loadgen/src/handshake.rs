@@ -125,9 +125,9 @@ pub(super) struct ConnackLimits {
 }
 
 /// Returns the limits of a successful CONNACK.
-pub(super) fn connack(version: Version, whole: &[u8]) -> Result<ConnackLimits, String> {
+pub(super) fn connack(version: Version, frame: &[u8]) -> Result<ConnackLimits, String> {
     let defaults = ConnackLimits { receive_maximum: u16::MAX, keep_alive: None };
-    let mut bytes = BytesMut::from(whole);
+    let mut bytes = BytesMut::from(frame);
     match version {
         Version::V4 => match v4::read(&mut bytes, ANSWER_MAX) {
             Ok(v4::Packet::ConnAck(ack)) if ack.code == v4::ConnectReturnCode::Success => {
@@ -148,8 +148,8 @@ pub(super) fn connack(version: Version, whole: &[u8]) -> Result<ConnackLimits, S
 }
 
 /// Returns the granted QoS of a successful SUBACK.
-pub(super) fn suback(version: Version, whole: &[u8]) -> Result<u8, String> {
-    let mut bytes = BytesMut::from(whole);
+pub(super) fn suback(version: Version, frame: &[u8]) -> Result<u8, String> {
+    let mut bytes = BytesMut::from(frame);
     match version {
         Version::V4 => match v4::read(&mut bytes, ANSWER_MAX) {
             Ok(v4::Packet::SubAck(ack)) => match ack.return_codes.first() {
@@ -178,14 +178,14 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         bench: BenchArgs,
     }
 
     fn plan(words: &[&str]) -> Plan {
         let words = std::iter::once("bench").chain(words.iter().copied());
-        Plan::new(Line::try_parse_from(words).unwrap().bench, 42).unwrap()
+        Plan::new(CommandLine::try_parse_from(words).unwrap().bench, 42).unwrap()
     }
 
     #[test]

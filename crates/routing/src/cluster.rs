@@ -62,7 +62,7 @@ pub(super) struct PendingPick {
     coordinator: Arc<str>,
     /// The run of the coordinator: a restart begins a new one.
     run: u64,
-    /// The log offset at which it became the coordinator.
+    /// The log offset at which this coordinator took over from a failed one, or 0.
     since: u64,
 }
 
@@ -73,7 +73,8 @@ pub(super) struct TakenOver {
     pub(super) appends: Vec<QueueAppend>,
     /// Messages for which this node has to pick group members now.
     pub(super) picks: Vec<PendingPick>,
-    /// If it has changed: the log offset below which all nodes have made all decisions.
+    /// The log offset below which all nodes have made their decisions. `None` if there is no
+    /// update.
     pub(super) decided_below: Option<u64>,
 }
 
@@ -135,7 +136,7 @@ impl ClusterRouting {
 
     /// Whether this node counts messages without subscribers. All nodes notice them, but only one
     /// must count them.
-    pub(super) fn counts_unsubscribed(&self) -> bool {
+    pub(super) fn counts_unmatched(&self) -> bool {
         let state = self.state.lock();
         state.members.table_writer().is_none_or(|node| self.is_this_node(node))
     }

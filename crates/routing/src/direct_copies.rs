@@ -27,7 +27,8 @@ pub(super) const NOT_DELIVERED: u64 = 1 << 63;
 /// the topic.
 const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 
-/// Marks the incarnation of a member without a queue, in copies that move to it on a single node.
+/// On a single node, this bit is set in the incarnation of a moved copy if the receiving member has
+/// no queue.
 pub(super) const NO_QUEUE: u64 = 1 << 63;
 
 /// Entries to remove from other queues, by their sequence numbers.
@@ -112,7 +113,8 @@ impl Dispatcher {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
             };
-            // Read this before `is_replaced`, so that a claim in between cannot hide the member from both.
+            // Read the slot before calling `is_replaced`. In the opposite order, both lookups could
+            // miss a member that a claim replaces in between.
             let slot = self.slot_of(to);
             let view = slot.as_ref().map(|slot| slot.view()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no owner
@@ -284,8 +286,8 @@ impl Dispatcher {
         returned
     }
 
-    /// If a member returned this message, remembers not to pick it again: for some time, or for this
-    /// topic if it is not allowed to receive it.
+    /// Records that a member returned this message. A busy member is skipped for a while, and an
+    /// unauthorized member is skipped for this topic.
     fn note_return(&self, message: &MessageRef, MovedFrom { from, seq, .. }: &MovedFrom) {
         let Some(client_id) = from.queue.client() else { return };
         match seq & NOT_AUTHORIZED {
@@ -307,7 +309,8 @@ impl Dispatcher {
         }
     }
 
-    /// The key of a group's backlog. A new backlog is a log if the group has APPLICATION members.
+    /// The key of a group's backlog. If the group has APPLICATION members, a new backlog is stored
+    /// like the queue of an APPLICATION client.
     pub(super) fn backlog(&self, group: &Group<SlotId, SubscriptionEntry>) -> QueueKey {
         let is_application = |member: &Subscriber<SlotId, SubscriptionEntry>| {
             self.slots.by_id(member.key).is_some_and(|slot| slot.view().application)

@@ -32,8 +32,8 @@ use super::subscriptions::Subscriptions;
 /// Delay before a failed operation is retried.
 pub(super) const RETRY: Duration = Duration::from_millis(500);
 /// An idle dispatcher commits this often while members without a queue have unacknowledged
-/// messages, because acknowledgements change its state. After a crash, other members also receive
-/// the messages that were acknowledged since the last checkpoint.
+/// messages, because acknowledgements change its state. After a crash, messages acknowledged since
+/// the last checkpoint are redelivered to other members.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The components that routing uses. Clones share the same state.
@@ -70,8 +70,8 @@ impl Dispatcher {
     /// Starts a task that routes the batches of `consumer` until it is aborted. It never waits for
     /// an outbox (INV-4).
     ///
-    /// `decided` are the decisions that an earlier run has stored about messages that are now
-    /// routed again.
+    /// `decided` lists the shared group decisions that an earlier run stored for the messages about
+    /// to be replayed.
     pub fn start(
         self,
         consumer: Box<dyn LogConsumer>,

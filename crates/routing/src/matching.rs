@@ -91,7 +91,7 @@ impl Dispatcher {
         tracing::trace!(step = 8, %client, topic = view.topic, position = position.offset, copies,
             "matched");
         // Messages of groups are counted elsewhere if nobody can take them.
-        if copies == 0 && !has_group && self.counts_unsubscribed() && !self.is_replay(position) {
+        if copies == 0 && !has_group && self.counts_unmatched() && !self.is_replay(position) {
             let (reason, client) = (DropReason::NoSubscribers, client.as_str());
             sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
         }
@@ -218,8 +218,8 @@ impl Dispatcher {
             && self.slots.by_id(slot).is_some_and(|slot| slot.is_connected_remotely())
     }
 
-    fn counts_unsubscribed(&self) -> bool {
-        self.cluster.as_ref().is_none_or(|cluster| cluster.counts_unsubscribed())
+    fn counts_unmatched(&self) -> bool {
+        self.cluster.as_ref().is_none_or(|cluster| cluster.counts_unmatched())
     }
 
     fn is_client(&self, slot: SlotId, client_id: &ClientId) -> bool {
@@ -295,7 +295,7 @@ impl Dispatcher {
 }
 
 /// Whether the group has members that joined before this message, and others that joined after it.
-/// If the former have left since, the message is for the latter.
+/// If the earlier members have since left, the later ones must receive the message.
 fn were_members_replaced(group: &Group<SlotId, SubscriptionEntry>, position: Position) -> bool {
     let joined_before = |member: &Member| member.entry.since < position.offset;
     group.members().any(joined_before) && !group.members().all(joined_before)

@@ -21,8 +21,8 @@ const SLOW_MATCHING: Duration = Duration::from_millis(1);
 /// State carried over from one batch to the next.
 #[derive(Debug, Default)]
 pub(super) struct MatchingState {
-    /// The total time that all threads spent on the last batch. Waiting for a thread does not
-    /// count: on a busy machine, even cheap batches would then stay on several threads.
+    /// The total time that all threads spent on the last batch. Time spent waiting for a thread is
+    /// excluded. Otherwise, even cheap batches would look slow on a busy machine.
     pub(super) work: Duration,
     pub(super) buffers: Vec<MatchedCopies>,
 }

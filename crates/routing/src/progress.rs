@@ -60,7 +60,8 @@ struct WaitableOffset {
     waiting: Mutex<Waiting>,
 }
 
-/// Cancelled waits are removed when their offset is reached, or earlier.
+/// The waiting tasks. A cancelled wait is removed when its offset is reached, or by a periodic
+/// cleanup.
 #[derive(Debug, Default)]
 struct Waiting {
     /// By offset and a unique number.

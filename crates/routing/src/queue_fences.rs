@@ -28,7 +28,8 @@ pub(super) struct Fence {
 }
 
 impl Fence {
-    /// In the log, a fence is a batch without messages, whose publisher contains the two fields.
+    /// In the log, a fence is a batch without messages, whose `Publisher` stores `epoch`, and
+    /// `is_closed` in place of the incarnation.
     pub(super) fn encode(self) -> Arc<Batch> {
         let (incarnation, epoch) = (u64::from(self.is_closed), self.epoch);
         let fields = Publisher { client_id: ClientId::new(""), incarnation, epoch };

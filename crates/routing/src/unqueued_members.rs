@@ -1,4 +1,4 @@
-//! Messages of shared groups that members without a queue have not acknowledged.
+//! Tracks the unacknowledged messages of shared group members that have no durable queue.
 //!
 //! When such a member disconnects, its messages go back to their groups. To make this also work
 //! after a crash, a single node stores them in the dispatcher's state, together with its log

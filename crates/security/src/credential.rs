@@ -79,8 +79,9 @@ pub enum ScramHash {
     Sha512,
 }
 
-/// TBMQ's `X_509`: a common name, or a regular expression for one. The longest keyword that the
-/// common name contains selects the rules (the fields of a JSON object have no order).
+/// TBMQ's `X_509`: a common name, or a regular expression for one. `rules` maps keywords to rule
+/// sets. If the common name contains several keywords, the longest wins, because the fields of a
+/// JSON object have no order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub cn: String,

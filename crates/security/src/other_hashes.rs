@@ -88,10 +88,10 @@ impl OtherHash {
                     true => [&salted.salt, password],
                     false => [password, &salted.salt],
                 };
-                salted.is_hash(&function.digest(&parts.concat()))
+                salted.matches(&function.digest(&parts.concat()))
             }
             Self::Pbkdf2 { function, iterations, salted } => {
-                salted.is_hash(&function.pbkdf2(password, &salted.salt, *iterations))
+                salted.matches(&function.pbkdf2(password, &salted.salt, *iterations))
             }
             Self::Bcrypt { text, .. } => bcrypt::verify(password, text).unwrap_or(false),
         }
@@ -135,7 +135,7 @@ impl Salted {
     }
 
     /// PBKDF2 can create shorter hashes. They are the first bytes of longer ones.
-    fn is_hash(&self, computed: &[u8]) -> bool {
+    fn matches(&self, computed: &[u8]) -> bool {
         computed.get(..self.hash.len()).is_some_and(|computed| computed.ct_eq(&self.hash).into())
     }
 }

@@ -47,7 +47,7 @@ fn parse(key: String, value: &str, comment: &str) -> SettingComment {
     let ((format, default), effect) =
         parts.unwrap_or_else(|| panic!("{key}: expected `# [format, default X] effect`"));
     let default = if default == "empty" { "" } else { default };
-    assert!(effect.ends_with('.') || effect.ends_with(')'), "{key}: expected sentences");
+    assert!(effect.ends_with('.') || effect.ends_with(')'), "{key}: missing full stop");
     let variable = variables(value).next().unwrap_or_else(|| panic!("{key}: no variable"));
     let [variable, format, default, effect] =
         [variable, format, default, effect].map(str::to_owned);

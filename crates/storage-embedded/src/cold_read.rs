@@ -1,5 +1,5 @@
 //! Reads queue entries that are no longer in memory. Chunks point to the messages, which are in the
-//! log or, if their segment was removed, among the kept messages. All functions block.
+//! log or, if their segment was removed, among the relocated messages. All functions block.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use sluice_storage::{Batch, MessageRef, QueuedMessage, StorageError};
 
 use super::chunks::{Entry, MessageLocation, PageSources, visit_chunk};
-use super::kept::read_kept;
 use super::projection::{Projection, Space};
 use super::records::{entry_key, entry_seq};
+use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
 /// A message is copied if its batch is this many times larger, so that it does not keep the whole
@@ -109,7 +109,7 @@ impl<'a> MessageReader<'a> {
         Self { wal, projection, last: None, shared_frames: None }
     }
 
-    /// Returns `None` if the message was not kept because no queue needed it.
+    /// Returns `None` if the message was not relocated because no queue needed it.
     pub(super) fn at(
         &mut self,
         offset: u64,
@@ -154,7 +154,7 @@ impl<'a> MessageReader<'a> {
         };
         // The segment may have been removed, even while we were reading. Any messages still needed
         // were copied out first.
-        let (indices, batch) = read_kept(self.projection, offset)?.ok_or(failed)?;
+        let (indices, batch) = read_relocated(self.projection, offset)?.ok_or(failed)?;
         Ok(StoredFrame { batch: Arc::new(batch), indices: Some(indices) })
     }
 

@@ -22,7 +22,7 @@ const KEYSPACES: [(Space, &str); 11] = [
     (Space::Meta, "meta"),
     (Space::Queues, "queues"),
     (Space::Entries, "entries"),
-    (Space::Kept, "kept"),
+    (Space::Relocated, "kept"),
     (Space::Table(Table::Sessions), "sessions"),
     (Space::Table(Table::Subscriptions), "subscriptions"),
     (Space::Table(Table::Retained), "retained"),

@@ -20,7 +20,6 @@ mod feed;
 mod fjall_state;
 mod format;
 mod format_file;
-mod kept;
 mod projection;
 mod publish_log;
 mod queue;
@@ -29,6 +28,7 @@ mod queue_meta;
 mod queues;
 mod ranges;
 mod records;
+mod relocated;
 mod retention;
 mod settings;
 #[cfg(any(test, feature = "test-util"))]

@@ -16,7 +16,7 @@ pub(super) enum Space {
     /// Chunks of queue entries, by queue number and first sequence number.
     Entries,
     /// Messages whose log segment was removed, by offset.
-    Kept,
+    Relocated,
     Table(Table),
 }
 
@@ -81,8 +81,8 @@ pub(super) trait Projection: Send + Sync + fmt::Debug {
 
     fn sync(&self) -> Result<(), StorageError>;
 
-    /// Deletes keys below `end`, possibly not all of them. The keys must not be needed again, even
-    /// after a crash: this is not undone.
+    /// Deletes keys below `end`, possibly not all of them. A crash does not roll the deletion back,
+    /// so recovery must not depend on these keys.
     fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError>;
 
     /// Approximate size on disk.

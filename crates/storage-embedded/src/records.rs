@@ -1,5 +1,5 @@
-//! The encoding of records in the projection. Each record starts with a version, and an unknown
-//! version is an error.
+//! The encoding of records in the projection, the database that checkpoints write to. Each record
+//! starts with a version, and an unknown version is an error.
 
 use std::collections::VecDeque;
 

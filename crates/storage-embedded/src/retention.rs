@@ -2,8 +2,8 @@
 //!
 //! A segment is removed when a synced checkpoint covers it and no queue points into it. If the log
 //! exceeds its size limit, the messages that queues still need from the oldest segment are first
-//! copied into the projection (see `kept`). Messages that have not been dispatched yet are never
-//! removed (IN-8).
+//! copied into the projection (see `relocated`). Messages that have not been dispatched yet are
+//! never removed (IN-8).
 //!
 //! Each checkpoint does only a small part of this work, so that it does not slow down writes to the
 //! log.
@@ -18,10 +18,10 @@ use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
 use super::chunks::{MessageLocation, visit_chunk};
 use super::cold_read::MessageReader;
-use super::kept::{kept_key, kept_offset, kept_record, read_kept};
 use super::projection::{Space, WriteBatch};
 use super::queue::Queue;
 use super::records::{entry_key, entry_seq};
+use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
 use super::wal::SegmentInfo;
 
 /// The minimum that one checkpoint copies. If the log is far above its limit, it copies more.
@@ -29,10 +29,10 @@ const COPY_BYTES: u64 = 2 << 20;
 /// Each checkpoint removes at least a sixteenth of the excess, so that the log does not grow faster
 /// than it shrinks.
 const EXCESS_DIVISOR: u64 = 16;
-/// The next sweep of kept messages starts when the bytes added since the last sweep reach both this
-/// value and the size of the messages that were still needed then.
+/// Relocated messages are swept when their size has doubled since the last sweep, and has grown by
+/// at least this many bytes.
 const SWEEP_BYTES: u64 = 64 << 20;
-/// How many bytes of kept messages one checkpoint sweeps.
+/// How many bytes of relocated messages one checkpoint sweeps.
 const SWEEP_STEP: usize = 4 << 20;
 
 /// The progress of segment removal, carried from one checkpoint to the next.
@@ -41,7 +41,7 @@ pub(super) struct Retention {
     /// A synced checkpoint covers the log below this offset.
     pub(super) floor: u64,
     copying: Option<SegmentCopy>,
-    kept: Kept,
+    relocated: RelocatedSweep,
     /// A running backup needs some of the segments.
     pub(super) hold: Weak<LogHold>,
 }
@@ -55,7 +55,7 @@ struct SegmentCopy {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct RelocatedSweep {
     /// Bytes added since the last sweep, and bytes that were needed then.
     added: u64,
     needed: u64,
@@ -66,9 +66,9 @@ struct Kept {
 }
 
 impl Retention {
-    pub(super) fn new(floor: u64, kept_bytes: u64) -> Self {
-        let kept = Kept { added: kept_bytes, ..Kept::default() };
-        Self { floor, copying: None, kept, hold: Weak::new() }
+    pub(super) fn new(floor: u64, relocated_bytes: u64) -> Self {
+        let relocated = RelocatedSweep { added: relocated_bytes, ..RelocatedSweep::default() };
+        Self { floor, copying: None, relocated, hold: Weak::new() }
     }
 
     /// No segment that ends above this offset can be removed.
@@ -118,9 +118,9 @@ impl Checkpointer {
             }
         }
         if synced {
-            self.forget_kept(&mut retention.kept)?;
+            self.forget_relocated(&mut retention.relocated)?;
         }
-        self.sweep_kept(&mut retention.kept)
+        self.sweep_relocated(&mut retention.relocated)
     }
 
     /// Returns whether the segment can be removed: no queue needs it, or all needed messages are
@@ -146,7 +146,7 @@ impl Checkpointer {
         let Some(copying) = &mut retention.copying else { return Ok(true) };
         let max_bytes = COPY_BYTES.max(excess / EXCESS_DIVISOR);
         let copied = self.copy(&mut copying.left, max_bytes)?;
-        retention.kept.added += copied;
+        retention.relocated.added += copied;
         *is_synced &= copied == 0;
         Ok(copying.left.is_empty())
     }
@@ -215,9 +215,9 @@ impl Checkpointer {
             if frame.is_empty() {
                 continue;
             }
-            let record = kept_record(&frame);
+            let record = relocated_record(&frame);
             copied += record.len() as u64;
-            changes.put(Space::Kept, kept_key(offset), record);
+            changes.put(Space::Relocated, relocated_key(offset), record);
             if changes.bytes() >= BATCH_BYTES {
                 self.projection.commit(std::mem::take(&mut changes))?;
             }
@@ -228,12 +228,12 @@ impl Checkpointer {
         Ok(copied)
     }
 
-    // === kept messages ===
+    // === relocated messages ===
 
-    /// Deletes kept messages below the lowest pointer of any queue. The current state of all queues
-    /// must have been synced.
-    fn forget_kept(&self, kept: &mut Kept) -> Result<(), StorageError> {
-        if kept.added == 0 && kept.needed == 0 {
+    /// Deletes relocated messages below the lowest pointer of any queue. The current state of all
+    /// queues must have been synced.
+    fn forget_relocated(&self, relocated: &mut RelocatedSweep) -> Result<(), StorageError> {
+        if relocated.added == 0 && relocated.needed == 0 {
             return Ok(());
         }
         let mut lowest = self.wal.first();
@@ -242,40 +242,43 @@ impl Checkpointer {
             let pointers = shard.queues.values().filter_map(|queue| queue.chunks().lowest());
             lowest = pointers.min().map_or(lowest, |pointer| pointer.min(lowest));
         }
-        if lowest > kept.floor {
-            self.projection.delete_below(Space::Kept, &kept_key(lowest))?;
-            kept.floor = lowest;
+        if lowest > relocated.floor {
+            self.projection.delete_below(Space::Relocated, &relocated_key(lowest))?;
+            relocated.floor = lowest;
         }
         Ok(())
     }
 
-    /// Deletes kept messages that no queue points to, in several steps.
-    fn sweep_kept(&self, kept: &mut Kept) -> Result<(), StorageError> {
-        let due = kept.added >= SWEEP_BYTES.max(kept.needed);
-        let Some(from) = kept.at.or_else(|| due.then_some(kept.floor)) else { return Ok(()) };
-        if kept.at.is_none() {
-            (kept.added, kept.needed) = (0, 0);
+    /// Deletes relocated messages that no queue points to, in several steps.
+    fn sweep_relocated(&self, relocated: &mut RelocatedSweep) -> Result<(), StorageError> {
+        let due = relocated.added >= SWEEP_BYTES.max(relocated.needed);
+        let Some(from) = relocated.at.or_else(|| due.then_some(relocated.floor)) else {
+            return Ok(());
+        };
+        if relocated.at.is_none() {
+            (relocated.added, relocated.needed) = (0, 0);
         }
         let (mut found, mut read) = (Vec::new(), 0);
-        self.projection.scan(Space::Kept, &kept_key(from), &[], &mut |key, record| {
-            found.push((kept_offset(key)?, record.len() as u64));
+        self.projection.scan(Space::Relocated, &relocated_key(from), &[], &mut |key, record| {
+            found.push((relocated_offset(key)?, record.len() as u64));
             read += record.len();
             Ok(read < SWEEP_STEP)
         })?;
-        kept.at = found.last().filter(|_| read >= SWEEP_STEP).map(|(last, _)| last + 1);
+        relocated.at = found.last().filter(|_| read >= SWEEP_STEP).map(|(last, _)| last + 1);
         let Some((last, _)) = found.last() else { return Ok(()) };
         let pointers = self.pointers(&(from..last + 1))?;
         let mut changes = WriteBatch::default();
         for (offset, bytes) in found {
             let start = pointers.partition_point(|pointer| pointer.0 < offset);
             let end = pointers.partition_point(|pointer| pointer.0 <= offset);
-            kept.needed += match pointers.get(start..end).filter(|pointers| !pointers.is_empty()) {
-                Some(needed) => self.keep_only(offset, needed, &mut changes)?.unwrap_or(bytes),
-                None => {
-                    changes.delete(Space::Kept, kept_key(offset));
-                    0
-                }
-            };
+            relocated.needed +=
+                match pointers.get(start..end).filter(|pointers| !pointers.is_empty()) {
+                    Some(needed) => self.keep_only(offset, needed, &mut changes)?.unwrap_or(bytes),
+                    None => {
+                        changes.delete(Space::Relocated, relocated_key(offset));
+                        0
+                    }
+                };
         }
         if changes.is_empty() { Ok(()) } else { self.projection.commit(changes) }
     }
@@ -287,7 +290,7 @@ impl Checkpointer {
         needed: &[(u64, u32)],
         changes: &mut WriteBatch,
     ) -> Result<Option<u64>, StorageError> {
-        let Some((indices, batch)) = read_kept(&*self.projection, offset)? else {
+        let Some((indices, batch)) = read_relocated(&*self.projection, offset)? else {
             return Ok(None);
         };
         if needed.len() * 2 >= indices.len() {
@@ -298,9 +301,9 @@ impl Checkpointer {
             let at = indices.binary_search(index).ok()?;
             Some((*index, MessageRef::new(Arc::clone(&batch), at)))
         });
-        let record = kept_record(&messages.collect::<Vec<_>>());
+        let record = relocated_record(&messages.collect::<Vec<_>>());
         let bytes = record.len() as u64;
-        changes.put(Space::Kept, kept_key(offset), record);
+        changes.put(Space::Relocated, relocated_key(offset), record);
         Ok(Some(bytes))
     }
 }

@@ -83,7 +83,7 @@ pub(super) fn build(
     let feed = Arc::new(Feed::new(config.clone(), wal.incarnation(), committed, state, end));
     let (synced, synced_to) = (Instant::now(), checkpoint.applied);
     let floor = checkpoint.applied.min(checkpoint.committed);
-    let retention = Retention::new(floor, projection.bytes(Space::Kept));
+    let retention = Retention::new(floor, projection.bytes(Space::Relocated));
     let progress = Progress { last: checkpoint, synced, synced_to, unsynced: false, retention };
     let checkpointer = Arc::new(Checkpointer {
         projection,

@@ -81,10 +81,11 @@ impl Peers {
         self.members.subscribe()
     }
 
-    /// Whether this node owns the client's session, which `home` has claimed at position `claimed`.
-    pub fn owns(&self, client: &str, home: &str, claimed: u64) -> bool {
+    /// Whether this node owns the client's session, which the node `claimed_by` claimed at position
+    /// `claimed`.
+    pub fn owns(&self, client: &str, claimed_by: &str, claimed: u64) -> bool {
         let members = self.members.borrow();
-        members.owner(hash_name(client), home, claimed) == Some(&*self.node)
+        members.owner(hash_name(client), claimed_by, claimed) == Some(&*self.node)
     }
 
     /// Whether this node writes the table topics.

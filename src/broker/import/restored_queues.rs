@@ -19,7 +19,7 @@ use super::writer::{Pending, restore_packet_ids};
 use crate::broker::BoxError;
 use crate::cluster_backup::{decode_message, decode_queue};
 
-/// Messages, and bytes, that are stored together.
+/// Limits for one append, in messages and in bytes.
 const PAGE_MESSAGES: usize = 900;
 const PAGE_BYTES: usize = 1 << 20;
 /// Queues that are opened or checked at the same time.
@@ -30,7 +30,7 @@ type Page = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
 struct Queue {
     incarnation: u64,
     length: u64,
-    /// For the first messages, which the client may have received.
+    /// The packet ids of the messages at the head of the queue that were in flight.
     in_flight: Vec<InFlight>,
 }
 

@@ -345,8 +345,8 @@ async fn a_local_bucket_is_never_unavailable() {
     task.abort();
 }
 
-/// QUO-10: three nodes with twice as many messages as allowed admit what the budget allows, within
-/// 5 %. If a node crashes, only its lease is lost.
+/// QUO-10: three nodes receive twice the allowed rate. The total that they admit is within 5 % of
+/// the budget. If a node crashes, only its lease is lost.
 #[tokio::test(start_paused = true)]
 async fn three_overloaded_nodes_share_the_budget() {
     for crash in [false, true] {

@@ -141,7 +141,7 @@ struct UserProperty {
 }
 
 impl RetainedMessage {
-    /// Fails with the topic if TBMQ has replaced bytes of the payload.
+    /// Returns `Err(topic)` if TBMQ corrupted a binary payload by converting it to text.
     fn translate(self) -> Result<Message, String> {
         if self.payload.contains(char::REPLACEMENT_CHARACTER) {
             return Err(self.topic);

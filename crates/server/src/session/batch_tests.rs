@@ -1,4 +1,4 @@
-//! IN-6: when messages that were read are appended to the log.
+//! Tests when a session appends its batch of messages to the log (IN-6).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::tests::{Node, config};
 
-/// A batch does not wait this long for further messages.
+/// An upper bound on the time that a batch waits for further messages.
 const MAX_DELAY: Duration = Duration::from_millis(20);
 const MESSAGES: usize = 5 * BATCH_MESSAGES;
 

@@ -97,8 +97,8 @@ pub(super) struct Conn {
     pub(super) version: ProtocolVersion,
     /// The Session Expiry Interval in CONNECT.
     pub(super) expiry_s: u32,
-    /// Whether the session has a queue: it outlives this connection, or has outlived the previous
-    /// one.
+    /// Whether the session has a queue: either this connection or the previous one requested a
+    /// persistent session.
     pub(super) persistent: bool,
     pub(super) outbox: Arc<Outbox>,
     /// QoS 2 exchanges of the session.

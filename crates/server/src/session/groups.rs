@@ -1,6 +1,6 @@
-//! Shared subscriptions in sessions (docs/decisions/010). When its client disconnects or it ends, a
-//! session returns unacknowledged messages to its groups. A task delivers waiting messages to
-//! members that can take them.
+//! Shared subscriptions in sessions (docs/decisions/010). When a session ends or its client
+//! disconnects, its unacknowledged messages go back to their groups. A task delivers waiting
+//! messages to members that can take them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -188,7 +188,8 @@ pub(super) fn must_return_messages(
     may_have_messages && !session.group_messages_returned && is_member(context, client_id)
 }
 
-/// Returns the messages of a session that a claim has ended, on any node.
+/// Moves a session's messages back to its groups after a claim has ended the session. The session
+/// may have been on another node.
 pub(super) async fn return_messages_of_ended_session(
     context: &Context,
     client_id: &ClientId,
@@ -202,7 +203,8 @@ pub(super) async fn return_messages_of_ended_session(
     }
 }
 
-/// Returns the messages of a session that is about to end. Its queue must not be read meanwhile.
+/// Moves a session's messages back to its groups before the session ends. Its queue must not be
+/// read meanwhile.
 pub(super) async fn return_messages(
     context: &Context,
     client_id: &ClientId,

@@ -212,7 +212,7 @@ fn connack_for_malformed(unread: &[u8], error: DecodeError) -> Option<ErrorConna
     Some(ErrorConnack { version, reason, maximum_packet_size: None })
 }
 
-/// Rejects a client that sent more packets after its CONNECT than may wait for CONNACK (MET-3).
+/// Rejects a client that sent too many packets without waiting for CONNACK (MET-3).
 /// Nothing else is read before CONNACK, so the buffer contains all of them.
 fn check_early_packets(
     context: &Context,

@@ -62,7 +62,7 @@ struct Replay {
     work: usize,
 }
 
-type Copy = (MessageRef, Delivery);
+type RetainedCopy = (MessageRef, Delivery);
 
 /// How much may be appended to the session's queue before its length has to be checked again.
 #[derive(Default)]
@@ -87,7 +87,8 @@ impl Replay {
         let mut space = QueueSpace::default();
         loop {
             if self.conn.replays.len() == 0 {
-                // If this task ends now, a later one only considers messages that are in the log.
+                // Finish pending appends before this task ends: the next task would not count them
+                // when it checks the queue for space.
                 all_stored(&mut space.appends).await;
             }
             let Some(request) = self.conn.replays.next() else { return };
@@ -118,7 +119,8 @@ impl Replay {
         let state = self.context.system_topics.state(filter.plain());
         let Some(options) = self.subscription(filter).filter(|_| !state.is_empty()) else { return };
         let delivery = Delivery { qos: QoS::AtMostOnce, retain: true };
-        let copies: Vec<Copy> = state.into_iter().map(|message| (message, delivery)).collect();
+        let copies: Vec<RetainedCopy> =
+            state.into_iter().map(|message| (message, delivery)).collect();
         let ids: Vec<u32> = options.subscription_id.into_iter().collect();
         self.send(filter, &copies, &ids).await;
     }
@@ -157,14 +159,15 @@ impl Replay {
             // MQTT-3.3.1-8: RETAIN is set whatever Retain As Published says (RET-2).
             (message, Delivery { qos, retain: true })
         };
-        let mut copies: Vec<Copy> =
+        let mut copies: Vec<RetainedCopy> =
             page.into_iter().filter(|one| !options.no_local || !is_own(one)).map(copy).collect();
         let allowed = self.reserve_quota(copies.len()).await;
         let is_incomplete = allowed < copies.len();
         copies.truncate(allowed);
         let is_queued =
-            |(_, delivery): &Copy| self.conn.persistent && delivery.qos.is_acknowledged();
-        let (queued, direct): (Vec<Copy>, Vec<Copy>) = copies.into_iter().partition(is_queued);
+            |(_, delivery): &RetainedCopy| self.conn.persistent && delivery.qos.is_acknowledged();
+        let (queued, direct): (Vec<RetainedCopy>, Vec<RetainedCopy>) =
+            copies.into_iter().partition(is_queued);
         let ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
         self.send(filter, &direct, &ids).await
             && self.enqueue(filter, &queued, &ids, space).await
@@ -182,7 +185,7 @@ impl Replay {
 
     /// Sends messages as fast as the client reads them. Returns `false` if the replay of this
     /// filter has to end.
-    async fn send(&self, filter: &TopicFilter, mut copies: &[Copy], ids: &[u32]) -> bool {
+    async fn send(&self, filter: &TopicFilter, mut copies: &[RetainedCopy], ids: &[u32]) -> bool {
         while let Some((_, next)) = copies.first() {
             if !self.conn.outbox.ready(next.qos.is_acknowledged()).await {
                 // The connection is about to end, which also ends this task.
@@ -211,7 +214,7 @@ impl Replay {
     async fn enqueue(
         &self,
         filter: &TopicFilter,
-        mut copies: &[Copy],
+        mut copies: &[RetainedCopy],
         ids: &Arc<[u32]>,
         space: &mut QueueSpace,
     ) -> bool {
@@ -253,7 +256,7 @@ impl Replay {
 
     /// Appends messages for the session's queue to the log (docs/decisions/017) while there is
     /// space. Returns how many it has handled.
-    fn append(&self, copies: &[Copy], ids: &Arc<[u32]>, space: &mut QueueSpace) -> usize {
+    fn append(&self, copies: &[RetainedCopy], ids: &Arc<[u32]>, space: &mut QueueSpace) -> usize {
         let mut rest = copies;
         while let Some((first, _)) = rest.first()
             && space.copies > 0
@@ -261,16 +264,17 @@ impl Replay {
         {
             // All messages of a batch have the same publisher and time of receipt, from which their
             // expiry is calculated.
-            let is_same_batch = |(message, _): &&Copy| {
+            let is_same_batch = |(message, _): &&RetainedCopy| {
                 message.batch().publisher() == first.batch().publisher()
                     && message.batch().received_at_ms() == first.batch().received_at_ms()
             };
             let run = rest.iter().take(space.copies).take_while(is_same_batch).count();
             let (now, later) = rest.split_at(run);
             rest = later;
-            let is_newest =
-                |(message, _): &&Copy| !self.conn.outbox.was_sent_live(message.view().topic);
-            let now: Vec<&Copy> = now.iter().filter(is_newest).collect();
+            let is_newest = |(message, _): &&RetainedCopy| {
+                !self.conn.outbox.was_sent_live(message.view().topic)
+            };
+            let now: Vec<&RetainedCopy> = now.iter().filter(is_newest).collect();
             if now.is_empty() {
                 continue;
             }
@@ -282,17 +286,22 @@ impl Replay {
         copies.len() - rest.len()
     }
 
-    fn append_batch(&self, batch: Arc<Batch>, copies: &[&Copy], ids: &Arc<[u32]>) -> PendingAppend {
+    fn append_batch(
+        &self,
+        batch: Arc<Batch>,
+        copies: &[&RetainedCopy],
+        ids: &Arc<[u32]>,
+    ) -> PendingAppend {
         let (sink, settled) = pending_append();
         let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
-        let direct = |(_, delivery): &&Copy| DirectCopy {
+        let direct = |(_, delivery): &&RetainedCopy| DirectCopy {
             delivery: *delivery,
             subscription_ids: Arc::clone(ids),
             origin: CopyOrigin::Retained,
         };
         let deliveries = copies.iter().map(direct).collect();
-        // The dispatcher compares the message with the current value at that position. It must
-        // therefore not be written between a newer message and its retained row.
+        // The dispatcher compares the message with the current value at that position. The copy
+        // must therefore not be written between a newer message and its retained row.
         self.context.retained.append_other(|| {
             self.context.log.append_direct(to, self.conn.incarnation, batch, deliveries, sink, 0);
         });
@@ -309,7 +318,7 @@ async fn all_stored(appends: &mut Vec<PendingAppend>) -> bool {
     all_stored
 }
 
-fn batch_of(first: &MessageRef, copies: &[&Copy]) -> Arc<Batch> {
+fn batch_of(first: &MessageRef, copies: &[&RetainedCopy]) -> Arc<Batch> {
     let publisher = Arc::clone(first.batch().publisher());
     let mut builder = BatchBuilder::new(publisher, first.batch().received_at_ms());
     for (message, _) in copies {

@@ -39,7 +39,7 @@ impl Sessions {
         loading::load(&self.context, will_grace)
     }
 
-    /// Restores the QoS 2 ids in use, which the replay of the log has found.
+    /// Restores the packet ids of the open QoS 2 exchanges found during log replay.
     pub async fn restore_qos2_exchanges(&self) {
         for (client_id, incarnation, ids) in self.context.dedup.open_exchanges() {
             let mut locked = self.context.registry.lock(&client_id).await;

@@ -1,6 +1,7 @@
 //! Orders the claims of one client id: first come, first served. A claim may release the session's
-//! lock while it waits for the previous connection. Without this order, claims that arrive together
-//! would all wait for each connection that one of them establishes.
+//! lock while it waits for the previous connection. Without this ordering, every time one of
+//! several concurrent claims succeeded, all the others would have to wait for its new connection,
+//! too.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -220,7 +220,8 @@ impl LogWriter {
         // the last delivery reports need the appends.
         let producer = self.producer.read();
         appends.push(sink, ticket, bytes, |number| {
-            // If the broker rejected a record, the producer would have to be replaced.
+            // Reject an oversized record here, because a rejection by Kafka is fatal for the
+            // producer.
             if producer.is_none() || length > self.max_record_bytes {
                 return Err(AppendOutcome::NotStored);
             }

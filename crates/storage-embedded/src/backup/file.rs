@@ -3,7 +3,7 @@
 //! ```text
 //! file:     magic 8 · version u32 · blocks
 //! block:    length u32 · kind u8 · zero 3 · crc u32 · data
-//! About:    created u64 (ms) · expected size u64 · data format, as in the file FORMAT
+//! Info:     created u64 (ms) · expected size u64 · data format, as in the file FORMAT
 //! File:     path in the data folder; its contents follow as Data
 //! Keyspace: name; its contents follow as Rows
 //! Rows:     key length u32 · value length u32 · key · value, repeated
@@ -52,7 +52,7 @@ impl From<StorageError> for BackupError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockKind {
-    About = 1,
+    Info = 1,
     File,
     Data,
     Keyspace,
@@ -64,7 +64,7 @@ pub(super) enum BlockKind {
 
 impl BlockKind {
     const ALL: [BlockKind; 8] = [
-        BlockKind::About,
+        BlockKind::Info,
         BlockKind::File,
         BlockKind::Data,
         BlockKind::Keyspace,

@@ -26,7 +26,7 @@ impl LogHold {
         self.needed_from.load(Ordering::Acquire)
     }
 
-    pub(super) fn copied_below(&self, offset: u64) {
+    pub(super) fn release_below(&self, offset: u64) {
         if !self.is_cancelled.load(Ordering::Acquire) {
             self.needed_from.fetch_max(offset, Ordering::AcqRel);
         }

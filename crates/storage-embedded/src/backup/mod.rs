@@ -44,7 +44,7 @@ pub struct Backups {
 
 /// A backup in progress. Later changes are not part of it.
 pub struct Backup {
-    about: BackupInfo,
+    info: BackupInfo,
     segments: Vec<SegmentInfo>,
     spaces: Vec<(Space, Rows)>,
     hold: Arc<LogHold>,
@@ -53,7 +53,7 @@ pub struct Backup {
 
 impl std::fmt::Debug for Backup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Backup").field("about", &self.about).finish_non_exhaustive()
+        f.debug_struct("Backup").field("info", &self.info).finish_non_exhaustive()
     }
 }
 
@@ -81,12 +81,12 @@ impl Backups {
         let log: u64 = segments.iter().map(|segment| segment.end - segment.base).sum();
         let state: u64 =
             spaces.iter().map(|(space, _)| checkpointer.projection.bytes(*space)).sum();
-        let about = BackupInfo {
+        let info = BackupInfo {
             created_at_ms: wall_ms(),
             format: DataFormat::current(),
             expected_bytes: log + state,
         };
-        Ok(Some(Backup { about, segments, spaces, hold, source: self.clone() }))
+        Ok(Some(Backup { info, segments, spaces, hold, source: self.clone() }))
     }
 }
 
@@ -107,7 +107,7 @@ impl Backup {
     }
 
     fn write_blocks(mut self, out: &mut BlockWriter<'_>) -> Result<(), BackupError> {
-        out.block(BlockKind::About, &self.about.encode())?;
+        out.block(BlockKind::Info, &self.info.encode())?;
         self.write_log(out)?;
         for (space, rows) in std::mem::take(&mut self.spaces) {
             self.write_space(space, rows, out)?;
@@ -118,7 +118,7 @@ impl Backup {
     /// The log comes first, so that its segments can be removed early.
     fn write_log(&self, out: &mut BlockWriter<'_>) -> Result<(), BackupError> {
         for (index, segment) in self.segments.iter().enumerate() {
-            self.hold.copied_below(segment.base);
+            self.hold.release_below(segment.base);
             let is_last = index + 1 == self.segments.len();
             let wal = &self.source.checkpointer.wal;
             let (name, file, bytes) = wal.open_segment(segment, is_last)?;
@@ -136,7 +136,7 @@ impl Backup {
                 at += count as u64;
             }
         }
-        self.hold.copied_below(u64::MAX);
+        self.hold.release_below(u64::MAX);
         Ok(())
     }
 

@@ -53,21 +53,21 @@ impl Target for Discard {
 #[derive(Debug)]
 pub struct BackupReader<R> {
     blocks: BlockReader<R>,
-    about: BackupInfo,
+    info: BackupInfo,
 }
 
 impl<R: Read> BackupReader<R> {
     pub fn open(source: R) -> Result<Self, BackupError> {
         let mut blocks = BlockReader::open(source)?;
-        let about = match blocks.next()? {
-            (BlockKind::About, data) => BackupInfo::decode(data)?,
+        let info = match blocks.next()? {
+            (BlockKind::Info, data) => BackupInfo::decode(data)?,
             _ => return Err(unexpected(&blocks)),
         };
-        Ok(Self { blocks, about })
+        Ok(Self { blocks, info })
     }
 
-    pub fn about(&self) -> &BackupInfo {
-        &self.about
+    pub fn info(&self) -> &BackupInfo {
+        &self.info
     }
 
     /// Whether this is the backup of a cluster with its sessions. Earlier releases omitted them.
@@ -113,7 +113,7 @@ impl<R: Read> BackupReader<R> {
                     return Err(BackupError::new(String::from_utf8_lossy(data)));
                 }
                 (BlockKind::End, _) => break,
-                (BlockKind::About, _) | (BlockKind::Rows, None) => {
+                (BlockKind::Info, _) | (BlockKind::Rows, None) => {
                     return Err(unexpected(&self.blocks));
                 }
             }
@@ -136,7 +136,7 @@ impl Contents {
             | Space::Meta
             | Space::Queues
             | Space::Entries
-            | Space::Kept => {}
+            | Space::Relocated => {}
         }
     }
 }

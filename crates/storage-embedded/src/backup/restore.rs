@@ -33,7 +33,7 @@ impl<R: Read> BackupReader<R> {
         overwrite: bool,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Contents, BackupError> {
-        let format = self.about().format.clone();
+        let format = self.info().format.clone();
         format.check("the backup")?;
         let lock = FolderLock::take(folder)?;
         finish_restore(folder)?;

@@ -29,9 +29,9 @@ impl std::fmt::Debug for ClusterBackupWriter<'_> {
 impl<'a> ClusterBackupWriter<'a> {
     pub fn start(out: &'a mut dyn Write) -> Result<Self, BackupError> {
         let format = DataFormat::current();
-        let about = BackupInfo { created_at_ms: wall_ms(), format, expected_bytes: 0 };
+        let info = BackupInfo { created_at_ms: wall_ms(), format, expected_bytes: 0 };
         let mut out = BlockWriter::new(out, FORMAT_VERSION)?;
-        out.block(BlockKind::About, &about.encode())?;
+        out.block(BlockKind::Info, &info.encode())?;
         Ok(Self { out, block: Vec::new(), kind: BlockKind::Rows })
     }
 
@@ -121,7 +121,7 @@ impl<R: Read> BackupReader<R> {
         visit: &mut dyn FnMut(ClusterItem<'_>) -> Result<(), StorageError>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Contents, BackupError> {
-        self.about().format.check("the backup")?;
+        self.info().format.check("the backup")?;
         self.read_into(&mut Visitor(visit), progress)
     }
 }

@@ -9,12 +9,12 @@ use super::harness::{Harness, numbers, settings};
 use crate::{BackupReader, Embedded};
 
 /// Runs `change` on the first write to the backup.
-struct Interrupted<F> {
+struct HookedWriter<F> {
     bytes: Vec<u8>,
     change: Option<F>,
 }
 
-impl<F: FnOnce()> Write for Interrupted<F> {
+impl<F: FnOnce()> Write for HookedWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes.extend_from_slice(bytes);
         if let Some(change) = self.change.take() {
@@ -32,7 +32,7 @@ fn back_up(engine: &Harness, change: impl FnOnce()) -> Vec<u8> {
     let backups = engine.embedded.backups(std::path::Path::new("no-events"));
     let backup = backups.start().expect("starts").expect("no other one is running");
     assert!(backups.start().expect("is available").is_none(), "only one runs at a time");
-    let mut out = Interrupted { bytes: Vec::new(), change: Some(change) };
+    let mut out = HookedWriter { bytes: Vec::new(), change: Some(change) };
     backup.write(&mut out).expect("writes");
     out.bytes
 }

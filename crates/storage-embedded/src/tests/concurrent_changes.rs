@@ -139,10 +139,10 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     consumer.commit(first.end, &mut || b"1".to_vec());
     node.publish(&["2"]).await;
     let second = consumer.next().await.expect("reads");
-    let parts = Arc::clone(&node.embedded.checkpointer);
+    let checkpointer = Arc::clone(&node.embedded.checkpointer);
     let hook: Hook = Box::new(move || {
-        parts.queues.append(append(&second), &log_range(&parts.wal), 0);
-        parts.feed.commit(second.end.offset, b"2".to_vec());
+        checkpointer.queues.append(append(&second), &log_range(&checkpointer.wal), 0);
+        checkpointer.feed.commit(second.end.offset, b"2".to_vec());
     });
     *node.projection.hook.lock() = Some((Space::Queues, hook));
     node.embedded.checkpoint().expect("checkpoints");
@@ -182,14 +182,14 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
         body: bytes::Bytes::new(),
         decoded: None,
     };
-    let parts = Arc::clone(&node.embedded.checkpointer);
-    let offset = parts.wal.end();
+    let checkpointer = Arc::clone(&node.embedded.checkpointer);
+    let offset = checkpointer.wal.end();
     let sink = Arc::<AppendOutcomes>::clone(&outcomes);
     let hook: Hook = Box::new(move || {
         let kind = frame.kind;
-        parts.wal.submit(frame, Durability::Durable, sink, 2);
-        parts.queues.apply(offset, kind, &metadata).expect("applies");
-        parts.queues.append(append(&batch), &log_range(&parts.wal), 0);
+        checkpointer.wal.submit(frame, Durability::Durable, sink, 2);
+        checkpointer.queues.apply(offset, kind, &metadata).expect("applies");
+        checkpointer.queues.append(append(&batch), &log_range(&checkpointer.wal), 0);
     });
     *node.projection.hook.lock() = Some((Space::Table(Table::Settings), hook));
     node.embedded.checkpoint().expect("checkpoints");

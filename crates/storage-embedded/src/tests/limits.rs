@@ -78,7 +78,7 @@ async fn stored_messages_are_evicted_from_memory() {
 }
 
 /// INV-4: appends do not wait for checkpoints, even if these fail. Memory stays limited, because
-/// queues remove messages that are in the log.
+/// queues evict messages that they can read back from the log.
 #[tokio::test]
 async fn appends_never_wait_for_a_checkpoint() {
     let mut settings = settings();

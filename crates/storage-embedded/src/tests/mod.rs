@@ -8,5 +8,5 @@ mod contract_real;
 mod contract_sim;
 mod damage;
 mod harness;
-mod kept;
 mod limits;
+mod relocated;

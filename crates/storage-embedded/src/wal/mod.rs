@@ -78,9 +78,9 @@ struct Inner {
 impl Wal {
     /// Recovers the log and passes all frames from `replay_from` on to `replay`. Blocks.
     ///
-    /// A torn tail is removed. All replayed frames are durable when this function returns. Damage,
-    /// a missing segment or an unknown version from `replay_from` on is an error. Damage in older
-    /// segments is reported by [`Self::damage`].
+    /// A torn tail is removed. All replayed frames are durable when this function returns. Fails if
+    /// a segment that must be replayed is damaged, is missing, or has an unknown version. Damage in
+    /// older segments is reported by [`Self::damage`].
     pub fn open(
         disk: Arc<dyn Disk>,
         config: WalConfig,

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::consumer::{NewBatch, NodeConsumer, Unrouted};
 use super::link::Link;
 use super::pending::PendingAppends;
-use super::shared_log::{Commit, Logged, Record, SharedLog};
+use super::shared_log::{Commit, LoggedRecord, Record, SharedLog};
 use super::tables::Observers;
 use crate::memory::Rng;
 
@@ -192,7 +192,7 @@ impl NodeLog {
 
     // === reading ===
 
-    fn read(&self, position: u64, logged: &Arc<Logged>) {
+    fn read(&self, position: u64, logged: &Arc<LoggedRecord>) {
         let is_own = logged.run == self.peers.run();
         let complete = |outcome| {
             if is_own {

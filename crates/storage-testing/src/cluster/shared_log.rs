@@ -17,7 +17,7 @@ use super::journal::{self, Journal};
 const MAX_RECORDS: u64 = 20_000;
 
 /// A record of the log. Its position is its index plus 1.
-pub(super) struct Logged {
+pub(super) struct LoggedRecord {
     /// The run of the node that wrote it.
     pub(super) run: u64,
     /// Identifies an append of this run.
@@ -80,7 +80,7 @@ pub(super) struct SharedLog {
 
 #[derive(Default)]
 struct State {
-    log: Vec<Arc<Logged>>,
+    log: Vec<Arc<LoggedRecord>>,
     members: Arc<Members>,
     heartbeats: u64,
     commits: BTreeMap<String, Commit>,
@@ -107,7 +107,7 @@ impl SharedLog {
                 Arc::make_mut(&mut state.members).apply(position, run, membership);
             }
             let members = Arc::clone(&state.members);
-            state.log.push(Arc::new(Logged { run, number, record, is_void, members }));
+            state.log.push(Arc::new(LoggedRecord { run, number, record, is_void, members }));
         }
         drop(state);
         self.arrived.notify_waiters();
@@ -119,7 +119,7 @@ impl SharedLog {
         self.state.lock().log.len() as u64 + 1
     }
 
-    pub(super) fn get(&self, position: u64) -> Option<Arc<Logged>> {
+    pub(super) fn get(&self, position: u64) -> Option<Arc<LoggedRecord>> {
         self.state.lock().log.get(position as usize - 1).cloned()
     }
 
@@ -161,9 +161,9 @@ impl SharedLog {
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());
     }
 
-    /// The position up to which an earlier run of the node has routed the log, and the commit from
-    /// which it starts now: the oldest one of all members, because all of them have routed
-    /// everything below it.
+    /// Returns how far an earlier run of the node routed the log, and the commit to start from.
+    /// This is the oldest commit of any member, because every member has routed everything below
+    /// it.
     pub(super) fn start_commit(&self, node: &str) -> (u64, Commit) {
         let state = self.state.lock();
         let own = state.commits.get(node).map_or(0, |commit| commit.position);

@@ -31,7 +31,7 @@ pub(super) enum Record {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Logged {
+pub(super) struct LoggedRecord {
     pub(super) offset: u64,
     pub(super) record: Record,
     pub(super) durable: bool,
@@ -85,7 +85,7 @@ pub(super) struct State {
     pub(super) ttl_ms: u64,
     pub(super) stopped: bool,
     pending: VecDeque<Pending>,
-    pub(super) log: VecDeque<Logged>,
+    pub(super) log: VecDeque<LoggedRecord>,
     /// The offset of the next record.
     pub(super) end: u64,
     /// The consumer sees records below this offset. Their sinks are settled.
@@ -250,7 +250,7 @@ impl State {
         let offset = self.end;
         self.end += 1;
         let durable = durability == Durability::Durable;
-        self.log.push_back(Logged { offset, record: record.clone(), durable });
+        self.log.push_back(LoggedRecord { offset, record: record.clone(), durable });
         self.apply(offset, &record)
     }
 
@@ -305,7 +305,7 @@ impl State {
         put(Arc::make_mut(&mut self.rows), offset, row);
     }
 
-    /// Moves the commit to `end`. Rows before it are valid at the start of a replay.
+    /// Moves the commit to `end`. A replay starts with the rows below it already applied.
     pub(super) fn route_to(&mut self, end: u64) {
         for (offset, row) in self.routed_from(self.commit.0) {
             if offset < end {
@@ -318,7 +318,7 @@ impl State {
     pub(super) fn routed_from(&self, from: u64) -> Vec<(u64, Row)> {
         let first = self.log.partition_point(|logged| logged.offset < from);
         let mut found = Vec::new();
-        for Logged { offset, record, .. } in self.log.range(first..) {
+        for LoggedRecord { offset, record, .. } in self.log.range(first..) {
             if let Record::Rows { rows, relaxed: false } = record {
                 let routed = [Table::Subscriptions, Table::Retained];
                 let ours = rows.iter().filter(|row| routed.contains(&row.table));
@@ -386,7 +386,7 @@ impl State {
                 let durable = pending.durability == Durability::Durable;
                 let offset = self.end;
                 self.end += 1;
-                self.log.push_back(Logged { offset, record: pending.record, durable });
+                self.log.push_back(LoggedRecord { offset, record: pending.record, durable });
             }
         }
     }
@@ -431,7 +431,7 @@ impl State {
             observers: BTreeMap::new(),
             snapshots: VecDeque::new(),
         };
-        for Logged { offset, record, .. } in &self.log {
+        for LoggedRecord { offset, record, .. } in &self.log {
             if *offset >= applied {
                 next.apply(*offset, record);
             }

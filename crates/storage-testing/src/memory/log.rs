@@ -8,7 +8,7 @@ use sluice_storage::{
 };
 use sluice_telemetry::clock::wall_ms;
 
-use super::engine::{Engine, Logged, Record, State};
+use super::engine::{Engine, LoggedRecord, Record, State};
 
 /// The maximum number of items in a batch.
 const BATCH_ITEMS: u64 = 64;
@@ -88,7 +88,7 @@ impl PublishLog for MemoryLog {
     }
 }
 
-fn batch(logged: &Logged) -> Option<&Arc<Batch>> {
+fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
     match &logged.record {
         Record::Item(LogItem::Publishes(batch) | LogItem::Direct { batch, .. }) => Some(batch),
         Record::Rows { .. }
@@ -99,7 +99,7 @@ fn batch(logged: &Logged) -> Option<&Arc<Batch>> {
     }
 }
 
-fn group_decisions(logged: &Logged) -> Vec<(Position, GroupDecision)> {
+fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, GroupDecision)> {
     let Record::Item(LogItem::Direct { deliveries, .. }) = &logged.record else {
         return Vec::new();
     };

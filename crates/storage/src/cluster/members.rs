@@ -144,10 +144,10 @@ impl Members {
         self.alive().next().map(|(name, _)| name)
     }
 
-    /// The node that owns a session which `home` has claimed at position `claimed`. If that run of
-    /// `home` has ended, all nodes choose the same new owner.
-    pub fn owner(&self, client: u64, home: &str, claimed: u64) -> Option<&str> {
-        match self.nodes.get_key_value(home) {
+    /// The owner of a session that the node `claimed_by` claimed at position `claimed`. If that run
+    /// of `claimed_by` has ended, all nodes choose the same new owner.
+    pub fn owner(&self, client: u64, claimed_by: &str, claimed: u64) -> Option<&str> {
+        match self.nodes.get_key_value(claimed_by) {
             Some((name, member)) if member.left_at.is_none() && member.joined <= claimed => {
                 Some(name)
             }

@@ -83,7 +83,7 @@ impl AsyncRead for Tls {
             let polled = Pin::new(&mut *stream).poll_read(cx, buf);
             let has_new = buf.filled().len() > before;
             if !has_new && before > start {
-                // The next read returns an error or the end of the stream again.
+                // Return the data read so far. The next read will report any error or EOF again.
                 return Poll::Ready(Ok(()));
             }
             if !has_new || buf.remaining() == 0 || !stream.get_ref().0.has_buffered() {

@@ -55,14 +55,13 @@ pub(super) struct Inbound {
     aliases: Vec<Option<Box<str>>>,
     /// `None` while the connection is idle, to save memory.
     current: Option<Box<CurrentRead>>,
-    /// A snapshot of the totals not yet in the log. They can only have decreased since it was
-    /// taken.
+    /// Cached totals of the messages awaiting storage. The current totals are never higher.
     pending: PendingTotals,
     limiter: PublishLimiter,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
-    /// Another node may still store a PUBLISH of an earlier connection of this session. New
-    /// messages then release their packet id first.
+    /// Another node may still store a PUBLISH of an earlier connection of this session. If set, a
+    /// release record for the packet id precedes each new QoS 2 message.
     releases_ids: bool,
 }
 
@@ -137,8 +136,8 @@ impl Inbound {
         if let Some(id) = publish.packet_id {
             let is_stored =
                 matches!(exchange, Some(ExchangeState::Received | ExchangeState::Releasing));
-            // A repeated retained message is stored again: a repeated QoS 1 message before it may
-            // just have restored an older value.
+            // Store a resent retained message again, because a QoS 1 message resent just before it
+            // may have overwritten it with an older value.
             if is_stored && !publish.retain {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).

@@ -1,9 +1,9 @@
 //! Tracks which messages in its log an APPLICATION client has received and acknowledged.
 //!
 //! A sequence number is the Kafka offset of the record plus one. After a failover, another node may
-//! have appended some messages again. Without such duplicates, sources only increase, so a record
-//! is skipped if its source is not above all earlier ones. This depends only on the log: all
-//! readers skip the same records.
+//! have appended some messages again. Each record has a source: the position of its message in the
+//! publish log. Sources normally increase, so a record whose source is not above all earlier ones
+//! is skipped as a duplicate. This depends only on the log: all readers skip the same records.
 //!
 //! This module performs no I/O and reads no clock.
 

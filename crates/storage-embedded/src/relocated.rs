@@ -12,17 +12,17 @@ use sluice_storage::{Batch, BatchBuilder, MessageRef, StorageError};
 use super::format::{new_record, open_record};
 use super::projection::{Projection, Space};
 
-pub(super) fn kept_key(offset: u64) -> Vec<u8> {
+pub(super) fn relocated_key(offset: u64) -> Vec<u8> {
     offset.to_be_bytes().to_vec()
 }
 
-pub(super) fn kept_offset(key: &[u8]) -> Result<u64, StorageError> {
+pub(super) fn relocated_offset(key: &[u8]) -> Result<u64, StorageError> {
     let offset = key.try_into().map(u64::from_be_bytes);
-    offset.map_err(|_| StorageError::Damaged("kept message: wrong key length".into()))
+    offset.map_err(|_| StorageError::Damaged("relocated message: wrong key length".into()))
 }
 
 /// Encodes messages of one frame, in order of their index.
-pub(super) fn kept_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
+pub(super) fn relocated_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
     let Some((_, first)) = messages.first() else { return new_record(0) };
     let batch = first.batch();
     let mut builder = BatchBuilder::new(Arc::clone(batch.publisher()), batch.received_at_ms());
@@ -35,12 +35,14 @@ pub(super) fn kept_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
     out
 }
 
-pub(super) fn read_kept(
+pub(super) fn read_relocated(
     projection: &dyn Projection,
     offset: u64,
 ) -> Result<Option<(Arc<[u32]>, Batch)>, StorageError> {
-    let Some(record) = projection.get(Space::Kept, &kept_key(offset))? else { return Ok(None) };
-    let mut reader = open_record("kept messages", &record)?;
+    let Some(record) = projection.get(Space::Relocated, &relocated_key(offset))? else {
+        return Ok(None);
+    };
+    let mut reader = open_record("relocated messages", &record)?;
     let count = reader.u32()?;
     let indices = (0..count).map(|_| reader.u32()).collect::<Result<_, _>>()?;
     let batch = Batch::parse(Bytes::copy_from_slice(reader.rest()))?;

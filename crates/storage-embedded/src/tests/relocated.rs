@@ -46,7 +46,7 @@ async fn texts(engine: &Harness, queue: &QueueKey) -> Vec<(u64, String)> {
 }
 
 fn stored_bytes(engine: &Harness) -> u64 {
-    engine.projection.bytes(Space::Entries) + engine.projection.bytes(Space::Kept)
+    engine.projection.bytes(Space::Entries) + engine.projection.bytes(Space::Relocated)
 }
 
 /// Adds 60 messages of 500 bytes to all queues, and then fills the log far above its limit.
@@ -70,7 +70,7 @@ async fn fill_queues_and_log(engine: &mut Harness, queues: &[QueueKey]) {
 
 /// IN-8: a message that many queues need is copied only once.
 #[tokio::test]
-async fn a_message_in_many_queues_is_kept_once() {
+async fn a_message_in_many_queues_is_relocated_once() {
     let mut settings = settings();
     settings.retain_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
@@ -89,7 +89,7 @@ async fn a_message_in_many_queues_is_kept_once() {
 
 /// A copied message is deleted after the last queue has sent it, and not earlier.
 #[tokio::test]
-async fn kept_messages_are_deleted_with_the_last_queue_that_needs_them() {
+async fn relocated_messages_are_deleted_with_the_last_queue_that_needs_them() {
     let mut settings = settings();
     settings.retain_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
@@ -102,10 +102,10 @@ async fn kept_messages_are_deleted_with_the_last_queue_that_needs_them() {
     }
     engine.checkpoint();
     assert_eq!(texts(&engine, last).await, numbers(1..MESSAGES + 1));
-    assert!(engine.projection.bytes(Space::Kept) > MESSAGES * 500);
+    assert!(engine.projection.bytes(Space::Relocated) > MESSAGES * 500);
     engine.stores.queues.ack(last, 1, &all, MESSAGES + 1);
     engine.checkpoint();
-    assert_eq!(engine.projection.bytes(Space::Kept), 0);
+    assert_eq!(engine.projection.bytes(Space::Relocated), 0);
     assert_eq!(engine.projection.bytes(Space::Entries), 0);
 }
 
@@ -125,9 +125,9 @@ async fn the_messages_of_an_integration_stay_in_the_log() {
     engine.checkpoint();
     let mut engine = engine.crash();
     engine.checkpoint();
-    assert_eq!(engine.projection.bytes(Space::Kept), 0);
+    assert_eq!(engine.projection.bytes(Space::Relocated), 0);
     fill_queues_and_log(&mut engine, &[]).await;
-    assert!(engine.projection.bytes(Space::Kept) > 0);
+    assert!(engine.projection.bytes(Space::Relocated) > 0);
     assert_eq!(texts(&engine, &queues[0]).await, numbers(1..251));
 }
 
