@@ -21,7 +21,7 @@ COPY --from=build /image /
 USER 10001:10001
 ENV STORAGE_EMBEDDED_PATH=/data
 VOLUME /data
-# MQTT over TCP, TLS, WebSocket, and both; HTTP for the REST API, health and metrics
+# MQTT over TCP, TLS, WebSocket and WebSocket over TLS; HTTP for the REST API, health and metrics
 EXPOSE 1883 8883 8084 8085 8083
 HEALTHCHECK --interval=5s --timeout=3s --start-period=5m CMD ["sluice", "health"]
 ENTRYPOINT ["sluice"]

@@ -10,8 +10,9 @@ x-logging: &logging
   driver: json-file
   options: { max-size: 20m, max-file: "5" }
 
-# Docker would ask the DNS servers of the host for the name of a dead container, and a failover would wait
-# for their answer. With these settings, it forwards only names with a dot, so other machines need full names.
+# By default, Docker forwards lookups of a dead container's name to the host's DNS servers, and a
+# failover has to wait for their answer. With these settings, Docker forwards only names that
+# contain a dot, so use fully qualified names for other machines.
 x-dns: &dns
   dns_opt: ["ndots:1"]
   dns_search: .

@@ -40,7 +40,7 @@ fn limits(runtime: &tokio::runtime::Runtime) -> RateLimits {
     }
 }
 
-/// Persistent sessions that subscribe to this filter.
+/// Creates `sessions` persistent sessions that subscribe to `filter`.
 fn subscribed(sessions: usize, filter: &str) -> Subscriptions {
     let slots = Arc::new(Slots::default());
     let subscriptions = Subscriptions::new(Arc::clone(&slots));

@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoServerSessionStorage;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-/// More than the number of concurrent clients.
+/// Each thread serves one client at a time, so this must exceed the number of concurrent clients.
 const THREADS: usize = 128;
 
 fn config(cert: &Path, key: &Path) -> Arc<ServerConfig> {

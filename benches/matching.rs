@@ -1,4 +1,4 @@
-//! The subscription index and the retained messages at full size.
+//! Benchmarks the subscription index and the retained message store.
 //!
 //! `cargo bench --bench matching` runs small criterion benches, to compare two versions.
 //! `cargo bench --bench matching -- report` prints results at full size: a million subscriptions

@@ -90,7 +90,8 @@ storage:
     # the sync. 0 syncs as soon as possible.
     group-commit-ms: "${STORAGE_EMBEDDED_GROUP_COMMIT_MS:1}"
     # [bytes, 1048576 to 4294967296, default 67108864] Size of each message log segment file. Disk
-    # space is allocated and freed in this unit. A message that is larger gets a larger file.
+    # space is allocated and freed one segment at a time. A message that does not fit into a segment
+    # gets a larger file.
     segment-bytes: "${STORAGE_EMBEDDED_SEGMENT_BYTES:67108864}"
     # [ms, 10 to 600000, default 1000] How often Sluice saves its tables and queues. A longer
     # interval causes fewer writes, but a slower start after a crash.
@@ -316,12 +317,12 @@ listener:
   # received but not yet stored. At this limit, Sluice stops reading from the connection for a
   # while. No message is dropped.
   read_ahead: "${LISTENER_READ_AHEAD:1000}"
-  # [bytes, 1024 to 1073741824, default 262144] The same limit in bytes. A single larger packet is
-  # always allowed.
+  # [bytes, 1024 to 1073741824, default 262144] Like `read_ahead`, but in bytes. A single larger
+  # packet is always allowed.
   read_ahead_bytes: "${LISTENER_READ_AHEAD_BYTES:262144}"
-  # [bytes, 1048576 to 1099511627776, default 268435456] The same limit in bytes for all connections
-  # together. At this limit, Sluice reads from the connections in turn. Partially received packets
-  # above 64 KiB have a separate budget of the same size.
+  # [bytes, 1048576 to 1099511627776, default 268435456] Like `read_ahead_bytes`, but for all
+  # connections together. At this limit, Sluice reads from the connections in turn. Partially
+  # received packets above 64 KiB have a separate budget of the same size.
   inbound_budget_bytes: "${LISTENER_INBOUND_BUDGET_BYTES:268435456}"
   # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections to this node. Further
   # clients wait until another connection ends. 0 means as many as the open file limit allows
@@ -340,12 +341,12 @@ listener:
     # limit.
     per-ip-config: "${LISTENER_CONNECTION_RATE_PER_IP_CONFIG:100:1}"
   # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections from one address.
-  # Further connections are closed. Behind a proxy that sends the address of the client, that
-  # address counts. 0 means no limit.
+  # Further connections are closed. Behind a proxy that sends the address of the client, the limit
+  # applies to that address. 0 means no limit.
   max_connections_per_address: "${LISTENER_MAX_CONNECTIONS_PER_ADDRESS:0}"
   # [connections, 1 to 1000000, default 2048] Maximum number of connections that have not yet sent a
   # complete CONNECT, capped at half of `max_connections`. At this limit, a new connection replaces
-  # the oldest one if that is older than one second. Otherwise, it waits.
+  # the oldest one if that is older than one second. Otherwise, the new connection waits.
   max_handshakes: "${LISTENER_MAX_HANDSHAKES:2048}"
   # [true or false, default false] Expect a PROXY protocol header (version 1 or 2) at the start of
   # each connection. Connections without a header, or from outside the trusted networks, are closed.
@@ -565,8 +566,8 @@ listener:
     # [permission bits, 000 to 777, default 660] Permissions of the socket file, which determine who
     # can connect.
     mode: "${LISTENER_UNIX_MODE:660}"
-    # [true, false or empty, default empty] Expect a PROXY protocol header on this listener, from
-    # any client. If empty, `listener.proxy_enabled` applies.
+    # [true, false or empty, default empty] Expect a PROXY protocol header on this listener, and
+    # trust it regardless of who sends it. If empty, `listener.proxy_enabled` applies.
     proxy_enabled: "${LISTENER_UNIX_PROXY_PROTOCOL_ENABLED:}"
     # [loopback, true, false or empty, default empty] Whether clients without credentials can
     # connect to this listener. If empty, `security.allow-anonymous` applies.
@@ -601,13 +602,13 @@ mqtt:
     # takes longer, the client is refused with 0x88 (MQTT 3.x: return code 3).
     claim-timeout-ms: "${MQTT_CONNECT_CLAIM_TIMEOUT_MS:5000}"
   pre-connect-queue:
-    # [packets, 0 to 65535, default 1000] Packets that a client can send before it receives CONNACK.
-    # Clients that send more are refused with 0x97 (MQTT 3.x: return code 3), and counted as `Quota
-    # exceeded`.
+    # [packets, 0 to 65535, default 1000] Maximum number of packets that a client can send before it
+    # receives CONNACK. Clients that send more are refused with 0x97 (MQTT 3.x: return code 3), and
+    # counted as `Quota exceeded`.
     max-size: "${MQTT_PRE_CONNECT_QUEUE_MAX_SIZE:1000}"
-  # [messages, 1 to 65535, default 1000] QoS 1 and 2 messages that a client can send before Sluice
-  # has acknowledged them (Receive Maximum). MQTT 5 clients that send more are disconnected with
-  # 0x93.
+  # [messages, 1 to 65535, default 1000] Maximum number of QoS 1 and 2 messages that a client can
+  # send before Sluice has acknowledged them (Receive Maximum). MQTT 5 clients that send more are
+  # disconnected with 0x93.
   max-in-flight-msgs: "${MQTT_MAX_IN_FLIGHT_MSGS:1000}"
   # [sessions, 0 to 4294967295, default 0] Maximum number of sessions in the cluster, connected or
   # not. Further clients are refused with 0x97 (MQTT 3.x: return code 3). 0 means no limit.
@@ -642,15 +643,16 @@ mqtt:
     # the client can receive again, messages that have waited longer are dropped and counted as
     # `Inflight window exceeded`. Messages of persistent sessions wait in their queues instead.
     ttl: "${MQTT_FLOW_CONTROL_TTL:600}"
-    # [messages, 0 to 65535, default 10000] How many of these messages can wait for one session.
-    # Further ones are dropped and counted as `Inflight window exceeded`, or as `Channel not
-    # writable` if the client does not read. 0 means that none can wait.
+    # [messages, 0 to 65535, default 10000] How many QoS 1 and 2 messages can wait in memory for one
+    # non-persistent session. Further ones are dropped and counted as `Inflight window exceeded`, or
+    # as `Channel not writable` if the client does not read. 0 means that none can wait.
     delayed-queue-max-size: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_MAX_SIZE:10000}"
-    # [bytes, 1024 to 4294967295, default 16777216] The same limit in bytes. The last message can
-    # exceed it.
+    # [bytes, 1024 to 4294967295, default 16777216] Like `delayed-queue-max-size`, but in bytes. The
+    # limit can be exceeded by one message.
     delayed-queue-max-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_MAX_BYTES:16777216}"
-    # [bytes, 0 to 1099511627776, default 268435456] The same limit in bytes for all sessions
-    # together. Messages that fit below the high-water mark of their connection do not count.
+    # [bytes, 0 to 1099511627776, default 268435456] Like `delayed-queue-max-bytes`, but for all
+    # sessions together. Messages that fit below the high-water mark of their connection do not
+    # count.
     delayed-queue-total-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_TOTAL_BYTES:268435456}"
     # [messages, 1 to 65535, default 65535] Maximum number of unacknowledged messages that Sluice
     # sends to an MQTT 3.x client. MQTT 5 clients choose this limit themselves (Receive Maximum).
@@ -764,8 +766,8 @@ mqtt:
       # [true or false, default false] Limit the messages that are added to the queues of all
       # persistent sessions together. Above the limit, they are dropped and counted.
       enabled: "${MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED:false}"
-      # [messages:seconds,messages:seconds,…, default 100:1,1000:60] Limits for these messages. All
-      # pairs apply.
+      # [messages:seconds,messages:seconds,…, default 100:1,1000:60] Limits for the messages that
+      # are added to these queues. All pairs apply.
       config: "${MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_CONFIG:100:1,1000:60}"
     total:
       # [true or false, default false] Limit the messages that all nodes together receive and
@@ -773,14 +775,14 @@ mqtt:
       # `incoming-publish`, and messages to subscribers without a persistent session are dropped and
       # counted.
       enabled: "${MQTT_TOTAL_RATE_LIMITS_ENABLED:false}"
-      # [messages:seconds,messages:seconds,…, default 1000:1,50000:60] Limits for these messages.
-      # All pairs apply.
+      # [messages:seconds,messages:seconds,…, default 1000:1,50000:60] Limits for the messages that
+      # all nodes together receive and deliver. All pairs apply.
       config: "${MQTT_TOTAL_RATE_LIMITS_CONFIG:1000:1,50000:60}"
-      # [tokens, 0 to 4294967295, default 0] How many messages a node reserves at a time. 0 means
-      # enough for a tenth of a second, but at least 1.
+      # [tokens, 0 to 4294967295, default 0] How many tokens (one per message) a node reserves from
+      # the shared quota at a time. 0 means enough for a tenth of a second, but at least 1.
       block-size: "${MQTT_TOTAL_RATE_LIMITS_BLOCK_SIZE:0}"
-      # [ms, 0 to 3600000, default 1000] How often a node returns reservations that it has not used.
-      # 0 means never.
+      # [ms, 0 to 3600000, default 1000] How often a node returns its unused tokens to the shared
+      # quota. 0 means never.
       lease-return-ms: "${MQTT_TOTAL_RATE_LIMITS_LEASE_RETURN_MS:1000}"
 
 # Authentication and authorization (docs/security-credentials.md).
@@ -830,9 +832,9 @@ security:
       jwks-cert-file: "${SECURITY_MQTT_JWT_JWKS_CERT_FILE:}"
       # [text, default empty] PEM file with the private key of the client certificate.
       jwks-key-file: "${SECURITY_MQTT_JWT_JWKS_KEY_FILE:}"
-      # [text, default empty] User name for this server. If empty, Sluice sends none.
+      # [text, default empty] User name for the server at `jwks-url`. If empty, Sluice sends none.
       jwks-username: "${SECURITY_MQTT_JWT_JWKS_USERNAME:}"
-      # [secret, default empty] Password for this server.
+      # [secret, default empty] Password for the server at `jwks-url`.
       jwks-password: "${SECURITY_MQTT_JWT_JWKS_PASSWORD:}"
       # [name:value;name:value;…, default empty] Additional headers for each request.
       jwks-headers: "${SECURITY_MQTT_JWT_JWKS_HEADERS:}"
@@ -844,18 +846,21 @@ security:
       # [text, default empty] Value that the `aud` claim must contain. If empty, any value is
       # accepted.
       audience: "${SECURITY_MQTT_JWT_AUDIENCE:}"
-      # [text, default empty] Claim that must be equal to the client ID. If empty, there is none.
+      # [text, default empty] Claim that must be equal to the client ID. If empty, the client ID is
+      # not checked.
       client-id-claim: "${SECURITY_MQTT_JWT_CLIENT_ID_CLAIM:}"
-      # [text, default empty] Claim that must be equal to the user name. If empty, there is none.
+      # [text, default empty] Claim that must be equal to the user name. If empty, the user name is
+      # not checked.
       username-claim: "${SECURITY_MQTT_JWT_USERNAME_CLAIM:}"
       # [text, default empty] Claim that contains the type of the client, `DEVICE` or `APPLICATION`.
       # If empty, all clients are DEVICE clients.
       client-type-claim: "${SECURITY_MQTT_JWT_CLIENT_TYPE_CLAIM:}"
       # [text, default empty] Claim that contains a list of regular expressions for the topics to
-      # which the client can publish. If empty, or if the token has no such claim, it can publish to
-      # all topics.
+      # which the client can publish. If empty, or if the token has no such claim, the client can
+      # publish to all topics.
       pub-rules-claim: "${SECURITY_MQTT_JWT_PUB_RULES_CLAIM:}"
-      # [text, default empty] The same for the topics to which the client can subscribe.
+      # [text, default empty] Like `pub-rules-claim`, but for the topics to which the client can
+      # subscribe.
       sub-rules-claim: "${SECURITY_MQTT_JWT_SUB_RULES_CLAIM:}"
     http:
       # [true or false, default false] Ask an HTTP service whether a client can connect.
@@ -903,8 +908,8 @@ security:
       cache-ttl-ms: "${SECURITY_MQTT_HTTP_CACHE_TTL_MS:30000}"
   # Password checks use Argon2id and separate threads, so that they do not delay connected clients.
   # Up to 4096 checks can wait, for up to 10 seconds, and client addresses are served round-robin.
-  # When the queue is full, the address with the most checks is refused with 0x89 (MQTT 3.x: return
-  # code 3).
+  # When the queue is full, the newest check from the address with the most pending checks is
+  # refused with 0x89 (MQTT 3.x: return code 3).
   password-hashing:
     # [threads, 0 to 64, default 0] Threads that check passwords and signatures. 0 means one fewer
     # than there are processors, but at least one.
@@ -912,8 +917,8 @@ security:
     # [KiB, 8 to 1048576, default 19456] Memory that one check uses. Applies to passwords that are
     # set from now on.
     memory-kib: "${SECURITY_PASSWORD_HASHING_MEMORY_KIB:19456}"
-    # [passes, 1 to 100, default 2] Passes over this memory. Applies to passwords that are set from
-    # now on.
+    # [passes, 1 to 100, default 2] Number of passes that Argon2id makes over its memory. Applies to
+    # passwords that are set from now on.
     iterations: "${SECURITY_PASSWORD_HASHING_ITERATIONS:2}"
   admin:
     # [text, default admin] User name of the first administrator.
@@ -952,7 +957,7 @@ history:
   # [events, 1 to 100000000, default 200000] Maximum number of client events to keep. The same limit
   # applies to audit log entries. 100,000 events need about 20 MB of memory on each node.
   max-events: "${HISTORY_MAX_EVENTS:200000}"
-  # [days, 1 to 365, default 7] Older events are not shown.
+  # [days, 1 to 365, default 7] How long events are kept. Older events are not shown.
   ttl-days: "${HISTORY_TTL_DAYS:7}"
 
 # The log, on standard error. `RUST_LOG` selects what is logged, for example `info` or
@@ -963,7 +968,8 @@ logging:
   # and the fields of the event.
   format: "${LOGGING_FORMAT:text}"
   # [lines, 0 to 60000, default 600] How many disconnected clients are logged per minute, each with
-  # the reason. If there are more, the next line contains the number of omitted ones. 0 means none.
+  # the reason. If there are more, the next line reports how many were omitted. 0 disables these
+  # lines.
   disconnects-per-minute: "${LOGGING_DISCONNECTS_PER_MINUTE:600}"
 
 # Totals in the log.
@@ -986,8 +992,8 @@ redis:
     # [port, 1 to 65535, default 6379] Port of a single Redis server.
     port: "${REDIS_PORT:6379}"
     # [true or false, default true] If `true`, Sluice waits up to 2 seconds for a connection, and up
-    # to 3 seconds for a response. If `false`, the next three settings apply, for every type of
-    # connection.
+    # to 3 seconds for a response. If `false`, `clientName`, `connectTimeout` and `readTimeout`
+    # apply, for every type of connection.
     useDefaultClientConfig: "${REDIS_USE_DEFAULT_CLIENT_CONFIG:true}"
     # [text, default standalone] Name of the connections in `CLIENT LIST`.
     clientName: "${REDIS_CLIENT_NAME:standalone}"
@@ -1010,7 +1016,7 @@ redis:
     sentinels: "${REDIS_SENTINELS:}"
     # [text, default empty] Password of the Sentinels.
     password: "${REDIS_SENTINEL_PASSWORD:}"
-  # [database, 0 to 65535, default 0] Number of the database. A Redis Cluster has only 0.
+  # [database, 0 to 65535, default 0] Number of the database. A Redis Cluster has only database 0.
   db: "${REDIS_DB:0}"
   # [text, default empty] ACL user. It needs `+@read +@write +@scripting +@connection +info +wait
   # +cluster`, for keys that start with `cache.cache-prefix`.
@@ -1035,5 +1041,5 @@ redis:
 
 cache:
   # [text without braces, default empty] Prefix of all keys in Redis, so that several clusters can
-  # share it.
+  # share Redis.
   cache-prefix: "${CACHE_PREFIX:}"

@@ -1,5 +1,5 @@
-//! `sluice backup` and `sluice restore`. The broker sends a backup through its REST API, so it can
-//! be on another machine or in a container.
+//! `sluice backup` and `sluice restore`. The broker sends a backup through its REST API, so the
+//! broker can be on another machine or in a container.
 
 use std::fmt::Display;
 use std::fs::{self, File, OpenOptions};
@@ -41,7 +41,7 @@ pub struct RestoreArgs {
     /// The backup; - is standard input.
     #[arg(value_name = "FILE")]
     backup: PathBuf,
-    /// Replace the data in the folder or cluster. Otherwise, it must be empty.
+    /// Replace the data in the folder or cluster. Without this option, the target must be empty.
     #[arg(long)]
     overwrite: bool,
 }
@@ -67,7 +67,7 @@ pub fn restore(args: &RestoreArgs, config: Config) -> ExitCode {
     )
 }
 
-/// Shows the result on standard error, because standard output may be the backup.
+/// Shows the result on standard error, because the backup may be written to standard output.
 fn finish(result: Result<String>) -> ExitCode {
     let (text, code) = match result {
         Ok(text) => (text, ExitCode::SUCCESS),

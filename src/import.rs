@@ -64,8 +64,8 @@ struct TbmqArgs {
     /// PEM file with the CA certificates to trust.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// File with TBMQ's credentials table, one JSON object per line. TBMQ 2.2 and later do
-    /// not return password hashes.
+    /// File with TBMQ's credentials table, one JSON object per line. Needed for TBMQ 2.2 and later,
+    /// whose REST API does not return password hashes.
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
 }

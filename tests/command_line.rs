@@ -68,7 +68,8 @@ fn all_configuration_errors_are_reported_with_exit_code_2() {
     }
 }
 
-/// The account exists afterwards, so the next start does not generate another password.
+/// The failed start has already created the admin account, so this is the only chance to show its
+/// password.
 #[test]
 fn a_first_start_that_fails_shows_the_generated_password() {
     let folder = tempfile::tempdir().unwrap();
@@ -78,7 +79,7 @@ fn a_first_start_that_fails_shows_the_generated_password() {
     assert!(out.contains("\n  password "), "{out}");
 }
 
-/// Otherwise, `LISTENER_TCP_BIND_PROT=1884` would have no effect.
+/// Without this check, a typo such as `LISTENER_TCP_BIND_PROT=1884` would be silently ignored.
 #[test]
 fn a_misspelled_environment_variable_is_an_error() {
     let mut command = sluice(Path::new("/"));
@@ -158,9 +159,9 @@ fn an_invalid_log_filter_is_a_configuration_error() {
 }
 
 /// Ends the process when the test ends.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _gone = self.0.kill();
         let _reaped = self.0.wait();
@@ -172,7 +173,7 @@ fn signals_stop_the_broker_with_exit_code_0() {
     for signal in [Signal::TERM, Signal::INT] {
         let folder = tempfile::tempdir().unwrap();
         let child = sluice(folder.path()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut running = Running(child);
+        let mut running = KillOnDrop(child);
         let mut lines = BufReader::new(running.0.stderr.take().unwrap()).lines();
         lines
             .find(|line| line.as_ref().unwrap().contains("listening for HTTP requests"))

@@ -74,8 +74,8 @@ pub(super) struct JsonBody<T>(pub(super) T);
 /// A query string. Errors are returned as an [`ApiError`].
 pub(super) struct QueryParams<T>(pub(super) T);
 
-/// Reads the whole request before it is handled. While it is being handled, its connection is
-/// evicted for a new one only if all other connections are handling requests, too.
+/// Reads the whole request before it is handled. The connection then counts as busy: at the
+/// connection limit, it is closed to make room for a new one only if all others are busy, too.
 pub(super) async fn buffer_request(
     ConnectInfo(origin): ConnectInfo<Origin>,
     request: Request,
@@ -91,7 +91,7 @@ pub(super) async fn buffer_request(
     next.run(Request::from_parts(head, Body::from(body))).await
 }
 
-/// Empty if the request has no token.
+/// Returns the bearer token of the request, or an empty string if it has none.
 fn token(parts: &Parts) -> &str {
     let header = parts.headers.get(TOKEN_HEADER).or_else(|| parts.headers.get(AUTHORIZATION));
     let text = header.and_then(|value| value.to_str().ok()).unwrap_or_default();

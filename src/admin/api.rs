@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Limits how many lists are created at the same time.
-static LISTS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
+static LIST_PERMITS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
 
 /// The path of the OpenAPI document.
 const OPENAPI_PATH: &str = "/v3/api-docs";
@@ -51,7 +51,8 @@ pub(super) fn router(api: Api) -> Router {
         .layer(map_response(add_security_headers))
 }
 
-/// All responses need them, because every page of this server can read the token of the console.
+/// Adds the security headers. All responses need them, because a script on any page of this server
+/// could read the console's token.
 async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -132,7 +133,7 @@ fn base_document() -> OpenApi {
         .title("Sluice administration API")
         .version(env!("CARGO_PKG_VERSION"))
         .description(Some(
-            "Paths and names are compatible with TBMQ where it has the same function.",
+            "Paths and names are compatible with TBMQ where it has the same feature.",
         ));
     let bearer = SecurityRequirement::new("bearer", Vec::<String>::new());
     OpenApiBuilder::new()
@@ -146,13 +147,13 @@ async fn document_reply(State(document): State<Arc<str>>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], document.to_string())
 }
 
-/// Runs `work`, which visits many sessions, on a thread that may block. Only a few run at the same
-/// time.
+/// Runs `work`, which visits many sessions, on a thread that may block. At most [`LISTS_AT_ONCE`]
+/// such jobs run at the same time.
 pub(super) async fn blocking<T: Send + 'static>(
     api: Arc<Api>,
     work: impl FnOnce(&Api) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let Ok(permit) = LISTS.acquire().await else { return Err(ApiError::storage()) };
+    let Ok(permit) = LIST_PERMITS.acquire().await else { return Err(ApiError::storage()) };
     let done = tokio::task::spawn_blocking(move || {
         let done = work(&api);
         drop(permit);

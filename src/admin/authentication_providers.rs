@@ -71,9 +71,9 @@ async fn list(
     Ok(Json(pager.finish()))
 }
 
-/// Enables exactly these authentication providers on all nodes, in this order. Clients of all
-/// others are disconnected with 0x87. From now on, the settings that enable providers have no
-/// effect.
+/// Enables exactly these authentication providers on all nodes, in this order. Clients that were
+/// authenticated by any other provider are disconnected with 0x87. From now on, the settings that
+/// enable providers have no effect.
 #[utoipa::path(put, path = "/api/mqtt/auth/providers", tag = "providers",
     request_body = SelectionBody,
     responses((status = 200), (status = 400, body = ErrorBody)))]

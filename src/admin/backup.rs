@@ -25,12 +25,12 @@ use super::error::{ApiError, ErrorBody};
 use crate::cluster_backup::ClusterBackups;
 
 /// How many chunks of up to 1 MiB are buffered for the connection.
-const WAITING_PARTS: usize = 2;
-/// The backup is cancelled if the client reads nothing for this long. Until then, the disk
-/// keeps old data for it.
+const BUFFERED_CHUNKS: usize = 2;
+/// The backup is cancelled if the client reads nothing for this long. A limit is needed because old
+/// data cannot be deleted from the disk while a backup is running.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the data of this node is.
+/// The storage from which backups are made.
 #[derive(Clone, Debug)]
 pub enum BackupSource {
     Node(Backups),
@@ -64,7 +64,7 @@ async fn create(
         }
     };
     by.log_change("backup started", "all data");
-    let (sender, receiver) = mpsc::channel(WAITING_PARTS);
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let out = BodyWriter { sender, runtime: Handle::current(), stop: api.stop.clone() };
     // The thread ends when the connection is closed.
     drop(tokio::task::spawn_blocking(move || run(write, out)));

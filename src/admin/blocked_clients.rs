@@ -69,7 +69,7 @@ struct BlockParams {
 pub(super) struct UnauthorizedView {
     client_id: String,
     ip_address: String,
-    /// The latest attempt, in milliseconds since 1970-01-01 UTC.
+    /// The time of the latest connection attempt, in milliseconds since 1970-01-01 UTC.
     ts: u64,
     username: Option<String>,
     password_provided: bool,
@@ -115,7 +115,7 @@ impl From<&UnauthorizedClient> for UnauthorizedView {
 }
 
 /// Blocks clients. Connected clients are disconnected with 0x98, new connections are rejected with
-/// 0x8A (v3: 5).
+/// 0x8A (MQTT 3.x: return code 5).
 #[utoipa::path(post, path = "/api/blockedClient", tag = "blocked clients",
     request_body = BlockBody,
     responses((status = 200, body = BlockView), (status = 400, body = ErrorBody)))]

@@ -55,10 +55,11 @@ struct ConnectionBody {
     receive_maximum: u16,
     /// Bytes that the client has not read from its connection yet.
     unsent_bytes: usize,
-    /// Nothing more is sent until the client has read, and possibly acknowledged, earlier messages.
+    /// Whether sending is paused until the client has read, and possibly acknowledged, earlier
+    /// messages.
     sending_paused: bool,
-    /// Nothing is read from the client. It sends faster than its messages can be stored or than a
-    /// quota allows, or it does not read its acknowledgements.
+    /// Whether reading from the client is paused. This happens if it sends faster than its messages
+    /// can be stored or than a quota allows, or if it does not read its acknowledgements.
     receiving_paused: bool,
 }
 

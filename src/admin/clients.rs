@@ -60,9 +60,9 @@ struct SessionBody {
     client_ip_adr: Option<String>,
     keep_alive_seconds: Option<u64>,
     subscriptions_count: usize,
-    /// The number of waiting and unacknowledged messages. For a persistent APPLICATION client: how
-    /// far it is behind the end of its log; in a cluster, since the start of this node. Null: the
-    /// client is offline or connected to another node of the cluster. Then
+    /// The number of waiting and unacknowledged messages. For a persistent APPLICATION client, this
+    /// is how far it is behind the end of its log; in a cluster, it is counted only since this node
+    /// started. Null: the client is offline or connected to another node of the cluster. Then
     /// `/api/client-session/details` may know the number.
     lag: Option<u64>,
     username: Option<String>,
@@ -235,8 +235,8 @@ async fn list_v2(
     Ok(Json(session_page(api, link, move |view| filters.matches(view)).await?))
 }
 
-/// Lists all sessions that match, in the order of the client IDs. For scripts that need more than a
-/// few pages: `/api/v2/client-session` sorts all sessions for each page.
+/// Lists all sessions that match, in the order of the client IDs. Use it in scripts that need more
+/// than a few pages, because `/api/v2/client-session` sorts all sessions for each page.
 #[utoipa::path(get, path = "/api/client-session/scan", tag = "sessions",
     params(ScanLink, SessionFilters, Search),
     responses((status = 200, body = ScanPage<SessionBody>), (status = 400, body = ErrorBody)))]

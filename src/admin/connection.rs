@@ -67,7 +67,7 @@ struct OpenConnection {
     _displace: oneshot::Sender<()>,
 }
 
-/// A connection that is counted until this is dropped.
+/// Counts a connection towards the limits until the guard is dropped.
 struct ConnectionGuard {
     connections: Arc<Connections>,
     activity: Arc<Activity>,
@@ -103,8 +103,8 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// The number of complete requests that are being handled, and when it changed. A streaming
-/// response counts until the client closes it.
+/// The number of complete requests that are being handled, and when that number last changed. A
+/// streaming response counts until the client closes it.
 pub(super) struct Activity(Mutex<(u32, Instant)>);
 
 impl Default for Activity {
@@ -164,12 +164,12 @@ impl Connected<IncomingStream<'_, LimitedListener>> for Origin {
 // === streams ===
 
 /// A stream that fails if the connection has to be closed for a new one, or if the next complete
-/// request does not arrive within [`REQUEST_TIMEOUT`] after the last response, even if bytes
-/// arrive.
+/// request does not arrive within [`REQUEST_TIMEOUT`] after the last response, even if parts of the
+/// request keep arriving.
 pub(super) struct Connection {
     stream: Box<dyn Transport>,
     timer: Pin<Box<Sleep>>,
-    /// `None`: the connection has to close for a new one.
+    /// `None`: the connection has to close to make room for a new one.
     displaced: Option<oneshot::Receiver<()>>,
     guard: ConnectionGuard,
 }

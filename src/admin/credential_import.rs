@@ -30,14 +30,14 @@ struct ImportBody {
     mapping: Mapping,
     /// The number of the first line in error messages, if `file` is a part of a larger file.
     /// Default: 1.
-    #[serde(default = "one")]
+    #[serde(default = "default_first_line")]
     first_line: usize,
     /// Only check all lines. This is fast, because no password is hashed.
     #[serde(default)]
     check_only: bool,
 }
 
-fn one() -> usize {
+fn default_first_line() -> usize {
     1
 }
 
@@ -81,7 +81,7 @@ enum ColumnType {
 #[serde(rename_all = "camelCase")]
 struct ImportResult {
     created: usize,
-    /// With `checkOnly`, this includes unchanged ones.
+    /// With `checkOnly`, this includes unchanged credentials.
     updated: usize,
     unchanged: usize,
     /// The number of invalid lines. If there are any, nothing was imported.
@@ -90,10 +90,10 @@ struct ImportResult {
     errors_list: Vec<String>,
 }
 
-/// Creates or changes credentials of type MQTT_BASIC. The name identifies a credential; without a
-/// name, it consists of the user name and the client ID. If several lines have the same name, the
-/// last one wins. Empty fields do not change existing values, except for regular expressions,
-/// where they allow all topics. If a line is invalid, nothing is imported.
+/// Creates or changes credentials of type MQTT_BASIC. The name identifies a credential, and
+/// defaults to a combination of the user name and the client ID. If several lines have the same
+/// name, the last one wins. Empty fields do not change existing values, except that an empty list
+/// of regular expressions allows all topics. If a line is invalid, nothing is imported.
 ///
 /// Each password takes several milliseconds to hash, so do not send more than 100 at once.
 /// `sluice ctl credentials import` splits large files.

@@ -143,7 +143,7 @@ struct DroppedPage {
     page: PageData<Value>,
     /// The number of messages in all rows that match the query.
     total_count: u64,
-    /// The same number for each reason, beginning with the most frequent one.
+    /// `total_count` split by reason, beginning with the most frequent one.
     reasons: Vec<ReasonCount>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
@@ -205,7 +205,7 @@ async fn list(
     reply.await.map(Json).map_err(|_| ApiError::storage())
 }
 
-/// Deletes the rows of all nodes. The counters are kept.
+/// Deletes the rows of all nodes. The Prometheus counters are not reset.
 #[utoipa::path(delete, path = "/api/dropped-messages", tag = "dropped messages",
     responses((status = 200)))]
 async fn clear(by: Administrator, State(api): State<Arc<Api>>) -> Result<StatusCode, ApiError> {

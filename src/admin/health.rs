@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-/// The status of a component. The last one is the worst.
+/// The status of a component. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
     Up,

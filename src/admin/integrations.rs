@@ -465,7 +465,7 @@ fn dead_letter_view(by: &Viewer, letter: &DeadLetter) -> DeadLetterView {
 }
 
 /// Sends rejected messages again, and removes those that the target accepts from the list. Returns
-/// their number.
+/// how many the target accepted.
 #[utoipa::path(post, path = "/api/integration/{id}/dead-letters/send", tag = "integrations",
     params(("id" = String, Path), ByNumber),
     responses((status = 200, body = CountBody), (status = 404, body = ErrorBody)))]
@@ -482,7 +482,7 @@ async fn send_dead_letters(
     Ok(Json(CountBody { count }))
 }
 
-/// Deletes rejected messages. Returns their number.
+/// Deletes rejected messages. Returns how many were deleted.
 #[utoipa::path(delete, path = "/api/integration/{id}/dead-letters", tag = "integrations",
     params(("id" = String, Path), ByNumber),
     responses((status = 200, body = CountBody), (status = 404, body = ErrorBody)))]

@@ -29,7 +29,7 @@ use super::access::{Administrator, JsonBody, QueryParams, StreamViewer};
 use super::connection::{Origin, RequestGuard};
 use super::error::{ApiError, ErrorBody};
 
-/// Live messages per second. Further ones are only counted.
+/// Maximum number of live messages that are streamed per second. Further ones are only counted.
 const LIVE_PER_SECOND: u32 = 50;
 /// Payloads of live messages are truncated to this size.
 const LIVE_PAYLOAD_BYTES: usize = 16 << 10;
@@ -123,7 +123,8 @@ async fn publish(
         };
         ApiError::new(status, error.to_string())
     })?;
-    // Other messages change no state, and a script that publishes them would fill the audit log.
+    // Only retained messages are recorded. Others change no state, and a script that publishes them
+    // would fill the audit log.
     if body.retain {
         by.log_change("retained message published", &body.topic);
     }
@@ -211,9 +212,9 @@ async fn live(
     Ok(Sse::new(events).keep_alive(KeepAlive::default()).into_response())
 }
 
-struct Live {
+struct LiveStream {
     messages: LiveSubscription,
-    /// Without it, the connection would be closed as idle.
+    /// Without this guard, the connection would be closed as idle.
     _request: RequestGuard,
     /// The end of the current second, and how many messages can still be sent before it.
     end: Instant,
@@ -224,14 +225,14 @@ fn live_events(
     messages: LiveSubscription,
     request: RequestGuard,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
-    let live = Live { messages, _request: request, end: Instant::now(), left: 0 };
+    let live = LiveStream { messages, _request: request, end: Instant::now(), left: 0 };
     unfold(live, async |mut live| {
         let event = live.next().await?;
         Some((Ok(event), live))
     })
 }
 
-impl Live {
+impl LiveStream {
     async fn next(&mut self) -> Option<Event> {
         if self.left == 0 {
             tokio::time::sleep_until(self.end).await;

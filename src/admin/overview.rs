@@ -26,7 +26,7 @@ use super::integrations::without_response_body;
 /// A week, in seconds.
 const LONGEST_PERIOD: u64 = 7 * 24 * 3600;
 const STREAM_INTERVAL: Duration = Duration::from_secs(5);
-/// An integration that retries is a problem when a message has waited this long.
+/// An integration that is retrying is reported as a problem when a message has waited this long.
 const LONG_WAIT_MS: u64 = 60_000;
 /// An integration that has used this much of its limit will soon lose messages.
 const NEARLY_FULL_PERCENT: u64 = 80;

@@ -61,7 +61,8 @@ fn checked_size(size: Option<usize>) -> Result<usize, ApiError> {
     Ok(size)
 }
 
-/// Reads a list from beginning to end. Each response takes the same time, however long the list is.
+/// Parameters for reading a whole list with a cursor. Each response takes the same time, however
+/// long the list is.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]

@@ -145,8 +145,8 @@ fn checked_filter(filter: Option<String>) -> Result<String, ApiError> {
     }
 }
 
-/// Lists all retained messages that match, up to 256 in each response. For scripts that need more
-/// than a few pages: `/api/retained-msg` sorts all messages for each page.
+/// Lists all retained messages that match, up to 256 in each response. Use it in scripts that need
+/// more than a few pages, because `/api/retained-msg` sorts all messages for each page.
 #[utoipa::path(get, path = "/api/retained-msg/scan", tag = "retained messages",
     params(ScanQuery),
     responses((status = 200, body = ScanPage<RetainedBody>), (status = 400, body = ErrorBody)))]

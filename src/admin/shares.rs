@@ -176,7 +176,7 @@ fn draft(fields: &Fields) -> Result<ShareDraft, ApiError> {
 }
 
 /// Creates a shared subscription, or changes the name or the processingType of an existing one. The
-/// change applies from the next message. There can be only one for each topicFilter.
+/// change applies from the next message. Each topicFilter can have only one shared subscription.
 #[utoipa::path(post, path = "/api/app/shared/subs", tag = "shared subscriptions",
     request_body = ShareBody,
     responses((status = 200, body = ShareView), (status = 400, body = ErrorBody),
@@ -231,7 +231,7 @@ fn page(all: &[Arc<SharedSubscription>], link: &PageLink) -> Result<PageData<Sha
 }
 
 /// Has no effect, and exists for compatibility. The log of a group is created when a message has to
-/// wait for its members, and deleted with the last member.
+/// wait for its members, and deleted when the last member leaves.
 #[utoipa::path(post, path = "/api/app/shared/subs/createTopics", tag = "shared subscriptions",
     responses((status = 200)))]
 async fn create_topics(_: Administrator) -> StatusCode {

@@ -17,7 +17,8 @@ pub(super) async fn prepare(
     config: &Config,
     peers: Option<&Peers>,
 ) -> Result<(), BoxError> {
-    // If all nodes of a new cluster created the account, only the last password would be valid.
+    // Only the node that writes the table topics creates the first account, and the others wait. If
+    // all nodes of a new cluster created it, only the last password would be valid.
     while !node.security().has_administrator()
         && peers.is_some_and(|peers| !peers.is_table_writer())
     {
@@ -84,7 +85,7 @@ fn log_anonymous_access(config: &Config, authenticates: bool) {
     }
 }
 
-/// Writes to standard output, because other people may read the log.
+/// Prints the password on standard output rather than in the log, which other people may read.
 fn print_password(administrator: &FirstAdministrator) {
     let FirstAdministrator { username, password } = administrator;
     let text = format!(

@@ -15,7 +15,7 @@ use super::{BoxError, Node, limits};
 use crate::cluster_backup::ClusterBackups;
 use crate::config::Config;
 
-/// Maximum size of a Kafka record, in addition to the batch in it.
+/// The most bytes that a Kafka record needs in addition to the batch that it contains.
 const RECORD_OVERHEAD: usize = 64 * 1024;
 
 #[derive(Debug)]

@@ -126,7 +126,8 @@ impl Broker {
         let loaded =
             tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
         if loaded.has_incomplete_restore() {
-            // Otherwise, the restore would have to wait until this node is declared dead.
+            // Leave the cluster cleanly. Otherwise, the next restore would have to wait until this
+            // node is declared dead.
             engine.stop(config.service.drain_timeout).await?;
             return Err("a restore is incomplete: repeat `sluice restore` with --overwrite".into());
         }
@@ -194,7 +195,8 @@ impl Broker {
         let addresses = listeners.addresses();
         let listeners = listeners.start(&node.sessions());
         health.set_listening(true);
-        // Not earlier, because the first report would say that the node is down.
+        // Start monitoring only after the listeners. Otherwise, the first report would say that the
+        // node is down.
         let check = health.clone();
         let running = Arc::clone(node.integrations());
         let run = Arc::clone(&monitoring).run(move || check.problems(), move || running.statuses());

@@ -33,7 +33,7 @@ pub(super) fn limit_connections(config: &mut Config) {
     config.max_connections = Some(limit);
 }
 
-/// Returns the new limit, or `None` if there is none.
+/// Returns the new limit, or `None` if the number of open files is unlimited.
 fn raise_soft_limit() -> Option<usize> {
     let Rlimit { mut current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {
@@ -45,7 +45,7 @@ fn raise_soft_limit() -> Option<usize> {
     current.map(|files| usize::try_from(files).unwrap_or(usize::MAX))
 }
 
-/// If the limit is low, half of it is reserved.
+/// Returns how many connections fit into the open file limit. At most half of it is reserved.
 fn max_connections(open_files: usize) -> usize {
     open_files.saturating_sub(RESERVED_FILES).max(open_files / 2)
 }

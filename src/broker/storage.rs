@@ -23,7 +23,8 @@ use crate::config::{Config, Profile};
 /// The usual size of an event on disk.
 const EVENT_BYTES: u64 = 250;
 
-// Enough for the log, listeners, the runtime and connections to an authentication service.
+// The remaining 180 file descriptors are for the log, listeners, the runtime and connections to an
+// authentication service.
 const _: () = assert!(STATE_FILES + ADMIN_CONNECTIONS + 180 <= RESERVED_FILES);
 
 /// Returns the problem, if there is one.
@@ -70,7 +71,7 @@ impl StorageEngine {
         }
     }
 
-    /// The health of the store for DEVICE queues, if it is not the same as that of the log.
+    /// The health check for the store of DEVICE queues, if that store is separate from the log.
     pub(super) fn queue_health(&self) -> Option<HealthCheck> {
         match self {
             StorageEngine::Embedded(_) => None,
@@ -96,7 +97,7 @@ impl StorageEngine {
         }
     }
 
-    /// What the nodes of a cluster report to each other about themselves.
+    /// The store through which cluster nodes exchange their status reports.
     pub(super) fn node_reports(&self) -> Option<Arc<dyn NodeReports>> {
         match self {
             StorageEngine::Embedded(_) => None,

@@ -29,7 +29,7 @@ pub const TABLES: [Table; 5] =
 /// How long a backup waits for a node that is behind.
 const PROCESSING_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Queues that are read at the same time.
+/// How many queues are read at the same time.
 const PARALLEL_QUEUES: usize = 32;
 
 /// The queue and the incarnation of each session.
@@ -107,8 +107,8 @@ impl ClusterBackups {
         Err(StorageError::Unavailable(text.into()).into())
     }
 
-    /// Waits until all nodes have committed the current end of the log, and returns it. A node
-    /// that has failed counts until others have done its work.
+    /// Waits until all nodes have committed the current end of the log, and returns that offset.
+    /// This includes failed nodes, until other nodes have taken over their work.
     fn wait_until_queued(&self) -> Result<u64, StorageError> {
         let end = self.export.log_end()?;
         self.wait_for(|| {
@@ -151,8 +151,8 @@ impl ClusterBackups {
         written
     }
 
-    /// Writes the persistent sessions that began below a committed offset. The subscriptions of
-    /// later ones may not be in their table yet.
+    /// Writes the persistent sessions that began before the committed offset `below`. The
+    /// subscriptions of later sessions may not be in their table yet.
     fn write_sessions(
         &self,
         out: &mut ClusterBackupWriter<'_>,
@@ -216,7 +216,8 @@ fn group_number(filter: &str) -> u64 {
     xxh3_64(filter.as_bytes())
 }
 
-/// Adds the messages that members have returned to the backlogs of their groups.
+/// Writes the messages that members have returned during the backup as part of their groups'
+/// backlogs.
 fn write_returned(
     out: &mut ClusterBackupWriter<'_>,
     returned: &ReturnedMessages,

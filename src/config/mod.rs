@@ -2,7 +2,7 @@
 //!
 //! `config/sluice.yml` documents each setting and contains its default. To follow a setting, search
 //! for its key in this module: it is read into a field of the `Config` of the module that uses it.
-//! `settings` finds its value.
+//! The crate `sluice_settings` looks up the value in the file and the environment.
 
 mod kafka;
 mod listeners;

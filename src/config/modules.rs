@@ -154,8 +154,9 @@ fn routing(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_routing::Con
     }
 }
 
-/// A limit that is derived from the memory if the setting is `auto`. Then one client may use half
-/// of it. It may use all of a limit that an operator has set, because it may be a bridge.
+/// Reads a limit. With `auto`, the limit is derived from the memory, and one client may use half of
+/// it. If an operator has set a number, one client may use all of it, because that client may be a
+/// bridge.
 fn limit_or_auto(
     r: &mut Reader<'_>,
     key: &str,

@@ -23,7 +23,7 @@ const SIGNING_KEY_BYTES: usize = 64;
 
 pub(super) fn read(r: &mut Reader<'_>) -> Config {
     let mut for_listener = ANONYMOUS.map(|(name, value)| (name, Some(value))).to_vec();
-    // If it is empty, `security.allow-anonymous` applies to the listener.
+    // If the setting is empty, `security.allow-anonymous` applies to the listener.
     for_listener.push(("", None));
     let anonymous_at = ListenerKind::ALL.into_iter().filter_map(|listener| {
         let key = format!("listener.{}.allow_anonymous", listener.text());

@@ -34,9 +34,9 @@ pub struct StorageConfig {
     pub device_queue_messages: usize,
     /// When a queued message without a Message Expiry Interval expires (DEV-6).
     pub device_message_ttl: Duration,
-    /// For the log of an APPLICATION client (APP-3).
+    /// The retention for the log of an APPLICATION client (APP-3).
     pub application: Retention,
-    /// For the backlog of a shared subscription of APPLICATION clients (SHR-4).
+    /// The retention for the backlog of a shared subscription of APPLICATION clients (SHR-4).
     pub application_shared: Retention,
 }
 

@@ -72,7 +72,7 @@ fn the_defaults_apply_without_a_file_and_variables() {
     assert_eq!(session.max_subscriptions_per_client, None, "0 means no limit (QTA-3)");
 }
 
-/// Without OpenSSL, such a configuration is rejected at startup.
+/// Without OpenSSL, a configuration with TLS or SCRAM for Kafka is rejected at startup.
 #[cfg(all(feature = "cluster", not(feature = "kafka-tls")))]
 #[test]
 fn tls_to_kafka_requires_its_feature() {

@@ -15,7 +15,7 @@ struct Header {
     alg: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     typ: Option<String>,
-    /// Extensions that a reader must support (RFC 7515 section 4.1.11). This one supports none.
+    /// Extensions that a reader must support (RFC 7515 section 4.1.11). Sluice supports none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     crit: Option<Vec<String>>,
 }

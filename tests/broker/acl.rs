@@ -11,8 +11,8 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, W
 /// How long a test waits for messages that must not arrive.
 const QUIET: Duration = Duration::from_millis(300);
 
-/// A broker, its administrator, and the ID of the credential `u`, which has the given rules. The
-/// credential `all` has no restrictions.
+/// Starts a broker in which the credential `u` has the given rules. Returns the broker, its
+/// administrator, and the ID of that credential. The credential `all` has no restrictions.
 fn with_rules(rules: &Value) -> (Broker, Operator, String) {
     let broker = operator::start_basic().start();
     let operator = Operator::login(&broker);

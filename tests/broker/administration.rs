@@ -403,16 +403,16 @@ fn the_rest_api_supports_https_and_certificate_reload() {
         .allow_log("cannot reload certificates");
     let broker = start.start();
     let https = broker.http_address().port();
-    let ask = |authority: &Authority, method: &str, path: &str, token: &str, body: &str| {
+    let send_https = |authority: &Authority, method: &str, path: &str, token: &str, body: &str| {
         encrypted_request(authority, https, [method, path, token, body])
     };
-    assert_eq!(ask(&authority, "GET", "/actuator/health", "", "").unwrap().0, 200);
+    assert_eq!(send_https(&authority, "GET", "/actuator/health", "", "").unwrap().0, 200);
     let health = health_command(&authority, https, "server.pem");
     assert!(health.status.success(), "{health:?}");
     let health = health_command(&authority, https, "ca.pem");
     assert!(!health.status.success(), "the server has a different certificate");
     let login = json!({ "username": "admin", "password": PASSWORD }).to_string();
-    let (status, body) = ask(&authority, "POST", "/api/auth/login", "", &login).unwrap();
+    let (status, body) = send_https(&authority, "POST", "/api/auth/login", "", &login).unwrap();
     let body: Value = serde_json::from_str(&body).unwrap();
     let token = body["token"].as_str().unwrap();
     assert_eq!(status, 200);
@@ -424,18 +424,18 @@ fn the_rest_api_supports_https_and_certificate_reload() {
     let mut before = Client::over(authority.connect(port, None).unwrap(), Level::V5)
         .handshake(&Connect::v5("before"));
     let reload = "/api/certificates/reload";
-    assert_eq!(ask(&authority, "POST", reload, "", "").unwrap().0, 401);
+    assert_eq!(send_https(&authority, "POST", reload, "", "").unwrap().0, 401);
     let next = Authority::new();
     for name in ["server.pem", "server_key.pem"] {
         let text = std::fs::read_to_string(next.path(name)).unwrap();
         authority.write(name, &text);
     }
-    assert_eq!(ask(&authority, "POST", reload, token, "").unwrap().0, 200);
+    assert_eq!(send_https(&authority, "POST", reload, token, "").unwrap().0, 200);
     for port in [https, port] {
         assert!(authority.connect(port, None).is_none() && next.connect(port, None).is_some());
     }
     authority.write("server_key.pem", "invalid");
-    let (status, body) = ask(&next, "POST", reload, token, "").unwrap();
+    let (status, body) = send_https(&next, "POST", reload, token, "").unwrap();
     assert_eq!(status, 400);
     for key in
         ["server.ssl.credentials.pem.key_file", "listener.ssl.config.credentials.pem.key_file"]

@@ -139,7 +139,7 @@ fn only_unacknowledged_messages_are_sent_again() {
         assert!(numbers.eq((next..next + 20).map(|number| number.to_string())));
         client.ping();
         client.expect_silence(QUIET);
-        // The first seven, and two more out of order.
+        // Acknowledge the first seven, and two more out of order.
         for publish in sent[..7].iter().chain([&sent[9], &sent[8]]) {
             client.send(&wire::ack(4, publish.id));
         }

@@ -225,8 +225,8 @@ fn credentials_can_be_imported() {
     assert_eq!(totals["applicationCredentialsCount"], 1);
 }
 
-/// Administrators can enable, disable and reorder providers. The clients of disabled ones are
-/// disconnected. A restart keeps the selection, until it is reset to the settings.
+/// Administrators can enable, disable and reorder providers. Disabling a provider disconnects the
+/// clients that it authenticated. A restart keeps the selection, until it is reset to the settings.
 #[test]
 fn providers_can_be_selected_while_the_broker_runs() {
     const PROVIDERS: &str = "/api/mqtt/auth/providers";
@@ -262,7 +262,7 @@ fn providers_can_be_selected_while_the_broker_runs() {
     };
     select(json!(["SCRAM", "JWT", "MQTT_BASIC"])).ok();
     assert_eq!(enabled(&operator), ["JWT", "MQTT_BASIC", "SCRAM"]);
-    // The HTTP service has no URL.
+    // The HTTP provider cannot be enabled, because no URL is configured for it.
     select(json!(["HTTP"])).refused(400);
     select(json!(["JWT", "JWT"])).refused(400);
     operator.post("/api/mqtt/auth/provider/HTTP/enable", &json!({})).refused(400);
@@ -274,7 +274,7 @@ fn providers_can_be_selected_while_the_broker_runs() {
 // --- anonymous clients
 
 /// An address of this machine other than loopback, if it has one.
-fn own_address() -> Option<std::net::IpAddr> {
+fn non_loopback_address() -> Option<std::net::IpAddr> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
     // This sends nothing, but selects the local address for a route to the outside.
     socket.connect("192.0.2.1:9").ok()?;
@@ -297,7 +297,7 @@ fn anonymous_access_is_limited_to_local_clients_by_default() {
     let disabled = Start::new().env("SECURITY_ALLOW_ANONYMOUS", "false");
     let disabled = disabled.allow_log("no client can connect").start();
     refused(&disabled, &Connect::v5("local"), 0x87);
-    if let Some(address) = own_address() {
+    if let Some(address) = non_loopback_address() {
         let remote = |broker: &Broker| Client::open_at(broker, address, Level::V5);
         let mut rejected = remote(&by_default);
         rejected.send(&Connect::v5("remote").bytes());

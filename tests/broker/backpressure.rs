@@ -58,7 +58,7 @@ fn receive_all(client: &mut Client) -> Vec<(usize, u16)> {
     std::iter::from_fn(next).collect()
 }
 
-/// IN-2, invariants 1 and 3: the broker acknowledges messages in the order in which they were sent.
+/// IN-2, INV-1, INV-3: the broker acknowledges messages in the order in which they were sent.
 /// After a crash, the subscriber receives all acknowledged messages.
 #[test]
 fn acknowledged_messages_survive_a_crash() {
@@ -204,9 +204,10 @@ fn a_paused_client_that_disconnects_is_noticed() {
     broker.await_metric("connectedSessions", 0.0);
 }
 
-/// OUT-1, OUT-2, OUT-3, MET-1: above the high watermark, the broker drops and counts messages of
-/// QoS 0 and those for non-persistent subscribers if buffering in memory is disabled. The gauge
-/// counts unwritable connections until they recover or close. Other subscribers are not affected.
+/// OUT-1, OUT-2, OUT-3, MET-1: above the high watermark, the broker drops and counts QoS 0
+/// messages. If buffering in memory is disabled, it does the same with all messages for
+/// non-persistent subscribers. The gauge counts unwritable connections until they recover or close.
+/// Other subscribers are not affected.
 #[test]
 fn messages_for_unwritable_connections_are_dropped_and_counted() {
     const MESSAGES: usize = 200;
@@ -241,7 +242,7 @@ fn messages_for_unwritable_connections_are_dropped_and_counted() {
     let numbers = receive_all(&mut slow[2]);
     got += numbers.len();
     assert_eq!(got + dropped, 3 * MESSAGES, "delivered or counted as dropped");
-    assert_eq!(broker.metric("droppedMsgs_total"), Some(dropped as f64), "for no other reason");
+    assert_eq!(broker.metric("droppedMsgs_total"), Some(dropped as f64), "no other drop reason");
     // Closed connections do not count as unwritable.
     fast.disconnect();
     publish_large(&mut publisher, 0..MESSAGES, 1);
@@ -273,11 +274,12 @@ fn slow_subscribers_use_limited_memory() {
     publish_large(&mut publisher, 0..1000, 1);
     let grown = broker.rss_kib().saturating_sub(before);
     assert!(grown < 16 * 1024, "{grown} KiB for {SLOW} subscribers and 4 MB");
-    // The other half has a Receive Maximum of 1, so one message does not fill the buffer.
+    // Half of the subscribers stay writable: their Receive Maximum is 1, and one message does not
+    // fill the buffer.
     broker.await_metric("nonWritableClients", SLOW as f64 / 2.0);
 }
 
-/// DEV-1, DEV-2, invariants 2 and 4: a slow persistent subscriber receives every message once and
+/// DEV-1, DEV-2, INV-2, INV-4: a slow persistent subscriber receives every message once and
 /// in order, even if the broker crashes in between.
 #[test]
 fn slow_persistent_subscribers_receive_everything() {

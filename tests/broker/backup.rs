@@ -17,8 +17,8 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 use crate::third_party_clients::text;
 
 const SESSIONS: usize = 20;
-/// The size of one group of messages. All are sent before the first acknowledgement is awaited.
-const GROUP: usize = 100;
+/// How many messages the publisher sends before it waits for their acknowledgements.
+const BATCH_SIZE: usize = 100;
 const QUEUE_LIMIT: &str = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
 
 /// How many messages wait in all queues together when the backup begins.
@@ -61,15 +61,15 @@ fn session(number: usize) -> Connect {
 }
 
 /// Publishes the next numbers to the topic of a session, and waits until they are acknowledged.
-fn publish_group(publisher: &mut Client, session: usize, from: usize) {
+fn publish_batch(publisher: &mut Client, session: usize, from: usize) {
     let mut packets = Vec::new();
-    for id in 1..=GROUP {
+    for id in 1..=BATCH_SIZE {
         let number = format!("{} {}", from + id - 1, "x".repeat(100));
         let topic = format!("device/{session}");
         packets.extend(wire::publish(Level::V5, 2, topic, id as u16, &[], number));
     }
     publisher.send(&packets);
-    publisher.acknowledged_all(AckKind::Puback, 1..=GROUP as u16);
+    publisher.acknowledged_all(AckKind::Puback, 1..=BATCH_SIZE as u16);
 }
 
 /// Receives the messages of a session up to the one with the payload `end`. They must be complete
@@ -109,8 +109,8 @@ fn a_backup_under_load_contains_all_queued_messages() {
     let published: Vec<AtomicUsize> = (0..SESSIONS).map(|_| AtomicUsize::new(0)).collect();
     let mut publish_to_all = || {
         for (session, published) in published.iter().enumerate() {
-            publish_group(&mut publisher, session, published.load(Ordering::Relaxed));
-            published.fetch_add(GROUP, Ordering::Relaxed);
+            publish_batch(&mut publisher, session, published.load(Ordering::Relaxed));
+            published.fetch_add(BATCH_SIZE, Ordering::Relaxed);
         }
     };
     while published[0].load(Ordering::Relaxed) * SESSIONS < total {
@@ -160,7 +160,7 @@ fn a_backup_under_load_contains_all_queued_messages() {
     restored.eventually("the history is restored", |_| {
         operator.get("/api/audit-log").ok().to_string().contains("credential saved")
     });
-    // The original broker still has all of them.
+    // The original broker still has all its messages.
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("device/0", "end", 1);
     assert_eq!(take_all(&broker, 0), published[0].load(Ordering::Relaxed));

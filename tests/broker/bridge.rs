@@ -47,7 +47,7 @@ fn mosquitto_bridges_connect_with_default_settings() {
         let mut remote = Client::connect(&broker, &Connect::v311("remote"));
         remote.subscribe("$SYS/broker/connection/+/state", 1);
         remote.subscribe("out/#", 1);
-        // Retained, because the bridge may subscribe before or after this.
+        // The message is retained, because the bridge may subscribe before or after this.
         remote.retain("in/valve", "open");
         let Some(mosquitto) = start_bridge(&broker, settings) else {
             return crate::third_party_clients::skipped("mosquitto");
@@ -105,7 +105,7 @@ fn an_integration_sends_and_receives_without_loops() {
         json!({ "topicFilters": ["#"], "parallelRequests": 1, "clientConfiguration": client });
     let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
     operator.post("/api/integration", &integration).ok();
-    // The receiver subscribes after the integration was created, and then gets retained messages.
+    // The integration may not have subscribed yet. A retained message reaches it either way.
     remote.retain("ready", "1");
     assert_eq!(
         (remote.take().topic(), local.take().topic()),
@@ -152,7 +152,7 @@ fn mosquitto_connects_two_brokers() {
     let settings =
         format!("allow_anonymous true\n{}{}", connection("old", &old), connection("new", &new));
     let mut clients = [&old, &new].map(|broker| Client::connect(broker, &Connect::v5("client")));
-    // Retained, because the bridges may subscribe before or after this.
+    // The messages are retained, because the bridges may subscribe before or after this.
     clients[0].retain("from/old", "1");
     clients[1].retain("from/new", "1");
     let Some(_mosquitto) = Mosquitto::start(TempDir::new().unwrap(), &settings) else {

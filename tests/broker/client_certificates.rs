@@ -102,8 +102,9 @@ fn clients_authenticate_by_common_name() {
     assert_eq!(shown["authProvider"], "X_509", "{shown}");
 }
 
-/// TBMQ issue 237: only the certificates between the client's own and the root count. A client
-/// cannot authenticate as another device by sending that device's certificate after its own.
+/// TBMQ issue 237: only certificates in the verified chain from the client's certificate to the
+/// root are matched against credentials. A client cannot authenticate as another device by sending
+/// that device's certificate after its own.
 #[test]
 fn only_names_in_the_verified_chain_are_accepted() {
     let tls = TlsBroker::start("required", |start, _| start);

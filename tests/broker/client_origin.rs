@@ -152,7 +152,7 @@ fn the_address_from_x_forwarded_for_is_used_everywhere() {
     listeners.broker.await_metric("listenerOpenConnections", 0.0);
     let (mut blocked, _) = open(&listeners);
     assert_eq!(connect(&mut blocked, "again"), 0x8A);
-    // Without trusted proxies, the header is ignored.
+    // The header is ignored if the connection does not come from a trusted proxy.
     let listeners = Listeners::start(start.env("MQTT_PROXY_TRUSTED_NETWORKS", "10.0.0.0/8"));
     let operator = Operator::login(&listeners.broker);
     operator.credential("u", &json!({ "userName": "u", "password": "p" }));
@@ -179,7 +179,7 @@ fn web_pages_of_other_hosts_need_credentials() {
     for header in [page, "Origin: null", "X-Forwarded-For: 127.0.0.1"] {
         assert_eq!(connect_code(&listeners, header, &anonymous), 0x87, "{header}");
     }
-    // With credentials, all pages can connect, or only those in a list.
+    // With credentials, any page can connect, unless the allowed origins are restricted.
     let start = operator::start_basic();
     let limited = start.clone().env("LISTENER_WS_ALLOWED_ORIGINS", "https://example.com");
     for (start, others) in [(start, "101"), (limited, "403")] {

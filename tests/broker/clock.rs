@@ -98,7 +98,7 @@ fn a_clock_that_is_set_forward_ends_no_session() {
     assert_eq!(client.take().payload(), "m");
 
     broker.eventually("the change is noticed", |broker| broker.log().contains("forward_s=259"));
-    // The sessions are stored before this message.
+    // Once this message is acknowledged, the corrected expiry times have been stored, too.
     publisher.publish("t", "m", 1);
     broker.kill_and_restart();
     assert!(Client::connect(&broker, &offline[1]).session_present);

@@ -138,7 +138,8 @@ fn retained_availability_matches_the_connected_devices() {
 }
 
 /// CLI-5, MQTT-3.3.1-1, MQTT-4.4.0-1: AWS IoT does not support QoS 2, and resends messages with
-/// new packet IDs. Sluice does both as the standard specifies.
+/// new packet IDs. Sluice follows the standard: it supports QoS 2, and resends with the original
+/// packet ID.
 #[test]
 fn clients_written_for_aws_iot_get_standard_behaviour() {
     let broker = Broker::start();

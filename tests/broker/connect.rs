@@ -45,7 +45,7 @@ fn v5_clients_without_an_id_are_assigned_one() {
 }
 
 /// CON-3, MQTT-3.1.3-5: client IDs of up to 256 bytes are accepted in every protocol version. The
-/// longest possible ID is accepted or rejected as a whole.
+/// longest possible ID is either accepted or rejected, but never truncated.
 #[test]
 fn long_client_ids_are_never_truncated() {
     let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 200_000).start();
@@ -154,7 +154,8 @@ fn the_announced_length_allocates_no_memory() {
         client.send_hex(digits);
         client
     };
-    // The start of a PUBLISH, which closes the connection, and of a CONNECT of almost 64 KiB.
+    // Half of the clients send the start of a PUBLISH, which closes the connection. The others send
+    // the start of a CONNECT of almost 64 KiB.
     let mut closed: Vec<Client> = (0..200).map(|_| open("30ffffff7f0102030405")).collect();
     let _incomplete: Vec<Client> = (0..200).map(|_| open("10f0ff03 0004 4d515454 04")).collect();
     closed.iter_mut().for_each(|client| client.expect_bytes_then_close(&[]));
@@ -202,15 +203,15 @@ fn a_second_connect_does_not_take_over() {
 #[test]
 fn invalid_connect_properties_are_rejected() {
     let broker = Broker::start();
-    let max = prop::four(0x27, 1000);
+    let max = prop::u32(0x27, 1000);
     let invalid = [
         wire::concat(&[&max, &max]),
         prop::receive_maximum(0),
-        prop::four(0x27, 0),
+        prop::u32(0x27, 0),
         prop::byte(0x17, 2),
         prop::byte(0x19, 2),
         prop::subscription_id(1),
-        prop::two(0x23, 1),
+        prop::u16(0x23, 1),
         prop::text(0x12, "id"),
         hex("26 0001 61 0009 62"),
         hex("26 0001 61"),

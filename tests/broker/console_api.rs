@@ -234,7 +234,7 @@ fn the_live_stream_ends_when_the_account_is_deleted() {
     assert!(stream.join().unwrap().contains("text/event-stream"));
 }
 
-/// ADM-4: a stream does not extend a login.
+/// ADM-4: an open stream does not keep access alive after its token has expired.
 #[test]
 fn the_live_stream_ends_when_the_token_expires() {
     let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
@@ -274,8 +274,8 @@ fn all_responses_have_security_headers() {
     }
 }
 
-/// ADM-5: lists the subscriptions that receive a topic, and explains which rule allows or denies
-/// it.
+/// ADM-5: the REST API lists the subscriptions that receive a topic, and explains which rule allows
+/// or denies it.
 #[test]
 fn topics_show_their_subscribers_and_rules() {
     let broker = operator::start_basic().start();
@@ -320,7 +320,8 @@ fn topics_show_their_subscribers_and_rules() {
     check("PUBLISH", "a/#").refused(400);
 }
 
-/// The broker looks up these values for every entry only when they are the sort key.
+/// The broker looks up the subscription count or the QoS of every entry only when the list is
+/// sorted by that value, so these sort keys need their own test.
 #[test]
 fn lists_can_be_sorted_by_subscriptions_and_qos() {
     let broker = operator::start().start();

@@ -43,7 +43,7 @@ impl Ctl {
     /// Runs a command with this text on standard input.
     fn run_with(&self, arguments: &[&str], input: &str) -> Output {
         let mut child = self.command(arguments).spawn().unwrap();
-        // The command may end without reading it.
+        // The command may exit without reading its input.
         let _written = child.stdin.take().expect("stdin is a pipe").write_all(input.as_bytes());
         child.wait_with_output().unwrap()
     }
@@ -283,7 +283,7 @@ fn ctl_reports_errors_with_exit_codes() {
     ctl.log_in();
     ctl.fails(&["publish", "a/#", "m"], 1, "topic");
     ctl.fails(&["clients", "disconnect", "unknown"], 3, "connection");
-    // The token belongs to another address.
+    // The stored token is used only for the URL that was given at login.
     ctl.fails(&["status", "--url", &url.replace("127.0.0.1", "localhost")], 4, "not logged in");
     ctl.run(&["logout"]);
     ctl.fails(&["status", "--url", url], 4, "not logged in");

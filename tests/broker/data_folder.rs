@@ -18,7 +18,7 @@ fn expect_startup_error(result: Result<Broker, (ExitStatus, String)>, words: &[&
     assert!(!log.contains("panicked"), "{log}");
 }
 
-/// The second process reports the folder and exits. The first one is not affected.
+/// The second process exits with an error that names the folder. The first one is not affected.
 #[test]
 fn a_second_process_cannot_use_the_data_folder() {
     let broker = Broker::start();

@@ -12,7 +12,7 @@ use crate::support::{
 
 const QUIET: Duration = Duration::from_millis(150);
 /// The reason for messages that are dropped while they wait for credit.
-const WINDOW: &str = "Inflight window exceeded";
+const WINDOW_EXCEEDED: &str = "Inflight window exceeded";
 
 fn publisher(broker: &Broker) -> Client {
     Client::connect(broker, &Connect::v5("publisher"))
@@ -155,7 +155,8 @@ fn the_wrong_type_of_acknowledgement_closes_the_connection() {
     let broker = Broker::start();
     let mut publisher = publisher(&broker);
     for level in [Level::V311, Level::V5] {
-        // PUBACK, PUBREC and PUBCOMP, for a message of this QoS.
+        // Each case is the QoS of a message and a wrong packet type to answer it with (4 = PUBACK,
+        // 5 = PUBREC, 7 = PUBCOMP).
         for (qos, kind) in [(1, 5), (1, 7), (2, 4), (2, 7)] {
             let connect = Connect::new(level, "s").persistent();
             let mut client = subscriber(&broker, &connect, 2);
@@ -201,7 +202,7 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
     assert_eq!(v3_client.acknowledged(AckKind::Pubrec, 20), 0, "MQTT 3 has no such limit");
 }
 
-/// RM-3.
+/// RM-3: QoS 2 exchanges that were opened on an earlier connection still use credit.
 #[test]
 fn open_exchanges_of_a_resumed_session_count_towards_the_receive_maximum() {
     let broker = Start::new().env("MQTT_MAX_IN_FLIGHT_MSGS", 2).start();
@@ -442,7 +443,8 @@ fn the_number_of_messages_waiting_for_credit_is_limited() {
     let mut client = subscriber(&broker, &connect, 1);
     let mut publisher = publisher(&broker);
     publish_numbers(&mut publisher, 0..20, 1);
-    broker.eventually("2 messages are sent, 10 wait", |broker| broker.dropped(WINDOW) == 8);
+    broker
+        .eventually("2 messages are sent, 10 wait", |broker| broker.dropped(WINDOW_EXCEEDED) == 8);
     let mut got = vec![client.expect_publish(), client.expect_publish()];
     assert_eq!(payloads(&got), ["0", "1"]);
     client.expect_silence(QUIET);
@@ -461,7 +463,7 @@ fn the_number_of_messages_waiting_for_credit_is_limited() {
             && broker.metric("flowControl_delayedQueueSize") == Some(0.0)
             && broker.dropped("Session ended") == 3
     });
-    assert_eq!(broker.dropped(WINDOW), 8);
+    assert_eq!(broker.dropped(WINDOW_EXCEEDED), 8);
 }
 
 /// RM-2: messages wait in memory no longer than the configured time.
@@ -477,7 +479,7 @@ fn messages_that_wait_too_long_for_credit_are_dropped() {
     broker.await_metric("flowControl_delayedQueueSize", 5.0);
     std::thread::sleep(Duration::from_millis(1100));
     got.iter().for_each(|one| client.send(&wire::ack(4, one.id)));
-    broker.eventually("five messages are dropped", |broker| broker.dropped(WINDOW) == 5);
+    broker.eventually("five messages are dropped", |broker| broker.dropped(WINDOW_EXCEEDED) == 5);
     publish_numbers(&mut publisher, 7..8, 1);
     assert_eq!(client.take().payload(), "7");
 }
@@ -535,7 +537,7 @@ fn the_size_of_messages_waiting_for_credit_is_limited() {
                 || broker.metric("flowControl_delayedQueueSize").unwrap_or_default() as usize;
             // One message is in flight.
             broker.eventually("all other messages wait or are dropped", |broker| {
-                got + 1 + waiting() + broker.dropped(WINDOW) == round * MESSAGES
+                got + 1 + waiting() + broker.dropped(WINDOW_EXCEEDED) == round * MESSAGES
             });
             let waiting = waiting();
             assert!((30..45).contains(&waiting), "{waiting} messages wait with {name}");

@@ -37,7 +37,8 @@ fn flow_control_works_with_the_smallest_and_largest_settings() {
         let receive_maximum = publisher.connack.number(0x21).unwrap_or(65_535);
         assert_eq!(receive_maximum, if use_largest { 65_535 } else { 1 });
         for number in 0..20_u8 {
-            // Larger than the smallest watermark, so each packet makes the connection unwritable.
+            // The payload exceeds the smallest watermark, so each packet makes the connection
+            // unwritable.
             let payload = format!("{number:<5000}");
             publisher.publish("t", &payload, number % 3);
             for client in &mut clients {

@@ -241,8 +241,8 @@ fn rejected_messages_are_kept() {
     assert!(last.starts_with("invalid"), "{last}");
 }
 
-/// INT-3: the running integration sends rejected messages again, because only one target can write to
-/// a folder.
+/// INT-3: rejected messages must be resent through the running integration, because a folder can
+/// have only one writer.
 #[test]
 fn rejected_messages_are_written_to_the_same_folder() {
     let files = TempDir::new().unwrap();
@@ -317,9 +317,10 @@ fn a_failed_integration_does_not_fill_the_disk() {
     assert_eq!(operator.get("/actuator/health").ok()["status"], "UP");
 }
 
-/// INT-4: a backlog that was recovered after a crash loses only what exceeds the limit.
+/// INT-4: when a backlog that was recovered after a crash exceeds the limit, only the excess
+/// messages are dropped.
 #[test]
-fn the_limit_removes_few_messages_after_a_crash() {
+fn the_limit_drops_only_excess_messages_after_a_crash() {
     let service = accepting(&Received::default());
     let mut broker = operator::start().start();
     let mut draft = integration(&service, "#");
@@ -449,7 +450,7 @@ fn integrations_are_managed_safely() {
     });
 }
 
-/// INT-5: a test sends one message, and reports the target's response.
+/// INT-5: the `test` endpoint sends one message, and reports the target's response.
 #[test]
 fn an_integration_can_be_tested_with_one_message() {
     let received = Received::default();
@@ -534,11 +535,12 @@ fn bridges_to_their_own_broker_do_not_loop() {
         assert_eq!(client.take().topic(), "sent");
     }
 
-    // The receiver subscribes after the integration was created, and then gets retained messages.
+    // The integration subscribes some time after it is created. A retained message reaches it
+    // whenever that happens.
     client.retain("received", "1");
     assert_eq!(client.take().topic(), "received");
     let receiver = bridge("receiver", json!([]), json!(["received", "end"]));
-    // It has no topic filters, so it does not send an example either.
+    // This integration has no topic filters for sending, so it cannot send a test message.
     let example = operator.post(&format!("{receiver}/test"), &json!({}));
     assert!(example.text.contains("topicFilters: "), "{}", example.text);
     example.refused(400);

@@ -138,8 +138,9 @@ fn the_connection_ends_when_its_token_expires() {
     assert!(now_ms() / 1000 >= exp, "the connection ended too early");
 }
 
-/// Keys are loaded from a URL. A token with an unknown key id waits for a new key set. Removed keys
-/// are no longer valid, and if loading fails, the old key set is used.
+/// Keys are loaded from a URL. If a token has an unknown key id, authentication waits until the key
+/// set has been reloaded. Removed keys are no longer valid, and if loading fails, the old key set
+/// is used.
 #[test]
 fn key_set_changes_are_followed() {
     let kinds = [Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA];
@@ -196,7 +197,7 @@ fn a_key_set_that_is_unavailable_at_startup_is_loaded_later() {
     let claims = json!({ "sub": "c", "exp": seconds_from_now(600) });
     refused(&broker, &connect_with(issuer.token(&claims)), 0x88);
     let set = serde_json::to_string(&JwkSet { keys: vec![issuer.public()] }).unwrap();
-    let _web = HttpService::start_at(port, move |_| (200, set.clone()));
+    let _service = HttpService::start_at(port, move |_| (200, set.clone()));
     broker.eventually("the key set is loaded", |broker| is_accepted(broker, issuer.token(&claims)));
 }
 

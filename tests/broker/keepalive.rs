@@ -54,7 +54,8 @@ fn a_suspended_broker_does_not_disconnect_its_clients() {
     }
 }
 
-/// KAL-2, MQTT-3.1.2-22: only packets from the client count, not those that the broker sends.
+/// KAL-2, MQTT-3.1.2-22: only packets from the client reset the keep-alive timer, not those that
+/// the broker sends.
 #[test]
 fn deliveries_do_not_keep_a_client_alive() {
     let broker = Broker::start();
@@ -69,7 +70,7 @@ fn deliveries_do_not_keep_a_client_alive() {
     assert_eq!(client.expect_close_within(10 * SECOND).reason(), Some(0x8D));
 }
 
-/// KAL-2: bytes count only when their packet is complete.
+/// KAL-2: only a complete packet resets the keep-alive timer.
 #[test]
 fn an_incomplete_packet_does_not_keep_a_client_alive() {
     let broker = Broker::start();
@@ -84,7 +85,7 @@ fn an_incomplete_packet_does_not_keep_a_client_alive() {
     client.expect_close_within(10 * SECOND);
 }
 
-/// KAL-2: every packet counts, not only PINGREQ.
+/// KAL-2: every packet resets the keep-alive timer, not only PINGREQ.
 #[test]
 fn every_complete_packet_keeps_a_client_alive() {
     let broker = Broker::start();
@@ -131,7 +132,7 @@ fn the_maximum_keep_alive_is_announced_and_enforced() {
 }
 
 /// KAL-4, section 3.1.4: other clients can connect while incomplete connections wait for their
-/// timeout. Then the broker closes all their files.
+/// timeout. Then the broker releases their file descriptors.
 #[test]
 fn connections_without_a_connect_time_out() {
     let broker = Start::new()

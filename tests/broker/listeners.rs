@@ -150,8 +150,8 @@ fn all_listeners_support_the_proxy_protocol() {
     }
 }
 
-/// A connection with a PROXY header from an untrusted network is closed. Each listener has its own
-/// setting.
+/// A connection with a PROXY header from an untrusted network is closed. The PROXY protocol can be
+/// enabled for each listener separately.
 #[test]
 fn proxy_headers_are_accepted_only_from_trusted_networks() {
     let start = Start::new()
@@ -167,7 +167,8 @@ fn proxy_headers_are_accepted_only_from_trusted_networks() {
         .eventually("the connection is counted", |_| listeners.rejected("ssl", "proxy") == 1.0);
 }
 
-/// The limit applies to all listeners together, and to the address in the PROXY header.
+/// The per-address limit counts connections across all listeners, and uses the address from the
+/// PROXY header.
 #[test]
 fn connections_per_address_are_limited() {
     let start = Start::new()

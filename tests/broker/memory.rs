@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
 
-/// In KiB, the unit of `rss_kib`.
+/// One MiB in KiB, the unit of `rss_kib`.
 const MIB: u64 = 1024;
 
 /// Publishes messages at QoS 1, and waits for their acknowledgements.
@@ -80,8 +80,8 @@ fn queues_of_offline_clients_are_limited() {
         b.dropped("Queue limit exceeded") as f64 == expected(3500)
     });
     let grown = broker.rss_kib().saturating_sub(before);
-    // 180 000 copies of 1 KB were queued and dropped. The log keeps 32 MiB in memory, and the
-    // clients of Kafka (16 MiB) and Redis have their own buffers.
+    // 180 000 copies of 1 KB were queued and dropped. The log keeps 32 MiB in memory, and the Kafka
+    // client (16 MiB) and the Redis client have their own buffers.
     let bound = if crate::services().is_empty() { 48 } else { 160 };
     assert!(grown < bound * MIB, "{grown} KiB");
     let mut client = Client::connect(&broker, &Connect::v5("away7").persistent().resume());
@@ -121,7 +121,7 @@ fn ended_sessions_release_their_memory() {
 fn the_broker_limits_outbound_topic_aliases() {
     let broker = Broker::start();
     let topic = |n: usize| format!("a/topic/that/is/long/enough/for/an/alias/of/its/own/{n}");
-    let greedy = |n| Connect::v5(format!("g{n}")).with(prop::two(0x22, 65_535));
+    let greedy = |n| Connect::v5(format!("g{n}")).with(prop::u16(0x22, 65_535));
     let mut clients: Vec<Client> = (0..20).map(|n| Client::connect(&broker, &greedy(n))).collect();
     for client in &mut clients {
         client.subscribe("#", 0);

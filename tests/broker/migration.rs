@@ -86,7 +86,7 @@ fn everything_is_imported_from_mosquitto() {
         return skipped("mosquitto");
     };
 
-    // A client that has received messages without acknowledging them completely.
+    // This client leaves a QoS 2 exchange unfinished, and a QoS 1 message unacknowledged.
     let screen = office(Connect::v311("screen").persistent());
     let mut client = mosquitto.connect(&screen);
     client.subscribe("plant/#", 2);
@@ -102,14 +102,14 @@ fn everything_is_imported_from_mosquitto() {
     client.reset();
 
     // Messages for offline clients, with and without properties.
-    let five = office(Connect::v5("five").resume().expiry(3600));
-    let mut client = mosquitto.connect(&five);
+    let v5_connect = office(Connect::v5("five").resume().expiry(3600));
+    let mut client = mosquitto.connect(&v5_connect);
     client.subscribe_with(&[(b"plant/+", 1)], &prop::subscription_id(7));
     client.disconnect();
     for number in 0..40 {
         publisher.publish("plant/b", number.to_string(), 1);
     }
-    let properties = [prop::user("k", "v"), prop::four(2, 1000)].concat();
+    let properties = [prop::user("k", "v"), prop::u32(2, 1000)].concat();
     publisher.publish_with("plant/c", "with properties", 1 << 1, &properties);
     publisher.retain("plant/r", "retained");
     // A QoS 2 exchange that the publisher has not completed.
@@ -167,7 +167,7 @@ fn everything_is_imported_from_mosquitto() {
         assert_eq!((message.payload(), message.dup), (payload.clone(), false));
     }
 
-    let mut client = Client::connect(&broker, &five);
+    let mut client = Client::connect(&broker, &v5_connect);
     assert!(client.session_present);
     for payload in &expected {
         let message = client.take();

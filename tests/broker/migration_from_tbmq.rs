@@ -165,7 +165,8 @@ fn everything_is_imported_from_the_tbmq_rest_api() {
     Client::connect(&broker, &Connect::v5("open")).disconnect();
 }
 
-/// A credential whose password hash is missing would accept any password. The hashes can come from
+/// If the REST API hides the password hash of a credential, the import skips that credential,
+/// because it would accept any password. `--credentials` supplies the hashes from an export of
 /// TBMQ's database.
 #[test]
 fn credentials_without_their_password_hash_are_not_imported() {

@@ -34,7 +34,7 @@ fn idle_connections_leave_file_descriptors_for_the_broker() {
     let mut subscriber = Client::connect(&broker, &Connect::v5("subscriber").persistent());
     subscriber.subscribe("t", 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
-    // More than one segment of the log.
+    // These messages fill more than one log segment, so the broker must open a new file.
     let payload = "x".repeat(60_000);
     for _ in 0..100 {
         assert_eq!(publisher.publish("t", &payload, 1), 0);
@@ -53,10 +53,10 @@ fn slow_http_requests_do_not_block_others() {
     let (stop, stopped) = mpsc::sync_channel::<()>(1);
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            // Until `stop` is dropped.
+            // The loop runs until `stop` is dropped.
             while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
                 for stream in &mut slow {
-                    // The broker has closed some of them.
+                    // The broker has already closed some of these connections.
                     let _sent = stream.write_all(b"G");
                 }
             }

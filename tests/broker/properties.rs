@@ -21,8 +21,8 @@ fn payload_for_size(total: usize, qos: u8) -> String {
 #[test]
 fn messages_above_the_clients_packet_size_are_dropped() {
     let broker = Broker::start();
-    let session = Connect::v5("s").with(prop::four(0x27, 99)).with(prop::receive_maximum(1));
-    let queued = Connect::v5("q").with(prop::four(0x27, 99)).with(prop::receive_maximum(1));
+    let session = Connect::v5("s").with(prop::u32(0x27, 99)).with(prop::receive_maximum(1));
+    let queued = Connect::v5("q").with(prop::u32(0x27, 99)).with(prop::receive_maximum(1));
     let queued = queued.persistent();
     let mut large = Client::connect(&broker, &Connect::v5("large"));
     large.subscribe("t", 2);
@@ -70,8 +70,7 @@ fn messages_above_the_clients_packet_size_are_dropped() {
 #[test]
 fn the_packet_size_includes_topic_and_properties() {
     let broker = Broker::start();
-    let connect =
-        Connect::v5("s").with(prop::four(0x27, 100)).with(prop::two(0x22, 5)).persistent();
+    let connect = Connect::v5("s").with(prop::u32(0x27, 100)).with(prop::u16(0x22, 5)).persistent();
     let mut client = Client::connect(&broker, &connect);
     let topic = "t".repeat(60);
     client.subscribe_with(&[(topic.as_bytes(), 1)], &prop::subscription_id(300));
@@ -93,7 +92,7 @@ fn the_packet_size_includes_topic_and_properties() {
 #[test]
 fn responses_respect_the_clients_packet_size() {
     let broker = Start::new().env("MQTT_SUBSCRIPTION_MAX_PER_CLIENT", 5).start();
-    let small = |id: &str, limit| Connect::v5(id).with(prop::four(0x27, limit));
+    let small = |id: &str, limit| Connect::v5(id).with(prop::u32(0x27, limit));
     let mut client = Client::open(&broker, Level::V5);
     client.send(&small("s", 20).bytes());
     match client.recv_within(Duration::from_secs(5)) {
@@ -183,7 +182,7 @@ fn inbound_topic_aliases_are_resolved() {
     watcher.subscribe("#", 1);
     let mut client = publisher(&broker);
     let alias_maximum = client.connack.number(0x22).expect("an alias maximum") as u16;
-    let alias = |number: u16| prop::two(0x23, number);
+    let alias = |number: u16| prop::u16(0x23, number);
     for (topic, number, expected) in [
         ("t", 1, "t"),
         ("", 1, "t"),
@@ -226,7 +225,7 @@ fn outbound_topic_aliases_respect_the_clients_maximum() {
         let connect = Connect::v5("s").persistent();
         let connect = match alias_maximum {
             None => connect,
-            Some(alias_maximum) => connect.with(prop::two(0x22, alias_maximum)),
+            Some(alias_maximum) => connect.with(prop::u16(0x22, alias_maximum)),
         };
         let mut client = Client::connect(&broker, &connect);
         client.subscribe("#", 1);
@@ -279,7 +278,7 @@ fn expired_messages_are_counted() {
     let mut client = Client::connect(&broker, &session);
     client.subscribe("t", 2);
     let mut publisher = publisher(&broker);
-    publisher.publish_with("t", "live", 2, &prop::four(2, 30));
+    publisher.publish_with("t", "live", 2, &prop::u32(2, 30));
     assert!([29, 30].contains(&client.take().properties.number(2).unwrap()));
     client.ping();
     client.reset();
@@ -290,7 +289,7 @@ fn expired_messages_are_counted() {
             "t",
             number.to_string(),
             2 + number % 3 % 2 * 2,
-            &prop::four(2, expiry),
+            &prop::u32(2, expiry),
         );
     }
     publisher.publish("t", "without expiry", 1);
@@ -321,7 +320,7 @@ fn queued_messages_expire_after_the_configured_time() {
     client.disconnect();
     let mut publisher = publisher(&broker);
     publisher.publish("t", "by the setting", 1);
-    publisher.publish_with("t", "by the publisher", 2, &prop::four(2, 60));
+    publisher.publish_with("t", "by the publisher", 2, &prop::u32(2, 60));
     std::thread::sleep(Duration::from_millis(1200));
     let mut client = Client::connect(&broker, &session);
     assert_eq!(client.take().payload(), "by the publisher");

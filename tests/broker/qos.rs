@@ -9,7 +9,7 @@ const LEVELS: [Level; 2] = [Level::V311, Level::V5];
 const DUP: u8 = 8;
 const QOS2: u8 = 4;
 
-fn publish2(client: &mut Client, flags: u8, id: u16, text: &str) {
+fn publish_qos2(client: &mut Client, flags: u8, id: u16, text: &str) {
     let bytes = wire::publish(client.level, QOS2 | flags, "t", id, &[], text);
     client.send(&bytes);
 }
@@ -44,22 +44,22 @@ fn a_repeated_qos2_publish_is_answered_each_time_and_delivered_once() {
         let mut sub = subscriber(&broker, level);
         let connect = Connect::new(level, "pub").persistent();
         let mut publisher = Client::connect(&broker, &connect);
-        publish2(&mut publisher, 0, 1, "once");
+        publish_qos2(&mut publisher, 0, 1, "once");
         for _ in 0..5 {
             assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1), 0);
-            publish2(&mut publisher, DUP, 1, "once");
+            publish_qos2(&mut publisher, DUP, 1, "once");
         }
         assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1), 0);
         publisher.reset();
         let mut publisher = Client::connect(&broker, &connect);
-        publish2(&mut publisher, DUP, 1, "once");
+        publish_qos2(&mut publisher, DUP, 1, "once");
         assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1), 0);
         assert_receives(&mut sub, &["once"]);
 
         broker.kill_and_restart();
         let mut publisher = Client::connect(&broker, &connect);
         assert!(publisher.session_present, "{level:?}");
-        publish2(&mut publisher, DUP, 1, "once");
+        publish_qos2(&mut publisher, DUP, 1, "once");
         assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1), 0);
         assert_eq!(release(&mut publisher, 1), 0);
         publisher.publish("t", "next", 2);
@@ -78,7 +78,7 @@ fn a_dup_of_an_unknown_id_is_a_new_message() {
         let broker = Broker::start();
         let mut sub = subscriber(&broker, level);
         let mut publisher = Client::connect(&broker, &Connect::new(level, "pub"));
-        publish2(&mut publisher, DUP, 9, "two");
+        publish_qos2(&mut publisher, DUP, 9, "two");
         assert_eq!(publisher.acknowledged(AckKind::Pubrec, 9), 0);
         assert_eq!(release(&mut publisher, 9), 0);
         publisher.send(&wire::publish(level, DUP | 2, "t", 10, &[], "one"));
@@ -101,7 +101,7 @@ fn every_pubrel_is_answered() {
         let mut sub = subscriber(&broker, level);
         let connect = Connect::new(level, "pub").persistent();
         let mut publisher = Client::connect(&broker, &connect);
-        publish2(&mut publisher, 0, 7, "released");
+        publish_qos2(&mut publisher, 0, 7, "released");
         assert_eq!(publisher.acknowledged(AckKind::Pubrec, 7), 0);
         publisher.reset();
         let mut publisher = Client::connect(&broker, &connect);
@@ -124,10 +124,10 @@ fn a_resumed_publish_gets_one_pubrec() {
         let mut sub = subscriber(&broker, level);
         let connect = Connect::new(level, "pub").persistent();
         let mut publisher = Client::connect(&broker, &connect);
-        publish2(&mut publisher, 0, 5, "resumed");
+        publish_qos2(&mut publisher, 0, 5, "resumed");
         publisher.reset();
         let mut publisher = Client::connect(&broker, &connect);
-        publish2(&mut publisher, DUP, 5, "resumed");
+        publish_qos2(&mut publisher, DUP, 5, "resumed");
         assert_eq!(publisher.acknowledged(AckKind::Pubrec, 5), 0);
         publisher.ping();
         publisher.expect_silence(Duration::from_millis(100));
@@ -194,7 +194,7 @@ fn qos2_packets(count: usize) -> Vec<u8> {
 }
 
 /// QOS-8, MQTT-4.3.3-7, MQTT-4.3.3-13: an exchange that has started continues after the message
-/// has expired, on both sides.
+/// has expired, both with the publisher and with the subscriber.
 #[test]
 fn expiry_does_not_end_a_started_exchange() {
     let broker = Broker::start();
@@ -202,7 +202,7 @@ fn expiry_does_not_end_a_started_exchange() {
     let mut sub = Client::connect(&broker, &connect);
     sub.subscribe("#", 2);
     let mut publisher = Client::connect(&broker, &Connect::v5("pub"));
-    let expiry = prop::four(0x02, 1);
+    let expiry = prop::u32(0x02, 1);
     publisher.publish_with("t", "short lived", QOS2, &expiry);
     let started = sub.expect_publish();
     sub.send(&wire::ack(5, started.id));
@@ -242,7 +242,7 @@ fn every_message_is_delivered_or_counted_as_dropped() {
     for number in 0..MESSAGES {
         assert_eq!(publisher.publish("t", number.to_string(), 1), 0);
     }
-    // When this message arrives, all earlier ones are in the queue.
+    // When the probe message arrives, all earlier ones are in the queue.
     let mut probe = Client::connect(&broker, &Connect::v311("probe"));
     probe.subscribe("probe", 1);
     probe.publish("probe", "", 1);
@@ -285,7 +285,7 @@ fn endless_repeats_of_one_id_use_no_memory() {
     let broker = Broker::start();
     let mut repeating =
         Client::open_with_small_buffer(&broker, Level::V5).handshake(&Connect::v5("repeating"));
-    publish2(&mut repeating, 0, 1, "again and again");
+    publish_qos2(&mut repeating, 0, 1, "again and again");
     assert_eq!(repeating.acknowledged(AckKind::Pubrec, 1), 0);
     let before = broker.rss_kib();
     let repeat = wire::publish(Level::V5, QOS2 | DUP, "t", 1, &[], "again and again");
@@ -324,7 +324,7 @@ fn completed_exchanges_release_their_state() {
     assert!(grown < 16 * 1024, "memory grew by {grown} KiB after 20 000 exchanges");
     // Every packet id is free: otherwise this would be a repeated message, and not delivered.
     let mut sub = subscriber(&broker, Level::V5);
-    publish2(&mut clients[0], 0, 1, "a new message");
+    publish_qos2(&mut clients[0], 0, 1, "a new message");
     assert_eq!(clients[0].acknowledged(AckKind::Pubrec, 1), 0);
     match sub.recv() {
         Packet::Publish(publish) => assert_eq!(publish.payload(), "a new message"),

@@ -12,14 +12,14 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Start, Wi
 const QUIET: Duration = Duration::from_millis(150);
 
 /// The log message when the quota is exceeded.
-const REACHED: &str = "throughput quota exceeded";
+const QUOTA_EXCEEDED: &str = "throughput quota exceeded";
 
-/// A broker with this number of tokens.
+/// Settings for a broker whose throughput quota holds this many tokens.
 fn with_tokens(tokens: u32) -> Start {
     operator::start()
         .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
         .env("MQTT_TOTAL_RATE_LIMITS_CONFIG", format!("{tokens}:86400"))
-        .allow_log(REACHED)
+        .allow_log(QUOTA_EXCEEDED)
 }
 
 /// Publishes at QoS 1, one message after another, and returns the reason codes.
@@ -167,8 +167,8 @@ fn a_rejected_publish_sets_the_quota_indicator() {
     let raised = quota_state(&broker);
     assert_eq!(raised["reached"], true);
     assert!(raised["reachedSince"].as_u64() > Some(1_700_000_000_000));
-    broker.eventually("the log shows it", |broker| broker.log().contains(REACHED));
-    assert_eq!(broker.log().matches(REACHED).count(), 1, "logged at most once per minute");
+    broker.eventually("the log shows it", |broker| broker.log().contains(QUOTA_EXCEEDED));
+    assert_eq!(broker.log().matches(QUOTA_EXCEEDED).count(), 1, "logged at most once per minute");
     let operator = Operator::login(&broker);
     let response = operator.request("POST", "/api/license/throughput/acknowledge", None);
     assert_eq!(response.status, 200);
@@ -196,8 +196,8 @@ fn resent_messages_are_not_rejected_by_the_quota() {
     assert_eq!(publish(&mut publisher, "t/y", 1), [0x97]);
 }
 
-/// QUO-1: without a plan or a setting, there is no quota. A plan needs a binary built
-/// with a public key.
+/// QUO-1: there is no quota unless a licence plan or a setting defines one. A plan is accepted only
+/// if the binary was built with a public key to verify it.
 #[test]
 fn without_a_plan_or_setting_there_is_no_quota() {
     let broker = operator::start().start();
@@ -237,11 +237,12 @@ fn copies_into_persistent_queues_are_rate_limited() {
     take(&mut plain, 3);
     broker.eventually("dropped messages are counted", |broker| broker.dropped("Rate limits") == 4);
     assert_eq!(broker.metric("rateLimited_total"), Some(4.0));
-    // The refusals are stored after they are counted, but before a later message is routed.
+    // The broker counts refused copies first, and records them in its message log afterwards. Once
+    // a later message has been routed, that record is stored.
     publish(&mut publisher, "later", 1);
     take(&mut plain, 1);
     broker.kill_and_restart();
-    // The log contains the refusals, so the refused copies do not arrive after the restart.
+    // Because of that record, the replay after the restart does not queue the refused copies.
     publish(&mut Client::connect(&broker, &Connect::v5("p")), "end", 1);
     let second = connects.into_iter().filter(|connect| {
         let mut client = Client::connect(&broker, &connect.clone().resume());

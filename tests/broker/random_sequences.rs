@@ -12,7 +12,8 @@ const FILTERS: [&str; 8] = ["r", "r/#", "r/+", "r/a", "r/+/x", "r/a/#", "#", "+/
 /// Filters of shared subscriptions.
 const SHARED: [&str; 3] = ["$share/g1/r/#", "$share/g1/r/a", "$share/g2/r/+"];
 /// Packets that end any connection.
-const ILLEGAL: [&str; 5] = ["20020000", "c00100", "360600016100016d", "80030001 00", "0000"];
+const INVALID_PACKETS: [&str; 5] =
+    ["20020000", "c00100", "360600016100016d", "80030001 00", "0000"];
 
 /// A client and its part of the model.
 struct Peer {
@@ -103,7 +104,7 @@ impl RandomTest {
         self.check();
         let peer = &mut self.peers[at];
         if with_error {
-            peer.client.try_send(&hex(self.random.pick::<&str>(&ILLEGAL)));
+            peer.client.try_send(&hex(self.random.pick::<&str>(&INVALID_PACKETS)));
             peer.client.expect_close();
         } else {
             peer.client.send(&wire::DISCONNECT);

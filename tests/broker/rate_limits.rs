@@ -115,7 +115,7 @@ fn reconnecting_does_not_reset_the_limit() {
     assert_eq!(other.publish("t/x", "m", 1) & 0x80, 0, "another client has its own limit");
 }
 
-/// LIM-1: a message must fit into all windows, those for messages and those for bytes.
+/// LIM-1: a message is accepted only if it stays within both the message limit and the byte limit.
 #[test]
 fn messages_and_bytes_are_limited_together() {
     let broker = start_limited("100:3600,bytes:1000:3600");
@@ -126,7 +126,7 @@ fn messages_and_bytes_are_limited_together() {
 }
 
 /// A repeated QoS 2 message is answered before any limit is checked, and messages that a resumed
-/// session resends are not rejected (docs/decisions/015). New messages are.
+/// session resends are not rejected (docs/decisions/015). Only new messages are rejected.
 #[test]
 fn resent_messages_are_not_limited() {
     let broker = start_limited("2:3600");

@@ -135,7 +135,7 @@ fn the_memory_of_sessions_and_subscriptions_is_limited() {
 }
 
 /// MET-3: a client may send a limited number of packets before CONNACK. Above the limit, it is
-/// rejected, and all of them count as `Quota exceeded`.
+/// rejected, and all its packets count as `Quota exceeded`.
 #[test]
 fn the_number_of_packets_before_connack_is_limited() {
     let broker = Start::new().env("MQTT_PRE_CONNECT_QUEUE_MAX_SIZE", 3).start();

@@ -211,13 +211,13 @@ fn check_session_expiry(stop: fn(&mut Broker), start: fn(&mut Broker)) {
     broker.await_metric("subscriptions", 0.0);
 }
 
-/// After SIGKILL.
+/// The broker is stopped with SIGKILL.
 #[test]
 fn session_expiry_continues_after_a_kill() {
     check_session_expiry(Broker::kill, Broker::start_again);
 }
 
-/// After SIGTERM.
+/// The broker is stopped with SIGTERM.
 #[test]
 fn session_expiry_continues_after_a_stop() {
     check_session_expiry(Broker::stop, Broker::start_again);

@@ -8,7 +8,7 @@ use crate::support::{
 };
 
 const QUIET: Duration = Duration::from_millis(150);
-/// Subscription option Retain As Published.
+/// The subscription option Retain As Published.
 const RAP: u8 = 0x08;
 
 fn publisher(broker: &Broker) -> Client {
@@ -60,8 +60,8 @@ fn live_messages_keep_retain_only_with_retain_as_published() {
 }
 
 /// RET-2, MQTT-3.3.1-8: retained messages are sent with RETAIN=1, in every protocol version and
-/// QoS, whatever Retain As Published says. RET-17, MQTT-3.3.1-5: existing subscriptions received
-/// the message live.
+/// QoS, whatever Retain As Published says. RET-17, MQTT-3.3.1-5: existing subscriptions receive it
+/// as an ordinary live message.
 #[test]
 fn retained_messages_are_sent_with_the_retain_flag() {
     let broker = Broker::start();
@@ -122,7 +122,8 @@ fn retain_handling_is_honoured() {
     let mut client = Client::connect(&broker, &session);
     let count_received = |client: &mut Client, handling: u8| {
         client.subscribe("t", 1 | handling << 4);
-        // This retained message is always sent, after that of the first subscription.
+        // The retained message of `end` is a marker: it is always sent, and arrives after any
+        // retained message of `t`.
         client.subscribe("end", 1);
         std::iter::from_fn(|| Some(client.take().topic()))
             .take_while(|topic| topic != "end")
@@ -214,7 +215,7 @@ fn a_retained_message_expires() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS", 100).start();
     let mut publisher = publisher(&broker);
     let start = Instant::now();
-    publisher.publish_with("t", "r", 3, &prop::four(2, 3));
+    publisher.publish_with("t", "r", 3, &prop::u32(2, 3));
     std::thread::sleep(Duration::from_millis(1100));
     let mut early = client(&broker, "early");
     early.subscribe("t", 1);
@@ -233,7 +234,7 @@ fn a_replaced_retained_message_does_not_expire_with_the_old_one() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS", 100).start();
     let mut publisher = publisher(&broker);
     for round in 0..30 {
-        publisher.publish_with("t", "short", 3, &prop::four(2, 1));
+        publisher.publish_with("t", "short", 3, &prop::u32(2, 1));
         std::thread::sleep(Duration::from_millis(970 + round % 8 * 10));
         publisher.retain("t", "stays");
         if round % 8 == 7 {
@@ -256,8 +257,8 @@ fn message_expiry_survives_a_restart() {
     offline.disconnect();
     let mut publisher = publisher(&broker);
     for (seconds, name) in [(2, "short"), (60, "long")] {
-        publisher.publish_with(format!("r/{name}"), "r", 3, &prop::four(2, seconds));
-        publisher.publish_with(format!("queued/{name}"), "q", 2, &prop::four(2, seconds));
+        publisher.publish_with(format!("r/{name}"), "r", 3, &prop::u32(2, seconds));
+        publisher.publish_with(format!("queued/{name}"), "q", 2, &prop::u32(2, seconds));
     }
     let start = Instant::now();
     broker.kill_and_restart();
@@ -404,7 +405,7 @@ fn pending_retained_lookups_are_limited() {
         client.send(&wire::subscribe(Level::V5, id, &[], &repeated));
     }
     client.send(&wire::subscribe(Level::V5, 5, &[], &[(b"other", 2 << 4)]));
-    // The client reads nothing until now, so no lookup makes progress.
+    // The client has not read anything yet, so all lookups are still pending.
     broker.eventually("the last SUBSCRIBE is processed", |broker| {
         broker.metric("subscriptions") == Some(3.0)
     });
@@ -539,8 +540,9 @@ fn topics_until_end(client: &mut Client, ends: usize) -> Vec<String> {
     got.into_iter().collect()
 }
 
-/// RET-18, MQTT-3.3.1-5: with many concurrent publishers, topic and payload belong together. OUT-2:
-/// a subscriber never receives an older message after a newer one, whether live or retained.
+/// RET-18, MQTT-3.3.1-5: with many concurrent publishers, no payload is ever delivered under the
+/// wrong topic. OUT-2: a subscriber never receives an older message after a newer one, whether live
+/// or retained.
 #[test]
 fn no_older_value_follows_a_newer_one() {
     let broker = Broker::start();

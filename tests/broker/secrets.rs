@@ -56,7 +56,7 @@ fn all_responses(operator: &Operator, id: &str) -> (String, usize) {
     for (path, methods) in api["paths"].as_object().unwrap() {
         let is_stream =
             |get: &Value| get.pointer("/responses/200/content/text~1event-stream").is_some();
-        // A backup contains everything, and only administrators can make one.
+        // Backups are skipped: they must contain secrets, and only administrators can make one.
         if methods.get("get").is_none_or(is_stream) || path == "/api/backup" {
             continue;
         }

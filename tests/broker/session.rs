@@ -242,7 +242,7 @@ fn a_clean_start_deletes_the_previous_session() {
             publish(10..20, qos);
             let mut client = Client::connect(&broker, &kept);
             expect(&mut client, 10..20);
-            // Two messages that are not acknowledged, and one that is not sent.
+            // Leave two unacknowledged messages and one unsent message in the session.
             publish(20..22, qos);
             client.expect_publish();
             client.disconnect();

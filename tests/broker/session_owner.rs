@@ -33,9 +33,9 @@ pub(crate) fn refused(broker: &Broker, connect: &Connect) {
     client.expect_close();
 }
 
-/// SEC-10: a client with the client id of another user is refused. The other connection stays, and
-/// so does the queue, even after a crash. The REST API lists the refused client, and can
-/// remove the session.
+/// SEC-10: a client with the client id of another user is refused. The owner keeps its connection
+/// and its queue, and still owns the session after a crash. The REST API lists the refused client,
+/// and can remove the session.
 #[test]
 fn another_user_cannot_take_over_a_session() {
     let (mut broker, operator) = start(false);

@@ -58,14 +58,14 @@ pub(crate) fn publish(
 /// The messages that the members of a group received.
 #[derive(Default)]
 pub(crate) struct Received {
-    /// By member and topic, in order.
+    /// The received numbers for each member and topic, in order of arrival.
     by_member: BTreeMap<(usize, String), Vec<usize>>,
     pub(crate) all: BTreeMap<(String, usize), usize>,
     repeated: usize,
 }
 
 impl Received {
-    fn take(&mut self, member: usize, one: &Publish) {
+    fn record(&mut self, member: usize, one: &Publish) {
         let number: usize = one.payload().parse().unwrap();
         let topic = one.topic();
         self.repeated += usize::from(one.dup);
@@ -94,7 +94,7 @@ impl Received {
         while count(self) < total {
             for (at, member) in members.iter_mut().enumerate() {
                 while let Some(one) = member.take_within(POLL) {
-                    self.take(at, &one);
+                    self.record(at, &one);
                     deadline = Instant::now() + TIMEOUT;
                 }
             }
@@ -161,7 +161,7 @@ fn the_first_members_receive_the_group_backlog() {
         }
         for (at, member) in members.iter_mut().enumerate() {
             while let Some(one) = member.take_within(POLL) {
-                got.take(at, &one);
+                got.record(at, &one);
             }
         }
     }
@@ -193,11 +193,11 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     // Earlier messages are acknowledged. Later ones are sent at QoS 0.
     assert_eq!(first.subscribe("$share/g/t", 0), 0);
     while let Some(one) = first.take_within(QUIET) {
-        got.take(0, &one);
+        got.record(0, &one);
     }
     publish(&mut publisher, "t", 1, 100..110);
     while let Some(one) = first.take_within(QUIET) {
-        got.take(0, &one);
+        got.record(0, &one);
     }
     first.ping();
     first.reset();
@@ -209,7 +209,7 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     while !(110..120).all(|number| got.all.contains_key(&("t".to_owned(), number))) {
         assert!(Instant::now() < deadline, "a resumed member receives nothing");
         while let Some(one) = members[0].take_within(POLL) {
-            got.take(1, &one);
+            got.record(1, &one);
         }
     }
     members[0].expect_silence(QUIET);
@@ -265,9 +265,9 @@ fn the_group_backlog_survives_crashes_during_delivery() {
     let mut members = vec![Client::connect(&broker, &slow("a"))];
     members.push(Client::connect(&broker, &slow("b")));
     got.collect(&mut members, MESSAGES);
-    // An exchange whose end was not stored is completed again.
+    // If a crash lost the completion of an exchange, the broker repeats PUBREL. Answer those.
     for (at, member) in members.iter_mut().enumerate() {
-        member.drain(QUIET).iter().for_each(|one| got.take(at, one));
+        member.drain(QUIET).iter().for_each(|one| got.record(at, one));
     }
     got.assert_no_duplicates();
 }
@@ -301,7 +301,8 @@ fn unsent_messages_of_a_disconnected_member_go_to_the_others() {
 }
 
 /// SHR-19, SHR-5, MQTT-4.8.2-4: when a member's session ends, its unacknowledged QoS 1 messages go
-/// to others. SHR-20, MQTT-4.8.2-5: QoS 2 messages that were sent to it end with the session.
+/// to others. SHR-20, MQTT-4.8.2-5: QoS 2 messages that were already sent to it are discarded with
+/// the session.
 #[test]
 fn an_ended_session_returns_its_messages_except_sent_qos_2() {
     enum End {

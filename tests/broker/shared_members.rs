@@ -43,7 +43,8 @@ fn every_member_gets_its_share_of_many_topics() {
     }
 }
 
-/// SHR-5: after a clean stop, the messages are not returned twice.
+/// SHR-5: a clean stop returns the unacknowledged messages of a non-persistent member to its group
+/// exactly once.
 #[test]
 fn a_stop_returns_the_messages_of_a_non_persistent_member_once() {
     let mut broker = Broker::start();
@@ -192,7 +193,7 @@ fn messages_that_a_member_does_not_read_are_delivered_later() {
         not_reading.reset();
         let mut got = Received::default();
         if persistent {
-            // Messages that were sent to it wait until it reconnects.
+            // Messages that were already sent to the persistent member wait until it reconnects.
             others.push(Client::connect(&broker, &connect));
         }
         // Returned messages can arrive after newer ones (docs/decisions/010).

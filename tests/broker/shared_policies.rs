@@ -1,5 +1,6 @@
-//! Administration of shared subscriptions: entities, processing types, and settings that restrict
-//! them (SHR-1, SHR-4, SHR-14).
+//! Administration of shared subscriptions, and settings that restrict them (SHR-1, SHR-4, SHR-14).
+//! An *entity* is a shared subscription that an administrator has defined through the REST API. A
+//! *processing type* is the strategy by which a group picks the member for each message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 use crate::operator::{self, Operator};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
-const SUBS: &str = "/api/app/shared/subs";
+const ENTITIES: &str = "/api/app/shared/subs";
 const TIMEOUT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -36,7 +37,7 @@ pub(crate) fn dev(broker: &Broker, id: &str) -> Client {
 fn entity(operator: &Operator, filter: &str, processing_type: Option<&str>) -> Value {
     let body = json!({ "name": "n", "topicFilter": filter, "partitions": 1,
         "processingType": processing_type });
-    operator.post(SUBS, &body).ok()
+    operator.post(ENTITIES, &body).ok()
 }
 
 /// Receives `total` messages, and returns the topics and payloads of each member. (Messages of a
@@ -68,19 +69,19 @@ fn shared_subscription_entities_can_be_managed() {
         (&json!(1), &json!("HASH_CLIENT"))
     );
     let other = json!({ "name": "all groups", "topicFilter": "a/c", "partitions": 12 });
-    let other = operator.post(SUBS, &other).ok();
+    let other = operator.post(ENTITIES, &other).ok();
     assert_eq!((&other["partitions"], &other["processingType"]), (&json!(12), &Value::Null));
     let id = created["id"].as_str().unwrap().to_owned();
-    let one = format!("{SUBS}/{id}");
+    let one = format!("{ENTITIES}/{id}");
     assert_eq!(operator.get(&one).ok(), created);
-    assert_eq!(operator.get(&format!("{SUBS}?topic=$share/g/a/b")).ok(), created);
-    operator.get(&format!("{SUBS}?topic=a/b")).refused(404);
-    let list = operator.get(&format!("{SUBS}?sortProperty=name&textSearch=A/")).ok();
+    assert_eq!(operator.get(&format!("{ENTITIES}?topic=$share/g/a/b")).ok(), created);
+    operator.get(&format!("{ENTITIES}?topic=a/b")).refused(404);
+    let list = operator.get(&format!("{ENTITIES}?sortProperty=name&textSearch=A/")).ok();
     let names = |list: &Value| -> Vec<Value> {
         list["data"].as_array().unwrap().iter().map(|one| one["name"].clone()).collect()
     };
     assert_eq!(names(&list), [json!("all groups"), json!("n")]);
-    let page = operator.get(&format!("{SUBS}?pageSize=1&page=1&sortProperty=partitions")).ok();
+    let page = operator.get(&format!("{ENTITIES}?pageSize=1&page=1&sortProperty=partitions")).ok();
     assert_eq!((names(&page), &page["totalElements"]), (vec![json!("all groups")], &json!(2)));
     let bad = [
         (json!({ "topicFilter": "x" }), 400, "name"),
@@ -102,16 +103,16 @@ fn shared_subscription_entities_can_be_managed() {
         ),
     ];
     for (body, status, word) in bad {
-        let response = operator.post(SUBS, &body);
+        let response = operator.post(ENTITIES, &body);
         let message = response.body["message"].as_str().unwrap_or_default();
         assert!(message.contains(word), "{body}: {}", response.text);
         response.refused(status);
     }
     let change = json!({ "id": id, "name": "m", "topicFilter": "$share/g/a/b" });
-    let changed = operator.post(SUBS, &change).ok();
+    let changed = operator.post(ENTITIES, &change).ok();
     assert_eq!((&changed["name"], &changed["processingType"]), (&json!("m"), &Value::Null));
     assert_eq!(changed["createdTime"], created["createdTime"]);
-    operator.post(&format!("{SUBS}/createTopics"), &json!({})).ok();
+    operator.post(&format!("{ENTITIES}/createTopics"), &json!({})).ok();
     broker.kill_and_restart();
     let operator = Operator::login(&broker);
     assert_eq!(operator.get(&one).ok(), changed, "the entity survives a crash");
@@ -147,11 +148,11 @@ fn application_clients_can_be_required_to_have_an_entity() {
         "an entity without a group applies to all groups"
     );
     assert_eq!(client.subscribe("$share/g/u", 1), 0x8F);
-    operator.delete(&format!("{SUBS}/{id}")).refused(409);
+    operator.delete(&format!("{ENTITIES}/{id}")).refused(409);
     client.unsubscribe(&[b"$share/g/t"]);
     old.unsubscribe(&[b"$share/h/t"]);
     broker.eventually("the entity is not in use", |_| {
-        operator.delete(&format!("{SUBS}/{id}")).status == 200
+        operator.delete(&format!("{ENTITIES}/{id}")).status == 200
     });
     assert_eq!(client.subscribe("$share/g/t", 1), 0x8F);
 }
@@ -211,7 +212,7 @@ fn a_group_uses_its_processing_type() {
     let set_processing_type = |processing_type: &str| {
         let change = json!({ "id": created["id"], "name": "n", "topicFilter": "t/+",
             "processingType": processing_type });
-        operator.post(SUBS, &change).ok();
+        operator.post(ENTITIES, &change).ok();
     };
     set_processing_type("hash_client");
     let mut one = counts(&round(&mut members));
@@ -233,8 +234,8 @@ fn a_group_uses_its_processing_type() {
     assert_eq!(operator.get("/api/subscription?textSearch=nothing").ok()["totalElements"], 0);
 }
 
-/// SHR-1: with LEAST_INFLIGHT, a member that does not acknowledge receives no more messages than
-/// necessary.
+/// SHR-1: with LEAST_INFLIGHT, a member that does not acknowledge receives no further messages
+/// while another member has fewer in flight.
 #[test]
 fn the_least_loaded_member_gets_the_next_message() {
     let all = "MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE";
@@ -295,7 +296,7 @@ fn every_member_of_an_application_group_gets_its_share() {
 }
 
 /// SHR-4: an APPLICATION member that does not read stays in the rotation, and its messages wait in
-/// its log. With a setting, it leaves the group until it reads again.
+/// its queue. With `MQTT_SHARED_SUBSCRIPTIONS_APP_LEAVE`, it leaves the group until it reads again.
 #[test]
 fn a_blocked_application_member_stays_in_its_group_or_leaves() {
     const OWN: usize = 1500;
@@ -317,7 +318,7 @@ fn a_blocked_application_member_stays_in_its_group_or_leaves() {
             publisher.send(&ids.iter().flat_map(packet).collect::<Vec<u8>>());
             publisher.acknowledged_all(AckKind::Puback, ids.iter().copied());
         }
-        broker.eventually("its log has a backlog", |_| {
+        broker.eventually("the slow member has a backlog", |_| {
             let session = operator.get("/api/client-session?clientId=slow").ok();
             session["lag"].as_u64().is_some_and(|lag| lag as usize == OWN)
         });

@@ -307,14 +307,15 @@ fn a_kill_returns_the_messages_of_a_non_persistent_member() {
     let first = slow.expect_publish();
     slow.send(&wire::ack(4, first.id));
     let received = persistent_member.drain(QUIET).len();
-    // The dispatcher commits its position, and checkpoints store it.
+    // Wait until the dispatcher has committed its position, and a checkpoint has stored it.
     std::thread::sleep(Duration::from_secs(2));
     broker.kill_and_restart();
     let returned = Client::connect(&broker, &persistent).drain(2 * QUIET).len();
     assert_eq!((received, returned), (MESSAGES / 2, MESSAGES / 2 - 1));
 }
 
-/// The same for messages that came from the group's queue, whether or not a checkpoint follows.
+/// After a crash, unacknowledged messages that a non-persistent member took from the group's
+/// backlog also return to the group, whether or not a checkpoint was written in between.
 #[test]
 fn a_kill_returns_the_backlog_of_a_non_persistent_member() {
     for checkpoint_ms in [50, 600_000] {

@@ -156,7 +156,7 @@ impl Round<'_> {
                 match random.below(3) {
                     0 => client.reset(),
                     1 => client.disconnect(),
-                    // Taken over.
+                    // The connection stays open, and the next one takes over.
                     _ => {}
                 }
                 client = open();
@@ -263,7 +263,7 @@ fn dropped_messages(broker: &Broker, query: &str) -> usize {
 }
 
 /// Memory is checked only in runs of at least this many seconds.
-const LONG: u64 = 900;
+const LONG_RUN_SECONDS: u64 = 900;
 /// Rounds until all caches and buffers are filled.
 const WARM_UP: usize = 10;
 /// Memory differs by up to a tenth between rounds, so the test compares medians over this many
@@ -276,8 +276,8 @@ fn median(rounds: &[u64]) -> u64 {
     rounds[rounds.len() / 2]
 }
 
-/// Resident memory at rest: the minimum over a while. In a long run this is longer than the
-/// allocator keeps free pages (10 s).
+/// Resident memory at rest: the minimum of several samples. In a long run, the samples span more
+/// than the 10 s for which the allocator keeps free pages.
 fn memory_at_rest(broker: &Broker, long: bool) -> u64 {
     let measure = |_| {
         std::thread::sleep(Duration::from_millis(200));
@@ -287,10 +287,10 @@ fn memory_at_rest(broker: &Broker, long: bool) -> u64 {
 }
 
 /// OUT-2, OUT-3, OUT-4, DEV-1 to DEV-3, RM-2, MET-1, MET-2, INV-2, INV-4, INV-7: persistent
-/// sessions receive every message once and in order. Messages that others missed are in the list of
-/// dropped messages, whose sum is the counter. All gauges return to 0. The test runs for
-/// `SLUICE_TESTS_SOAK_SECONDS` (default 4). In runs of 900 s or more, memory must not grow by more
-/// than 10 %.
+/// sessions receive every message once and in order. Messages that other clients missed are in the
+/// list of dropped messages, whose total equals `droppedMsgs_total`. All gauges return to 0. The
+/// test runs for `SLUICE_TESTS_SOAK_SECONDS` (default 4). In runs of 900 s or more, memory must not
+/// grow by more than 10 %.
 #[test]
 fn misbehaving_clients_lose_only_counted_messages_and_leave_no_state() {
     let seconds = std::env::var("SLUICE_TESTS_SOAK_SECONDS").ok().and_then(|s| s.parse().ok());
@@ -311,7 +311,7 @@ fn misbehaving_clients_lose_only_counted_messages_and_leave_no_state() {
         for gauge in GAUGES {
             broker.await_metric(gauge, 0.0);
         }
-        memory.push(memory_at_rest(&broker, seconds >= LONG));
+        memory.push(memory_at_rest(&broker, seconds >= LONG_RUN_SECONDS));
     }
     for (id, lost) in &losses {
         assert_eq!(
@@ -323,7 +323,7 @@ fn misbehaving_clients_lose_only_counted_messages_and_leave_no_state() {
     assert_eq!(dropped_messages(&broker, "") as f64, broker.metric("droppedMsgs_total").unwrap());
     assert_eq!(broker.dropped("No subscribers"), losses["flood"]);
     eprintln!("soak: {published} published in {} rounds, lost {losses:?}", memory.len());
-    if seconds >= LONG {
+    if seconds >= LONG_RUN_SECONDS {
         assert!(memory.len() >= WARM_UP + 2 * SAMPLE, "{} rounds", memory.len());
         let start = median(&memory[WARM_UP..WARM_UP + SAMPLE]);
         let end = median(&memory[memory.len() - SAMPLE..]);

@@ -47,7 +47,7 @@ fn expired_messages_do_not_displace_live_ones_in_a_queue() {
         if number == 100 {
             std::thread::sleep(Duration::from_millis(1100));
         }
-        let expiry = if (40..100).contains(&number) { prop::four(2, 1) } else { Vec::new() };
+        let expiry = if (40..100).contains(&number) { prop::u32(2, 1) } else { Vec::new() };
         publisher.publish_with("t", number.to_string(), 2, &expiry);
     }
     let mut offline = Client::connect(&broker, &connect);
@@ -93,7 +93,7 @@ fn the_first_publish_after_a_restart_reaches_everyone() {
 fn all_properties(number: usize) -> Vec<u8> {
     wire::concat(&[
         &prop::byte(0x01, 1),
-        &prop::four(0x02, 3600),
+        &prop::u32(0x02, 3600),
         &prop::text(0x03, "text/plain"),
         &prop::text(0x08, format!("answers/{number}")),
         &prop::text(0x09, [0, 1, number as u8]),

@@ -37,7 +37,7 @@ fn user(name: &str) -> Connect {
     Connect::v5(name).user(name).password(PASSWORD).resume().expiry(FOREVER)
 }
 
-fn old_client() -> Connect {
+fn v3_client() -> Connect {
     Connect::v311("old").persistent()
 }
 
@@ -66,7 +66,7 @@ fn fill(broker: &Broker) {
         client.subscribe_with(&[(b"plant/+", 2)], &prop::subscription_id(7));
         client.disconnect();
     }
-    let mut client = Client::connect(broker, &old_client());
+    let mut client = Client::connect(broker, &v3_client());
     client.subscribe("plant/+", 1);
     client.subscribe("$share/group/shared", 1);
     client.disconnect();
@@ -126,7 +126,7 @@ fn check(broker: &Broker) {
         assert_eq!(client.take().payload(), "3");
         assert_eq!(client.take().payload(), "end");
     }
-    let mut client = Client::connect(broker, &old_client());
+    let mut client = Client::connect(broker, &v3_client());
     assert!(client.session_present);
     let mut received: Vec<(String, String)> = Vec::new();
     while received.len() < 2 * MESSAGES + 2 {
@@ -151,7 +151,8 @@ fn write(name: &str, start: Start, end: fn(&mut Broker)) {
     tar(&["-c", "-J"], &broker.data(), &archive);
 }
 
-/// STO-14: sessions, messages in all stages, retained messages, credentials and blocked clients.
+/// STO-14: the fixtures contain sessions, messages at every stage of delivery, retained messages,
+/// credentials and blocked clients.
 #[test]
 fn the_data_of_every_release_can_be_read() {
     if std::env::var_os("SLUICE_TESTS_WRITE_DATA").is_some() {
@@ -205,7 +206,8 @@ fn a_copy_of_a_running_broker_is_refused() {
     let Err((status, log)) = start(&running) else { panic!("the broker started") };
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("copied while it was in use") && log.contains("LOCK"), "{log}");
-    // The original starts after a crash, and a copy of a stopped broker is complete.
+    // The check must not reject the original folder after a crash, or a copy that was made while
+    // the broker was stopped.
     broker.kill_and_restart();
     broker.stop();
     assert!(start(&copy(&broker)).is_ok());

@@ -280,7 +280,7 @@ fn the_last_message_before_a_takeover_is_delivered() {
         drop(std::mem::replace(&mut client, next));
         assert_eq!(client.take().payload(), payload);
         assert_eq!(publisher.acknowledged(AckKind::Puback, id), 0);
-        // No other message is expected, whether or not the old connection received it.
+        // No other message is expected, whether or not the old connection received this one.
         client.ping();
     }
 }
@@ -342,7 +342,7 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
         }
         stop.store(true, Ordering::Relaxed);
     });
-    // A CONNECT from a broken connection can be processed after a clean one.
+    // A CONNECT from a broken connection can be processed after the clean start below, so retry.
     broker.eventually("only the canary's session is left", |broker| {
         for number in 1..=5 {
             let clean = Connect::v5(format!("x{number}"));

@@ -147,15 +147,15 @@ impl Mosquitto {
         assert!(output.status.success(), "mosquitto_pub {arguments:?}: {}", text(&output));
     }
 
-    fn spawn(&self, version: &str, arguments: &[&str]) -> Running {
+    fn spawn(&self, version: &str, arguments: &[&str]) -> MosquittoSub {
         let mut child = self.command("mosquitto_sub", version, arguments).spawn().unwrap();
         let out = BufReader::new(child.stdout.take().expect("stdout is a pipe"));
-        Running { child, out }
+        MosquittoSub { child, out }
     }
 
     /// Starts mosquitto_sub, and waits until it prints a retained message, which proves that it has
     /// subscribed.
-    fn subscribe(&self, version: &str, arguments: &[&str]) -> Running {
+    fn subscribe(&self, version: &str, arguments: &[&str]) -> MosquittoSub {
         Client::connect(&self.broker, &Connect::v311("marker")).retain("marker", "subscribed");
         let more = ["-W", "15", "-t", "marker"];
         let mut running = self.spawn(version, &[arguments, &more[..]].concat());
@@ -167,12 +167,12 @@ impl Mosquitto {
 }
 
 /// A mosquitto_sub process and its output.
-struct Running {
+struct MosquittoSub {
     child: Child,
     out: BufReader<ChildStdout>,
 }
 
-impl Running {
+impl MosquittoSub {
     /// Waits until the process exits with success, and returns its remaining output.
     #[track_caller]
     fn lines(mut self) -> Vec<String> {
@@ -183,7 +183,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for MosquittoSub {
     fn drop(&mut self) {
         let _result = self.child.kill();
         let _status = self.child.wait();
@@ -223,7 +223,7 @@ fn mosquitto_clients_receive_retained_messages() {
     }
 }
 
-/// SYS-1
+/// SYS-1: mosquitto_sub can read the `$SYS` topics.
 #[test]
 fn mosquitto_sub_receives_the_state_of_the_broker() {
     let Some(mosquitto) = Mosquitto::new() else { return };

@@ -226,7 +226,7 @@ fn a_byte_order_mark_is_kept() {
 #[test]
 fn topics_have_no_hidden_length_limit() {
     let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 200_000).start();
-    let mut client = Client::connect(&broker, &Connect::v5("long").with(prop::two(0x22, 0)));
+    let mut client = Client::connect(&broker, &Connect::v5("long").with(prop::u16(0x22, 0)));
     for length in [199, 200, 255, 256, 4096, 4097, 32_768, 65_535] {
         let topic: String = ('a'..='z').cycle().take(length).collect();
         assert_eq!(client.subscribe(&topic, 1), 1, "a filter of {length} bytes");
@@ -303,7 +303,7 @@ fn similar_client_ids_have_separate_sessions() {
     }
 }
 
-/// TOP-11: the same for retained topics.
+/// TOP-11: the topics of retained messages are also compared byte by byte, even after a crash.
 #[test]
 fn similar_topics_are_kept_apart() {
     let mut broker = Broker::start();

@@ -122,7 +122,7 @@ fn connect(client_id: &str) -> Vec<u8> {
 #[test]
 fn the_websocket_path_and_subprotocol_are_checked() {
     let (_broker, port) = broker(&[]);
-    let ask = |path: &str, lines: &[&str]| {
+    let request_upgrade = |path: &str, lines: &[&str]| {
         let mut stream = socket(port);
         stream.write_all(request(path, lines).as_bytes()).unwrap();
         head(&mut stream)
@@ -135,21 +135,21 @@ fn the_websocket_path_and_subprotocol_are_checked() {
         (&["Sec-WebSocket-Protocol: foo", "Sec-WebSocket-Protocol: mqtt"], "mqtt"),
     ];
     for (lines, protocol) in accepted {
-        let head = ask("/mqtt", lines);
+        let head = request_upgrade("/mqtt", lines);
         assert!(head.starts_with("HTTP/1.1 101 "), "{lines:?}: {head}");
         assert!(head.contains(&format!("\r\nSec-WebSocket-Protocol: {protocol}\r\n")), "{head}");
         assert!(!head.contains("Extensions"), "{head}");
     }
     let deflate = "Sec-WebSocket-Extensions: permessage-deflate";
-    let with_compression = ask("/mqtt", &["Sec-WebSocket-Protocol: mqtt", deflate]);
+    let with_compression = request_upgrade("/mqtt", &["Sec-WebSocket-Protocol: mqtt", deflate]);
     assert!(
         with_compression.starts_with("HTTP/1.1 101 ") && !with_compression.contains("xtensions")
     );
     for lines in [&[][..], &["Sec-WebSocket-Protocol: foo"]] {
-        assert!(ask("/mqtt", lines).starts_with("HTTP/1.1 400 "), "{lines:?}");
+        assert!(request_upgrade("/mqtt", lines).starts_with("HTTP/1.1 400 "), "{lines:?}");
     }
     for path in ["/", "/mqttt", "/ws"] {
-        let head = ask(path, &["Sec-WebSocket-Protocol: mqtt"]);
+        let head = request_upgrade(path, &["Sec-WebSocket-Protocol: mqtt"]);
         assert!(head.starts_with("HTTP/1.1 404 "), "{path}: {head}");
     }
 }

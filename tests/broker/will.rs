@@ -189,7 +189,7 @@ fn a_will_follows_the_last_message_of_its_client() {
         for qos in 0..3 {
             let will = Will::new("w/x", "will").qos(qos);
             let mut client = Client::connect(&broker, &Connect::new(level, "x").will(will));
-            // A packet that a client may not send, in the same write as a last publish.
+            // Send a last message and, in the same write, a PINGRESP, which a client may not send.
             let last = wire::publish(level, 0, "w/x", 0, &[], "last message");
             client.send(&wire::concat(&[&last, &[0xD0, 0]]));
             client.expect_refusal(&[0x81, 0x82]);
@@ -244,7 +244,7 @@ fn a_will_is_queued_for_an_offline_session() {
         client.disconnect();
     }
     let will = Will::new("w/x", "gone").qos(2).with(prop::text(0x03, "text/plain"));
-    let will = will.with(prop::user("k", "v")).with(prop::four(0x02, LONG));
+    let will = will.with(prop::user("k", "v")).with(prop::u32(0x02, LONG));
     Client::connect(&broker, &Connect::v5("x").will(will)).reset();
     broker.await_metric("publishedWills_total", 1.0);
     broker.kill_and_restart();
@@ -324,10 +324,10 @@ fn will_delays_end_with_the_session_and_invalid_properties_are_refused() {
         client.send(&Connect::v5("invalid").will(will).bytes());
         client.expect_connect_refused(&[0x81, 0x82]);
     };
-    let delay = prop::four(0x18, 1);
+    let delay = prop::u32(0x18, 1);
     let invalid = [
         prop::session_expiry(1),
-        prop::two(0x23, 1),
+        prop::u16(0x23, 1),
         prop::subscription_id(1),
         prop::byte(0x01, 2),
         wire::concat(&[&delay, &delay]),

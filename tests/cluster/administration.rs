@@ -19,7 +19,7 @@ fn sessions(operator: &Operator) -> BTreeMap<String, Value> {
     let by_name = |session: &Value| {
         let mut session = session.clone();
         session.as_object_mut().unwrap().remove("lag");
-        // The connection's own node measures the time itself.
+        // The node that holds the connection records its own timestamp, which can differ.
         session.as_object_mut().unwrap().remove("connectedAt");
         (session["clientId"].as_str().unwrap().to_owned(), session)
     };
@@ -153,7 +153,8 @@ fn a_session_belongs_to_its_user_on_every_node() {
     refused(&nodes[1], &connect("owner"));
 }
 
-/// SHR-4: any node can create, change and delete an entity, and shows all members of its group.
+/// SHR-4: any node can create, change and delete a shared subscription entity, and shows all
+/// members of its group.
 #[test]
 fn shared_subscription_entities_are_the_same_on_every_node() {
     let all = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
@@ -240,7 +241,7 @@ fn every_node_knows_the_waiting_messages_of_a_client() {
 }
 
 /// ADM-1, ADM-3: every node shows the same client events and the same overview, even after the
-/// node of a client has failed. The failure is recorded once for each client of this node.
+/// node of a client has failed. The failure is recorded once for each client of the failed node.
 #[test]
 fn the_history_and_the_overview_are_the_same_on_every_node() {
     let Some(mut nodes) = nodes_with(3, &ADMIN, &["missed its heartbeats"]) else { return };

@@ -121,7 +121,7 @@ fn a_backlog_survives_the_node_that_appended_it() {
 }
 
 /// The topics of APPLICATION sessions, with the offsets that the consumer group has committed.
-fn group(prefix: &str) -> Vec<(String, u64)> {
+fn committed_offsets(prefix: &str) -> Vec<(String, u64)> {
     let servers = services().expect("the services are running").kafka().to_owned();
     let prefix = prefix.to_owned();
     ApplicationLogs::committed_offsets(&KafkaSettings::new(KafkaConfig {
@@ -132,7 +132,8 @@ fn group(prefix: &str) -> Vec<(String, u64)> {
     .unwrap()
 }
 
-/// APP-1, APP-2: lag tools can see the committed position. The topic is deleted with its session.
+/// APP-1, APP-2: tools that monitor Kafka consumer lag can see the committed position. The topic is
+/// deleted with its session.
 #[test]
 fn the_position_of_an_application_client_is_committed_to_kafka() {
     let Some(nodes) = nodes("ag.") else { return };
@@ -146,14 +147,16 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
     client.ping();
     client.disconnect();
     nodes[0].eventually("the position is committed", |_| {
-        let groups = group("ag.");
+        let groups = committed_offsets("ag.");
         let [(name, committed)] = groups.as_slice() else { panic!("one topic: {groups:?}") };
-        // An id with a slash is hashed.
+        // The client id contains a slash, so the topic name uses its hash.
         assert_eq!(name.split('.').nth(4).map(str::len), Some(64), "{name}");
         *committed == 30
     });
     Client::connect(&nodes[1], &Connect::v5("mover/1").user("app")).disconnect();
-    nodes[0].eventually("the topic is deleted with its session", |_| group("ag.").is_empty());
+    nodes[0].eventually("the topic is deleted with its session", |_| {
+        committed_offsets("ag.").is_empty()
+    });
 }
 
 /// APP-1: topics left behind because Kafka was unavailable or a node failed are found and
@@ -173,7 +176,8 @@ fn topics_of_ended_sessions_are_deleted() {
     let digest = "0123456789abcdef".repeat(2);
     let orphans = [app("plain.1"), app("ghost.5"), app(&format!("shared.g-t-{digest}.7"))];
     let others = [app("ghost"), app("shared.5"), app("shared.a.b")];
-    let session_topics: Vec<String> = group("orphans.").into_iter().map(|(name, _)| name).collect();
+    let session_topics: Vec<String> =
+        committed_offsets("orphans.").into_iter().map(|(name, _)| name).collect();
     assert_eq!(session_topics.len(), 2);
     let admin: AdminClient<DefaultClientContext> = ClientConfig::new()
         .set("bootstrap.servers", services().expect("the services are running").kafka())
@@ -196,7 +200,8 @@ fn topics_of_ended_sessions_are_deleted() {
     });
     assert!(removed.iter().all(|topic| orphans.contains(topic)), "{removed:?}");
     nodes[0].eventually("Kafka has deleted the topics", |_| {
-        let mut left: Vec<String> = group("orphans.").into_iter().map(|(name, _)| name).collect();
+        let mut left: Vec<String> =
+            committed_offsets("orphans.").into_iter().map(|(name, _)| name).collect();
         let mut wanted: Vec<String> = session_topics.iter().chain(&others).cloned().collect();
         left.sort_unstable();
         wanted.sort_unstable();

@@ -60,7 +60,8 @@ fn the_tables_of_a_cluster_can_be_restored() {
     let old = start.clone().start();
     Operator::login(&old).credential("pump", &json!({ "userName": "pump", "password": "p" }));
     let pump = Connect::v5("pump").user("pump").password("p");
-    // The last connection has a higher epoch than the first ones to the new cluster.
+    // Reconnect many times, so that the retained message has a higher connection epoch than the
+    // first connections to the new cluster will have. Those must still be able to replace it.
     for number in 0..20 {
         let mut client = Client::connect(&old, &pump);
         client.retain("retained", number.to_string());
@@ -70,7 +71,8 @@ fn the_tables_of_a_cluster_can_be_restored() {
     let file = folder.path().join("backup");
     check(&back_up(&old, &file), true, "1 retained messages, 1 credentials");
 
-    // Without sessions, the two formats differ only in their version number.
+    // Without sessions, backup formats 1 and 2 differ only in their version number, so changing it
+    // produces a version 1 backup.
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[8] = 1;
     std::fs::write(&file, bytes).unwrap();
@@ -149,7 +151,7 @@ impl Cluster {
     }
 }
 
-/// The first three letters of the client id are the user.
+/// Connects a persistent session. The first three letters of the client id are the user name.
 fn session(node: &Broker, id: &str) -> Client {
     Client::connect(node, &Connect::v5(id).user(&id[..3]).persistent())
 }
@@ -186,7 +188,8 @@ fn take_numbers(client: &mut Client, first: usize) -> usize {
     }
 }
 
-/// Leaves two QoS 2 exchanges open, of which the first has its PUBREC. Returns their packet ids.
+/// Leaves two QoS 2 exchanges open; the client has sent PUBREC only for the first. Returns their
+/// packet ids.
 fn open_exchanges(node: &Broker, publisher: &mut Client, id: &str) -> [u16; 2] {
     let mut client = session(node, id);
     client.subscribe(id, 2);
@@ -292,8 +295,9 @@ fn a_restored_cluster_delivers_all_queued_messages() {
     }
 }
 
-/// STO-13: messages return to the backlog of their group after the backup has read it. With
-/// `--overwrite`, the backup replaces all sessions. A backup fails if it cannot read a queue.
+/// STO-13: a backup includes messages that return to their group's backlog after that backlog was
+/// read. With `--overwrite`, the backup replaces all sessions. A backup fails if it cannot read a
+/// queue.
 #[test]
 fn messages_that_move_during_a_backup_are_restored() {
     let Some(cluster) = Cluster::new() else { return };
@@ -304,7 +308,8 @@ fn messages_that_move_during_a_backup_are_restored() {
     let mut sender = publisher(&node);
     publish(&mut sender, "t", 0..10);
     (0..10).for_each(|_| drop(leaving.expect_publish()));
-    // More than the connection can buffer, so the backup stalls before it reads the sessions' queues.
+    // Retain more data than the connection can buffer, so that the backup stalls before it reads
+    // the sessions' queues.
     (0..400).for_each(|number| _ = sender.retain(format!("large/{number}"), vec![1; 60_000]));
     let mut stalled = backup_command(&node, "-").stdout(Stdio::piped()).spawn().unwrap();
     let (mut output, mut backup) = (stalled.stdout.take().unwrap(), vec![0; 100_000]);
@@ -341,7 +346,8 @@ fn messages_that_move_during_a_backup_are_restored() {
     check(&back_up(&node, Path::new("-")), false, "messages of a queue are missing");
 }
 
-/// STO-13: a queue that Redis has lost looks like an empty one.
+/// STO-13: the backup must fail, because it cannot tell a queue that Redis has lost from an empty
+/// one.
 #[test]
 fn a_backup_fails_if_redis_restarts() {
     let Some(cluster) = Cluster::new() else { return };

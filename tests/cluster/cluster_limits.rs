@@ -6,7 +6,7 @@ use crate::nodes::{nodes_with, nodes_with_own_settings, payloads};
 use crate::operator::{self, Operator};
 use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 
-/// Watermarks that a few messages reach.
+/// Watermarks so low that a few messages exceed them.
 const LOW_WATERMARKS: [(&str, &str); 3] = [
     ("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", "64"),
     ("NETTY_WRITE_BUFFER_LOW_WATER_MARK", "32"),
@@ -161,7 +161,8 @@ fn a_session_that_moves_before_a_copy_is_rejected_gets_it() {
     nodes[0].resume();
     assert!(client.session_present);
     assert_eq!(payloads(&mut client, 2), ["0", "1"]);
-    // The first message is routed when the log contains the rejection, the second after it.
+    // When the first of these messages arrives, the rejection is in the log. When the second
+    // arrives, the node has processed it.
     for text in ["stored", "passed"] {
         publisher.publish("end", text, 1);
         assert_eq!(watcher.take().payload(), text);
@@ -237,7 +238,8 @@ fn nodes_share_the_throughput_quota() {
         "QUO-10: {admitted} admitted, {refused} refused in {elapsed:.1} s: {:.1} % of the budget",
         100.0 * admitted as f64 / budget
     );
-    // A full bucket at the start; a lease of a tenth of a second for each node and each run.
+    // Allow for the full bucket at the start, and for one lease (0.1 s of tokens) for each of the
+    // four processes: three nodes and one restart.
     let max_admitted = budget + (RATE + 4 * RATE / 10) as f64;
     assert!(admitted as f64 <= max_admitted, "{admitted} admitted of {budget:.0}");
     assert!(refused > 0, "the quota was never exceeded");

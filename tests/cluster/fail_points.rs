@@ -28,7 +28,7 @@ fn settings(point: (&str, u32), trigger: &std::path::Path) -> Vec<(String, Strin
     vec![("SLUICE_FAIL_POINT".to_owned(), text)]
 }
 
-/// Each node crashes at its own point. When all have crashed once, the clients are checked.
+/// Each node crashes at its own fail point. When all have crashed once, the clients are checked.
 fn crash_at(points: &[(&str, u32)]) {
     let folder = tempfile::tempdir().unwrap();
     let triggers: Vec<PathBuf> = points.iter().map(|(name, _)| folder.path().join(name)).collect();

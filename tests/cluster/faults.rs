@@ -342,7 +342,8 @@ fn acknowledged_messages_survive_kafka_and_redis_failures() {
     run.run_with_faults(&ALL_FAULTS, env_number("SLUICE_CLUSTER_FAULTS").unwrap_or(3) as usize);
 }
 
-/// The same with a Redis Cluster of three masters (STO-3, docs/decisions/013).
+/// No acknowledged message is lost when masters of a three-master Redis Cluster fail (STO-3,
+/// docs/decisions/013).
 #[test]
 fn acknowledged_messages_survive_redis_cluster_failures() {
     if services().is_none() {

@@ -100,7 +100,7 @@ async fn an_unreachable_cluster_is_reported() {
     assert_eq!(error.outcomes, []);
 }
 
-/// INT-5
+/// INT-5: the connection check names the credentials as the invalid field.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_password_is_reported() {
     let Some(services) = services() else { return };

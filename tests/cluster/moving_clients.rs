@@ -89,8 +89,8 @@ fn connect_briefly(node: &Broker, random: &mut Random) {
     if random.below(2) == 0 { client.reset() } else { drop(client) }
 }
 
-/// SES-1, SES-2, SES-7, SES-10, SES-11, SES-12: Session Present has the same value as on a single
-/// node.
+/// SES-1, SES-2, SES-7, SES-10, SES-11, SES-12: whichever node a client connects to, Session
+/// Present has the same value as it would on a single node.
 #[test]
 fn every_node_resumes_the_same_session() {
     let Some(nodes) = nodes(2, &[]) else { return };
@@ -228,7 +228,7 @@ fn retained_messages_are_the_same_on_every_node() {
     fresh.subscribe("t", 1);
     publisher.publish("t", "only live", 1);
     assert_eq!(fresh.take().payload(), "only live");
-    publisher.publish_with("short", "soon gone", 1 << 1 | 1, &prop::four(2, 1));
+    publisher.publish_with("short", "soon gone", 1 << 1 | 1, &prop::u32(2, 1));
     nodes[1].eventually("it expires on the other node", |node| {
         let mut new = client(node, "new");
         new.subscribe("short", 1);

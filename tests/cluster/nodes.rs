@@ -7,7 +7,8 @@ use std::time::Duration;
 use crate::services::services;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
-/// Starts nodes `a`, `b`, … on one Kafka and one Redis. `None` without these services.
+/// Starts nodes `a`, `b`, … on one Kafka and one Redis. Returns `None` if these services are
+/// unavailable.
 pub(crate) fn nodes(count: usize, allowed: &[&str]) -> Option<Vec<Broker>> {
     nodes_with(count, &[], allowed)
 }
@@ -321,7 +322,7 @@ fn many_clients_can_subscribe_to_wildcards_at_once() {
     }
 }
 
-/// SES-6.
+/// SES-6: after a clean shutdown of its node, a session continues on another one.
 #[test]
 fn sessions_move_when_a_node_shuts_down() {
     let Some(mut nodes) = nodes(2, &[]) else { return };

@@ -97,7 +97,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     unblock(&partition);
     assert_eq!(partition.b.await_exit().code(), Some(1), "{}", partition.b.log());
     old.expect_close();
-    // The unacknowledged message may be stored now. Then it is delivered.
+    // The unacknowledged message may have reached Kafka by now. If so, it is delivered.
     publisher_b.expect_close();
     let mut publisher_b = Client::connect(&partition.a, &publisher);
     assert!(publisher_b.session_present);
@@ -123,7 +123,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     assert_eq!([&partition.a, &partition.b].map(|node| node_of(node, "mover")), ["b", "b"]);
 }
 
-/// CLU-1, TKO-6.
+/// CLU-1, TKO-6: the node is cut off from both services.
 #[test]
 fn a_node_without_kafka_and_redis_loses_its_sessions() {
     let block = |partition: &Partition| {
@@ -187,9 +187,9 @@ fn a_node_without_redis_keeps_its_sessions() {
 }
 
 /// QOS-1, RET-18, CLU-1: a hanging node stores messages after their publisher has moved to
-/// another node. A QoS 2 message that was repeated there is not delivered twice, and one that was
-/// not is delivered. An old retained message does not replace a newer one, even after a restart.
-/// All packet ids can be used again.
+/// another node. Each QoS 2 message is delivered exactly once, whether or not the publisher has
+/// resent it to the new node. An old retained message does not replace a newer one, even after a
+/// restart. All packet ids can be used again.
 #[test]
 fn delayed_publishes_of_a_replaced_connection_are_handled() {
     let Some(mut partition) = Partition::start() else { return };

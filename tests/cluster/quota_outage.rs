@@ -51,9 +51,9 @@ fn publish_until(what: &str, client: &mut Client, expected: bool) -> Instant {
     Instant::now()
 }
 
-/// QUO-8: messages are admitted and counted as degraded for 30 seconds, then rejected. That is not
-/// logged as an exceeded quota (QUO-9), which would fail this test. When Redis is available again,
-/// the quota works without a restart.
+/// QUO-8: messages are admitted and counted as degraded for 30 seconds, then rejected. These
+/// rejections must not be logged as an exceeded quota (QUO-9); such a warning would fail this test.
+/// When Redis is available again, the quota works without a restart.
 #[test]
 fn the_quota_admits_everything_for_30_seconds_without_redis() {
     if services().is_none() {
@@ -134,8 +134,8 @@ fn the_quota_waits_for_redis_for_up_to_a_second() {
     });
 }
 
-/// QUO-1, QUO-8: the new master continues with the bucket of its replica. Messages beyond the quota
-/// are only admitted during the failover, and counted as degraded.
+/// QUO-1, QUO-8: the promoted replica continues with its copy of the token bucket. Messages beyond
+/// the quota are only admitted during the failover, and counted as degraded.
 #[test]
 fn the_quota_survives_a_redis_failover() {
     const BUDGET: usize = 40;

@@ -31,7 +31,7 @@ async fn sentinel_promotes_a_lagging_replica() {
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 20)).await;
     replica.wait_until_in_sync_with(&master);
     replica.signal("STOP");
-    // More than the socket buffers hold, so the replica cannot get everything.
+    // Write more than the socket buffers hold, so that the replica cannot get everything.
     let large = "x".repeat(64 * 1024);
     let late = (20..420).map(|offset| copy(&queue, offset, &format!("{offset} {large}")));
     append(&*queues, &late.collect::<Vec<_>>()).await;
@@ -71,7 +71,8 @@ async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
     assert_eq!(texts(&*queues, &queue).await, expected(0, 1, sent + 1));
 }
 
-/// Every master has queues. Calls from sessions reach the new master, too.
+/// The queues are spread over all masters. After the failover, appends, acknowledgements and packet
+/// id reservations all reach the new master.
 #[tokio::test]
 async fn no_message_is_lost_when_a_cluster_master_fails() {
     let mut cluster = RedisCluster::start();

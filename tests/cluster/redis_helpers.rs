@@ -89,7 +89,7 @@ pub(crate) fn records(queues: &[QueueKey], from: u64, to: u64) -> Vec<QueueAppen
     (from..to).map(|offset| copy(queue(offset), offset, &offset.to_string())).collect()
 }
 
-/// The payloads of `0..end` that `records` gives to one of the queues.
+/// The payloads that queue `number` gets when `records` distributes `0..end` over `queues` queues.
 pub(crate) fn expected(number: u64, queues: u64, end: u64) -> Vec<String> {
     (0..end).filter(|offset| offset % queues == number).map(|offset| offset.to_string()).collect()
 }

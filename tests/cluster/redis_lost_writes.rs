@@ -91,7 +91,7 @@ async fn repeated_writes_restore_the_sequence_numbers() {
 }
 
 /// After a pause, a node repeats writes that its successor has made long ago. It cannot know their
-/// sequence numbers, so its replay continues the queue where it ends.
+/// sequence numbers, so when it replays them, it appends them to the end of the queue.
 #[tokio::test]
 async fn late_writes_keep_their_sequence_numbers() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
@@ -114,8 +114,9 @@ async fn late_writes_keep_their_sequence_numbers() {
     assert_eq!(all(&*queues, &queue).await, before[..7]);
 }
 
-/// Each node removes the entries that move to other queues. If it takes over the session later, it
-/// repeats their appends. A replay in this order must not bring them back.
+/// When entries move to another queue, every node removes them from the old one. A node that later
+/// takes over the session repeats their original appends. Replaying the removal and then the
+/// appends must not bring the entries back.
 #[tokio::test]
 async fn moved_entries_do_not_come_back() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
@@ -137,7 +138,8 @@ async fn moved_entries_do_not_come_back() {
     assert_eq!((before.len(), all(&*queues, &queue).await), (3, before));
 }
 
-/// A connection uses the packet ids that an earlier one has reserved, so its node restores them.
+/// A connection uses the packet ids that an earlier connection has reserved, so the new
+/// connection's node must restore that reservation if Redis loses it.
 #[tokio::test]
 async fn packet_ids_of_an_earlier_connection_are_restored() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);

@@ -111,7 +111,8 @@ impl RedisServer {
         });
     }
 
-    /// Restarts as a master with its own data at another server's port, as after a failover.
+    /// Restarts this server as a master on the port of `other`, keeping its own data, as after a
+    /// failover.
     pub(crate) fn replace(&mut self, other: &Self) {
         self.port = other.port;
         self.options.truncate(4);

@@ -10,7 +10,7 @@ use crate::shared_backlog::{Received, publish};
 use crate::support::{AckKind, Broker, Client, Connect, prop, wire};
 
 const QUIET: Duration = Duration::from_millis(300);
-/// High enough for all messages of a test.
+/// A queue limit that is high enough for all messages of a test.
 const LIMIT: (&str, &str) = ("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "30000");
 
 fn member(id: &str) -> Connect {
@@ -54,7 +54,8 @@ fn a_backlog_is_distributed_to_members_on_every_node() {
     }
 }
 
-/// SHR-19, SHR-20, SHR-5: a member disconnects, or its session ends.
+/// SHR-19, SHR-20, SHR-5: when a member disconnects, its unsent messages go to a member on another
+/// node. When its session ends, so do its unacknowledged QoS 1 messages.
 #[test]
 fn unacknowledged_messages_go_to_members_on_other_nodes() {
     for clean_start in [false, true] {
@@ -104,7 +105,7 @@ fn no_message_is_lost_when_the_node_that_distributes_a_group_fails() {
     }
     let mut p = Client::connect(&nodes[1], &Connect::v5("p"));
     publish(&mut p, "p/x", 2, 0..BEFORE);
-    // Enough groups that every node distributes at least one of them.
+    // Create enough groups that every node distributes at least one of them.
     let groups: Vec<String> = (0..8).map(|n| format!("$share/live{n}/p/x")).collect();
     let mut plain = Client::connect(&nodes[2], &Connect::v5("plain"));
     for group in &groups {
@@ -130,7 +131,7 @@ fn no_message_is_lost_when_the_node_that_distributes_a_group_fails() {
     assert!(times.iter().all(|times| *times == groups.len()), "{times:?}");
 }
 
-/// SHR-5, TKO-4, TKO-6.
+/// SHR-5, TKO-4, TKO-6: members keep switching nodes while the group's backlog is delivered.
 #[test]
 fn members_that_move_between_nodes_lose_no_messages() {
     const BEFORE: usize = 600;

@@ -17,14 +17,15 @@ fn health(port: u16) -> Option<String> {
     Some(response)
 }
 
-/// CLU-1: the health check says what the node waits for, and the node starts as soon as both are
-/// available.
+/// CLU-1: the health check says what the node waits for, and the node starts as soon as Redis and
+/// Kafka are available.
 #[test]
 fn a_node_waits_for_redis_and_kafka() {
     if services().is_none() {
         return;
     }
-    // After a kill, Kafka's controller accepts the broker again when its session has ended.
+    // After a kill, Kafka's controller accepts the Kafka broker again only after its old session
+    // has timed out, so shorten that timeout.
     let session = ["--kafka-property", "broker.session.timeout.ms=2000"];
     let services = Services::start(&session).expect("a second Kafka and Redis");
     services.control("kill", "redis1");

@@ -1,4 +1,4 @@
-//! Topics: how they are created and loaded, and when their records are deleted.
+//! Kafka topics: how they are created and loaded, and when their records are deleted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -76,7 +76,7 @@ async fn a_table_is_loaded_from_all_partitions() {
     }
 }
 
-/// CLU: a node that still needs deleted records does not start, instead of treating the log as
+/// CLU: a node that still needs deleted records refuses to start. It must not treat the log as
 /// empty.
 #[tokio::test]
 async fn log_records_are_deleted_when_no_node_needs_them() {
@@ -104,8 +104,9 @@ async fn log_records_are_deleted_when_no_node_needs_them() {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         }
-        // A new node starts at the first record. It fails when that record was deleted. Each node
-        // that has joined keeps the records that it needs for a while.
+        // A new node starts at the first record. Its startup fails once that record has been
+        // deleted. Each successful start delays the deletion for a while, which is why the attempts
+        // are spaced out.
         let opened = open(&late).await;
         last = Instant::now();
         match opened {
@@ -120,7 +121,7 @@ async fn log_records_are_deleted_when_no_node_needs_them() {
     stop(open(&settings).await.unwrap()).await;
 }
 
-/// STO-7.
+/// STO-7: the error says that no Kafka broker is responding.
 #[tokio::test]
 async fn a_start_without_kafka_fails_with_a_clear_error() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

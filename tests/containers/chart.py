@@ -40,7 +40,7 @@ def check(name, values):
     assert all(message["severity"] < 2 for message in messages), messages
     resources = render(values)
     for resource in resources:
-        # The Prometheus Operator defines it.
+        # ServiceMonitor belongs to the Prometheus Operator, so Kubernetes has no schema for it.
         if resource["kind"] != "ServiceMonitor":
             for version in KUBERNETES:
                 kubernetes_validate.validate(resource, version, strict=True)

@@ -47,8 +47,9 @@ pub(crate) fn faults_under_load() {
     run("docker compose down --volumes");
 }
 
-/// The interruption depends on the roles of the broker. It is longest if the others have to elect a
-/// controller, and the nodes then have to find the new leader of the log.
+/// How long delivery is interrupted depends on the roles of the killed Kafka broker. The gap is
+/// longest if the other brokers have to elect a controller, and the nodes then have to find the new
+/// leader of the log.
 pub(crate) fn kafka_brokers_die() {
     run("docker compose up --build --detach --wait");
     let load = Load::start(balancer(), IDLE_CLIENTS);

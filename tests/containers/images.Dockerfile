@@ -6,7 +6,7 @@ FROM machine AS kafka
 COPY --from=kafka-jars . /opt/kafka/libs
 COPY --chmod=755 <<'SH' /etc/kafka/docker/run
 #!/bin/bash
-# KAFKA_A_B sets a.b; __ stands for _.
+# The variable KAFKA_A_B sets the property a.b. A double underscore becomes a single one.
 set -e
 config=/opt/kafka/config/server.properties
 while IFS='=' read -r -d '' name value; do

@@ -2,7 +2,7 @@
 //! in the documentation, with a real Docker Engine.
 //!
 //! `tests/run containers` runs this test on an isolated machine (`tests/containers/machine`).
-//! That machine cannot reach an image registry, so `tests/containers/images` makes stand-ins for
+//! That machine cannot reach an image registry, so `tests/containers/images` builds stand-ins for
 //! the images of Kafka, Redis, HAProxy and Prometheus. The `Dockerfile` and the compose files are
 //! used unchanged.
 

@@ -42,7 +42,7 @@ pub(crate) fn any_user_can_write_to_the_volume() {
     }
 }
 
-/// Only clients on the host can connect.
+/// The Docker commands in the README work, and publish the ports only on the loopback address.
 pub(crate) fn readme_commands() {
     let commands = documented_commands("README.md", "**With Docker.**");
     run(&format!("({}) >/dev/null 2>&1 &", commands.join("\n")));

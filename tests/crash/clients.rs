@@ -81,7 +81,8 @@ impl Clients {
                 Err(what) => errors.push(what),
             }
         }
-        // Print it before the brokers' logs are checked: errors there may be a consequence.
+        // Print the result now. The check of the brokers' logs may panic on a follow-on error,
+        // which would hide the original one.
         eprintln!("{received} messages, {repeats} repeats, errors: {errors:?}");
         (errors, received)
     }

@@ -21,7 +21,7 @@ pub(crate) struct Connection {
     stream: TcpStream,
     pub(crate) level: Level,
     read: Vec<u8>,
-    /// From CONNACK.
+    /// The Session Present flag of CONNACK.
     pub(crate) session_present: bool,
 }
 
@@ -66,8 +66,8 @@ impl Connection {
                 self.read.drain(..length);
                 // A node that shuts down, drains or has no storage sends these codes to MQTT 5
                 // clients.
-                // 0x8E: the broker may process an abandoned CONNECT after the following one, which
-                // takes over this connection.
+                // 0x8E can occur, too: the broker may process an earlier, abandoned CONNECT late,
+                // and that CONNECT then takes over from this connection.
                 if matches!(packet, Packet::Disconnect { code: 0x80 | 0x8B | 0x8E | 0x9C, .. }) {
                     return Err(ConnectionEnd::Unavailable);
                 }

@@ -147,7 +147,7 @@ fn publish_during_fault(
 }
 
 /// STO-1: every write fails with ENOSPC. Nothing is acknowledged. MQTT 5 clients receive an error
-/// code or are disconnected, and older ones are disconnected. QoS 0 messages do not pile up in
+/// code or are disconnected, and MQTT 3 clients are disconnected. QoS 0 messages do not pile up in
 /// memory. The health is DOWN. When there is space again, the broker recovers without a restart.
 #[test]
 fn a_full_disk_rejects_messages_and_recovers() {
@@ -159,8 +159,8 @@ fn a_full_disk_rejects_messages_and_recovers() {
     let mut steady = Client::connect(&broker, &Connect::v5("steady"));
     let before = broker.rss_kib();
     disk.fail_writes(ENOSPC);
-    // An existing connection. The message is certainly not stored, so the client can receive an
-    // error code.
+    // Publish on a connection that was opened before the fault. The broker knows that the message
+    // is not stored, so it may answer with an error code.
     steady.send(&wire::publish(Level::V5, 2, "t", 9, &[], "steady"));
     match steady.recv_or_end(TIMEOUT) {
         Ok(Some(Packet::Ack { kind: AckKind::Puback, id: 9, code: 0x80 | 0x97, .. })) => {
@@ -169,8 +169,8 @@ fn a_full_disk_rejects_messages_and_recovers() {
         Ok(Some(Packet::Disconnect { .. })) | Err(_) => {}
         other => panic!("unexpected {other:?}"),
     }
-    let never = |result| result != PublishResult::Acknowledged;
-    publish_during_fault(&broker, never, &mut acked, &mut refused);
+    let is_unacknowledged = |result| result != PublishResult::Acknowledged;
+    publish_during_fault(&broker, is_unacknowledged, &mut acked, &mut refused);
     let body = await_health(&broker, 503);
     assert!(body.contains("DOWN"), "{body}");
     let mut flood = Client::open(&broker, Level::V311);
@@ -198,7 +198,7 @@ fn a_disk_that_fills_up_keeps_what_was_acknowledged() {
     let sub = subscribe(&broker);
     let (mut acked, mut refused) = (Vec::new(), Vec::new());
     for round in 0..4_u32 {
-        // An odd size, so that the last write is incomplete.
+        // Use an odd size, so that the last write is incomplete.
         disk.limit_space(Some(3001 + 777 * u64::from(round)));
         for number in 0..12 {
             let text = format!("{round}/{number}/{}", "x".repeat(500));
@@ -239,7 +239,8 @@ fn a_failed_sync_acknowledges_nothing() {
         // code. Later ones are certainly not stored.
         if !log_works {
             let first = publish_on(&mut steady, 1, "in doubt");
-            // After a restart, a table row of the broker may have been the first failed write.
+            // After a restart, the first write to fail may have been one of the broker's own table
+            // rows. This message is then refused.
             let row_failed = scope != Scope::Log && matches!(first, PublishResult::Refused(_));
             assert!(first == PublishResult::Closed || row_failed, "{scope:?}: {first:?}");
         }
@@ -265,14 +266,17 @@ fn nothing_is_acknowledged_while_a_sync_hangs() {
     let Some(mut broker) = start() else { return };
     let disk = Disk::of(&broker);
     let sub = subscribe(&broker);
-    disk.sync_takes_us(30_000_000);
+    disk.set_sync_delay_us(30_000_000);
     let started = Instant::now();
     let (mut acked, mut refused) = (Vec::new(), Vec::new());
-    let never = |result| result != PublishResult::Acknowledged;
-    assert!(never(publish(&broker, Level::V5, 1, "hung")), "acknowledged before its sync");
+    let is_unacknowledged = |result| result != PublishResult::Acknowledged;
+    assert!(
+        is_unacknowledged(publish(&broker, Level::V5, 1, "hung")),
+        "acknowledged before its sync"
+    );
     assert!(started.elapsed() < TIMEOUT, "the connection was closed too late");
     assert!(broker.get("/actuator/health").0 > 0, "the HTTP server still responds");
-    disk.sync_takes_us(0);
+    disk.set_sync_delay_us(0);
     acked.extend(await_recovery(&broker));
     publish_during_fault(
         &broker,

@@ -29,13 +29,13 @@ struct Run {
     lost: usize,
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
 fn seed() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-    let seed = number("SLUICE_CRASH_SEED").unwrap_or(now.as_nanos() as u64 % 1_000_000);
+    let seed = env_number("SLUICE_CRASH_SEED").unwrap_or(now.as_nanos() as u64 % 1_000_000);
     eprintln!("seed: SLUICE_CRASH_SEED={seed}");
     seed
 }
@@ -78,8 +78,9 @@ impl Run {
 
     /// Lets the clients work for a while, and then kills the broker and starts it again.
     fn round(&mut self, loss: Option<Loss>) {
-        let some = *self.random.pick(&[Loss::Some, Loss::Some, Loss::Everything, Loss::Nothing]);
-        let loss = loss.unwrap_or(some);
+        let random_loss =
+            *self.random.pick(&[Loss::Some, Loss::Some, Loss::Everything, Loss::Nothing]);
+        let loss = loss.unwrap_or(random_loss);
         std::thread::sleep(Duration::from_millis(20 + self.random.below(400) as u64));
         self.kill(loss);
         // Sometimes it is also killed while it starts.
@@ -110,7 +111,7 @@ impl Run {
 /// subscriptions and retained messages are kept.
 #[test]
 fn acknowledged_messages_survive_kills_and_lost_writes() {
-    let kills = number("SLUICE_CRASH_KILLS").unwrap_or(5);
+    let kills = env_number("SLUICE_CRASH_KILLS").unwrap_or(5);
     let Some(mut run) = Run::start(Start::new(), seed(), false) else { return };
     assert!(run.disk.syncs() > 0, "the shim sees no syncs");
     for _ in 0..kills {

@@ -96,8 +96,8 @@ __attribute__((constructor)) static void begin(void) {
 
 /* --- journal; the lock must be held --- */
 
-static uint64_t put(uint32_t kind, uint64_t ino, uint64_t a, uint64_t b, uint64_t c, uint64_t d,
-                    const void *one, size_t len1, const void *two, size_t len2) {
+static uint64_t append_record(uint32_t kind, uint64_t ino, uint64_t a, uint64_t b, uint64_t c, uint64_t d,
+                              const void *one, size_t len1, const void *two, size_t len2) {
     struct record header = {0x4C575231, kind, ++sequence, ino, a, b, c, d, len1, len2};
     struct iovec parts[3] = {{&header, sizeof header}, {(void *)one, len1}, {(void *)two, len2}};
     ssize_t all = sizeof header + len1 + len2;
@@ -134,7 +134,7 @@ static void record_undo(int fd, uint64_t at, uint64_t len, uint64_t size, const 
     }
     size_t len1 = all_zero(old, kept) ? 0 : kept;
     if (size < old_size && at + len < old_size) size = old_size;
-    put(WRITE, st.st_ino, at, len, old_size, size, old, len1, fresh, fresh_len);
+    append_record(WRITE, st.st_ino, at, len, old_size, size, old, len1, fresh, fresh_len);
     if (old) munmap(old, kept);
 }
 
@@ -143,14 +143,14 @@ static int below_root(const char *path) {
         && (path[root_len] == '/' || path[root_len] == 0);
 }
 
-/* The parent folder of the root. */
+/* Whether `path` is the parent folder of the root. */
 static int is_parent(const char *path) {
     size_t len = strlen(path);
     return len < root_len && strncmp(path, root, len) == 0 && root[len] == '/'
         && !strchr(root + len + 1, '/');
 }
 
-/* An absolute path. Does not resolve links. */
+/* Makes `path` absolute. Does not resolve links. */
 static void absolute_path(int dir, const char *path, char out[PATH_MAX]) {
     char name[64], base[PATH_MAX];
     if (path[0] == '/') {
@@ -230,7 +230,7 @@ static int do_open(int dir, const char *path, int flags, mode_t mode) {
         table[fd].kind = S_ISDIR(st.st_mode) ? A_FOLDER : S_ISREG(st.st_mode) ? A_FILE : OUTSIDE;
         table[fd].ino = st.st_ino;
         table[fd].is_log = is_log;
-        if (!existed) put(CREATE, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
+        if (!existed) append_record(CREATE, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
     }
     pthread_mutex_unlock(&lock);
     errno = failed;
@@ -283,7 +283,7 @@ int fcntl64(int fd, int what, ...) { ARGUMENT(what) return do_fcntl(fd, what, ar
 
 /* --- writing --- */
 
-#define TRACED (1 << 19)
+#define MAX_TRACED_BYTES (1 << 19)
 
 /* If `at` is -1, the file's current position is used. */
 static ssize_t do_write(int fd, const struct iovec *parts, int count, off_t at) {
@@ -322,15 +322,15 @@ static ssize_t do_write(int fd, const struct iovec *parts, int count, off_t at) 
     char *fresh = NULL;
     size_t traced = 0;
     if (control->trace) {
-        fresh = mmap(NULL, TRACED, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-        for (int i = 0; i < used && traced < TRACED; i++) {
-            size_t step = cut[i].iov_len < TRACED - traced ? cut[i].iov_len : TRACED - traced;
+        fresh = mmap(NULL, MAX_TRACED_BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        for (int i = 0; i < used && traced < MAX_TRACED_BYTES; i++) {
+            size_t step = cut[i].iov_len < MAX_TRACED_BYTES - traced ? cut[i].iov_len : MAX_TRACED_BYTES - traced;
             memcpy(fresh + traced, cut[i].iov_base, step);
             traced += step;
         }
     }
     record_undo(fd, from, allowed, size, fresh, traced);
-    if (fresh) munmap(fresh, TRACED);
+    if (fresh) munmap(fresh, MAX_TRACED_BYTES);
     ssize_t wrote = at == -1 ? syscall(SYS_writev, fd, cut, used)
                              : syscall(SYS_pwritev, fd, cut, used, (long)at, 0L);
     int failed = errno;
@@ -342,7 +342,7 @@ static ssize_t do_write(int fd, const struct iovec *parts, int count, off_t at) 
 static void trace(int fd, const void *bytes, size_t len) {
     if (!control || !control->trace) return;
     pthread_mutex_lock(&lock);
-    put(SOCKET, 0, fd, len, 0, 0, bytes, len < 256 ? len : 256, NULL, 0);
+    append_record(SOCKET, 0, fd, len, 0, 0, bytes, len < 256 ? len : 256, NULL, 0);
     pthread_mutex_unlock(&lock);
 }
 
@@ -389,7 +389,7 @@ ssize_t pwritev64(int fd, const struct iovec *p, int n, off64_t at) { return do_
 ssize_t pwritev2(int fd, const struct iovec *p, int n, off_t at, int flags) { return do_pwritev(fd, p, n, at, flags); }
 ssize_t pwritev64v2(int fd, const struct iovec *p, int n, off64_t at, int flags) { return do_pwritev(fd, p, n, at, flags); }
 
-/* Other ways to write a file are not supported, so callers use read and write instead. */
+/* Fails for tracked files, so that callers fall back to read and write, which are journaled. */
 ssize_t copy_file_range(int in, off64_t *in_at, int out, off64_t *out_at, size_t len, unsigned flags) {
     if (tracked(out) != OUTSIDE) {
         errno = ENOSYS;
@@ -460,9 +460,9 @@ static int do_sync(int fd, long call) {
         char link[64], path[PATH_MAX];
         snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
         ssize_t len = readlink(link, path, sizeof path);
-        if (len > 0) put(DIRSYNC, ino, through, 0, 0, 0, path, len, NULL, 0);
+        if (len > 0) append_record(DIRSYNC, ino, through, 0, 0, 0, path, len, NULL, 0);
     } else {
-        put(error ? SYNC_FAILED : SYNC, ino, through, 0, 0, 0, NULL, 0, NULL, 0);
+        append_record(error ? SYNC_FAILED : SYNC, ino, through, 0, 0, 0, NULL, 0, NULL, 0);
     }
     pthread_mutex_unlock(&lock);
     errno = error;
@@ -487,7 +487,7 @@ static int do_rename(int from_dir, const char *from, int to_dir, const char *to,
     uint64_t ino = exists(old, &st) ? st.st_ino : 0;
     int folder = ino && S_ISDIR(st.st_mode);
     uint64_t saved = !folder && save(fresh, sequence + 1) ? sequence + 1 : 0;
-    put(RENAME, ino, saved, 0, 0, 0, old, strlen(old), fresh, strlen(fresh));
+    append_record(RENAME, ino, saved, 0, 0, 0, old, strlen(old), fresh, strlen(fresh));
     int result = syscall(SYS_renameat2, from_dir, from, to_dir, to, flags), failed = errno;
     if (result != 0) die("rename failed after it was journaled");
     pthread_mutex_unlock(&lock);
@@ -507,10 +507,10 @@ static int do_unlink(int dir, const char *path, int flags) {
         return syscall(SYS_unlinkat, dir, path, flags);
     pthread_mutex_lock(&lock);
     if (flags & AT_REMOVEDIR) {
-        put(RMDIR, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
+        append_record(RMDIR, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
     } else {
         uint64_t saved = save(name, sequence + 1) ? sequence + 1 : 0;
-        put(UNLINK, st.st_ino, saved, 0, 0, 0, name, strlen(name), NULL, 0);
+        append_record(UNLINK, st.st_ino, saved, 0, 0, 0, name, strlen(name), NULL, 0);
     }
     int result = syscall(SYS_unlinkat, dir, path, flags), failed = errno;
     pthread_mutex_unlock(&lock);
@@ -528,7 +528,7 @@ int mkdir(const char *path, mode_t mode) {
     if (control && result == 0) {
         absolute_path(AT_FDCWD, path, name);
         pthread_mutex_lock(&lock);
-        if (below_root(name)) put(MKDIR, 0, 0, 0, 0, 0, name, strlen(name), NULL, 0);
+        if (below_root(name)) append_record(MKDIR, 0, 0, 0, 0, 0, name, strlen(name), NULL, 0);
         pthread_mutex_unlock(&lock);
     }
     errno = failed;
@@ -543,7 +543,7 @@ int linkat(int a, const char *from, int b, const char *to, int flags) {
         absolute_path(b, to, name);
         pthread_mutex_lock(&lock);
         if (below_root(name) && exists(name, &st))
-            put(CREATE, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
+            append_record(CREATE, st.st_ino, 0, 0, 0, 0, name, strlen(name), NULL, 0);
         pthread_mutex_unlock(&lock);
     }
     errno = failed;

@@ -1,5 +1,5 @@
-//! A disk that can lose unsynced data. Builds the shim, controls it, and undoes unsynced changes
-//! after a kill.
+//! A disk that can lose unsynced data. This module builds the shim (`lost_writes.c`, a library that
+//! is preloaded into the broker), controls it, and undoes unsynced changes after a kill.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -99,7 +99,7 @@ impl Disk {
     }
 
     /// Sets the duration of each sync.
-    pub(crate) fn sync_takes_us(&self, microseconds: u32) {
+    pub(crate) fn set_sync_delay_us(&self, microseconds: u32) {
         self.set(8, microseconds);
     }
 
@@ -158,7 +158,7 @@ impl Disk {
                     lost += undo(path, &changes, loss, random);
                 }
             }
-            lost += self.undo_names(&journal, loss, random);
+            lost += self.undo_directory_changes(&journal, loss, random);
         }
         for entry in fs::read_dir(self.side()).unwrap().map(Result::unwrap) {
             if entry.file_name() != "control" {
@@ -185,8 +185,8 @@ impl Disk {
     }
 
     /// Undoes unsynced changes of directory entries, newest first. A file system writes them in
-    /// order, so the first ones may survive.
-    fn undo_names(&self, journal: &[Entry], loss: Loss, random: &mut Random) -> usize {
+    /// order, so the oldest changes may survive.
+    fn undo_directory_changes(&self, journal: &[Entry], loss: Loss, random: &mut Random) -> usize {
         let mut open: Vec<(u64, &Change)> = Vec::new();
         for Entry { sequence, change } in journal {
             match change {
@@ -231,9 +231,9 @@ pub(crate) struct Written {
     pub(crate) length: u64,
     pub(crate) old_size: u64,
     pub(crate) new_size: u64,
-    /// Empty if all bytes were zero.
+    /// The previous contents. Empty if all bytes were zero.
     pub(crate) old: Vec<u8>,
-    /// Only while tracing.
+    /// The new contents. They are recorded only while tracing is enabled.
     pub(crate) new: Vec<u8>,
 }
 

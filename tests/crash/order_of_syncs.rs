@@ -6,7 +6,7 @@ use crate::journal::{Change, Entry};
 use crate::lost_writes::{Disk, on_lossy_disk};
 use crate::support::{AckKind, Client, Connect, Start, Will, wire};
 
-fn find(bytes: &[u8], text: &[u8]) -> bool {
+fn has_bytes(bytes: &[u8], text: &[u8]) -> bool {
     bytes.windows(text.len()).any(|window| window == text)
 }
 
@@ -14,7 +14,7 @@ fn find(bytes: &[u8], text: &[u8]) -> bool {
 #[track_caller]
 fn assert_synced_before(journal: &[Entry], text: &[u8], ack: &[u8]) {
     let written = journal.iter().find_map(|entry| match &entry.change {
-        Change::Written(written) if find(&written.new, text) => {
+        Change::Written(written) if has_bytes(&written.new, text) => {
             Some((entry.sequence, written.inode))
         }
         _ => None,
@@ -28,7 +28,7 @@ fn assert_synced_before(journal: &[Entry], text: &[u8], ack: &[u8]) {
     });
     let synced = synced.expect("the file is synced");
     let sent = journal.iter().find_map(|entry| match &entry.change {
-        Change::Sent { bytes, .. } if find(bytes, ack) => Some(entry.sequence),
+        Change::Sent { bytes, .. } if has_bytes(bytes, ack) => Some(entry.sequence),
         _ => None,
     });
     let sent = sent.expect("the acknowledgement is sent");
@@ -65,7 +65,7 @@ fn the_log_is_synced_before_the_acknowledgement_is_sent() {
     let rest = &journal[released..];
     let synced = rest.iter().position(|entry| matches!(entry.change, Change::Synced { .. }));
     let acknowledged = rest.iter().position(|entry| {
-        matches!(&entry.change, Change::Sent { bytes, .. } if find(bytes, &[0x70, 2, 0x43, 0x44]))
+        matches!(&entry.change, Change::Sent { bytes, .. } if has_bytes(bytes, &[0x70, 2, 0x43, 0x44]))
     });
     assert!(synced.is_some() && synced < acknowledged, "PUBCOMP before the release is durable");
 }
@@ -82,7 +82,7 @@ fn messages_are_logged_before_delivery() {
     let will = Will::new("t", "the last will");
     let mut publisher = Client::connect(&broker, &Connect::v311("pub").will(will));
     disk.trace();
-    // The session's table row already contains the Will.
+    // The session's table row already contains the Will, so ignore all earlier writes.
     let before = disk.journal().len();
     publisher.publish("t", "at most once", 0);
     assert_eq!(sub.take().payload(), "at most once");
@@ -92,10 +92,10 @@ fn messages_are_logged_before_delivery() {
     for text in ["at most once", "the last will"] {
         let text = text.as_bytes();
         let written = journal.iter().position(
-            |entry| matches!(&entry.change, Change::Written(written) if find(&written.new, text)),
+            |entry| matches!(&entry.change, Change::Written(written) if has_bytes(&written.new, text)),
         );
         let sent = journal.iter().position(
-            |entry| matches!(&entry.change, Change::Sent { bytes, .. } if find(bytes, text)),
+            |entry| matches!(&entry.change, Change::Sent { bytes, .. } if has_bytes(bytes, text)),
         );
         assert!(written.is_some() && written < sent, "written {written:?}, sent {sent:?}");
     }

@@ -128,8 +128,8 @@ impl Publisher {
                 bytes.extend(wire::ack(6, pending.id));
                 continue;
             }
-            // Recorded before it is sent, so that a message without a record was certainly not
-            // sent.
+            // Record the message before sending it, so that a message without a record was
+            // certainly not sent.
             self.state.sent(pending.series, pending.number);
             let flags = u8::from(resend) << 3 | pending.series.qos << 1;
             let text = payload(pending.series, pending.number, pending.padding);

@@ -166,7 +166,7 @@ impl StateChecker {
         }
     }
 
-    /// Returns the next packet that is not a PUBLISH, and collects the others.
+    /// Returns the next packet that is not a PUBLISH, and collects any PUBLISH packets before it.
     fn recv(
         &mut self,
         connection: &mut Connection,
@@ -185,7 +185,7 @@ impl StateChecker {
         }
     }
 
-    /// The possible values of a retained message. `None`: there is none.
+    /// The values that the retained message of a topic may have. `None` stands for no message.
     fn allowed(&self, topic: usize) -> Vec<Option<String>> {
         let mut allowed = vec![self.retained.get(&topic).copied()];
         match self.pending {

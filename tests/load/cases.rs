@@ -49,8 +49,8 @@ const fn short(name: &'static str, what: &'static str, steps: &'static [Step]) -
     Case { name, what, short: true, steps, settings: &[] }
 }
 
-/// Runs only if it is named, because it needs another binary. After each replacement, all
-/// sessions move between the two releases.
+/// The rolling upgrade. This case runs only if it is selected by name, because it needs another
+/// binary. After each replacement, all sessions move between the two releases.
 pub(crate) const UPGRADE: Case = Case {
     // Some subscribers are offline for the whole minute, and would exceed the default limit.
     settings: &[("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000")],

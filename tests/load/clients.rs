@@ -16,13 +16,13 @@ use crate::packets::{Connect, Level, wire as packets};
 use crate::random::Random;
 use crate::shared::{NODES, PAIRS, Shared};
 
-/// Unacknowledged messages of one publisher. At this limit it skips the messages that are due, like
-/// a device that cannot store its readings.
-const IN_FLIGHT: usize = 200;
+/// The maximum number of unacknowledged messages per publisher. At this limit, a publisher skips
+/// the messages that are due, like a device that cannot store its readings.
+const MAX_IN_FLIGHT: usize = 200;
 /// Interval of PINGREQ.
-const PING: Duration = Duration::from_secs(2);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// A client closes the connection if it receives nothing for this time.
-const SILENCE: Duration = Duration::from_secs(6);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 const PAYLOAD: usize = 256;
 const READ_BUFFER: usize = 64 * 1024;
 
@@ -49,7 +49,7 @@ impl Failover {
         Failover { shared, connect, first_node: node, node, reconnects, random }
     }
 
-    /// Tries one node after another. `None`: the test is over.
+    /// Tries one node after another. Returns `None` if the test is over.
     pub(crate) async fn connect(&mut self, buffer: usize) -> Option<Connection> {
         while !self.shared.is_over() {
             if self.reconnects != self.shared.reconnects() {
@@ -90,10 +90,10 @@ impl KeepAlive {
 
     async fn check(&mut self, connection: &mut Connection) -> io::Result<()> {
         let now = Instant::now();
-        if now - self.received > SILENCE {
+        if now - self.received > IDLE_TIMEOUT {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        if now - self.pinged > PING {
+        if now - self.pinged > PING_INTERVAL {
             self.pinged = now;
             connection.write(&packets::PINGREQ).await?;
         }
@@ -171,7 +171,7 @@ impl Publisher {
                 read = connection.fill() => {
                     read?;
                     keep_alive.received = Instant::now();
-                    connection.packets(|first, body| self.take(first, body));
+                    connection.packets(|first, body| self.handle_ack(first, body));
                 }
                 () = sleep_until(due) => {
                     due = self.next_due(due);
@@ -191,7 +191,7 @@ impl Publisher {
             return Instant::now() + Duration::from_millis(50);
         }
         let period = Duration::from_secs(PAIRS as u64) / rate;
-        // A client that was delayed catches up with only a few messages.
+        // After a delay, a client sends at most 20 overdue messages to catch up.
         let earliest = Instant::now().checked_sub(20 * period);
         (due + period).max(earliest.unwrap_or(due))
     }
@@ -200,7 +200,7 @@ impl Publisher {
         if self.shared.rate() == 0 {
             return Ok(());
         }
-        if self.in_flight.len() >= IN_FLIGHT {
+        if self.in_flight.len() >= MAX_IN_FLIGHT {
             self.shared.message_skipped();
             return Ok(());
         }
@@ -226,7 +226,7 @@ impl Publisher {
         self.in_flight.push_back((self.last_id, number));
     }
 
-    fn take(&mut self, first: u8, body: &[u8]) {
+    fn handle_ack(&mut self, first: u8, body: &[u8]) {
         if first >> 4 != PUBACK {
             return;
         }
@@ -244,7 +244,8 @@ pub(crate) struct Subscriber {
     shared: Arc<Shared>,
     number: usize,
     subscribed: bool,
-    /// Latency is not recorded for older messages: they waited for this client.
+    /// When this client last came back online. Latency is not recorded for messages sent before
+    /// that, because they were waiting for the client, not for the broker.
     online_since: Ticks,
     acks: Vec<u8>,
     latencies: Vec<Ticks>,
@@ -260,7 +261,8 @@ impl Subscriber {
     pub(crate) async fn run(mut self) {
         let connect = Connect::v5(format!("subscriber-{}", self.number)).keep_alive(60);
         let connect = connect.resume().expiry(3600);
-        // Not the node of its publisher, so that each message passes from one node to another.
+        // Connect to a different node than the publisher, so that each message passes from one node
+        // to another.
         let mut failover =
             Failover::new(&self.shared, &connect, self.number + 1, PAIRS + self.number);
         while let Some(mut connection) = failover.connect(READ_BUFFER).await {
@@ -296,7 +298,7 @@ impl Subscriber {
                 read = connection.fill() => {
                     read?;
                     keep_alive.received = Instant::now();
-                    self.take(connection);
+                    self.handle_messages(connection);
                     connection.write(&self.acks).await?;
                 }
                 _ = timer.tick() => keep_alive.check(connection).await?,
@@ -305,7 +307,7 @@ impl Subscriber {
         connection.write(&packets::DISCONNECT).await
     }
 
-    fn take(&mut self, connection: &mut Connection) {
+    fn handle_messages(&mut self, connection: &mut Connection) {
         self.acks.clear();
         self.latencies.clear();
         let now = self.shared.now();

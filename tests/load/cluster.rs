@@ -1,5 +1,5 @@
 //! The cluster under test: three nodes with their default settings, one Kafka, and one Redis with a
-//! journal. Each of them can be killed, stopped, paused and restarted.
+//! journal (append-only file). Each of them can be killed, stopped, paused and restarted.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use crate::ports::free_port;
 use crate::services::Services;
 use crate::shared::NODES;
 
-/// Limit for the first start of a node.
+/// How long the first start of a node may take.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -30,7 +30,7 @@ pub(crate) enum Target {
 pub(crate) enum Action {
     /// SIGKILL.
     Kill,
-    /// SIGTERM, and waits until the process has ended.
+    /// Sends SIGTERM, and waits until the process has ended.
     Term,
     /// SIGSTOP.
     Stop,
@@ -47,7 +47,7 @@ struct Node {
     http: u16,
     folder: PathBuf,
     child: Option<Child>,
-    /// Ended by the test, which will restart it.
+    /// Whether the test has stopped this node on purpose, and will restart it itself.
     is_stopped: bool,
 }
 
@@ -158,7 +158,7 @@ impl Cluster {
         let pid = fs::read_to_string(self.services.folder().join(format!("{name}.pid"))).unwrap();
         let pid = pid.parse().ok().and_then(Pid::from_raw).unwrap();
         kill_process(pid, signal(action)).unwrap();
-        // Waits until it has released its port and files. It may stay a zombie for a while.
+        // Wait until the process has released its port and files. It may stay a zombie for a while.
         let state = || fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
         let is_running = || state().is_ok_and(|text| !text.contains(") Z "));
         while matches!(action, Action::Kill | Action::Term) && is_running() {
@@ -289,8 +289,8 @@ fn signal(action: Action) -> Signal {
     }
 }
 
-/// Requests the health of a node. `None`: no response; an empty text: UP; otherwise: the reason for
-/// DOWN.
+/// Requests the health of a node. Returns an empty string if the node is UP, the reason if it is
+/// DOWN, and `None` if it does not respond.
 pub(crate) fn health(address: SocketAddr) -> Option<String> {
     let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT).ok()?;
     stream.set_read_timeout(Some(HTTP_TIMEOUT)).ok()?;

@@ -37,7 +37,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects, and waits for CONNACK. `buffer` is larger than any packet that is received.
+    /// Connects, and waits for CONNACK. `buffer` is the size of the read buffer, which must be
+    /// larger than any incoming packet.
     pub(crate) async fn open(
         address: SocketAddr,
         connect: &[u8],
@@ -80,7 +81,8 @@ impl Connection {
         }
     }
 
-    /// Takes every complete packet out of the buffer: its first byte, and its body.
+    /// Removes every complete packet from the buffer, and calls `each` with its first byte and
+    /// body.
     pub(crate) fn packets(&mut self, mut each: impl FnMut(u8, &[u8])) {
         let mut taken = 0;
         while let Some((body, end)) = packet(&self.buffer[taken..self.filled]) {

@@ -131,7 +131,7 @@ impl ExtraClients {
                 sleep(Duration::from_millis(500)).await;
                 continue;
             };
-            // After a timeout the last packet may be incomplete: only a new connection helps.
+            // After a timeout the last packet may be incomplete, so the client must reconnect.
             while !self.is_over(&shared)
                 && timeout(Duration::from_secs(1), connection.write(&messages))
                     .await
@@ -247,7 +247,7 @@ impl WildcardSubscriber {
             connection.packets(|first, body| {
                 if first >> 4 == PUBLISH {
                     let (id, payload) = publish(first, body);
-                    self.take(payload);
+                    self.record(payload);
                     acks.extend_from_slice(&[PUBACK << 4, 2]);
                     acks.extend_from_slice(&id.to_be_bytes());
                 }
@@ -257,7 +257,7 @@ impl WildcardSubscriber {
         connection.write(&packets::DISCONNECT).await
     }
 
-    fn take(&self, payload: &[u8]) {
+    fn record(&self, payload: &[u8]) {
         let word = |at: usize| u32::from_be_bytes(payload[at..at + 4].try_into().unwrap());
         let (mut all, number) = (self.next.lock(), word(4));
         let next = &mut all[word(0) as usize];

@@ -13,7 +13,7 @@ use crate::oracle::{TICKS_PER_SECOND, Ticks};
 use crate::shared::{NODES, Shared};
 
 /// A node whose subscribers wait longer than this for messages is not healthy.
-const LAG: Ticks = 3 * TICKS_PER_SECOND;
+const MAX_HEALTHY_LAG: Ticks = 3 * TICKS_PER_SECOND;
 
 /// The health that a node reports, and the experience of its clients.
 #[derive(Clone, Debug, Default)]
@@ -54,7 +54,7 @@ impl NodeHealth {
     }
 
     fn lags(&mut self, lag: Ticks, now: Ticks) {
-        self.lagging_since = (lag > LAG).then(|| self.lagging_since.unwrap_or(now));
+        self.lagging_since = (lag > MAX_HEALTHY_LAG).then(|| self.lagging_since.unwrap_or(now));
         let unhealthy_since = [self.refusing_since, self.lagging_since].into_iter().flatten().min();
         if let (Some(up), Some(unhealthy)) = (self.up_since, unhealthy_since) {
             self.false_up = self.false_up.max(now.saturating_sub(up.max(unhealthy)));
@@ -88,12 +88,12 @@ impl HealthWatch {
         (watch, threads)
     }
 
-    /// A client tried to resume its session.
+    /// Records the result of a client's attempt to resume its session.
     pub(crate) fn probed(&self, node: usize, failure: Option<Failure>, now: Ticks) {
         self.nodes.lock()[node].probed(failure, now);
     }
 
-    /// The lag of the subscribers of each node.
+    /// Records the lag of each node's subscribers.
     pub(crate) fn lags(&self, lags: [Ticks; NODES], now: Ticks) {
         self.nodes.lock().iter_mut().zip(lags).for_each(|(node, lag)| node.lags(lag, now));
     }

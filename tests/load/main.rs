@@ -69,7 +69,8 @@ fn program() -> PathBuf {
 }
 
 /// CLU-1, INV-1, INV-3: at full load, and whatever fails, no acknowledged message is lost or
-/// reordered, latency returns to normal, no client is refused after that, and health reports it.
+/// reordered, latency returns to normal, no client is refused after that, and the health checks
+/// reflect the true state of the nodes.
 #[test]
 fn the_cluster_survives_failures_at_full_load() {
     let Some(names) = std::env::var("SLUICE_LOAD").ok().filter(|names| !names.is_empty()) else {

@@ -9,7 +9,7 @@ pub(crate) const TICKS_PER_SECOND: u32 = 10_000;
 struct Message {
     sent: Ticks,
     acked: bool,
-    /// Its publisher sent it again on another connection, so that duplicates are allowed.
+    /// Its publisher sent it again on another connection, so duplicates are allowed.
     resent: bool,
     /// How many times it was received, up to 255.
     received: u8,

@@ -17,7 +17,7 @@ pub(crate) const HEADER: &str = "\
     case                   rate    sent    lost order repeat  dup refused | \
     before ms     during ms          after ms      | outage recovery | DOWN s a/b/c   false UP";
 
-/// The columns with latencies are p50/p99/max.
+/// The result of one case. Latencies are printed as p50/p99/max.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     pub(crate) name: &'static str,
@@ -26,7 +26,8 @@ pub(crate) struct Report {
     pub(crate) during: Latency,
     pub(crate) after: Latency,
     pub(crate) outage: Ticks,
-    /// From the end of the outage until latency is normal and every node serves its clients.
+    /// The time from the end of the outage until latency is normal and every node serves its
+    /// clients.
     pub(crate) recovery: Option<Ticks>,
     pub(crate) counts: Counts,
     pub(crate) skipped: usize,

@@ -17,8 +17,8 @@ pub(crate) const WINDOW: Ticks = TICKS_PER_SECOND / 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    /// From the first send to the first receipt, of messages received in this window. Grouped by
-    /// the first node of the publisher; the first node of its subscriber is the next one.
+    /// The latencies of the messages received in this window, from first send to first receipt.
+    /// They are grouped by the publisher's initial node. Its subscriber starts on the next node.
     pub(crate) latencies: [Vec<Ticks>; NODES],
     /// The age of the oldest message that a subscriber has not received.
     pub(crate) lag: Ticks,
@@ -166,8 +166,8 @@ impl Shared {
         change(&mut windows[at]);
     }
 
-    /// Records the lag of all subscribers. Returns it for the subscribers of each node, for
-    /// acknowledged messages only.
+    /// Records the lag of all subscribers. Returns the highest lag on each node, counting only
+    /// acknowledged messages.
     pub(crate) fn sample(&self) -> [Ticks; NODES] {
         let (now, mut lag, mut lag_by_node) = (self.now(), 0, [0; NODES]);
         for (pair, (stream, node)) in self.streams.iter().zip(&self.subscriber_nodes).enumerate() {

@@ -18,15 +18,15 @@ use crate::oracle::{TICKS_PER_SECOND, Ticks};
 use crate::report::Report;
 use crate::shared::{NODES, PAIRS, Shared};
 
-/// The limit for the recovery after a fault. The expected time is much shorter and is in the table;
-/// this limit also holds on a busy machine.
+/// How long the recovery from a fault may take. The limit is generous enough for a busy machine.
+/// The actual time is usually much shorter, and appears in the table of results.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long latency is measured before the fault and after the recovery.
 const STEADY_PERIOD: Duration = Duration::from_secs(3);
 /// A latency below this limit is always normal.
-const NORMAL: Ticks = TICKS_PER_SECOND / 10;
+const NORMAL_LATENCY: Ticks = TICKS_PER_SECOND / 10;
 /// Number of subscribers that are offline from half a second before the fault until its end.
-const OFFLINE: usize = 5;
+const OFFLINE_SUBSCRIBERS: usize = 5;
 /// The lowest rate of the cases, in messages per second.
 const MIN_RATE: u32 = 3000;
 /// The rates that `find_rate` tries.
@@ -41,7 +41,8 @@ pub(crate) struct TestBed {
     shared: Arc<Shared>,
     health: Arc<HealthWatch>,
     threads: Vec<JoinHandle<()>>,
-    /// One for the steady load, the other for additional clients, which must not delay it.
+    /// The first runtime drives the steady load. Additional clients use the second, so that they
+    /// cannot delay the steady load.
     runtimes: Option<[Runtime; 2]>,
     pub(crate) cluster: Cluster,
 }
@@ -87,7 +88,7 @@ impl TestBed {
         // Kafka's JVM needs a few seconds of load to warm up.
         self.shared.set_rate(MIN_RATE);
         std::thread::sleep(Duration::from_secs(4));
-        let (mut highest, mut limit) = (0, NORMAL);
+        let (mut highest, mut limit) = (0, NORMAL_LATENCY);
         for rate in RATES {
             self.shared.begin();
             self.shared.set_rate(rate);
@@ -98,7 +99,7 @@ impl TestBed {
             if is_slow || latency.rate < rate / 100 * 95 {
                 break;
             }
-            (highest, limit) = (rate, limit.min(3 * latency.p50.max(NORMAL / 10)));
+            (highest, limit) = (rate, limit.min(3 * latency.p50.max(NORMAL_LATENCY / 10)));
         }
         self.shared.set_rate(0);
         self.drain();
@@ -139,14 +140,14 @@ impl TestBed {
         self.shared.set_rate(rate);
         std::thread::sleep(Duration::from_secs(1));
         report.before = self.measure(STEADY_PERIOD);
-        // Subscribers must not go offline earlier: an empty Redis receives only writes that are
-        // younger than `redis.replica-lag-ms`.
-        self.shared.set_offline(OFFLINE);
+        // Subscribers must not go offline earlier: if Redis restarts empty, the nodes replay only
+        // the writes of the last `redis.replica-lag-ms`.
+        self.shared.set_offline(OFFLINE_SUBSCRIBERS);
         std::thread::sleep(Duration::from_millis(500));
         let (fault, end) = self.run_steps(case, &mut report);
         report.outage = end - fault;
         self.shared.set_offline(0);
-        let limit = NORMAL.max(2 * report.before.p99);
+        let limit = NORMAL_LATENCY.max(2 * report.before.p99);
         report.recovery = self.await_recovery(end, limit, &mut report);
         let recovered = self.shared.now();
         report.during = self.latency(fault, recovered);
@@ -288,7 +289,7 @@ impl TestBed {
         report.extra_clients_waiting = !self.extra_clients_are_served();
     }
 
-    /// A fault of one node must hardly affect the clients of the others.
+    /// Reports the latency of clients on the healthy nodes, which a fault should hardly affect.
     fn add_unaffected_clients(&self, case: &Case, (from, to): (Ticks, Ticks), report: &mut Report) {
         let fails = |node: usize| {
             let target = Target::Node(node % NODES);

@@ -39,7 +39,7 @@ pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Clust
     }
 }
 
-/// Waits until the other nodes continue without this one. The program then exits.
+/// Waits until the other nodes have excluded this one. A real broker process would then exit.
 async fn fenced(running: &Running) {
     if let Backend::Cluster(_, storage) = &running.backend {
         storage.fenced().await;

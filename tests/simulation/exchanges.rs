@@ -74,24 +74,24 @@ impl Exchanges {
         }
     }
 
-    /// PUBACK is sent.
+    /// Records that the subscriber has sent PUBACK.
     pub(crate) fn puback(&mut self, id: u16) {
         self.open.remove(&id);
         self.in_flight.remove(&id);
     }
 
-    /// PUBREC is sent.
+    /// Records that the subscriber has sent PUBREC.
     pub(crate) fn pubrec(&mut self, id: u16) {
         self.unreleased.insert(id);
     }
 
-    /// PUBREL was received.
+    /// Records that the subscriber has received PUBREL.
     pub(crate) fn pubrel(&mut self, id: u16) {
         self.unreleased.remove(&id);
         self.open.remove(&id);
     }
 
-    /// PUBCOMP is sent.
+    /// Records that the subscriber has sent PUBCOMP.
     pub(crate) fn pubcomp(&mut self, id: u16) {
         self.in_flight.remove(&id);
     }

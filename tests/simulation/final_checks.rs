@@ -32,10 +32,10 @@ pub(crate) async fn check(sim: &Simulation, dropped: u64, rng: Rng) {
     }
 }
 
-/// When the clients are idle, the nodes of a cluster write nothing but heartbeats, and nothing waits
-/// for a client. No non-persistent session is left behind.
+/// When the clients are idle, the nodes of a cluster write nothing but heartbeats, and no messages
+/// remain queued. No non-persistent session is left behind.
 async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
-    // A starting node writes a join record.
+    // Wait until all nodes are running, because a starting node writes a join record.
     while !sim.hosts.iter().all(Host::is_running) {
         sleep(Duration::from_millis(100)).await;
     }
@@ -88,9 +88,10 @@ fn expects(session: &Session, message: &Message) -> bool {
     })
 }
 
-/// INV-2, SHR-2, SHR-5: each message of the shared subscription has reached a member, and with QoS
-/// 2 only one. Messages sent with QoS 2 can be lost if the session of their member ends. Temporary
-/// members can lose messages above their limits, so the check is skipped for them.
+/// INV-2, SHR-2, SHR-5: each message of the shared subscription has reached a member, and a QoS 2
+/// message has reached only one. Messages sent with QoS 2 can be lost if the session of their
+/// member ends. Members without a persistent session can lose messages above their limits, so the
+/// check is skipped if the run has any.
 fn check_shared(sim: &Simulation) {
     if sim.plan.temporary_members > 0 {
         return;
@@ -124,7 +125,8 @@ fn check_wills(sim: &Simulation) {
         return;
     };
     let outages = sim.outages.lock();
-    // Another node waits only half a second for the DISCONNECT of a client that connects to it.
+    // When a client moves, its new node waits only half a second for the old node to process the
+    // DISCONNECT. If storage is slow, the takeover can come first and publish the Will.
     let may_overtake = sim.plan.nodes > 1 && sim.plan.faults.storage_errors;
     for (key, expected, at_ms) in sim.wills.lock().iter() {
         let near_outage = outages.iter().any(|out| (*at_ms..at_ms + WILL_SETTLES_MS).contains(out));

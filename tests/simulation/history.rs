@@ -8,7 +8,8 @@ use crate::plan::Plan;
 
 /// The publisher and the number of a message.
 pub(crate) type Key = (u32, u32);
-/// The first publisher number of clients with a Will. Their messages are the Wills.
+/// Publisher numbers from this one up belong to clients with a Will. Their only messages are their
+/// Wills.
 pub(crate) const WILLS_FROM: u32 = 1000;
 /// The topics of the shared subscription. Its members have no other subscription that matches them.
 pub(crate) const SHARED_TOPICS: &str = "s/+";
@@ -41,8 +42,8 @@ pub(crate) struct Message {
 
 impl Message {
     /// Whether a subscriber must receive this message before `later`. Overlapping transmissions may
-    /// arrive in any order. If there are several nodes, one may also store a message that it has not
-    /// acknowledged after the client has connected to another one.
+    /// arrive in any order. If there are several nodes, the old node may also store an
+    /// unacknowledged message late, after its publisher has moved to another node.
     fn must_precede(&self, later: &Message, has_several_nodes: bool) -> bool {
         let is_stored = !has_several_nodes
             || self.connections.1 == later.connections.1
@@ -107,9 +108,9 @@ pub(crate) struct History {
     pub(crate) sessions: Vec<Session>,
     /// How many times each publisher has connected.
     connections: BTreeMap<u32, u32>,
-    /// How often a single node has crashed while a member without a queue may have had a message. Each
-    /// time, the message may be returned to its group again at QoS 1 ("After a crash" in
-    /// shared-subscriptions.md).
+    /// For each message in a single-node run, the number of crashes during which a non-persistent
+    /// group member may have held it. Each time, the message may be returned to its group again at
+    /// QoS 1 ("After a crash" in shared-subscriptions.md).
     extra_returns: BTreeMap<Key, u32>,
     /// Simulated time of the last receipt or acknowledgement.
     pub(crate) active_ms: u64,
@@ -187,7 +188,7 @@ impl History {
         active.for_each(|subscription| subscription.until = Some(now));
     }
 
-    /// A single node has lost power.
+    /// Records a power failure in a single-node run.
     pub(crate) fn crashed(&mut self) {
         if !self.sessions.iter().any(|one| one.is_member() && !one.persistent) {
             return;

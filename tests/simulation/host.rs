@@ -98,7 +98,7 @@ impl Host {
         }
     }
 
-    /// The node's sessions, as its dispatcher sees them. `None`: it is not running.
+    /// The node's sessions, as its dispatcher sees them. Returns `None` if the node is not running.
     pub(crate) fn slots(&self) -> Option<Arc<Slots>> {
         let endpoint = self.endpoint.lock();
         endpoint.as_ref().filter(|s| !s.power.is_lost()).map(|s| Arc::clone(&s.slots))
@@ -149,7 +149,8 @@ impl Host {
         let media = match backend {
             Backend::Disk(disk, embedded) => {
                 let Image { disk: left, projection } = disk.cut();
-                // It still writes, but only to the old disk.
+                // The engine still writes when it is dropped, but only to the old disk, not to the
+                // saved image.
                 drop(embedded);
                 Media::Disk(left, Arc::new(projection))
             }
@@ -183,7 +184,7 @@ impl Host {
                     let Image { disk, projection } = disk.cut();
                     Media::Disk(disk, Arc::new(projection))
                 } else {
-                    // A node does not start on a faulty disk, which is not tested here.
+                    // Remove the faults, because a node cannot start on a faulty disk.
                     disk.remove_faults();
                     Media::Disk(disk.sim().clone(), Arc::new(disk.projection().crash(usize::MAX)))
                 }

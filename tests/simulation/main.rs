@@ -44,31 +44,31 @@ const CLUSTER_SEEDS: u64 = 160;
 /// The drop counters and the clock are global, so only one simulation can run at a time.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-fn number(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
 /// INV-1, INV-2, INV-3, INV-6, INV-7; QOS-1, WIL-1, WIL-9, FLO-10, DEV-8.
 #[test]
 fn invariants_hold_for_all_seeds() {
-    let _alone = ONE_AT_A_TIME.lock();
+    let _guard = ONE_AT_A_TIME.lock();
     run_seeds(Kind::SingleNode, SEEDS);
 }
 
-/// The same for three to five nodes, between which the clients move.
+/// Checks the same invariants with three to five nodes, between which the clients move.
 #[test]
 fn invariants_hold_in_a_cluster() {
-    let _alone = ONE_AT_A_TIME.lock();
+    let _guard = ONE_AT_A_TIME.lock();
     run_seeds(Kind::Cluster, CLUSTER_SEEDS);
 }
 
 fn run_seeds(kind: Kind, default: u64) {
-    if let Some(seed) = number("SLUICE_SIMULATION_SEED") {
+    if let Some(seed) = env_number("SLUICE_SIMULATION_SEED") {
         run::run(kind, seed, true);
         return;
     }
-    let first = number("SLUICE_SIMULATION_FIRST_SEED").unwrap_or(0);
-    for seed in first..first + number("SLUICE_SIMULATION_SEEDS").unwrap_or(default) {
+    let first = env_number("SLUICE_SIMULATION_FIRST_SEED").unwrap_or(0);
+    for seed in first..first + env_number("SLUICE_SIMULATION_SEEDS").unwrap_or(default) {
         run::run(kind, seed, false);
     }
 }
@@ -76,7 +76,7 @@ fn run_seeds(kind: Kind, default: u64) {
 /// A failure can be analysed only if it is reproducible.
 #[test]
 fn a_seed_is_reproducible() {
-    let _alone = ONE_AT_A_TIME.lock();
+    let _guard = ONE_AT_A_TIME.lock();
     for seed in 0..6 {
         for kind in [Kind::SingleNode, Kind::Cluster] {
             let run = || run::run(kind, seed, false);

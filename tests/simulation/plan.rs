@@ -11,7 +11,7 @@ use crate::rng::Rng;
 pub(crate) enum Medium {
     /// The embedded engine on a simulated disk.
     Disk,
-    /// The engine in memory, with delayed outcomes, rejected appends and appends in doubt.
+    /// The in-memory engine. Its appends can be delayed, be rejected, or have an unknown outcome.
     Memory,
     /// Several nodes that share a log and queues in memory.
     Cluster,
@@ -55,11 +55,13 @@ impl Plan {
         let nodes = *rng.pick(&[3, 3, 3, 4, 5]);
         let mut plan = Plan { medium: Medium::Cluster, nodes, ..Plan::new(rng) };
         if plan.faults.storage_errors {
-            // A paused node then refuses a CONNECT long before it is declared dead.
+            // With this short timeout, a paused node refuses a CONNECT long before it is declared
+            // dead.
             plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
         }
         if plan.temporary_members > 0 && rng.chance(500) {
-            // The member without a queue is then often the only connected one.
+            // With just one persistent member, the non-persistent member is often the only one that
+            // is connected.
             plan.members = 1;
         }
         plan

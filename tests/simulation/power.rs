@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use crate::rng::Rng;
 
-/// After a power failure, nothing that the node still does has an effect.
+/// A node's power supply. After a power failure, nothing that the node still does has an effect.
 #[derive(Debug, Default)]
 pub(crate) struct Power {
     gone: AtomicBool,
@@ -102,8 +102,8 @@ pub(crate) struct Image {
     pub(crate) projection: MemoryProjection,
 }
 
-/// The disk of the log. Power can fail before any change. Then the state of log and projection at
-/// that moment is saved.
+/// The disk of the log. Power can fail before any change. Then the state of the log and of the
+/// projection (the state database) at that moment is saved.
 #[derive(Clone)]
 pub(crate) struct PowerDisk {
     inner: Arc<Inner>,
@@ -118,7 +118,7 @@ struct Inner {
 
 struct Countdown {
     rng: Rng,
-    /// Changes until the power failure.
+    /// The number of disk changes that remain until the power fails.
     left: Option<u64>,
     image: Option<Image>,
 }

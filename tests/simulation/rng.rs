@@ -28,12 +28,12 @@ impl Rng {
         self.next() % bound
     }
 
-    /// Includes both ends.
+    /// Returns a number from `low` to `high`, inclusive.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// Returns `true` in this many of a thousand cases.
+    /// Returns `true` with a probability of `per_mille` / 1000.
     pub(crate) fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }

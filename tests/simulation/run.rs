@@ -38,7 +38,8 @@ pub(crate) enum Phase {
 const PHASES: [Phase; 4] = [Phase::Setup, Phase::Run, Phase::Drain, Phase::End];
 /// The maximum duration of the phase with faults.
 const RUN_MAX_MS: u64 = 40_000;
-/// Longer than the delay after which the Wills of a crashed node are published.
+/// The run ends after this long without activity. It must exceed the delay after which the Wills of
+/// a crashed node are published.
 const QUIET_MS: u64 = 15_000;
 /// If the run takes longer, something is stuck.
 const END_MAX_MS: u64 = 600_000;
@@ -56,7 +57,7 @@ pub(crate) struct Simulation {
     pub(crate) cluster: OnceLock<Cluster>,
     pub(crate) wills: Mutex<Vec<(Key, ExpectedWill, u64)>>,
     pub(crate) outages: Mutex<Vec<u64>>,
-    /// A client has done something that an immediate crash may partly undo.
+    /// Requests a crash soon. A client signals it after an action that a crash could partly undo.
     pub(crate) crash_soon: Notify,
     phase: AtomicU8,
     phase_changed: Notify,
@@ -99,7 +100,7 @@ impl Simulation {
     /// The host of the next connection: in a cluster, any one that is running.
     pub(crate) async fn pick_host(&self, rng: &mut Rng) -> &Host {
         while self.hosts.len() > 1 && !self.hosts.iter().any(Host::is_running) {
-            // The run must not end because its clients cannot connect.
+            // Count waiting as activity, so that the run does not end while all nodes are down.
             self.record_activity();
             sleep(Duration::from_millis(100)).await;
         }
@@ -218,7 +219,7 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         let lost = dropped_copies() - dropped;
         final_checks::check(&sim, lost, rng.fork()).await;
         sim.enter(Phase::End);
-        // Subscribers check for missing messages.
+        // Give the subscribers time to report unfinished exchanges.
         sleep(Duration::from_secs(2)).await;
     }
     if metrics::TASK_PANICS.get() > panics {

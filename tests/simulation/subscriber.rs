@@ -119,7 +119,8 @@ impl Subscriber {
     }
 
     /// Whether this is a member with a persistent session that can start a new session. In a cluster,
-    /// the first member keeps its session: without members, the group and its messages would end.
+    /// the first member keeps its session: without members, the group and its messages would be
+    /// deleted.
     fn may_restart_session(&self) -> bool {
         (self.sim.plan.nodes == 1 || self.name != "g0")
             && self.persistent
@@ -235,7 +236,7 @@ impl Subscriber {
         }
     }
 
-    /// Does something besides receiving.
+    /// Takes a random action, such as stalling, disconnecting or changing a subscription.
     async fn random_action(&mut self, connection: &mut Connection) -> Option<Leave> {
         let stall = self.rng.ms(200, 4000);
         match self.rng.below(10) {

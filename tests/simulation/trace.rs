@@ -71,7 +71,7 @@ impl Trace {
         self.inner.lock().violation.clone()
     }
 
-    /// Equal for identical runs.
+    /// The number of events and their hash. Identical runs have the same fingerprint.
     pub(crate) fn fingerprint(&self) -> (u64, u64) {
         let inner = self.inner.lock();
         (inner.lines, inner.hash)

@@ -49,8 +49,9 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
             try_open(&sim, &name, &connect, pipe, &mut rng).await
         };
         let Some((mut client, _, _)) = accepted else {
-            // The session may have been claimed although the client was told otherwise. Another node
-            // that takes it over before this is undone publishes the Will.
+            // The node may have stored the claim on the session even though CONNECT failed. If
+            // another node takes over the session before that claim is undone, it publishes the
+            // Will.
             sim.expect_will(key, ExpectedWill::Either);
             sleep(rng.ms(1, 300)).await;
             continue;

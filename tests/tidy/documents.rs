@@ -6,7 +6,7 @@ use crate::source::{Source, words};
 
 /// Checks the table under the heading "Life of a PUBLISH" (or CONNECT), which must have at least
 /// this number of steps. In each row, every `file.rs` (from the repository or from the crate
-/// `server`) must exist, and contain the functions named after it.
+/// `server`) must exist, and contain the functions that follow it in the row.
 pub(crate) fn packet_steps(
     packet: &str,
     minimum: usize,
@@ -116,8 +116,8 @@ const BOTH_PROFILES: [&str; 7] = ["IN-", "OUT-", "DEV-", "RM-", "MET-", "MEM-", 
 /// These do not depend on storage: a socket option, and the names of metrics.
 const WITHOUT_STORAGE: [&str; 2] = ["IN-3", "MEM-5"];
 
-/// Checks that each of those rows names tests with both kinds of storage. `cluster` is the text of
-/// `tests/cluster/main.rs`, which includes modules of the black-box tests.
+/// Checks that each row for an id in `BOTH_PROFILES` names tests with both kinds of storage.
+/// `cluster` is the text of `tests/cluster/main.rs`, which includes modules of the black-box tests.
 pub(crate) fn both_profiles(text: &str, cluster: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for (index, row) in text.lines().enumerate().filter(|(_, line)| is_row(line)) {
@@ -199,8 +199,8 @@ fn has_bare_number(line: &str) -> bool {
     })
 }
 
-/// Whether a file contains this test: a function with a test attribute, or a case of the storage
-/// contract that its suite contains.
+/// Whether a file contains this test: a function with a test attribute, or a storage contract case
+/// that is listed in the contract suite.
 pub(crate) fn has_test(file: &Source, name: &str, files: &[Source]) -> bool {
     let suite = files.iter().find(|file| file.path == CONTRACT);
     if file.path.starts_with("crates/storage-testing/src/contract/")

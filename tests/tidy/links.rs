@@ -63,7 +63,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(anchor).collect()
 }
 
-/// Returns the path of `file` in the repository, as seen from the document `from`.
+/// Resolves `file`, which is relative to the document `from`, to a path in the repository.
 fn resolve(from: &str, file: &str) -> String {
     let mut folders: Vec<&str> = from.split('/').collect();
     folders.pop();

@@ -164,7 +164,8 @@ fn raw_end(bytes: &[u8], start: usize) -> Option<usize> {
     Some(found.map_or(bytes.len(), |length| open + 1 + length + close.len()))
 }
 
-/// A lifetime has no closing quote.
+/// The end of the character literal at `at`. Returns `at` for a lifetime, which has no closing
+/// quote.
 fn character_end(bytes: &[u8], at: usize) -> usize {
     if bytes.get(at + 1) == Some(&b'\\') {
         let from = at + 3;

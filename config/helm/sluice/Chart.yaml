@@ -4,5 +4,5 @@ description: Sluice, an MQTT broker, as a single node or as a cluster
 type: application
 version: 0.1.0
 appVersion: "0.1.0"
-# preStop.sleep
+# The `sleep` action of the preStop hook requires Kubernetes 1.30.
 kubeVersion: ">=1.30.0-0"

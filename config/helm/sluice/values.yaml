@@ -9,10 +9,11 @@ imagePullSecrets: []
 replicas: 1
 storage:
   size: 10Gi
-  # The default is the storage class of the Kubernetes cluster.
+  # If null, the Kubernetes cluster's default storage class is used.
   storageClass: null
 
-# Nodes that share Apache Kafka and Redis, and have no volumes. The chart installs neither of them.
+# Nodes that share Apache Kafka and Redis, and have no volumes. The chart does not install Kafka or
+# Redis.
 cluster:
   enabled: false
   kafka: kafka:9092

@@ -83,7 +83,7 @@ pub(crate) enum Command {
     Access(AccessArgs),
     /// Show the settings of the broker and where their values come from.
     Settings(SettingsArgs),
-    /// Show or change the log level of the node at this address.
+    /// Show or change the log level of the node that receives the request.
     LogLevel {
         /// In the format of `RUST_LOG`, for example `info,sluice_server::session=debug`. It applies
         /// until the node restarts.
@@ -183,7 +183,7 @@ pub(crate) enum BlocksCommand {
         #[arg(long)]
         reason: Option<String>,
     },
-    /// Let clients connect again.
+    /// Remove a block, so that the clients can connect again.
     Delete(BlockArgs),
 }
 
@@ -217,7 +217,7 @@ pub(crate) enum AccountsCommand {
     /// Create or change an account. Asks for its password, or reads it from standard input.
     Save {
         username: String,
-        /// A viewer cannot change anything.
+        /// Role of the account. A viewer has read-only access.
         #[arg(long, value_parser = ["administrator", "viewer"])]
         role: String,
     },
@@ -243,7 +243,7 @@ pub(crate) enum TopicsCommand {
 pub(crate) enum RetainedCommand {
     /// List retained messages.
     List {
-        /// MQTT filter.
+        /// MQTT topic filter.
         #[arg(default_value = "#")]
         filter: String,
         #[command(flatten)]
@@ -263,14 +263,14 @@ pub(crate) struct PublishArgs {
     /// Quality of Service: 0, 1 or 2.
     #[arg(long, short, default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=2))]
     pub(crate) qos: u8,
-    /// Store it as the retained message of the topic.
+    /// Store the message as the retained message of the topic.
     #[arg(long, short)]
     pub(crate) retain: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SubscribeArgs {
-    /// MQTT filter.
+    /// MQTT topic filter.
     #[arg(default_value = "#")]
     pub(crate) filter: String,
     /// Only messages that this client publishes.
@@ -367,10 +367,10 @@ pub(crate) enum IntegrationsCommand {
     /// List the messages that the target has rejected, send them again, or delete them.
     DeadLetters {
         name: String,
-        /// Send them again.
+        /// Send the rejected messages again.
         #[arg(long, conflicts_with = "delete")]
         send: bool,
-        /// Delete them.
+        /// Delete the rejected messages.
         #[arg(long)]
         delete: bool,
     },

@@ -170,7 +170,7 @@ impl Client {
         let request = request.body(text).map_err(invalid)?;
         let failed = |error: ureq::Error| {
             let reason = match error {
-                // Without the prefix `io: `.
+                // Omit the `io: ` prefix that ureq adds.
                 ureq::Error::Io(error) => error.to_string(),
                 other => other.to_string(),
             };

@@ -12,9 +12,10 @@ use super::client::{Client, CtlError};
 use super::output::Output;
 
 const PATH: &str = "/api/mqtt/client/credentials/bulk_import";
-/// A part takes a few seconds at most. Proxies may close connections that take longer.
+/// Maximum lines per request. This keeps a request to a few seconds, because proxies may close the
+/// connection if it takes longer.
 const PART_LINES: usize = 100;
-/// JSON escaping can double this size. The broker accepts 64 KiB.
+/// Maximum CSV bytes per request. JSON escaping can double the size, and the broker accepts 64 KiB.
 const PART_BYTES: usize = 28 * 1024;
 /// Limits the errors printed, because a wrong header makes every line fail.
 const SHOWN_ERRORS: usize = 100;
@@ -83,7 +84,7 @@ fn read(path: &Path) -> Result<String, CtlError> {
     Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
-/// Describes the columns as TBMQ does. `header` is the first line of the file.
+/// Builds the column mapping in TBMQ's format. `header` is the first line of the file.
 fn mapping(header: &str) -> Value {
     let delimiter = [';', '\t', '|'].into_iter().find(|delimiter| header.contains(*delimiter));
     let delimiter = delimiter.unwrap_or(',');

@@ -85,8 +85,8 @@ fn list(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
 
 /// `earlier` is the same page one second before.
 fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
-    let per_second = |one: &Value| text(&json!(sent_since(one, earlier)));
-    let status = |name: &'static str| move |one: &Value| text(&one["status"][name]);
+    let per_second = |entry: &Value| text(&json!(sent_since(entry, earlier)));
+    let status = |name: &'static str| move |entry: &Value| text(&entry["status"][name]);
     let columns: [Column<'_>; 8] = [
         ("NAME", &field("name")),
         ("TYPE", &field("type")),
@@ -100,9 +100,11 @@ fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
     output.table(page, &columns)
 }
 
-/// Returns `None` if the integration is new, or if its counter was reset.
+/// Returns the number of messages sent since `earlier`, or `None` if the integration is new or its
+/// counter was reset.
 fn sent_since(integration: &Value, earlier: &Value) -> Option<u64> {
-    let before = earlier["data"].as_array()?.iter().find(|one| one["id"] == integration["id"])?;
+    let before =
+        earlier["data"].as_array()?.iter().find(|entry| entry["id"] == integration["id"])?;
     integration["status"]["sent"].as_u64()?.checked_sub(before["status"]["sent"].as_u64()?)
 }
 

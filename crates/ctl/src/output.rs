@@ -107,7 +107,7 @@ impl Output {
     }
 }
 
-/// The title of a column, and the text of an entry in it.
+/// The title of a column, and a function that returns the cell text for an entry.
 pub(crate) type Column<'a> = (&'a str, &'a dyn Fn(&Value) -> String);
 
 /// The text of a field. Empty for null.

@@ -7,7 +7,7 @@ use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, 
 
 use super::client::CtlError;
 
-/// Reads one line from standard input. If this is a terminal, it shows the prompt.
+/// Reads one line from standard input. The prompt is shown only on a terminal.
 pub(crate) fn read_password(prompt: &str) -> Result<String, CtlError> {
     let mut line = String::new();
     if io::stdin().is_terminal() {
@@ -45,8 +45,8 @@ fn read_hidden(prompt: &str) -> io::Result<String> {
     String::from_utf8(line).map_err(io::Error::other)
 }
 
-/// Reads from the terminal once, which returns one line. `read_line` would wait for more if
-/// it ends with Ctrl-C.
+/// Reads from the terminal once, which returns one line. `read_line` would wait for more input if
+/// the line ends with Ctrl-C.
 fn prompt_and_read(prompt: &str) -> io::Result<Vec<u8>> {
     write!(io::stderr(), "{prompt}: ")?;
     let mut stdin = io::stdin().lock();

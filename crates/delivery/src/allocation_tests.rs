@@ -63,7 +63,8 @@ async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
     };
     // This call enables the statistics.
     drop_stats::while_locked(|| ());
-    // Now the connection is not writable, and its first dropped message has created the row.
+    // Now the connection is not writable, and its first dropped message has created its row in the
+    // statistics.
     offer(100);
     assert!(!outbox.is_writable());
     let counted = || dropped_so_far(DropReason::ChannelNotWritable, Direction::Outbound);

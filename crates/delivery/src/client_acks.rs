@@ -12,7 +12,8 @@ use super::Outbox;
 use super::packet_ids::{InFlight, Stage};
 use super::write_state::WriteState;
 
-/// The ticket for storing reserved packet ids. Stored PUBRECs use the numbers after it.
+/// The ticket that identifies a write of reserved packet ids when storage reports the outcome.
+/// Writes of PUBRECs use higher tickets.
 pub(super) const RESERVE_IDS_TICKET: u64 = 0;
 
 /// An acknowledgement from the client.
@@ -59,8 +60,8 @@ struct AckedMessages {
 }
 
 impl Outbox {
-    /// Processes acknowledgements in the order in which they were read. Stops at the first wrong
-    /// one.
+    /// Processes acknowledgements in the order in which they were read. Stops at the first one that
+    /// does not match its message's QoS.
     pub fn acknowledge(&self, acks: &[ClientAck]) -> Result<(), WrongAck> {
         let mut acked = AckedMessages::default();
         let mut state = self.state.lock();

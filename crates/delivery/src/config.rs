@@ -16,8 +16,8 @@ pub struct Config {
     /// Receive Maximum of MQTT 3 clients, which cannot send one (RM-1).
     pub v3_receive_maximum: u16,
     /// How many QoS 1 and 2 messages of one session without a queue may wait in memory until the
-    /// client acknowledges or reads (RM-2). Further ones are dropped as `Inflight window exceeded`,
-    /// or as `Channel not writable` if the client does not read.
+    /// client acknowledges or reads (RM-2). Further messages are dropped as `Inflight window
+    /// exceeded`, or as `Channel not writable` if the client does not read.
     pub delayed_messages: usize,
     /// The same limit in bytes.
     pub delayed_bytes: usize,
@@ -26,9 +26,9 @@ pub struct Config {
     pub delayed_memory: DelayedMemory,
     /// How long a message may wait (RM-2) before it is dropped as `Inflight window exceeded`.
     pub delayed_ttl: Duration,
-    /// The maximum number of topic aliases per client; 0: none (MEM-7).
+    /// The maximum number of topic aliases per client, or 0 to disable aliases (MEM-7).
     pub topic_alias_max: u16,
-    /// Shorter topics get no alias.
+    /// Topics shorter than this get no alias.
     pub topic_alias_min_bytes: usize,
     /// Rate limit for QoS 0 messages per subscriber (OUT-5).
     pub outgoing_rate: Option<RateWindows>,

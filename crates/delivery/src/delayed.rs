@@ -16,8 +16,8 @@ use super::config::Config;
 use super::unacked_group_messages::{GroupCopy, ReturnedMessage, message_ref};
 use super::write_state::WriteState;
 
-/// Memory for delayed messages that all connections of a node share. A connection takes from it
-/// only what exceeds its own high watermark.
+/// A memory budget for delayed messages, shared by all connections of a node. A connection is
+/// charged only for the bytes above its own high watermark.
 #[derive(Clone, Debug)]
 pub struct DelayedMemory {
     max: usize,
@@ -72,7 +72,8 @@ struct DelayedMessage {
     _memory: ReservedMemory,
 }
 
-/// Oldest first. [`Config`] limits their number and total size.
+/// The delayed messages of one connection, oldest first. [`Config`] limits their number and total
+/// size.
 #[derive(Debug, Default)]
 pub(super) struct DelayedMessages {
     messages: VecDeque<DelayedMessage>,

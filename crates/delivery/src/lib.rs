@@ -75,7 +75,7 @@ pub struct Settings {
     pub topic_alias_maximum: u16,
     /// Whether acknowledgements may carry Reason Strings and User Properties (MQTT-3.1.2-29).
     pub problem_information: bool,
-    /// The topics that the client may receive; `None`: all.
+    /// The topics that the client may receive. `None` allows all topics.
     pub permissions: Option<ReceivePermissions>,
 }
 

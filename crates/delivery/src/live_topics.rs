@@ -1,6 +1,6 @@
-//! Keeps retained messages from overtaking newer live ones (OUT-2). While a subscription's retained
-//! messages are replayed, the outbox remembers which topics got a new retained message live. The
-//! replay skips these topics.
+//! Prevents an old retained message from being sent after a newer live message (OUT-2). While a
+//! subscription's retained messages are replayed, the outbox remembers the topics on which it has
+//! delivered a newly published retained message. The replay skips these topics.
 
 use std::collections::HashSet;
 

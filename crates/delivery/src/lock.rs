@@ -1,5 +1,5 @@
-//! The lock of a connection's write side. In tests, other threads may run before it is taken
-//! (`interleave`).
+//! The lock of a connection's write side. The `interleave` tests switch threads just before it is
+//! taken.
 
 use parking_lot::{Mutex, MutexGuard};
 

@@ -96,8 +96,8 @@ impl Outbox {
         self.wake_writer(state);
     }
 
-    /// Attaches a socket that the outbox can write to without a writer task. It starts one when the
-    /// socket is full.
+    /// Attaches a socket that the outbox can write to without a writer task. The outbox starts such
+    /// a task when the socket is full.
     pub fn attach_socket(&self, socket: Arc<dyn Socket>, owner: Weak<dyn Owner>) {
         let mut state = self.state.lock();
         state.socket = Some(DirectSocket { socket, owner });
@@ -130,8 +130,8 @@ impl Outbox {
         self.wait_until(|state| state.closed).await;
     }
 
-    /// Writes as much as the socket accepts, and wakes the writer task for the rest. Must follow
-    /// every change that adds something to send.
+    /// Writes as much as the socket accepts, and wakes the writer task for the rest. Must be called
+    /// after every change that adds something to send.
     pub(super) fn flush(&self, mut state: MutexGuard<'_, WriteState>) {
         let has_space = state.write_now();
         // A writer task that is writing checks for more work when it has finished. Waking it
@@ -175,8 +175,8 @@ impl Outbox {
         }
     }
 
-    /// Offers unqueued copies. Returns the positions of copies that have to go back to their shared
-    /// groups; usually none.
+    /// Offers copies that are not stored in a queue. Returns the indices of those that must go back
+    /// to their shared groups, which is rarely necessary.
     pub fn offer<'a>(
         &self,
         copies: impl Iterator<Item = Outgoing<'a>>,
@@ -320,7 +320,8 @@ impl Outbox {
         let permissions = self.state.lock().settings().permissions.clone();
         match permissions {
             Some(permissions) => permissions(topic),
-            // Client events need a rule, and anonymous clients have none.
+            // Receiving client events requires an authorization rule, and anonymous clients have no
+            // rules.
             None => !is_client_event(topic),
         }
     }

@@ -40,8 +40,8 @@ pub(super) struct InFlight {
 }
 
 /// The ids in flight, in a table that is indexed by an id's low bits. It grows until no two ids
-/// share a position (at most 65 536 entries), so each operation is one array access. Without ids in
-/// flight it needs no memory.
+/// share a position (at most 65 536 entries), so each operation is one array access. The table is
+/// allocated on first use, and a large table is freed when it becomes empty.
 #[derive(Debug, Default)]
 pub(super) struct PacketIds {
     entries: Vec<Option<(PacketId, InFlight)>>,
@@ -125,8 +125,8 @@ impl PacketIds {
         Some(first)
     }
 
-    /// Returns the first of up to `max_count` consecutive free ids, and their number. 65 535 is
-    /// followed by 1.
+    /// Returns the first of up to `max_count` consecutive free ids, and their number. Ids wrap
+    /// around from 65 535 to 1.
     pub(super) fn allocate_range(&mut self, max_count: u16) -> Option<(PacketId, u16)> {
         if self.len >= usize::from(u16::MAX) || max_count == 0 {
             return None;

@@ -14,7 +14,8 @@ const CHECK_INTERVALS: [Duration; 6] = [
     Duration::from_secs(9),
     Duration::from_secs(10),
 ];
-/// Added to each interval, so that clients that were congested together do not resume together.
+/// The maximum random delay added to each interval, so that clients that were congested together do
+/// not resume together.
 const JITTER_MAX_MS: u64 = 1000;
 
 /// Whether a session may send messages from its queue.
@@ -78,7 +79,7 @@ impl Pause {
         }
     }
 
-    /// Checks for messages in flight, if it is time.
+    /// Checks for messages in flight, if the next check is due.
     pub(super) fn check(&mut self, in_flight: usize, writable: bool, now: Instant, jitter: u64) {
         let Pause::Draining { checks, next_check } = *self else { return };
         if now < next_check {

@@ -9,7 +9,7 @@ use sluice_storage::{PacketIdRange, QueueKey, QueueState};
 use super::ack_timer::AckTimer;
 use super::pause::Pause;
 
-/// Each reservation is one durable write.
+/// Packet ids are reserved in bulk, because each reservation costs a durable write.
 pub(super) const IDS_PER_RESERVATION: u16 = 1024;
 /// Another range is reserved when fewer unused ids than this are left.
 const RESERVE_BELOW: u64 = 512;
@@ -31,7 +31,8 @@ pub(super) struct QueueCursor {
     pub next_seq: u64,
     /// The end of the queue, as far as this node knows.
     end_seq: u64,
-    /// Messages below this may have been sent on an earlier connection: DUP=1.
+    /// Messages below this may have been sent on an earlier connection, so they are sent with
+    /// DUP=1.
     dup_below: u64,
     /// Reserved packet ids for messages from `next_seq` on.
     id_ranges: VecDeque<PacketIdRange>,
@@ -109,8 +110,8 @@ impl QueueCursor {
         self.next_seq.max(self.dup_below)
     }
 
-    /// Whether messages can be sent after reading a page: the next one has a packet id, or the page
-    /// will show which one is next.
+    /// Whether reading a page can make progress: either the next message has a packet id, or the
+    /// queue has not been read yet and the next message is unknown.
     pub(super) fn can_send(&self) -> bool {
         let covers =
             |range: &PacketIdRange| self.next_seq < range.first_seq + u64::from(range.count);
@@ -143,8 +144,8 @@ impl QueueCursor {
         None
     }
 
-    /// If more packet ids should be reserved now: the sequence number of the first message that
-    /// needs one.
+    /// Returns the sequence number of the first message without a packet id, if more ids should be
+    /// reserved now.
     pub(super) fn next_reservation(&self) -> Option<u64> {
         // Do not reserve ids for a client that has never had a message.
         let is_idle = self.id_ranges.is_empty() && self.next_seq >= self.end_seq;

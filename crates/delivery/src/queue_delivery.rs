@@ -81,7 +81,7 @@ impl Outbox {
         {
             queue.extended_to(end);
         }
-        // The queue is not read while there are no packet ids.
+        // Reserve packet ids first, because the writer task does not read the queue without them.
         let reservation = state.reserve_ids();
         self.flush(state);
         self.store_reservation(reservation);

@@ -50,7 +50,7 @@ pub struct SlotView {
     pub incarnation: u64,
     /// QoS 1 and 2 messages are stored in the session's queue.
     pub persistent: bool,
-    /// The queue is the log of an APPLICATION client.
+    /// The session belongs to an APPLICATION client, which has a different kind of queue.
     pub application: bool,
     /// Set while the client is connected to this node.
     pub outbox: Option<Arc<Outbox>>,

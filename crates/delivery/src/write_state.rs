@@ -34,7 +34,7 @@ pub(super) struct WriteState {
     /// `None` while there is nothing to write.
     pub(super) out: Option<Box<OutBuffer>>,
     pub(super) watermark: Watermark,
-    /// Counts this connection as non-writable while it is set.
+    /// While this guard exists, the metrics count the connection as non-writable.
     non_writable: Option<CountGuard>,
     pub(super) credit: Credit,
     pub(super) ids: PacketIds,
@@ -381,7 +381,7 @@ impl WriteState {
         self.unacked_group_messages.iter().cloned().chain(unsent)
     }
 
-    /// Must follow [`Self::close`].
+    /// Must be called after [`Self::close`].
     pub(super) fn forget_group_messages(&mut self) {
         self.delayed = None;
         self.unacked_group_messages = UnackedGroupMessages::default();

@@ -129,8 +129,8 @@ const PRIVATE_OBJECTS: [&str; 3] = [
 ];
 const PUBLIC_HEADERS: [&str; 3] = ["accept", "content-type", "user-agent"];
 
-/// Hides everything that can contain a secret from people who may not change the configuration.
-/// Services also accept secrets in the URL or the body of a request.
+/// Hides every setting that could contain a secret, for users with read-only access. This includes
+/// the URL and the request body, because some services expect secrets there.
 pub fn hide_private_settings(configuration: &mut Value) {
     for path in PRIVATE_OBJECTS {
         if let Some(Value::Object(settings)) = configuration.pointer_mut(path) {

@@ -100,11 +100,11 @@ impl<'a> View<'a> {
     /// thread.
     #[allow(clippy::disallowed_methods, reason = "nothing else runs in the task of an integration")]
     fn compute<T>(&self, work: impl FnOnce() -> T) -> T {
-        let can_move = || {
+        let is_multi_threaded = || {
             Handle::try_current()
                 .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
         };
-        match self.message.payload.len() > SMALL_PAYLOAD && can_move() {
+        match self.message.payload.len() > SMALL_PAYLOAD && is_multi_threaded() {
             true => tokio::task::block_in_place(work),
             false => work(),
         }
@@ -146,7 +146,7 @@ pub(crate) enum Expression {
 
 /// Why an expression has no value.
 pub(crate) enum EvaluationError {
-    /// The payload does not contain a field.
+    /// The expression refers to a field that is missing from the payload.
     MissingField,
     Other(String),
 }
@@ -168,7 +168,7 @@ impl Expression {
         Ok(Expression::Program { program, variables })
     }
 
-    /// Returns `null` if the payload does not contain a field.
+    /// Evaluates the expression. Returns `null` if it refers to a missing field.
     pub(crate) fn value(&self, view: &View<'_>) -> Result<Value, String> {
         match self.evaluate(view) {
             Ok(value) => Ok(value),
@@ -189,7 +189,7 @@ impl Expression {
 
     fn evaluate(&self, view: &View<'_>) -> Result<Value, EvaluationError> {
         let (program, variables) = match self {
-            Expression::Path(variable, steps) => return follow(view, variable, steps),
+            Expression::Path(variable, steps) => return resolve_path(view, variable, steps),
             Expression::Program { program, variables } => (program, variables),
         };
         view.compute(|| {
@@ -288,7 +288,11 @@ fn parse_path(text: &str) -> Option<Result<Expression, String>> {
     Some(Ok(Expression::Path(variable, steps)))
 }
 
-fn follow(view: &View<'_>, variable: &str, steps: &[String]) -> Result<Value, EvaluationError> {
+fn resolve_path(
+    view: &View<'_>,
+    variable: &str,
+    steps: &[String],
+) -> Result<Value, EvaluationError> {
     let owned;
     let mut value = if variable == "payload" {
         view.payload()
@@ -306,8 +310,9 @@ fn follow(view: &View<'_>, variable: &str, steps: &[String]) -> Result<Value, Ev
     Ok(value.clone())
 }
 
-/// Numbers become floating-point numbers, as CEL defines it for JSON, unless they are too large for
-/// that. Otherwise, `payload.t * 1.8` would fail whenever the value happens to be an integer.
+/// Numbers become floating-point numbers, as CEL specifies for JSON, unless they would lose
+/// precision. Without this conversion, `payload.t * 1.8` would fail whenever the value happens to
+/// be an integer.
 fn to_cel(value: &Value) -> cel::Value {
     match value {
         Value::Null => cel::Value::Null,

@@ -47,7 +47,7 @@ impl<'a> Fields<'a> {
         value.as_str()
     }
 
-    /// `example` shows the expected form.
+    /// Reads a required string. If it is missing, the error message includes `example`.
     pub(crate) fn required_text(&mut self, key: &'static str, example: &str) -> &'a str {
         let errors_before = self.errors.len();
         let text = self.text(key);

@@ -288,7 +288,7 @@ mod tests {
         let target = target(dir.path(), json!({"folder": "a", "maxFileAgeMinutes": 5}));
         let target = target.expect("valid settings");
         assert!(target.deliver(&[message("1")]).await.is_ok());
-        assert!(files(&dir.path().join("a"))[0].0, "the file is complete");
+        assert!(files(&dir.path().join("a"))[0].0, "the file was completed too early");
         while files(&dir.path().join("a"))[0].0 {
             tokio::time::sleep(Duration::from_secs(60)).await;
         }

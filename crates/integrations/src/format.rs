@@ -14,7 +14,8 @@ use crate::fields::Fields;
 
 pub(crate) struct Format {
     condition: Option<Expression>,
-    /// The fields of the JSON object. Empty: all properties of the message, as in TBMQ.
+    /// The fields of the JSON object. If none are configured, the whole message is sent, as in
+    /// TBMQ.
     fields: Vec<(String, Expression)>,
     metadata: Map<String, Value>,
     only_payload: bool,
@@ -84,7 +85,7 @@ impl Format {
                 Err(reason) => settings.error(&format!("fields.{name}"), reason),
             }
         }
-        // `*` comes first, so that the other fields can replace those of its object.
+        // `*` comes first, so that the other fields can override the fields that it expands to.
         fields.sort_by_key(|(name, _)| name != ALL_FIELDS);
         let metadata = settings.pairs("metadata").into_iter();
         Self {
@@ -120,7 +121,8 @@ impl Format {
         self.only_payload && self.fields.is_empty()
     }
 
-    /// Returns the payload, or the same as [`Format::json`].
+    /// Returns the raw payload if [`Format::is_payload`], and otherwise the same as
+    /// [`Format::json`].
     pub(crate) fn body(&self, view: &View<'_>) -> Result<Bytes, String> {
         if !self.is_payload() {
             return Ok(self.json(view)?.into());
@@ -139,7 +141,7 @@ impl Format {
             serde_json::to_vec(&self.envelope(view)?)
         };
         let mut json = json.map_err(|error| error.to_string())?;
-        // Line breaks in strings are escaped, so these are whitespace from the payload.
+        // Line breaks in strings are escaped, so any that remain are whitespace in a JSON payload.
         if view.message.payload.contains(&b'\n') || view.message.payload.contains(&b'\r') {
             json.iter_mut().filter(|byte| matches!(**byte, b'\n' | b'\r')).for_each(|c| *c = b' ');
         }

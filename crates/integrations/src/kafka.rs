@@ -278,7 +278,8 @@ fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
         "clientConfiguration.compression",
         &["none", "gzip", "snappy", "lz4", "zstd"].map(|name| (name, name)),
     );
-    // Messages arrive in batches, and the next batch waits for this one.
+    // The default is short, because messages already arrive in batches, and lingering delays the
+    // next batch.
     let linger_ms = settings.number("clientConfiguration.linger", 1, 0..=60_000);
     let batch_bytes = settings.number("clientConfiguration.batchSize", 0, 0..=100_000_000);
     let acks = settings.choice(
@@ -342,7 +343,8 @@ fn security_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
     }
 }
 
-/// Dropping a producer blocks until librdkafka has stopped.
+/// Drops the producer on a separate thread, because dropping it blocks until librdkafka has
+/// stopped.
 fn close(producer: Option<Arc<DeliveryProducer>>) {
     if let Some(producer) = producer {
         std::thread::spawn(move || drop(producer));

@@ -81,8 +81,8 @@ pub trait Target: Send + Sync {
     /// Connects and authenticates, without sending a message.
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>>;
 
-    /// Receives messages, and stores them in the inbox. Returns why the connection has failed.
-    /// `None`: Sluice only sends to this target.
+    /// Returns a future that stores received messages in the inbox until the connection fails, and
+    /// then resolves to the error. Returns `None` if Sluice only sends to this target.
     fn receive<'a>(&'a self, _inbox: &'a dyn Inbox) -> Option<BoxFuture<'a, String>> {
         None
     }

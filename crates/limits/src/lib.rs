@@ -20,7 +20,7 @@
 //! TLS adds up to 64 KiB of outbound and 34 KiB of inbound records.
 //!
 //! An idle connection releases its buffers and needs about 3.4 KB. All connections together hold
-//! at most `listener.inbound_budget_bytes` of inbound messages, and as much again of incomplete
+//! at most `listener.inbound_budget_bytes` of inbound messages, plus the same amount for incomplete
 //! packets that are larger than one read.
 //!
 //! Delayed messages (QoS 1 and 2, for clients without a queue) may exceed the high watermark, by up
@@ -61,7 +61,7 @@ pub const DEFAULT_INBOUND_BUDGET_BYTES: usize = 256 * KB * KB;
 /// Above this number of buffered bytes, a connection is non-writable (OUT-1): QoS 0 messages are
 /// dropped and queued ones stay in the queue.
 pub const DEFAULT_WRITE_BUFFER_HIGH_BYTES: usize = 1280 * KB;
-/// Below this number of buffered bytes, it is writable again (OUT-1).
+/// Below this number of buffered bytes, a connection is writable again (OUT-1).
 pub const DEFAULT_WRITE_BUFFER_LOW_BYTES: usize = 640 * KB;
 /// Largest packet that a client may send. For a larger one, the connection is closed (v5:
 /// DISCONNECT 0x95).
@@ -136,8 +136,8 @@ pub const TOPIC_ALIAS_BYTES: usize = 2 * DEFAULT_TOPIC_ALIASES * 65_535;
 /// Memory used by a retained message, excluding its topic, properties and payload. The default of
 /// `mqtt.retain-msg.max-count` is derived from it.
 pub const RETAINED_MESSAGE_BYTES: u64 = 256;
-/// Memory of a session, with a client id and a Will of [`SESSION_TEXT_BYTES`], as
-/// `mqtt.sessions-max-bytes` counts it.
+/// The memory that each session counts towards `mqtt.sessions-max-bytes`. It includes up to
+/// [`SESSION_TEXT_BYTES`] for the client ID and the Will.
 pub const SESSION_BYTES: u64 = 1024;
 /// See [`SESSION_BYTES`]. Every further byte counts twice, because it is stored twice.
 pub const SESSION_TEXT_BYTES: usize = 512;
@@ -147,7 +147,8 @@ pub const SUBSCRIPTION_BYTES: u64 = 256;
 /// the client retries.
 pub const LISTEN_BACKLOG: u32 = 4096;
 /// When `listener.max_handshakes` is reached, a new connection may replace one that is older than
-/// this and has not sent its CONNECT. Until then, it waits in the kernel's accept queue.
+/// this and has not sent its CONNECT. Until then, the new connection waits in the kernel's accept
+/// queue.
 pub const HANDSHAKE_GRACE_MS: u64 = 1_000;
 /// Length of a PROXY header of version 2. With a longer one, the connection is closed.
 pub const PROXY_HEADER_BYTES: usize = 4 * KB;
@@ -185,7 +186,7 @@ pub const RULES_PER_LIST: usize = 128;
 /// Length of one rule. A credential with a longer one is refused.
 pub const RULE_BYTES: usize = 1024;
 /// Size of one compiled list of regular expressions, and of its cache per thread. Above this, the
-/// credential is refused, or the client for whom the expressions were compiled.
+/// credential is refused. If the expressions are compiled per client, the client is refused.
 pub const EXPRESSIONS_BYTES: usize = 1024 * KB;
 /// Nesting depth of a regular expression. A credential with a deeper one is refused.
 pub const EXPRESSION_NESTING: u32 = 32;
@@ -197,7 +198,8 @@ pub const AUTHENTICATION_MS: u64 = 10_000;
 /// Clients that wait for the HTTP authentication service; at most half of them from one address.
 /// Further ones are refused with 0x89 (v3: 3).
 pub const SERVICE_QUEUE: usize = 4096;
-/// Consecutive failed requests after which the service is not called for a while.
+/// Consecutive failed requests after which the HTTP authentication service is not called for a
+/// while.
 pub const SERVICE_FAILURES: u32 = 3;
 /// How long a failed service is not called. During this time, clients are refused with 0x88 (v3:
 /// 3).
@@ -260,7 +262,7 @@ pub const PAGE_ENTRIES: usize = 1000;
 /// Entries of a sorted REST list that can be read in pages. A request for later ones gets status
 /// 400; a filter makes the list shorter.
 pub const PAGED_ENTRIES_MAX: usize = 100_000;
-/// REST lists that are created concurrently. Further requests wait.
+/// REST list requests that are processed concurrently. Further requests wait.
 pub const LISTS_AT_ONCE: usize = 2;
 
 /// The sum of the table above.
@@ -307,6 +309,6 @@ const _: () = assert!(CONNECTION_WORST_CASE_BYTES == 24_444_908);
 /// Messages that wait to be stored in Redis while Redis is unavailable. Above this, routing waits,
 /// and eventually publishers are paused.
 pub const QUEUE_WRITER_BYTES: usize = 64 << 20;
-/// Messages for sessions of other nodes that those nodes may not have stored yet. Above this, this
-/// node stores them.
+/// Messages for sessions of other nodes that those nodes may not have stored yet. Above this limit,
+/// the local node stores them itself.
 pub const REMOTE_MESSAGES_BYTES: usize = 256 << 20;

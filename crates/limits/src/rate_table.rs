@@ -10,12 +10,12 @@ use tokio::time::Instant;
 use super::windows::{RateLimiter, RateWindows, Usage, ticks};
 
 const SHARDS: usize = 64;
-/// Shards that each call of [`RateTable::sweep`] cleans.
+/// The number of shards that each call of [`RateTable::sweep`] cleans.
 const SHARDS_PER_SWEEP: usize = 8;
 
 /// Identifies a client or an address in a [`RateTable`]: a keyed hash of 64 bits. Two clients with
-/// the same hash share a limit. Among a million clients, the probability is less than one in ten
-/// million.
+/// the same hash share a limit. Among a million clients, the probability of any collision is less
+/// than one in ten million.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateKey(u64);
 
@@ -28,15 +28,16 @@ pub fn source_of(address: IpAddr) -> IpAddr {
     }
 }
 
-/// 40 bytes. In a hash table that is at least 7/16 full, this is less than 100 bytes per client.
+/// An entry takes 40 bytes. In a hash table that is at least 7/16 full, this is less than 100 bytes
+/// per client.
 #[derive(Debug)]
 struct Entry {
     key: u64,
     usage: Usage,
 }
 
-/// Bounded by the number of clients that were active within the longest window: [`Self::sweep`]
-/// removes the others.
+/// The rate limit state of each client or address. Its size is bounded by the number of clients
+/// that were active within the longest window: [`Self::sweep`] removes the others.
 #[derive(Debug)]
 pub struct RateTable {
     limiter: RateLimiter,
@@ -72,7 +73,7 @@ impl RateTable {
     pub fn take(&self, key: RateKey, bytes: usize) -> bool {
         let now = self.now();
         let mut shard = self.shards[key.0 as usize % SHARDS].lock();
-        // The low bits have selected the shard, so the table must use others.
+        // The low bits have selected the shard, so the table must index by different bits.
         let hash = key.0.rotate_right(6);
         let entry = shard.entry(hash, |entry| entry.key == key.0, |e| e.key.rotate_right(6));
         let mut entry = entry.or_insert_with(|| Entry { key: key.0, usage: Usage::default() });

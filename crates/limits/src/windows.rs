@@ -121,7 +121,7 @@ struct WindowTicks {
     unit: Unit,
 }
 
-/// Applies the windows, without parsing or division.
+/// Applies the windows. They are converted to ticks in advance, so a check needs no division.
 #[derive(Clone, Debug)]
 pub(super) struct RateLimiter {
     windows: [WindowTicks; WINDOWS_MAX],
@@ -132,10 +132,10 @@ impl RateLimiter {
     pub(super) fn new(windows: &RateWindows) -> Self {
         let unused = WindowTicks { per_unit: 0, total: 0, unit: Unit::Messages };
         let mut converted = [unused; WINDOWS_MAX];
-        for (ticks_of, window) in converted.iter_mut().zip(windows.windows()) {
+        for (slot, window) in converted.iter_mut().zip(windows.windows()) {
             let per_unit = ticks(window.seconds * 1_000_000_000).div_ceil(window.limit);
             let total = per_unit * window.limit;
-            *ticks_of = WindowTicks { per_unit, total, unit: window.unit };
+            *slot = WindowTicks { per_unit, total, unit: window.unit };
         }
         Self { windows: converted, count: windows.windows().len().min(WINDOWS_MAX) }
     }

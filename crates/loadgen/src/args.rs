@@ -179,14 +179,14 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         bench: BenchArgs,
     }
 
     fn parse(words: &[&str]) -> Result<BenchArgs, clap::Error> {
         let words = std::iter::once("bench").chain(words.iter().copied());
-        Line::try_parse_from(words).map(|line| line.bench)
+        CommandLine::try_parse_from(words).map(|line| line.bench)
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub(super) struct Conn {
     pub(super) readable: bool,
     pub(super) writable: bool,
     pub(super) ended: bool,
-    /// Whether it is in the queue of the event loop.
+    /// Whether the connection is in the queue of the event loop.
     pub(super) queued: bool,
     pub(super) opened_ns: u64,
     pub(super) last_write_ns: u64,
@@ -157,14 +157,14 @@ impl Conn {
         self.unsent.len() - self.unsent_at > UNSENT_MAX
     }
 
-    /// Whether it can read or write without waiting for an event.
+    /// Whether the connection can read or write without waiting for an event.
     pub(super) fn can_continue(&self) -> bool {
         let readable = self.readable && !self.must_send_first();
         self.stage != Stage::Closed && (readable || (self.writable && self.has_unsent()))
     }
 
-    /// Reads once, if the socket may be readable. If the buffer is not filled, there is no more
-    /// data, which saves another read.
+    /// Reads once, if the socket may be readable. A short read means that the socket is drained, so
+    /// no second read is needed to find that out.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<ReadResult> {
         if !self.readable || self.must_send_first() {
             return Ok(ReadResult::Nothing);

@@ -12,7 +12,8 @@ use super::worker::Worker;
 
 const CLEAR_LINE: &str = "\r\x1b[2K";
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// Longer than a thread waits for events, so that all threads start at the same time.
+/// The delay before the warm-up. It exceeds the workers' poll timeout, so that all threads start at
+/// the same time.
 const START_DELAY_NS: u64 = 50_000_000;
 /// Connecting fails if no client has made progress for this long.
 const CONNECT_TIMEOUT_NS: u64 = 15_000_000_000;
@@ -116,7 +117,7 @@ impl Drop for StatusLine {
     }
 }
 
-/// Returns how long it took.
+/// Waits until all clients have connected. Returns the elapsed time in nanoseconds.
 fn wait_for_connections(run: &RunState, status: &mut StatusLine) -> Result<u64, String> {
     let total = run.plan.connections();
     let start_ns = run.now_ns();

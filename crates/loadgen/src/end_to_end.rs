@@ -1,5 +1,5 @@
-//! Runs against a minimal broker, based on `mqttbytes`, which can lose, duplicate or reorder a
-//! message. This shows that the generator finds such errors.
+//! Runs the load generator against a minimal broker, based on `mqttbytes`, which can lose,
+//! duplicate or reorder a message. This shows that the generator finds such errors.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};

@@ -80,7 +80,7 @@ pub(super) enum Malformed {
 pub(super) struct Frame<'a> {
     pub(super) first: u8,
     pub(super) body: &'a [u8],
-    /// Including the fixed header.
+    /// The entire packet, including the fixed header.
     pub(super) whole: &'a [u8],
 }
 

@@ -137,9 +137,9 @@ pub(super) fn connack(version: Version, frame: &[u8]) -> Result<ConnackLimits, S
         },
         Version::V5 => match v5::read(&mut bytes, ANSWER_MAX) {
             Ok(v5::Packet::ConnAck(ack)) if ack.code == v5::ConnectReturnCode::Success => {
-                Ok(ack.properties.map_or(defaults, |all| ConnackLimits {
-                    receive_maximum: all.receive_max.unwrap_or(u16::MAX),
-                    keep_alive: all.server_keep_alive,
+                Ok(ack.properties.map_or(defaults, |properties| ConnackLimits {
+                    receive_maximum: properties.receive_max.unwrap_or(u16::MAX),
+                    keep_alive: properties.server_keep_alive,
                 }))
             }
             packet => Err(format!("connection refused: {packet:?}")),
@@ -190,28 +190,28 @@ mod tests {
 
     #[test]
     fn persistent_sessions_are_requested_in_both_versions() {
-        let four = plan(&["--persistent", "--username", "u", "--password", "p"]);
-        let bytes = connect(&four, Role::Subscriber(1), false);
+        let mqtt3 = plan(&["--persistent", "--username", "u", "--password", "p"]);
+        let bytes = connect(&mqtt3, Role::Subscriber(1), false);
         let decoded = v4::read(&mut BytesMut::from(&bytes[..]), 1000).unwrap();
         let v4::Packet::Connect(packet) = decoded else { panic!("{decoded:?}") };
         assert!(!packet.clean_session && packet.login.is_some());
-        let five = plan(&["--persistent", "--mqtt-version", "5"]);
-        let bytes = connect(&five, Role::Subscriber(1), false);
+        let mqtt5 = plan(&["--persistent", "--mqtt-version", "5"]);
+        let bytes = connect(&mqtt5, Role::Subscriber(1), false);
         let decoded = v5::read(&mut BytesMut::from(&bytes[..]), 1000).unwrap();
         let v5::Packet::Connect(packet) = decoded else { panic!("{decoded:?}") };
-        let expiry = packet.properties.and_then(|all| all.session_expiry_interval);
+        let expiry = packet.properties.and_then(|properties| properties.session_expiry_interval);
         assert_eq!(expiry, Some(SESSION_EXPIRY_SECS));
-        assert!(five.keeps_session(Role::Subscriber(0)));
-        assert!(!five.keeps_session(Role::Publisher(0)));
+        assert!(mqtt5.keeps_session(Role::Subscriber(0)));
+        assert!(!mqtt5.keeps_session(Role::Publisher(0)));
     }
 
     #[test]
     fn limits_and_errors_are_decoded() {
         assert_eq!(connack(Version::V4, &[0x20, 2, 0, 0]).unwrap().receive_maximum, u16::MAX);
         assert!(connack(Version::V4, &[0x20, 2, 0, 5]).unwrap_err().contains("NotAuthorized"));
-        let five = [0x20, 9, 0, 0, 6, 0x21, 0, 20, 0x13, 0, 30];
+        let mqtt5 = [0x20, 9, 0, 0, 6, 0x21, 0, 20, 0x13, 0, 30];
         let grant = ConnackLimits { receive_maximum: 20, keep_alive: Some(30) };
-        assert_eq!(connack(Version::V5, &five), Ok(grant));
+        assert_eq!(connack(Version::V5, &mqtt5), Ok(grant));
         assert_eq!(suback(Version::V4, &[0x90, 3, 0, 1, 1]), Ok(1));
         assert!(suback(Version::V4, &[0x90, 3, 0, 1, 0x80]).is_err());
         assert_eq!(suback(Version::V5, &[0x90, 4, 0, 1, 0, 2]), Ok(2));

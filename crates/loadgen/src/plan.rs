@@ -27,7 +27,8 @@ pub(super) struct Plan {
     subs_target: SocketAddr,
     pub(super) transport: Transport,
     pub(super) version: Version,
-    /// Different for each run, and part of each payload, to recognize messages of earlier runs.
+    /// Identifies the run. Every payload contains it, so that subscribers can recognize messages
+    /// left over from earlier runs.
     pub(super) run_tag: u32,
     pub(super) pubs: u32,
     pub(super) subs: u32,

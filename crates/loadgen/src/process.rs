@@ -47,7 +47,7 @@ pub(super) struct WatchedProcess {
     /// At the start and the end of the measurement.
     pub(super) from: Sample,
     pub(super) to: Sample,
-    /// The maximum during the run. The kernel's own maximum may be older than the run.
+    /// The highest RSS sampled during the run. The kernel's own peak may date from before the run.
     pub(super) rss_max_bytes: u64,
 }
 

@@ -18,9 +18,9 @@ const GRACE_NS: u64 = 100_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slot {
     Free,
-    /// The time at which PUBLISH was sent. Waits for PUBACK or PUBREC.
+    /// Waiting for PUBACK or PUBREC. Holds the time at which the PUBLISH was sent.
     Published(u64),
-    /// The time at which PUBLISH was sent. PUBREL was sent, too; waits for PUBCOMP.
+    /// Waiting for PUBCOMP after sending PUBREL. Holds the time at which the PUBLISH was sent.
     Released(u64),
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Publisher {
     sent: u64,
     /// Number of messages that were due according to the schedule.
     pub(super) due: u64,
-    /// By packet id, from 1. Empty at QoS 0.
+    /// Indexed by packet id, starting at 1. Empty at QoS 0.
     slots: Vec<Slot>,
     free: VecDeque<u16>,
 }
@@ -61,7 +61,7 @@ impl Publisher {
         Publisher { number, run_tag, template, sent: 0, due: 0, slots, free }
     }
 
-    /// Sets the maximum number of unacknowledged messages. Until then, it sends with QoS 0.
+    /// Sets the maximum number of unacknowledged messages. A publisher without a window uses QoS 0.
     pub(super) fn open_window(&mut self, window: u16) {
         self.slots = vec![Slot::Free; usize::from(window) + 1];
         self.free = (1..=window).collect();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     impl Fixture {
-        /// Its packets have 100 bytes.
+        /// Creates a publisher whose packets are 100 bytes long.
         fn new(window: Option<u16>, schedule: Option<Schedule>) -> Fixture {
             let topic_bytes = 96 - STAMP_BYTES - 2 * usize::from(window.is_some());
             let mut bytes = vec![0x30, 98, 0, topic_bytes as u8];
@@ -200,7 +200,7 @@ mod tests {
             (fill, self.out.chunks(100).filter_map(stamp).collect())
         }
 
-        fn take(&mut self, bytes: &[u8], now_ns: u64) -> Vec<u8> {
+        fn ack(&mut self, bytes: &[u8], now_ns: u64) -> Vec<u8> {
             self.out.clear();
             let frame = Frame::next(bytes).unwrap().unwrap();
             let counts = (&mut self.tally, &mut self.latencies);
@@ -225,8 +225,8 @@ mod tests {
         let mut fixture = Fixture::new(Some(3), None);
         assert_eq!(fixture.fill(2_000).1.len(), 3);
         assert_eq!(fixture.fill(2_000).1.len(), 0);
-        fixture.take(&[0x40, 2, 0, 2], 5_000);
-        fixture.take(&[0x40, 2, 0, 2], 5_000);
+        fixture.ack(&[0x40, 2, 0, 2], 5_000);
+        fixture.ack(&[0x40, 2, 0, 2], 5_000);
         assert_eq!(fixture.fill(6_000).1.len(), 1, "the second PUBACK is ignored");
         assert_eq!((fixture.tally.acked, fixture.latencies.ack.len()), (1, 1));
     }
@@ -235,10 +235,10 @@ mod tests {
     fn at_qos_2_a_packet_id_is_free_after_pubcomp() {
         let mut fixture = Fixture::new(Some(1), None);
         fixture.fill(2_000);
-        assert_eq!(fixture.take(&[0x50, 2, 0, 1], 3_000), [0x62, 2, 0, 1]);
+        assert_eq!(fixture.ack(&[0x50, 2, 0, 1], 3_000), [0x62, 2, 0, 1]);
         assert_eq!(fixture.fill(3_000).1.len(), 0);
         assert_eq!(fixture.tally.acked, 0);
-        fixture.take(&[0x70, 2, 0, 1], 4_000);
+        fixture.ack(&[0x70, 2, 0, 1], 4_000);
         assert_eq!(fixture.fill(4_000).1.len(), 1);
         assert_eq!(fixture.tally.acked, 1);
     }
@@ -247,8 +247,8 @@ mod tests {
     fn a_rejected_message_frees_its_packet_id() {
         let mut fixture = Fixture::new(Some(2), None);
         fixture.fill(2_000);
-        assert!(fixture.take(&[0x40, 3, 0, 1, 0x97], 3_000).is_empty());
-        assert!(fixture.take(&[0x50, 3, 0, 2, 0x97], 3_000).is_empty(), "no PUBREL");
+        assert!(fixture.ack(&[0x40, 3, 0, 1, 0x97], 3_000).is_empty());
+        assert!(fixture.ack(&[0x50, 3, 0, 2, 0x97], 3_000).is_empty(), "no PUBREL");
         assert_eq!((fixture.tally.refused, fixture.tally.acked), (2, 0));
         assert_eq!(fixture.fill(4_000).1.len(), 2);
     }

@@ -207,7 +207,7 @@ impl Report {
 impl Process {
     fn new(seen: &WatchedProcess, secs: u64, delivered: u64, connections: Option<u64>) -> Process {
         let cpu_us = seen.to.cpu_us.saturating_sub(seen.from.cpu_us) as f64;
-        let grown = seen.to.rss_bytes as f64 - seen.before.rss_bytes as f64;
+        let rss_growth = seen.to.rss_bytes as f64 - seen.before.rss_bytes as f64;
         Process {
             pid: seen.pid,
             generator: seen.pid == std::process::id(),
@@ -218,7 +218,7 @@ impl Process {
             rss_max_bytes: seen.rss_max_bytes,
             rss_bytes_per_connection: connections
                 .filter(|count| *count > 0)
-                .map(|count| grown / count as f64),
+                .map(|count| rss_growth / count as f64),
         }
     }
 }

@@ -157,7 +157,8 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     if found.is_empty() { Err(error(&"no certificate in PEM format")) } else { Ok(found) }
 }
 
-/// The key is constant, because it only has to differ if a proxy caches responses.
+/// Builds the WebSocket upgrade request. `Sec-WebSocket-Key` is constant, because a unique key
+/// matters only if a proxy caches responses.
 fn upgrade(path: &str, host: &str) -> String {
     format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -166,7 +167,7 @@ fn upgrade(path: &str, host: &str) -> String {
     )
 }
 
-/// For `--insecure`. The broker must still have the private key of its certificate.
+/// The verifier for `--insecure`. The broker must still have the private key of its certificate.
 #[derive(Debug)]
 struct AcceptAnyCertificate(Arc<CryptoProvider>);
 

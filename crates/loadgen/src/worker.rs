@@ -37,9 +37,10 @@ pub(super) struct Worker<'a> {
     poller: Poller,
     conns: Vec<Conn>,
     state: ThreadState,
-    /// Connections that have something to do in this turn, and in the next one.
+    /// Connections that have something to do in the next turn.
     queue: Vec<u32>,
-    later: Vec<u32>,
+    /// Connections that are still to be served in the current turn.
+    serving: Vec<u32>,
     /// The next connection to open, and the number of those that are connecting.
     next_open: usize,
     opening: usize,
@@ -87,7 +88,7 @@ impl<'a> Worker<'a> {
                 latencies: Latencies::new(),
             },
             queue: Vec::new(),
-            later: Vec::new(),
+            serving: Vec::new(),
             opening: 0,
             opening_max: usize::from(plan.args.connecting).div_ceil(threads),
             publishers,
@@ -122,8 +123,8 @@ impl<'a> Worker<'a> {
         }
         self.schedule_messages(now_ns);
         self.open_connections(now_ns)?;
-        std::mem::swap(&mut self.queue, &mut self.later);
-        while let Some(id) = self.later.pop() {
+        std::mem::swap(&mut self.queue, &mut self.serving);
+        while let Some(id) = self.serving.pop() {
             self.conns[id as usize].queued = false;
             if self.serve(id, now_ns) {
                 enqueue(&mut self.conns, &mut self.queue, id);

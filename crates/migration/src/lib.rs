@@ -18,7 +18,7 @@ use sluice_security::{Block, CredentialDraft, ImportedCredential};
 #[derive(Default)]
 pub struct Import {
     pub credentials: Vec<ImportedCredential>,
-    /// Credentials for certificates and for SCRAM, which contain the derived keys.
+    /// Credentials for certificates and for SCRAM. The SCRAM credentials contain derived keys.
     pub other_credentials: Vec<CredentialDraft>,
     /// Clients that may not connect.
     pub blocks: Vec<Block>,

@@ -62,8 +62,9 @@ impl Endpoint {
         Ok(Box::new(encrypted.map_err(ConnectError::Tls)?))
     }
 
-    /// Returns the addresses of the server. The check is here, and not where the host is
-    /// configured, because a public name can resolve to a private address at any time.
+    /// Returns the addresses of the server. Private addresses are filtered out here rather than
+    /// when the host is configured, because a public name can resolve to a private address at any
+    /// time.
     pub async fn resolve(&self) -> Result<Vec<SocketAddr>, ConnectError> {
         let resolved = lookup_host((self.host.as_str(), self.port)).await;
         let mut addresses: Vec<_> =

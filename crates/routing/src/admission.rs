@@ -32,7 +32,8 @@ struct RefusedCopy {
 /// Which copies of a batch may be stored in DEVICE queues.
 #[derive(Debug, Default)]
 pub(super) struct QueueAdmission {
-    /// How many copies of each message may still be stored, by item and index. `None`: all.
+    /// How many copies of each message may still be stored, by item and index. `None` means no
+    /// limit.
     remaining: Option<HashMap<(u32, u32), u64, ahash::RandomState>>,
     refused: Vec<RefusedCopy>,
 }

@@ -2,8 +2,8 @@
 //! not know.
 //!
 //! When a remote member without a queue is sent more messages than it can take, its node returns
-//! the excess to the group's backlog. Without a pause, they would go back and forth as fast as the
-//! log allows, until the client acknowledges earlier ones.
+//! the excess to the group's backlog. Without a pause, these messages would go back and forth as
+//! fast as the log allows, until the client acknowledges earlier ones.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! Every node routes every message, but delivers it only to its own sessions: those that it owns at
 //! this position of the log. It keeps the copies for the other sessions until their owners have
 //! stored them. When it becomes the owner of a session, it first stores the copies that it has
-//! kept. Some may already be in the queue, which ignores them.
+//! kept. The queue ignores any copies that it already contains.
 //!
 //! Each shared group has a coordinator, the node that picks the member for each message. The other
 //! nodes keep the message until this has happened, and take over if the coordinator fails.
@@ -47,7 +47,8 @@ struct State {
     pending_picks: VecDeque<PendingPick>,
 }
 
-/// Copies for sessions of other nodes, by queue. Each has the incarnation of its queue.
+/// Copies for sessions of other nodes, by queue. Each copy is paired with the incarnation of its
+/// queue.
 #[derive(Debug, Default)]
 struct RemoteCopies {
     by_queue: HashMap<QueueKey, Vec<(u64, QueueEntry)>, ahash::RandomState>,
@@ -163,7 +164,7 @@ impl ClusterRouting {
         queues.into_iter().flat_map(|queue| copies.take(queue)).collect()
     }
 
-    /// The owner of a session has refused a copy because of a rate limit: discards it.
+    /// Discards a copy that the session's node has refused because of a rate limit.
     pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
         let mut state = self.state.lock();
         let RemoteCopies { by_queue, bytes } = &mut state.remote_copies;
@@ -205,17 +206,17 @@ impl ClusterRouting {
         taken_over: &mut TakenOver,
     ) {
         // Heartbeats also arrive here, but do not move sessions.
-        let has_moved = state.members.changed() != members.changed();
+        let membership_changed = state.members.changed() != members.changed();
         state.members = Arc::clone(members);
         state.joined |= members.is_active(self.peers.run());
         taken_over.decided_below = members.min_commit_except("").or(taken_over.decided_below);
-        self.update_pending_picks(state, has_moved, taken_over);
+        self.update_pending_picks(state, membership_changed, taken_over);
         // A new coordinator needs the decisions about these messages, or it would decide again.
         for pick in state.pending_picks.front().into_iter().chain(&taken_over.picks) {
             let offset = pick.decision.position.offset;
             taken_over.decided_below = taken_over.decided_below.min(Some(offset));
         }
-        if has_moved {
+        if membership_changed {
             slots.each(|slot| {
                 let Some((node, claimed_at)) = slot.claim() else { return };
                 let client = hash_name(slot.client_id().as_str());
@@ -231,8 +232,13 @@ impl ClusterRouting {
     }
 
     /// Removes the messages for which the coordinators have picked members. If a coordinator has
-    /// failed, determines another one, which may be this node.
-    fn update_pending_picks(&self, state: &mut State, has_moved: bool, taken_over: &mut TakenOver) {
+    /// failed, chooses its successor, which may be this node.
+    fn update_pending_picks(
+        &self,
+        state: &mut State,
+        membership_changed: bool,
+        taken_over: &mut TakenOver,
+    ) {
         let State { members, pending_picks, joined, .. } = state;
         for mut pick in std::mem::take(pending_picks) {
             // A successor picks the member only when it reaches the position of its take-over.
@@ -245,7 +251,7 @@ impl ClusterRouting {
                 continue;
             }
             let is_alive = coordinator.is_some_and(|member| member.left_at.is_none());
-            if !is_alive && (has_moved || pick.coordinator.is_empty()) {
+            if !is_alive && (membership_changed || pick.coordinator.is_empty()) {
                 let successor = members.rendezvous(pick.decision.group).unwrap_or_default();
                 if self.is_this_node(successor) && *joined {
                     taken_over.picks.push(pick);

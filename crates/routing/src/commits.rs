@@ -30,7 +30,7 @@ struct PendingCommit {
 
 impl PendingCommits {
     /// Registers a commit: everything below `position` has been routed, and `state` is the
-    /// dispatcher's state there.
+    /// dispatcher's state at that position.
     pub(super) fn routed(&mut self, position: Position, state: impl FnOnce() -> Vec<u8>) {
         if self.last_snapshot.is_some_and(|at| at.elapsed() < SNAPSHOT_INTERVAL) {
             return;

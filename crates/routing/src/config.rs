@@ -16,7 +16,8 @@ pub struct Config {
     pub shared_policy: Policy,
     /// How often expired retained messages are removed.
     pub retained_expiry_period: Duration,
-    /// Maximum number of retained messages. At the limit, one for a new topic is refused with 0x97.
+    /// Maximum number of retained messages. At the limit, a message for a new topic is refused with
+    /// 0x97.
     pub retained_max_count: Option<DataLimit>,
     /// Maximum total size of retained messages. A message that exceeds it is refused with 0x97.
     pub retained_max_bytes: Option<DataLimit>,

@@ -4,8 +4,8 @@
 //! (INV-2).
 //!
 //! A [`GroupDecision`] identifies a decision: the message, and the shared group. If the limit
-//! refuses a copy that belongs to no group, it contains the hash of the client id in place of the
-//! group.
+//! refuses a copy that belongs to no group, the decision contains the hash of the client id in
+//! place of the group.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::recent_moves::RecentMoves;
 
-/// How many decisions, and how many moves, the stored state contains. A duplicate follows its
-/// original closely, so the newest ones are kept.
+/// How many decisions, and how many moves of messages between queues, are stored with a commit. A
+/// duplicate follows its original closely, so the newest ones are kept.
 const MAX_STORED: usize = 4096;
 
 /// The key to which refused copies are addressed in the log. No group has an empty name.
@@ -45,7 +45,8 @@ struct PossibleDuplicate {
     found: bool,
 }
 
-/// Decisions and moves below a commit. The log may repeat them above it.
+/// Decisions and moves that precede a commit. They are stored because duplicates of them may follow
+/// the commit in the log.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct StoredDecisions {
     /// The log offset and the index of each message, and its group.
@@ -66,10 +67,11 @@ pub(super) struct Decisions {
     /// In a cluster: copies that this node has refused, with their topics, until it reads the
     /// refusal from the log. Bounded by the size of one batch.
     pub(super) refused: HashMap<GroupDecision, Box<str>>,
-    /// Removed once the dispatcher has read past both copies. Bounded by the size of one append.
+    /// Decisions that may be in the log twice. An entry is removed once the dispatcher has read
+    /// past both records. Bounded by the size of one append.
     possible_duplicates: HashMap<GroupDecision, PossibleDuplicate>,
     moves: RecentMoves,
-    /// The log is routed below this offset.
+    /// All records below this offset have been routed.
     pub(super) routed_offset: u64,
 }
 

@@ -14,7 +14,8 @@ use super::rows::{decode_row, encode_row};
 /// are forgotten.
 const MAX_WILLS: usize = 10_000;
 
-/// Bounded by Receive Maximum per session. A session without open exchanges needs no memory.
+/// The open QoS 2 exchanges and the recently published Wills. Receive Maximum bounds the exchanges
+/// of each session, and a session without open exchanges needs no memory.
 #[derive(Debug, Default)]
 pub struct Deduplicator {
     inner: Mutex<Inner>,
@@ -38,7 +39,7 @@ struct OpenExchanges {
     ids: HashSet<PacketId, ahash::RandomState>,
 }
 
-/// The stored form.
+/// The serialized form of the deduplicator, which is stored with each commit.
 #[derive(Serialize, Deserialize)]
 struct State<'a> {
     #[serde(borrow)]
@@ -208,7 +209,7 @@ mod tests {
         assert!(!dedup.admit_publish(&publisher(1, 3), ID));
     }
 
-    /// WIL-1: even after a restart.
+    /// WIL-1: a duplicate Will is recognized even after a restart.
     #[test]
     fn a_will_is_published_once() {
         let dedup = Deduplicator::default();

@@ -72,7 +72,8 @@ impl Dispatcher {
         let mut appends = self.backlog_appends(batch, &matches.backlogged);
         // Copies of shared groups whose recipient has disconnected, or whose session has ended.
         let mut undelivered = Vec::new();
-        // The tokens of a throughput quota are spent on this thread.
+        // Throughput tokens cannot be shared between threads, so a quota rules out parallel
+        // sending.
         let in_parallel = self.limits.throughput.is_none()
             && parallel::is_large_fan_out(matches.iter().len(), matches.copies());
         let mut parallel_offers = Vec::new();
@@ -222,7 +223,7 @@ impl Dispatcher {
         parallel::run_all(jobs).await;
     }
 
-    /// Sends copies to the backlogs of their groups.
+    /// Redirects copies to the backlogs of their groups. The caller appends the result to the log.
     fn to_backlogs(&self, copies: Vec<&MessageCopy>) -> Vec<BackloggedMessage> {
         let message = |copy: &MessageCopy| {
             let group = copy.group?;
@@ -438,8 +439,8 @@ impl Dispatcher {
         returned
     }
 
-    /// Counts the copies as dropped, except those that go back to their shared groups, which it
-    /// returns.
+    /// Counts the copies as dropped, unless they go back to their shared groups. Returns the
+    /// appends that move those back.
     fn session_ended_before_append(&self, append: &QueueAppend) -> Vec<DirectAppend> {
         if !append.queue.is_application() {
             let failed = append.entries.len() as u64;
@@ -459,7 +460,7 @@ impl Dispatcher {
         if !returns_group_copies {
             return Vec::new();
         }
-        self.returned(&append.queue, append.incarnation, &append.entries, NOT_DELIVERED)
+        self.return_appends(&append.queue, append.incarnation, &append.entries, NOT_DELIVERED)
     }
 
     /// Whether this node returns copies of shared groups for a session that has ended. In a
@@ -551,7 +552,8 @@ impl Dispatcher {
     }
 }
 
-/// Two writes for the same session must be offered in order.
+/// Whether each write is for a different session. Two writes for the same session must be offered
+/// in order, so they cannot run in parallel.
 fn has_distinct_sessions(writes: &[QueueWrite]) -> bool {
     let mut seen = ahash::AHashSet::with_capacity(writes.len());
     writes.iter().flat_map(|write| &write.slot).all(|slot| seen.insert(slot.id()))

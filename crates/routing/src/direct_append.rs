@@ -54,8 +54,9 @@ impl DirectAppend {
         Self { to, batch: builder.finish(), copies: copies.into() }
     }
 
-    /// Copies that were refused: the index of each message in `source`, and the client that would
-    /// have received it. The record contains the client id in place of the topic, and no payload.
+    /// Creates a record of refused copies. `refused` yields the index of each message in `source`,
+    /// and the client that would have received it. The record contains the client id in place of
+    /// the topic, and no payload.
     pub(super) fn refused<'a>(
         source: &Batch,
         refused: impl Iterator<Item = (usize, &'a ClientId)>,
@@ -89,7 +90,7 @@ impl DirectAppend {
         Some(Self { to, batch: builder.finish(), copies: copies.into() })
     }
 
-    /// A fence for the queue of a member.
+    /// Creates a record that fences a member's queue (see `queue_fences`).
     pub(super) fn fence(to: Destination, fence: Fence) -> Self {
         Self { to, batch: fence.encode(), copies: Arc::from([]) }
     }

@@ -117,12 +117,12 @@ impl Dispatcher {
             // miss a member that a claim replaces in between.
             let slot = self.slot_of(to);
             let view = slot.as_ref().map(|slot| slot.view()).unwrap_or_default();
-            // Every node returns the copies for a closed queue, because its session may have no owner
-            // any more. Only the first record counts.
+            // Every node returns the copies for a closed queue, because its session may have no
+            // owner any more. Only the first of these returns to reach the log takes effect.
             if has_ended
                 || live && (self.is_closed(&queue, incarnation) || self.is_replaced(incarnation))
             {
-                let returned = self.returned(&queue, incarnation, &entries, NOT_DELIVERED);
+                let returned = self.return_appends(&queue, incarnation, &entries, NOT_DELIVERED);
                 result.returned.extend(returned);
                 let append = QueueAppend { queue, incarnation, entries: Vec::new() };
                 result.writes.push(QueueWrite { append, slot: None, live, removals });
@@ -210,7 +210,7 @@ impl Dispatcher {
             true => entries.into_iter().partition(is_denied),
             false => (Vec::new(), entries),
         };
-        result.returned.extend(self.returned(&queue, incarnation, &denied, NOT_AUTHORIZED));
+        result.returned.extend(self.return_appends(&queue, incarnation, &denied, NOT_AUTHORIZED));
         let (queued, unqueued): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| {
             (view.persistent || !is_current) && entry.delivery.qos.is_acknowledged()
         });
@@ -232,9 +232,19 @@ impl Dispatcher {
                 SendLimits { subscriber: self.subscriber_limit(&slot), tokens: &mut tokens };
             let refused = outbox.offer(outgoing, &mut limits);
             let refused: Vec<_> = refused.into_iter().map(|at| unqueued[at].clone()).collect();
-            result.returned.extend(self.returned(&queue, incarnation, &refused, NOT_DELIVERED));
+            result.returned.extend(self.return_appends(
+                &queue,
+                incarnation,
+                &refused,
+                NOT_DELIVERED,
+            ));
         } else if !is_remote && !self.are_replayed(&unqueued) {
-            result.returned.extend(self.returned(&queue, incarnation, &unqueued, NOT_DELIVERED));
+            result.returned.extend(self.return_appends(
+                &queue,
+                incarnation,
+                &unqueued,
+                NOT_DELIVERED,
+            ));
         }
         let append = QueueAppend { queue, incarnation, entries: queued };
         if is_remote {
@@ -256,7 +266,7 @@ impl Dispatcher {
 
     /// Creates appends that return copies to the backlogs of their groups, because the member could
     /// not take them. `reason` is [`NOT_DELIVERED`] or [`NOT_AUTHORIZED`].
-    pub(super) fn returned(
+    pub(super) fn return_appends(
         &self,
         queue: &QueueKey,
         incarnation: u64,
@@ -360,7 +370,8 @@ impl Dispatcher {
         if self.backlogs.is_open(filter, incarnation) {
             return Ok(());
         }
-        // With the incarnation as epoch, a lagging node cannot open an earlier incarnation.
+        // The incarnation also serves as the epoch, so that a lagging node cannot open an earlier
+        // incarnation.
         match self.queues.open_as(queue, incarnation, incarnation).await {
             Ok(_) => self.backlogs.set_open(filter, incarnation, true),
             Err(StorageError::Fenced) => {}

@@ -32,8 +32,8 @@ use super::subscriptions::Subscriptions;
 /// Delay before a failed operation is retried.
 pub(super) const RETRY: Duration = Duration::from_millis(500);
 /// An idle dispatcher commits this often while members without a queue have unacknowledged
-/// messages, because acknowledgements change its state. After a crash, messages acknowledged since
-/// the last checkpoint are redelivered to other members.
+/// messages, because these messages are part of the committed state. After a crash, messages
+/// acknowledged since the last checkpoint are redelivered to other members.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The components that routing uses. Clones share the same state.
@@ -54,7 +54,7 @@ pub struct Dispatcher {
     pub live_messages: Arc<LiveMessages>,
     /// `None` if this is the only node.
     pub cluster: Option<Arc<ClusterRouting>>,
-    /// `mqtt.shared-subscriptions.skip-non-writable`.
+    /// Which group members can be picked, as set by `mqtt.shared-subscriptions.skip-non-writable`.
     pub eligible: Eligible,
     /// A member gets messages from the backlogs of its groups while its queue has fewer messages
     /// than this.
@@ -240,8 +240,8 @@ impl Dispatcher {
         self.cluster.as_ref().is_some_and(|cluster| cluster.is_remote(slot))
     }
 
-    /// Whether the record was in the log when this process started. If it finds no recipient now,
-    /// it may have been delivered before, so it is not counted as dropped.
+    /// Whether the record was in the log when this process started. Such a message may have been
+    /// delivered before the restart, so it is not counted as dropped if it has no recipient now.
     pub(super) fn is_replay(&self, position: Position) -> bool {
         position.offset < self.replay_end
     }

@@ -1,4 +1,5 @@
-//! Calculates how many copies of a message are charged when it is published (QUO-2).
+//! Calculates how many copies of a message are charged to the throughput quota when it is published
+//! (QUO-2).
 
 use sluice_delivery::SlotId;
 use sluice_mqtt::{ClientId, QoS};
@@ -6,7 +7,8 @@ use sluice_mqtt::{ClientId, QoS};
 use super::subscriptions::Subscriptions;
 
 impl Subscriptions {
-    /// Changes when results of [`Self::fan_out`] may have changed, so that callers can cache them.
+    /// A number that changes whenever the results of [`Self::fan_out`] may have changed. Callers
+    /// use it to invalidate cached results.
     pub fn version(&self) -> u64 {
         self.version.load(std::sync::atomic::Ordering::Acquire)
     }

@@ -1,7 +1,7 @@
-//! The backlogs of shared groups (docs/decisions/010). A message that no member of
-//! a group can take waits in the group's backlog, which is a queue like that of a client. This
-//! module knows which backlogs exist, and which may contain messages. New messages must wait behind
-//! those.
+//! The backlogs of shared groups (docs/decisions/010). A message that no member of a group can take
+//! waits in the group's backlog, which is a queue like that of a client. This module knows which
+//! backlogs exist, and which may contain messages. While a backlog may contain messages, new
+//! messages must queue behind them.
 //!
 //! Log records create and remove a backlog, and its existence is part of the dispatcher's stored
 //! state. So all nodes know the same backlogs at the same log position, even after a restart.
@@ -33,10 +33,11 @@ const STATE: u8 = 0x80;
 /// The first byte if the state also contains unacknowledged messages.
 const STATE_WITH_MESSAGES: u8 = 0x81;
 
-/// Bounded by the number of groups: the backlog of a group without members is removed.
+/// The backlogs of all shared groups. There is at most one per group, and the backlog of a group
+/// without members is removed.
 #[derive(Debug, Default)]
 pub struct GroupBacklogs {
-    /// By the filter of the group.
+    /// Keyed by the group's topic filter.
     backlogs: Mutex<BTreeMap<Arc<str>, Backlog>>,
     /// The number of backlogs that may contain messages. It is usually 0, and then no lock is
     /// needed.
@@ -57,9 +58,10 @@ pub struct GroupBacklogs {
 
 #[derive(Debug, Default)]
 struct Backlog {
-    /// The queue is a log, like that of an APPLICATION client. Known from the first record on.
+    /// The backlog is stored like the queue of an APPLICATION client. The first log record for the
+    /// backlog determines this.
     application: bool,
-    /// The incarnation of the queue. `None`: no record for this backlog has been read yet.
+    /// The incarnation of the queue, or `None` if no record for this backlog has been read yet.
     incarnation: Option<u64>,
     /// This process has opened the queue.
     is_open: bool,
@@ -272,7 +274,7 @@ impl GroupBacklogs {
         self.all().into_iter().filter_map(|one| Some((one.queue, one.incarnation?))).collect()
     }
 
-    /// Encodes a state of the dispatcher that contains only these backlogs.
+    /// Encodes a dispatcher state that contains only these backlogs.
     pub fn restored_state(queues: &[(QueueKey, u64)]) -> Vec<u8> {
         let dedup = Deduplicator::default().encode();
         let backlogs =
@@ -415,8 +417,8 @@ mod tests {
     /// SHR-5.
     #[test]
     fn unacknowledged_messages_are_part_of_the_state() {
-        let nobody = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 2 };
-        let mut builder = BatchBuilder::new(Arc::new(nobody), 3);
+        let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 2 };
+        let mut builder = BatchBuilder::new(Arc::new(publisher), 3);
         builder.push_release(PacketId::new(4).expect("not 0"));
         let message = builder.finish();
         let backlogs = GroupBacklogs::default();

@@ -2,9 +2,9 @@
 //! members that can take them, and from the queue of a member that is offline, or whose session
 //! ends, back to the group.
 //!
-//! Each move is a log record that names the entry in the old queue. When the dispatcher reads it,
-//! it stores the copy in the new queue and then removes the entry from the old one. So a crash at
-//! any time leaves the message in at least one of them.
+//! Each move is a log record that names the entry in the old queue. When the dispatcher reads the
+//! record, it stores the copy in the new queue and then removes the entry from the old one. So a
+//! crash at any time leaves the message in at least one of the two queues.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -98,7 +98,7 @@ impl GroupRedelivery {
     }
 
     /// Moves messages back to their groups if members without a queue had not acknowledged them
-    /// when the previous run ended. `committed` is its last commit.
+    /// when the previous run ended. `committed` is the last commit of that run.
     pub async fn return_after_crash(&self, committed: Position) {
         let members = &self.dispatcher.backlogs.unqueued_members;
         let messages = members.recovered();
@@ -106,14 +106,15 @@ impl GroupRedelivery {
             return;
         }
         // If the node crashes again before its next commit, this appends the same copies again.
-        // Their numbers are the same, so only the first ones count.
+        // They get the same sequence numbers, so the dispatcher ignores the duplicates.
         let returned = self.prepare_return(&ClientId::new(""), committed.offset, &messages);
         self.store_returned(returned).await;
         members.forget_recovered();
     }
 
-    /// Must be called after all connections have ended. Waits for a commit without their messages,
-    /// which would otherwise return to the groups again after a restart.
+    /// Must be called after all connections have ended. Waits until the committed state no longer
+    /// lists their unacknowledged messages. Otherwise, those messages would return to the groups
+    /// again after a restart.
     pub async fn wait_for_commit(&self) {
         let members = &self.dispatcher.backlogs.unqueued_members;
         let committed = async {
@@ -134,13 +135,13 @@ impl GroupRedelivery {
         self.dispatcher.backlogs.changed.notified().await;
     }
 
-    /// A member may be able to take messages, or has to return some.
+    /// Signals that a member may be able to take messages, or has to return some.
     pub fn notify(&self) {
         self.dispatcher.backlogs.changed.notify_one();
     }
 
-    /// A claim has ended the session of a member without a queue that was connected to this node.
-    /// Call this before its slot changes.
+    /// Records that a new connection has ended the session of a local member that has no queue.
+    /// Call this before the member's slot changes.
     pub fn member_replaced(&self, incarnation: u64) {
         self.dispatcher.backlogs.replaced_members.lock().insert(incarnation);
     }
@@ -158,8 +159,9 @@ impl GroupRedelivery {
         progress.wait_stored(moves_end).await;
     }
 
-    /// Must be called before messages leave a member's queue. In a cluster, it makes sure that the
-    /// next owner finds a fence before its claim, and so writes its own.
+    /// Must be called before messages leave a member's queue. In a cluster, it ensures that a fence
+    /// precedes the next owner's claim in the log. The next owner writes a fence of its own only if
+    /// it finds an earlier one.
     async fn fence_as_owner(&self, member: &MemberQueue) -> Result<(), StorageError> {
         if self.dispatcher.cluster.is_none() {
             return Ok(());
@@ -185,7 +187,7 @@ impl GroupRedelivery {
         Ok(())
     }
 
-    /// Waits until the dispatcher has read the fence.
+    /// Appends a fence to the log, and waits until the dispatcher has read it.
     async fn append_fence(&self, queue: &QueueKey, incarnation: u64, fence: Fence) {
         let Dispatcher { log, progress, .. } = &self.dispatcher;
         let append = DirectAppend::fence(Destination { queue: queue.clone(), incarnation }, fence);
@@ -326,10 +328,10 @@ impl Dispatcher {
             && self.subscriptions.read().index.groups().by_filter(&backlog.filter).is_none()
     }
 
-    /// Appends the record that ends a backlog: one without copies.
+    /// Appends a record without copies, which tells the dispatcher to delete the backlog.
     async fn append_end(&self, backlog: &BacklogSnapshot, incarnation: u64) {
-        let nobody = Publisher { client_id: ClientId::new(""), incarnation: 0, epoch: 0 };
-        let batch = BatchBuilder::new(Arc::new(nobody), clock::wall_ms()).finish();
+        let no_publisher = Publisher { client_id: ClientId::new(""), incarnation: 0, epoch: 0 };
+        let batch = BatchBuilder::new(Arc::new(no_publisher), clock::wall_ms()).finish();
         let (sink, mut settled) = pending_append();
         let queue = backlog.queue.clone();
         self.log.append_direct(queue, incarnation, batch, Arc::from([]), sink, 0);
@@ -401,10 +403,11 @@ impl Dispatcher {
         }
     }
 
-    /// Decides where the messages of a page go. They come from a backlog, or from a `member` that
-    /// has been sent the messages below a sequence number. If no member can take a message, it has
-    /// to wait, and so do the later ones of its group. But a message that no connected member is
-    /// allowed to receive does not delay others.
+    /// Decides where the messages of a page go. They come from a backlog, or from a member's queue.
+    /// In the latter case, `member` also holds the sequence number below which messages were
+    /// already sent. If no member can take a message, it has to wait, and so do the later ones of
+    /// its group. But a message that no connected member is allowed to receive does not delay
+    /// others.
     fn plan(
         &self,
         from: &Arc<SourceQueue>,
@@ -484,19 +487,21 @@ impl Dispatcher {
         let waits_for_member =
             matches!(policy, Policy::HashClient | Policy::HashTopic | Policy::Sticky);
         // The member with the highest capacity has the lowest load.
-        let load = |member: &Member| Some(u64::MAX - self.remaining(member.key, capacities) as u64);
+        let load = |member: &Member| {
+            Some(u64::MAX - self.remaining_capacity(member.key, capacities) as u64)
+        };
         let state = |member: &Member| {
             let is_available = self.may_receive(member.key, topic)
                 && if waits_for_member {
                     self.is_connected(member.key)
                 } else {
-                    self.remaining(member.key, capacities) > 0
+                    self.remaining_capacity(member.key, capacities) > 0
                 };
             if is_available { MemberState::Available } else { MemberState::EXCLUDED }
         };
         let pick = self.pick_member(group, publisher, topic, Eligible::Available, &load, state);
         let Pick::Deliver(member) = pick else { return None };
-        (self.remaining(member.key, capacities) > 0).then_some(member)
+        (self.remaining_capacity(member.key, capacities) > 0).then_some(member)
     }
 
     fn member_copy(
@@ -549,7 +554,7 @@ impl Dispatcher {
     }
 
     /// How many more messages of this page a member can take.
-    fn remaining(&self, member: SlotId, capacities: &Capacities) -> usize {
+    fn remaining_capacity(&self, member: SlotId, capacities: &Capacities) -> usize {
         *capacities.borrow_mut().entry(member).or_insert_with(|| self.capacity(member))
     }
 

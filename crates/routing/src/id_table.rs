@@ -1,5 +1,5 @@
 //! A hash table of slab ids. The keys are in the slab; an entry of the table has only eight bytes:
-//! the id and 32 bits of the key's hash. With the hash, the table can grow without reading the
+//! the id and 32 bits of the key's hash. Storing the hash lets the table grow without reading the
 //! keys. It consists of shards that grow separately, so that no insert has to move all entries of a
 //! large table.
 

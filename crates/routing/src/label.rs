@@ -44,8 +44,8 @@ pub(super) fn level_at(text: &[u8], at: usize) -> &[u8] {
     &text[at..level_end(text, at)]
 }
 
-/// Returns the length of the whole levels with which both strings begin. There must be at least
-/// one.
+/// Returns the length in bytes of the longest common prefix that consists of whole levels. The
+/// strings must have at least their first level in common.
 pub(super) fn common_levels(a: &[u8], b: &[u8]) -> usize {
     let same = a.iter().zip(b).take_while(|(x, y)| x == y).count();
     let ends = |text: &[u8]| text.len() == same || text[same] == b'/';

@@ -11,7 +11,8 @@ use tokio::sync::mpsc;
 /// The maximum number of messages buffered per observer. Further ones are only counted.
 const WAITING_MESSAGES: usize = 100;
 
-/// All observers. Without any, a batch costs one atomic read.
+/// The administrators who are watching messages. While there are none, the cost per batch is one
+/// atomic read.
 #[derive(Debug, Default)]
 pub struct LiveMessages {
     is_observed: AtomicBool,
@@ -21,7 +22,7 @@ pub struct LiveMessages {
 #[derive(Debug)]
 pub(super) struct Observer {
     filter: TopicFilter,
-    /// The client id of the publisher; `None`: any.
+    /// If set, only messages from the client with this id are shown.
     publisher: Option<String>,
     messages: mpsc::Sender<MessageRef>,
     skipped: AtomicU64,
@@ -44,8 +45,8 @@ impl LiveMessages {
         LiveSubscription { observer, messages }
     }
 
-    /// The observers of the next batch. They are locked once for all of its messages, because a
-    /// dispatcher at full load has less than a microsecond for each message.
+    /// Locks the list of observers. The dispatcher does this once per batch, because at full load
+    /// it has less than a microsecond for each message.
     pub(super) fn observers(&self) -> Option<MutexGuard<'_, Vec<Arc<Observer>>>> {
         if !self.is_observed.load(Ordering::Acquire) {
             return None;
@@ -58,8 +59,8 @@ impl LiveMessages {
 }
 
 impl Observer {
-    /// Never waits. An observer of all messages is usually behind, so this is checked before
-    /// anything else.
+    /// Passes a matching message to the observer without waiting. The buffer of an observer of `#`
+    /// is usually full, so that case is checked first.
     pub(super) fn offer(&self, batch: &Arc<Batch>, index: usize) {
         let wants_all = self.publisher.is_none() && self.filter.as_str() == "#";
         if wants_all && self.messages.capacity() == 0 {

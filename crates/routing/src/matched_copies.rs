@@ -23,7 +23,8 @@ pub(super) struct MessageCopy {
     subscription_ids: SubscriptionIds,
 }
 
-/// Avoids an allocation: few copies have more than one Subscription Identifier.
+/// The Subscription Identifiers of a copy. Few copies have more than one, so only that case
+/// allocates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SubscriptionIds {
     None,
@@ -67,7 +68,8 @@ pub(super) struct BackloggedMessage {
     pub(super) index: usize,
 }
 
-/// Up to this number, a new Subscription Identifier is compared with all others.
+/// While a copy has fewer Subscription Identifiers than this, each new one is checked for
+/// duplicates immediately.
 const FEW_IDS: usize = 32;
 /// The largest capacity that a list of copies keeps for the next batch.
 const KEEP_COPIES: usize = 4096;

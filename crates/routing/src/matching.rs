@@ -18,7 +18,7 @@ use super::{Eligible, Group, MemberState, Pick, Policy, Selection, Subscriber, r
 type Member = Subscriber<SlotId, SubscriptionEntry>;
 
 /// With `mqtt.shared-subscriptions.app-leave-when-non-writable`, an APPLICATION member with more
-/// unsent messages than this gets none of its groups' messages.
+/// unsent messages than this is skipped when a recipient is picked.
 const MAX_APPLICATION_UNSENT: u64 = 1024;
 
 /// Where a message of a shared group goes.
@@ -240,7 +240,7 @@ impl Dispatcher {
     }
 
     /// Whether an APPLICATION member is excluded because it is too slow (SHR-4). Its connection may
-    /// be writable although many messages wait in its log.
+    /// be writable although many messages wait in its queue.
     fn is_excluded_as_slow(&self, member: SlotId, outbox: &Outbox) -> bool {
         if !self.subscriptions.shared().excludes_slow_applications() {
             return false;
@@ -263,7 +263,7 @@ impl Dispatcher {
         denied: &Cell<bool>,
     ) -> MemberState {
         if member.entry.since >= position.offset {
-            // It joined the group after this message.
+            // The member joined the group after this message.
             return MemberState::EXCLUDED;
         }
         let view = self.slots.by_id(member.key).map(|slot| slot.view()).unwrap_or_default();

@@ -11,9 +11,9 @@ use tokio::sync::oneshot;
 
 /// A socket write takes about as long as encoding this many copies.
 const WRITE_COST: usize = 40;
-/// The size of a job that sends copies: roughly 0.1 ms.
+/// The amount of work per job, measured in encoded copies. A job takes roughly 0.1 ms.
 const JOB_COST: usize = 32 * WRITE_COST;
-/// Fewer jobs are not worth waking another thread.
+/// With fewer jobs than this, waking another thread is not worth the cost.
 const JOBS_MIN: usize = 4;
 
 pub(super) fn worker_threads() -> usize {

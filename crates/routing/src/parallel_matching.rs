@@ -15,7 +15,7 @@ use super::matched_copies::MatchedCopies;
 use super::parallel;
 use super::subscriptions::SubscriptionState;
 
-/// If matching has taken longer than this, several threads match the next batch.
+/// If matching a batch took longer than this, several threads match the next batch.
 const SLOW_MATCHING: Duration = Duration::from_millis(1);
 
 /// State carried over from one batch to the next.
@@ -39,7 +39,7 @@ impl Dispatcher {
     ) -> u64 {
         let threads = if state.work > SLOW_MATCHING { parallel::worker_threads() } else { 1 };
         let part_len = range.len().div_ceil(threads);
-        // Administrators who watch messages see them in order.
+        // Use one thread while administrators watch messages, so that they see them in order.
         if part_len == range.len() || self.live_messages.observers().is_some() {
             let started = Instant::now();
             let messages = self.match_messages(batch, range, matches, decisions);
@@ -107,7 +107,8 @@ impl Dispatcher {
     }
 }
 
-/// QoS 2 messages and Wills may repeat earlier ones, and the members of a shared group take turns.
+/// Whether routing this message depends on earlier messages. QoS 2 messages and Wills may be
+/// duplicates, and the members of a shared group take turns.
 fn depends_on_order(message: &MessageView<'_>, subscriptions: &SubscriptionState) -> bool {
     if message.kind != Kind::Publish || message.qos == QoS::ExactlyOnce {
         return true;

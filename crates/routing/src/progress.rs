@@ -64,7 +64,7 @@ struct WaitableOffset {
 /// cleanup.
 #[derive(Debug, Default)]
 struct Waiting {
-    /// By offset and a unique number.
+    /// Keyed by the awaited offset, plus a number that makes the key unique.
     at: BTreeMap<(u64, u64), oneshot::Sender<()>>,
     number: u64,
 }

@@ -3,8 +3,8 @@
 //!
 //! A move can reach the log after the member has connected to another node, and a copy can reach it
 //! after the member's session has ended. All nodes must treat such a record in the same way. They
-//! cannot ask the sessions table, which is ahead of the dispatcher, especially after a restart. So
-//! the owner of the session writes a *fence* into the log, and the fences are part of the
+//! cannot rely on the sessions table, which is ahead of the dispatcher, especially after a restart.
+//! So the owner of the session writes a *fence* into the log, and the fences are part of the
 //! dispatcher's stored state.
 
 use std::collections::BTreeMap;
@@ -28,8 +28,8 @@ pub(super) struct Fence {
 }
 
 impl Fence {
-    /// In the log, a fence is a batch without messages, whose `Publisher` stores `epoch`, and
-    /// `is_closed` in place of the incarnation.
+    /// In the log, a fence is a batch without messages. The batch's `Publisher` holds the epoch,
+    /// and its `incarnation` field holds `is_closed`.
     pub(super) fn encode(self) -> Arc<Batch> {
         let (incarnation, epoch) = (u64::from(self.is_closed), self.epoch);
         let fields = Publisher { client_id: ClientId::new(""), incarnation, epoch };

@@ -28,7 +28,8 @@ const MAX_QUEUES_PER_REQUEST: usize = 512;
 const MAX_COPIES_PER_REQUEST: usize = 4096;
 /// The maximum number of copies per append. The server runs nothing else during an append.
 const MAX_COPIES_PER_QUEUE: usize = 512;
-/// Enough to keep an available store busy. More would only add latency.
+/// The buffer limit while the store is available. It is enough to keep the store busy, and more
+/// would only add latency.
 const BUSY_BYTES: usize = 4 << 20;
 /// Estimated memory of a copy, without its batch.
 const COPY_OVERHEAD_BYTES: usize = 512;
@@ -63,7 +64,7 @@ struct State {
 /// Messages that are not yet stored in one queue.
 #[derive(Default)]
 struct Pending {
-    /// Each with the number of its batch.
+    /// The pending writes, each with the number of its batch.
     writes: VecDeque<(u64, QueueWrite)>,
     write_in_progress: bool,
     accepted: u64,
@@ -184,7 +185,7 @@ impl QueueWriter {
                         if unavailable_since.is_none() {
                             unavailable_since = Some(Instant::now());
                             self.unavailable_shards.fetch_add(1, Ordering::Relaxed);
-                            // The limit is higher from here on.
+                            // The buffer limit is higher during an outage, so wake the dispatcher.
                             self.space_available.notify_one();
                         }
                         if let Some(suppressed) = UNAVAILABLE.ready() {
@@ -283,7 +284,8 @@ impl State {
             let Some(batch) = self.batches.get_mut(at) else { continue };
             batch.unstored_writes -= 1;
             if batch.unstored_writes == 0 {
-                // Earlier batches may still wait for an unavailable shard.
+                // Release the bytes now rather than when the batch is removed, because earlier
+                // batches may still be waiting for an unavailable shard.
                 let bytes = std::mem::take(&mut batch.bytes);
                 self.add_bytes(-(bytes as isize));
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use sluice_limits::RateTable;
 use sluice_limits::quota::Quota;
 
-/// `None` means no limit.
+/// The configured rate limits. A field is `None` if its limit is disabled.
 #[derive(Default)]
 pub struct RateLimits {
     /// PUBLISHes from each client (LIM-1).

@@ -9,7 +9,8 @@ use sluice_storage::{Position, PublishLog};
 
 use super::direct_append::{DirectAppend, append_all};
 
-/// As many entries as one append of unknown outcome can contain.
+/// How many moves are remembered. This covers the largest append that may be retried because its
+/// outcome was unknown.
 const MAX_ENTRIES: usize = 32_768;
 
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ impl RecentMoves {
 }
 
 /// Tracks the appends with which this node moves messages. A single node stores its recent moves
-/// only while the log may still repeat one of them.
+/// only while a duplicate of one may still follow in the log.
 #[derive(Debug, Default)]
 pub(super) struct MoveAppends {
     in_progress: AtomicUsize,

@@ -1,15 +1,15 @@
 //! Members of shared groups that were connected to this node without a queue, until a new
-//! connection with the same client ID ended their session. Only in a cluster.
+//! connection with the same client ID ended their session. This is needed only in a cluster.
 //!
-//! The log may still contain copies for them. Only this node knows which ones it has not sent, so it
-//! returns these to their groups.
+//! The log may still contain copies for these members. Only this node knows which copies it has not
+//! sent, so it is responsible for returning them to their groups.
 
 use std::collections::{HashSet, VecDeque};
 
 /// Above this, the oldest member is forgotten. Later copies for it are counted as dropped.
 const MAX_MEMBERS: usize = 10_000;
 
-/// The incarnations of their sessions.
+/// The session incarnations of the replaced members.
 #[derive(Debug, Default)]
 pub(super) struct ReplacedMembers {
     all: HashSet<u64, ahash::RandomState>,

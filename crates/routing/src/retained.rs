@@ -28,7 +28,7 @@ impl RetainedCursor {
 }
 
 impl From<String> for RetainedCursor {
-    /// Any text is valid.
+    /// Any string is a valid cursor, so this cannot fail.
     fn from(text: String) -> Self {
         Self(text)
     }
@@ -152,21 +152,21 @@ impl<V> Retained<V> {
         mut visit: impl FnMut(&str, &V),
     ) -> Option<RetainedCursor> {
         let scan = Scan::new(filter);
-        if scan.wild_at.is_none() {
+        if scan.first_wildcard.is_none() {
             if let Some(value) = self.get(filter, now_ms) {
                 visit(filter, value);
             }
             return None;
         }
         let mut target = from.map_or_else(|| scan.start(), |cursor| cursor.0.clone());
-        let mut keys = self.from(&target);
+        let mut keys = self.entries_from(&target);
         let mut left = max.max(1);
         let mut budget = max.saturating_add(EXTRA_COST);
         while budget > 0 {
             // The next key is often the right one, and reading it is cheaper than a seek.
             let mut next = keys.next();
             if next.is_some_and(|(key, _)| **key < *target) {
-                keys = self.from(&target);
+                keys = self.entries_from(&target);
                 next = keys.next();
             }
             let (key, stored) = next?;
@@ -189,7 +189,10 @@ impl<V> Retained<V> {
         Some(RetainedCursor(if **key < *target { target } else { String::from(&**key) }))
     }
 
-    fn from(&self, key: &str) -> std::collections::btree_map::Range<'_, Arc<str>, Value<V>> {
+    fn entries_from(
+        &self,
+        key: &str,
+    ) -> std::collections::btree_map::Range<'_, Arc<str>, Value<V>> {
         self.by_key.range::<str, _>((Bound::Included(key), Bound::Unbounded))
     }
 }
@@ -215,7 +218,7 @@ struct Scan {
     /// With U+0000 between the levels.
     filter: String,
     /// The position of the first wildcard.
-    wild_at: Option<usize>,
+    first_wildcard: Option<usize>,
 }
 
 /// Appended to a level, this sorts after the level and everything below it.
@@ -223,8 +226,8 @@ const AFTER_LEVEL: char = '\u{1}';
 
 impl Scan {
     fn new(filter: &str) -> Self {
-        let wild_at = filter.bytes().position(|byte| byte == b'+' || byte == b'#');
-        Self { filter: key_of(filter), wild_at }
+        let first_wildcard = filter.bytes().position(|byte| byte == b'+' || byte == b'#');
+        Self { filter: key_of(filter), first_wildcard }
     }
 
     /// The first key that could match.
@@ -237,7 +240,7 @@ impl Scan {
     fn step(&self, key: &str) -> Step {
         // A wildcard in the first level does not match topics that begin with `$` (MQTT-4.7.2-1).
         // `%` is the next character after `$`.
-        if self.wild_at == Some(0) && key.starts_with('$') {
+        if self.first_wildcard == Some(0) && key.starts_with('$') {
             return Step::Seek(String::from("%"));
         }
         // The end of the last level that was compared with `+`. When the following levels have no

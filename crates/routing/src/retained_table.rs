@@ -21,7 +21,7 @@ pub(super) const PAGE: usize = 256;
 /// How many expired messages are removed per lock acquisition.
 const EXPIRE_PAGE: usize = 1024;
 
-/// Bounded by the configured limits: a message that exceeds them is refused with 0x97.
+/// All retained messages. A message that would exceed the configured limits is refused with 0x97.
 #[derive(Debug)]
 pub struct RetainedTable {
     inner: RwLock<Retained<Encoded>>,
@@ -40,7 +40,7 @@ fn decode(value: &Encoded) -> Result<MessageRef, StorageError> {
     retained_message(&Bytes::from_owner(Arc::clone(value)))
 }
 
-/// The retained messages of each publisher, by a hash of its client id.
+/// The number and size of each publisher's retained messages, keyed by a hash of its client id.
 #[derive(Debug, Default)]
 struct Publishers(HashMap<u64, Usage, ahash::RandomState>);
 
@@ -89,7 +89,7 @@ fn bytes_of(message: &MessageRef) -> u64 {
 #[derive(Debug, Default)]
 struct PendingMessages {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
-    /// What they add to the table: topics without a retained message, and bytes.
+    /// How many topics and bytes the table will gain when these messages are stored.
     new_topics: u64,
     new_bytes: u64,
 }
@@ -97,7 +97,8 @@ struct PendingMessages {
 #[derive(Debug, Default)]
 struct PendingTopic {
     messages: u32,
-    /// The size of the largest one, because each replaces the previous one.
+    /// The size of the largest pending message. Sizes are not added up, because each message
+    /// replaces the previous one.
     max_bytes: u64,
     is_new: bool,
     new_bytes: u64,
@@ -243,8 +244,9 @@ impl RetainedTable {
     }
 
     /// Removes expired messages, and returns the rows that delete them from the table. They must be
-    /// appended in the same call of [`Self::append_other`]. Keeps a message if the next one for its
-    /// topic is pending: the deletion would follow it, and delete it as well.
+    /// appended in the same call of [`Self::append_other`]. An expired message is kept while a new
+    /// message for its topic is pending. The deletion would follow the new message in the log, and
+    /// delete it as well.
     pub fn expire(&self) -> Vec<Row> {
         let mut inner = self.inner.write();
         let pending = self.pending.lock();
@@ -299,7 +301,8 @@ impl TableObserver for RetainedTable {
         let is_later = |known: &Encoded| {
             decode(known).is_ok_and(|known| publisher.is_before(known.batch().publisher()))
         };
-        // At time 0, nothing has expired: a late message does not replace an expired one either.
+        // Time 0 makes the lookup include expired messages, which a late message must not replace
+        // either.
         let is_late = self.inner.read().get(topic, 0).is_some_and(is_later);
         match is_late {
             true => self.abandon(topic),

@@ -6,7 +6,7 @@ use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
 use sluice_storage::{Row, StorageError, Table};
 
 const VERSION: u8 = 1;
-/// Takes the place of the version in a row that deletes a subscription.
+/// Replaces the version byte in a row that deletes a subscription.
 const DELETED: u8 = 0xFF;
 
 /// A subscription. The key consists of client id and filter.
@@ -15,8 +15,8 @@ pub struct SubscriptionRow {
     pub options: SubscriptionOptions,
     /// The incarnation of the session. Rows of other incarnations are ignored.
     pub incarnation: u64,
-    /// The log offset at which the subscription began, if this row replaces an earlier one. `None`:
-    /// the offset of this row.
+    /// The log offset at which the subscription began, if this row replaces an earlier one. `None`
+    /// means that it begins at the offset of this row.
     pub since: Option<u64>,
 }
 
@@ -62,7 +62,8 @@ impl SubscriptionRow {
         Some(u64::from_le_bytes(*number.first_chunk()?))
     }
 
-    /// In a cluster: appends the epoch of the connection that subscribes or unsubscribes.
+    /// Appends the epoch of the connection that subscribes or unsubscribes. Only clusters need
+    /// this.
     pub fn with_epoch(row: Row, epoch: u64) -> Row {
         let value = row.value.map(|value| [&value[..], &epoch.to_le_bytes()].concat().into());
         Row { value, ..row }

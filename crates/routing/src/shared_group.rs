@@ -30,8 +30,9 @@ use super::subscribers::Subscriber;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupId(u32);
 
-/// The state of a member with regard to one message. `can_queue`: the member's own queue would
-/// store the message, because it has a persistent session and would get the message at QoS 1 or 2.
+/// The state of a member with regard to one message. `can_queue` is set if the member's own queue
+/// would store the message, because it has a persistent session and would get the message at QoS 1
+/// or 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
     /// Connected to this node and writable, or connected to another node.
@@ -130,7 +131,7 @@ impl<'a, K, E> Best<'a, K, E> {
 pub enum Pick<'a, K, E> {
     /// A connected member.
     Deliver(&'a Subscriber<K, E>),
-    /// No member is available. The queue of this one can store the message.
+    /// No member is available. This member's queue can store the message.
     Enqueue(&'a Subscriber<K, E>),
     Nobody,
 }
@@ -258,7 +259,7 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
     fn leave(&mut self, key: &K) -> Option<E> {
         let position = self.positions.remove(key)?;
         let member = self.slots[position as usize].take()?;
-        // Removes the gaps when there are more of them than members, which makes the average cost
+        // Compact the list once it has more gaps than members, which keeps the amortized cost
         // constant.
         if self.slots.len() > self.len() * 2 {
             let next = *self.next.get_mut();

@@ -1,4 +1,4 @@
-//! Tests of shared groups: round robin, and independence of plain subscriptions.
+//! Tests of shared groups: round robin, and independence from plain subscriptions.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! The settings of shared subscriptions. Administrators can create an entity for one group, or for
-//! all groups with the same filter. Entities are stored in the settings table.
+//! The settings of shared subscriptions. Administrators can create a set of settings, called an
+//! entity, for one group, or for all groups with the same filter. Entities are stored in the
+//! settings table.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,12 +16,12 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::rows::{decode_row, encode_row};
 use super::shared_group::Policy;
 
-const KEY: &str = "shared-subscription/";
+const KEY_PREFIX: &str = "shared-subscription/";
 
-/// An entity, called "application shared subscription" in TBMQ.
+/// The settings for one or more groups. TBMQ calls this an "application shared subscription".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedSubscription {
-    /// Derived from the filter, so that there is only one entity for each.
+    /// Derived from the filter, so that there is only one entity per filter.
     pub id: Arc<str>,
     pub name: String,
     /// The whole filter of one group, including `$share/…`, or a plain filter, as in TBMQ, for all
@@ -28,7 +29,7 @@ pub struct SharedSubscription {
     pub filter: TopicFilter,
     /// Stored for compatibility with TBMQ, without any effect.
     pub partitions: u32,
-    /// `None`: the default policy.
+    /// `None` selects the default policy.
     pub policy: Option<Policy>,
     pub created_ms: u64,
 }
@@ -62,7 +63,7 @@ impl SharedSubscription {
     }
 
     pub fn tombstone(id: &str) -> Row {
-        let key = Bytes::from(format!("{KEY}{id}").into_bytes());
+        let key = Bytes::from(format!("{KEY_PREFIX}{id}").into_bytes());
         Row { table: Table::Settings, key, value: None }
     }
 
@@ -107,8 +108,8 @@ struct Entities {
 }
 
 impl SharedSubscriptions {
-    /// `excludes_slow_applications`: groups exclude APPLICATION members that are not writable
-    /// (SHR-4, `mqtt.shared-subscriptions.app-leave-when-non-writable`).
+    /// If `excludes_slow_applications` is set, groups exclude APPLICATION members that are not
+    /// writable (SHR-4, `mqtt.shared-subscriptions.app-leave-when-non-writable`).
     pub fn new(default_policy: Policy, excludes_slow_applications: bool) -> Self {
         Self { default_policy, excludes_slow_applications, ..Self::default() }
     }
@@ -143,7 +144,7 @@ impl SharedSubscriptions {
     fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
         let key = String::from_utf8_lossy(key);
         // The table also contains other settings.
-        let Some(id) = key.strip_prefix(KEY) else { return Ok(()) };
+        let Some(id) = key.strip_prefix(KEY_PREFIX) else { return Ok(()) };
         let entity = value.map(|value| SharedSubscription::decode(id, value)).transpose()?;
         let mut entities = self.entities.write();
         if let Some(old) = entities.by_id.remove(id) {
@@ -187,8 +188,8 @@ mod tests {
         let at = Position::default();
         let all = entity("a/+", Some(Policy::Sticky));
         let one = entity("$share/g/a/+", Some(Policy::LeastInflight));
-        let silent = entity("b", None);
-        for entity in [&all, &one, &silent] {
+        let without_policy = entity("b", None);
+        for entity in [&all, &one, &without_policy] {
             shared.apply(at, &entity.row());
             assert_eq!(shared.get(&entity.id).as_deref(), Some(entity));
         }

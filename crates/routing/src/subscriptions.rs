@@ -29,7 +29,7 @@ pub struct SubscriptionEntry {
     /// Only messages with a higher log offset match the subscription (docs/decisions/002).
     pub since: u64,
     pub options: SubscriptionOptions,
-    /// QoS 0 messages are stored in the queue, too: the subscriber is an integration.
+    /// Whether QoS 0 messages are stored in the queue, too. This is set for integrations.
     pub queues_all: bool,
 }
 
@@ -87,7 +87,7 @@ struct PendingChange {
     slot: SlotId,
     generation: u64,
     filter: TopicFilter,
-    /// `None`: the subscription is removed.
+    /// The new entry, or `None` if the subscription is removed.
     entry: Option<SubscriptionEntry>,
 }
 
@@ -205,10 +205,10 @@ impl Subscriptions {
     /// late. It must not take effect, nor replace the row of the current session.
     pub fn resolver(this: &Arc<Self>) -> Resolver {
         let this = Arc::clone(this);
-        let how = move |_: Position, _: Option<&[u8]>, row: Row| {
+        let resolve = move |_: Position, _: Option<&[u8]>, row: Row| {
             this.resolve(row).map(|row| ResolvedRow { row, claimed: None })
         };
-        Resolver { resolve: Arc::new(how), needs_previous: false }
+        Resolver { resolve: Arc::new(resolve), needs_previous: false }
     }
 
     fn resolve(&self, row: Row) -> Option<Row> {

@@ -35,9 +35,9 @@ struct Node<K, E> {
     single_level: u32,
     /// The child whose label is `#`, or `NIL`. It has no children.
     multi_level: u32,
-    /// The number of other children. They are in the edge table.
+    /// The number of children whose label begins with a literal level. They are in the edge table.
     literals: u32,
-    /// Their ids, combined with XOR. If there is only one, this is its id.
+    /// The XOR of the ids of these children. If there is only one, this is its id.
     literal_xor: u32,
     subscribers: Subscribers<K, E>,
 }
@@ -358,8 +358,8 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
             above.multi_level = new;
         } else {
             above.literal_xor ^= old ^ new;
-            // The upper one has the label with which the edge begins. After a split, this is the
-            // new node; before a merge, the old one.
+            // The edge is keyed by the first level of the upper node's label. After a split, this
+            // is the new node; before a merge, the old one.
             let upper = if self.nodes[new].parent == parent { new } else { old };
             let hash = self.hash_edge(parent, level_at(&self.nodes[upper].label, 0));
             self.edges.replace(hash, old, new);
@@ -418,8 +418,8 @@ fn match_label(label: &[u8], topic: &[u8], mut at: usize) -> LabelMatch {
     LabelMatch::Until(at)
 }
 
-/// Nodes that a lookup still has to visit, each with a position in the topic. The first ones need
-/// no allocation.
+/// Nodes that a lookup still has to visit, each with a position in the topic. The first `INLINE`
+/// entries need no allocation.
 struct Pending {
     inline: [(u32, usize); Self::INLINE],
     used: usize,

@@ -36,8 +36,9 @@ impl Dispatcher {
         for (index, message) in messages.views().enumerate() {
             let mut add = |subscriber: &Subscriber<SlotId, SubscriptionEntry>| {
                 let outbox = self.slots.by_id(subscriber.key).and_then(|slot| slot.view().outbox);
-                // Checked here, because the outbox counts forbidden messages as dropped, and sends
-                // everything to clients without rules, including the events of other clients.
+                // Check permissions here instead of leaving it to the outbox. The outbox would
+                // count forbidden messages as dropped, and would send the events of other clients
+                // to any client that has no authorization rules.
                 if outbox.is_some_and(|outbox| outbox.may_receive(message.topic)) {
                     let options = &subscriber.entry.options;
                     matches.add(subscriber.key, MessageCopy::new((0, index), &message, options));

@@ -74,7 +74,7 @@ impl UnqueuedMembers {
         self.0.lock().recovered.clone()
     }
 
-    /// Must be called when the log contains the recovered messages.
+    /// Must be called once the recovered messages have been appended to the log.
     pub(super) fn forget_recovered(&self) {
         self.0.lock().recovered = Vec::new();
     }

@@ -32,7 +32,8 @@ pub struct AccessDecision {
 }
 
 impl Security {
-    /// Fails if the topic is invalid.
+    /// Decides whether the client may use the topic, and explains why. Fails if the topic is
+    /// invalid.
     pub fn explain_access(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         let invalid = |error| format!("topic {error}");
         if query.operation == Operation::Publish {

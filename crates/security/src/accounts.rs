@@ -26,7 +26,7 @@ const SIGNING_KEY: &str = "signing-key";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum Role {
-    /// Everything.
+    /// Full access.
     Administrator,
     /// Read access, except to accounts, backups and settings that may contain secrets.
     Viewer,
@@ -75,8 +75,8 @@ pub(super) struct Accounts {
     failed_logins: Mutex<HashMap<LoginSource, (u32, u64), ahash::RandomState>>,
 }
 
-/// Failed logins are counted for each of these. There is no limit per account alone, because anyone
-/// could use it to lock the owner out.
+/// The keys under which failed logins are counted. There is no limit per account alone, because
+/// anyone could use it to lock the owner out.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum LoginSource {
     /// One account from one address.
@@ -266,20 +266,22 @@ mod tests {
         let account = Account::new("a", "hash".into(), Role::Viewer, 1);
         let accounts = with(&account);
         let tokens = accounts.tokens(&config, &account).expect("there is a signing key");
-        let of = |token: &str, refresh| accounts.verify_token(&config, token, refresh);
-        assert_eq!(of(&tokens.token, false).expect("the token is valid").role, Role::Viewer);
-        assert!(of(&tokens.refresh_token, true).is_some());
-        assert!(of(&tokens.token, true).is_none() && of(&tokens.refresh_token, false).is_none());
+        let verify = |token: &str, refresh| accounts.verify_token(&config, token, refresh);
+        assert_eq!(verify(&tokens.token, false).expect("the token is valid").role, Role::Viewer);
+        assert!(verify(&tokens.refresh_token, true).is_some());
+        assert!(
+            verify(&tokens.token, true).is_none() && verify(&tokens.refresh_token, false).is_none()
+        );
         let forged = with(&account);
         let key = signing_key_row(&[8; 64]);
         forged.set(&key.key, key.value.as_deref()).expect("the row is valid");
         assert!(forged.verify_token(&config, &tokens.token, false).is_none());
         let changed = Account::new("a", "other".into(), Role::Viewer, 1).row();
         accounts.set(&changed.key, changed.value.as_deref()).expect("the row is valid");
-        assert!(of(&tokens.token, false).is_none(), "the password was changed");
+        assert!(verify(&tokens.token, false).is_none(), "the password was changed");
         let gone = account_tombstone("a");
         accounts.set(&gone.key, None).expect("the row is valid");
-        assert!(of(&tokens.token, false).is_none() && accounts.all().is_empty());
+        assert!(verify(&tokens.token, false).is_none() && accounts.all().is_empty());
     }
 
     fn address(last: u8) -> Option<IpAddr> {

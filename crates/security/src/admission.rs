@@ -108,7 +108,8 @@ impl Security {
         Err(AuthError::new(reason, details.join("; ")))
     }
 
-    /// No authentication provider is enabled: by default, only clients on this machine may connect.
+    /// Decides whether a client may connect while no authentication provider is enabled. By
+    /// default, only clients on this machine may connect.
     fn check_anonymous(&self, peer: &PeerIdentity) -> Result<(), AuthError> {
         let is_loopback = peer.address.is_none_or(|address| address.to_canonical().is_loopback());
         let reject = |why: &str| Err(AuthError::new(ReasonCode::NotAuthorized, why));

@@ -40,7 +40,7 @@ pub struct Block {
     /// For regular expressions only.
     pub target: Option<MatchTarget>,
     pub description: Option<String>,
-    /// `None`: never.
+    /// If `None`, the block never expires.
     pub expires_at_ms: Option<u64>,
     pub created_ms: u64,
 }

@@ -50,8 +50,8 @@ pub enum Anonymous {
 /// The cost of a password hash, and the number of threads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HashingConfig {
-    /// 0: one less than the number of processors, but at least one, so that one processor stays
-    /// free for connected clients.
+    /// The number of hashing threads. 0 means one less than the number of processors, but at least
+    /// one, so that one processor stays free for connected clients.
     pub threads: usize,
     pub memory_kib: u32,
     pub iterations: u32,

@@ -1,5 +1,5 @@
-//! A credential: which clients it applies to, how they authenticate, and what they may do. Tables
-//! contain a version byte and JSON, so that rows remain readable when fields are added.
+//! A credential: which clients it applies to, how they authenticate, and what they may do. It is
+//! stored as a version byte followed by JSON, so that rows remain readable when fields are added.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ impl ClientType {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
-    /// Generated: 128 random bits as hexadecimal digits.
+    /// A generated ID: 128 random bits as hexadecimal digits.
     pub id: Arc<str>,
     pub name: String,
     pub created_ms: u64,
@@ -80,8 +80,8 @@ pub enum ScramHash {
 }
 
 /// TBMQ's `X_509`: a common name, or a regular expression for one. `rules` maps keywords to rule
-/// sets. If the common name contains several keywords, the longest wins, because the fields of a
-/// JSON object have no order.
+/// sets. If the common name contains several keywords, the longest wins. Their order cannot decide,
+/// because the fields of a JSON object are unordered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub cn: String,
@@ -178,8 +178,8 @@ impl Credential {
         }
     }
 
-    /// Whether connections that were authenticated with `old` may continue: only the rules and the
-    /// name have changed.
+    /// Whether connections that were authenticated with `old` may stay open. They may if only the
+    /// rules and the name have changed.
     pub fn keeps_connections_of(&self, old: &Self) -> bool {
         let essential = |credential: &Self| {
             let mut essential = credential.clone();
@@ -309,7 +309,8 @@ pub(super) fn new_id() -> Arc<str> {
     Arc::from(format!("{:032x}", u128::from_le_bytes(random::<16>())))
 }
 
-/// Returns random bytes from the operating system. Nothing secure can be created without them.
+/// Returns random bytes from the operating system. Panics if they are unavailable, because there is
+/// no secure fallback.
 pub(super) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the operating system provides random numbers");

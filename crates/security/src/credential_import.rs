@@ -57,7 +57,7 @@ impl Security {
     /// Imports all credentials, or none if one of them is invalid. If several have the same name,
     /// the last one wins.
     ///
-    /// `check_only`: imports nothing, and reports existing credentials as updated.
+    /// With `check_only`, nothing is imported, and existing credentials are reported as updated.
     pub async fn import_credentials(
         &self,
         source: Option<IpAddr>,

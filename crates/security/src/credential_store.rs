@@ -149,8 +149,8 @@ impl CredentialStore {
         self.inner.read().by_id.values().cloned().collect()
     }
 
-    /// Applies future changes of the credential to the grant, and those that were made since the
-    /// grant was created from `made_from`.
+    /// Registers the grant, so that future changes to its credential apply to it. Also applies any
+    /// change since `made_from`, the version of the credential that the grant was created from.
     pub(super) fn watch(&self, grant: &Arc<Grant>, made_from: &Arc<Credential>) {
         let Some(id) = grant.credential() else { return };
         let mut grants = self.grants.lock();
@@ -161,8 +161,8 @@ impl CredentialStore {
         watched.push(Arc::downgrade(grant));
         drop(grants);
         match self.get(id) {
-            Some(now) if Arc::ptr_eq(&now, made_from) => {}
-            now => apply_change(grant, Some(made_from), now.as_deref()),
+            Some(current) if Arc::ptr_eq(&current, made_from) => {}
+            current => apply_change(grant, Some(made_from), current.as_deref()),
         }
     }
 
@@ -173,7 +173,7 @@ impl CredentialStore {
         let changed = std::mem::take(&mut *self.changed.lock());
         let mut has_effect = false;
         for (id, old) in changed {
-            let now = self.get(&id);
+            let current = self.get(&id);
             let grants = {
                 let mut by_credential = self.grants.lock();
                 let Some(watched) = by_credential.get_mut(&id) else { continue };
@@ -186,7 +186,7 @@ impl CredentialStore {
             };
             has_effect |= !grants.is_empty();
             for grant in grants {
-                apply_change(&grant, old.as_ref(), now.as_deref());
+                apply_change(&grant, old.as_ref(), current.as_deref());
             }
         }
         has_effect
@@ -195,16 +195,16 @@ impl CredentialStore {
 
 /// Ends the connection if its credential was deleted or changed in anything but its name and rules.
 /// Otherwise, applies the current rules.
-fn apply_change(grant: &Grant, old: Option<&Arc<Credential>>, now: Option<&Credential>) {
-    let is_valid = match (old, now) {
+fn apply_change(grant: &Grant, old: Option<&Arc<Credential>>, current: Option<&Credential>) {
+    let is_valid = match (old, current) {
         (_, None) => false,
         (None, Some(_)) => true,
-        (Some(old), Some(now)) => now.keeps_connections_of(old),
+        (Some(old), Some(current)) => current.keeps_connections_of(old),
     };
-    let Some(now) = now.filter(|_| is_valid) else { return grant.revoke() };
-    if let Err(error) = grant.set_rules(&now.rules(grant.cn())) {
+    let Some(current) = current.filter(|_| is_valid) else { return grant.revoke() };
+    if let Err(error) = grant.set_rules(&current.rules(grant.cn())) {
         tracing::info!(
-            credential = %now.id,
+            credential = %current.id,
             error,
             "disconnecting client: its new rules cannot be applied"
         );

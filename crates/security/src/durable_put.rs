@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sluice_storage::{AppendOutcome, Durability, Row, TableStore, pending_append};
 
-/// After this time, it is unknown whether the rows are stored.
+/// How long to wait for the write. After a timeout, it is unknown whether the rows are stored.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stores the rows durably. Returns `true` when they are stored, and all observers on this node

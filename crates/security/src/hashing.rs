@@ -24,7 +24,7 @@ use super::config::HashingConfig;
 use super::credential::random;
 use super::other_hashes::OtherHash;
 
-/// Priority of these threads. Other threads have 0.
+/// The nice value of the pool's threads, which lowers their priority. Other threads run at 0.
 const NICENESS: i32 = 5;
 
 /// The work was not done: the queue is full, or it took too long.
@@ -122,7 +122,7 @@ impl Pool {
         source: Source,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Busy> {
-        result(self.submit(source, work)).await
+        wait_for_result(self.submit(source, work)).await
     }
 
     /// Adds `work` to the queue. It is not started if the receiver has been dropped.
@@ -187,7 +187,7 @@ impl Pool {
                 return Ok(hashes);
             }
             for hash in submitted {
-                hashes.push(result(hash).await?.ok_or(Busy)?);
+                hashes.push(wait_for_result(hash).await?.ok_or(Busy)?);
             }
         }
     }
@@ -210,8 +210,8 @@ impl Pool {
         let check = move || {
             let is_correct = verify_now(&hash, &password);
             if !is_correct && OtherHash::parse(&hash).is_some() {
-                // Takes as long as for an unknown user, so that the response time does not show
-                // which users exist.
+                // Imported hashes can be much cheaper than Argon2. Spend as much time as for an
+                // unknown user, so that the response time does not show which users exist.
                 hash_now(&argon2, &password);
             }
             is_correct
@@ -273,7 +273,7 @@ impl Drop for Pool {
 }
 
 /// Waits for work that was submitted to the pool.
-async fn result<T>(receiver: oneshot::Receiver<T>) -> Result<T, Busy> {
+async fn wait_for_result<T>(receiver: oneshot::Receiver<T>) -> Result<T, Busy> {
     let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
     match tokio::time::timeout(max_wait, receiver).await {
         Ok(Ok(done)) => Ok(done),
@@ -410,7 +410,8 @@ mod tests {
         }
     }
 
-    /// Many requests from one address do not delay others, and lose jobs if the queue is full.
+    /// Many requests from one address do not delay other addresses. If the queue is full, that
+    /// address loses its newest jobs.
     #[test]
     fn addresses_take_turns_and_the_busiest_one_loses_jobs() {
         let (sender, receiver) = std::sync::mpsc::sync_channel(limits::HASHING_QUEUE * 2);

@@ -162,10 +162,10 @@ pub struct Grant {
     username: Option<Arc<str>>,
     cn: Option<Arc<str>>,
     owner: Option<Arc<str>>,
-    /// 0: never.
+    /// When the authentication expires, or 0 if it never does.
     expires_at_ms: AtomicU64,
-    /// Bit 0: there are rules for publishing. Bit 1: there are rules for subscribing. If not,
-    /// `permissions` need not be locked.
+    /// Bit 0: there are rules for publishing. Bit 1: there are rules for subscribing. If a bit is
+    /// clear, that check can skip locking `permissions`.
     restricted: AtomicU8,
     permissions: RwLock<Arc<Permissions>>,
     revoked: AtomicBool,
@@ -208,8 +208,8 @@ impl Grant {
         let permissions = Permissions::compile(rules, &values)?;
         let publish = if permissions.restricts_publish() { PUBLISH } else { 0 };
         let subscribe = if permissions.restricts_subscribe() { SUBSCRIBE } else { 0 };
-        let mut now = self.permissions.write();
-        *now = Arc::new(permissions);
+        let mut current = self.permissions.write();
+        *current = Arc::new(permissions);
         self.restricted.store(publish | subscribe, Ordering::Release);
         Ok(())
     }

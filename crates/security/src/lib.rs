@@ -83,7 +83,7 @@ pub struct Security {
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
     unauthorized: Unauthorized,
-    /// Derives the salts of unknown user names.
+    /// The secret from which SCRAM salts for unknown user names are derived.
     scram_secret: [u8; 32],
     /// Held during a change through the REST API, so that each change is based on the previous one.
     writes: Mutex<()>,

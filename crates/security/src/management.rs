@@ -16,8 +16,8 @@ use super::durable_put::put_durably;
 use super::hashing::Busy;
 use super::unauthorized::UnauthorizedClient;
 
-/// Characters of generated passwords, without those that look similar. `3` occurs twice, so that
-/// there are 32.
+/// Characters of generated passwords, without those that look similar. `3` occurs twice, to pad the
+/// alphabet to 32 characters.
 const ALPHABET: &[u8; 32] = b"abcdefghjkmnpqrstuvwxyz234567893";
 const PASSWORD_LENGTH: usize = 20;
 
@@ -52,7 +52,7 @@ pub struct CredentialDraft {
     pub id: Option<String>,
     pub name: String,
     pub client_type: ClientType,
-    /// Without the password, and usually without keys that are derived from it.
+    /// How the client authenticates. It contains no password, and usually no keys derived from one.
     pub proof: Proof,
     /// The plain password, which is not stored. `None` keeps the existing one. An empty string
     /// removes it from a [`Proof::Basic`].
@@ -434,7 +434,8 @@ impl Security {
             return Ok(());
         }
         let administrator = FirstAdministrator { username, password: generate_password() };
-        // Shown first, because a write that times out can still create the account.
+        // Show the password before storing the account, because a write that times out can still
+        // create the account.
         show(&administrator);
         self.put_account(None, &administrator.username, &administrator.password, role).await?;
         Ok(())

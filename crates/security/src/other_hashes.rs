@@ -134,7 +134,8 @@ impl Salted {
         (self.hash.len() >= MIN_HASH_BYTES).then_some(self)
     }
 
-    /// PBKDF2 can create shorter hashes. They are the first bytes of longer ones.
+    /// Compares only as many bytes as are stored, because a shorter PBKDF2 output is a prefix of
+    /// the longer one.
     fn matches(&self, computed: &[u8]) -> bool {
         computed.get(..self.hash.len()).is_some_and(|computed| computed.ct_eq(&self.hash).into())
     }

@@ -102,7 +102,7 @@ impl ProviderSelection {
             match provider {
                 Some(provider) => enabled.ordered.push(provider.clone()),
                 None if name == SCRAM => enabled.scram = true,
-                // Each node has its own settings.
+                // The provider may be configured on other nodes, but not on this one.
                 None => tracing::warn!(
                     provider = name,
                     "cannot enable an authentication provider: its settings are incomplete"

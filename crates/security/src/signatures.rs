@@ -21,7 +21,7 @@ static RING: CryptoProvider = CryptoProvider {
 
 /// Makes `jsonwebtoken` use ring in this process.
 pub(super) fn use_ring() {
-    // An error means that this process has called it before.
+    // An error means that a provider is already installed.
     RING.install_default().ok();
 }
 
@@ -191,7 +191,7 @@ mod tests {
         }
     }
 
-    /// The test has a single RSA key.
+    /// Whether both algorithms use RSA, in which case the test uses the same key for both.
     fn is_rsa(algorithm: Algorithm, other: Algorithm) -> bool {
         let rsa = AlgorithmFamily::Rsa;
         rsa.algorithms().contains(&algorithm) && rsa.algorithms().contains(&other)

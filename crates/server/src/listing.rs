@@ -1,7 +1,8 @@
 //! Searches and sorts long lists for the REST API.
 //!
-//! This code runs once for each entry of a list. It is here, and not generic, because the release
-//! build does not optimize the crate that contains the REST API.
+//! This code runs once for each entry of a list. Release builds do not optimize the crate that
+//! contains the REST API, so the code lives in this crate, and avoids generics, which would be
+//! compiled in the calling crate.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -71,8 +72,8 @@ impl Ranking {
     }
 
     /// Returns the index at which to store an entry: the end of the vector, or the index of the
-    /// entry that it replaces. `None`: it is not among the first ones. `name` decides the order of
-    /// entries with equal keys.
+    /// entry that it replaces. Returns `None` if the entry is not among the first `limit` entries.
+    /// `name` decides the order of entries with equal keys.
     pub fn offer(&mut self, key: SortKey, name: String) -> Option<usize> {
         let rank = match self.descending {
             true => Rank::Descending(Reverse((key, name))),

@@ -48,7 +48,7 @@ impl std::error::Error for ConfigErrors {}
 /// Loads all settings. `file` contains those that differ from the defaults. Only a file that cannot
 /// be read is an immediate error.
 pub fn load(file: Option<&Path>, env: &Env) -> Result<Settings, ConfigErrors> {
-    let defaults = yaml::entries(DEFAULTS).expect("a test reads the defaults");
+    let defaults = yaml::entries(DEFAULTS).expect("the built-in defaults are valid");
     let entries = file.map_or(Ok(Vec::new()), read)?;
     let texts = defaults.iter().chain(&entries).filter_map(|(_, text)| text.as_deref());
     let known_variables = texts.flat_map(variables).collect();
@@ -57,7 +57,7 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<Settings, ConfigErrors> {
     let mut settings = Settings { errors, ..Settings::default() };
     for (key, text) in defaults {
         let text = text.unwrap_or_default();
-        let default = resolve(&text, &Env::new()).expect("a test resolves the defaults").text;
+        let default = resolve(&text, &Env::new()).expect("the built-in defaults are valid").text;
         settings.by_key.insert(key, Setting { text, origin: Origin::Default, default });
     }
     if let Some(path) = file {

@@ -5,7 +5,7 @@
 
 use super::environment::Env;
 
-/// Deeper nesting means that a variable refers to itself.
+/// Maximum nesting depth. Deeper nesting is taken to mean that a variable refers to itself.
 const MAX_DEPTH: usize = 16;
 
 /// A value without placeholders.
@@ -52,7 +52,7 @@ impl Resolved {
     }
 }
 
-/// The position of the brace that closes the one before `text`.
+/// Returns the position of the matching closing brace. `text` starts just after the opening one.
 fn closing_brace(text: &str) -> Option<usize> {
     let mut open = 1;
     text.bytes().position(|byte| {

@@ -55,7 +55,7 @@ impl<'a> Reader<'a> {
         parse(setting.text.trim()).unwrap_or_else(|| {
             self.invalid.insert(key.to_owned());
             self.errors.push(format!("{}: expected {expected}", setting.describe(key)));
-            parse(setting.default.trim()).expect("a test reads the defaults")
+            parse(setting.default.trim()).expect("the built-in defaults are valid")
         })
     }
 
@@ -103,12 +103,12 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// `None` if it is empty.
+    /// Reads a string. Returns `None` if it is empty.
     pub fn text(&mut self, key: &str) -> Option<&'a str> {
         self.read(key, "text", |text| Some((!text.is_empty()).then_some(text)))
     }
 
-    /// Like [`Self::text`].
+    /// Like [`Self::text`], but records the format of the setting as `secret`.
     pub fn secret(&mut self, key: &str) -> Option<&'a str> {
         self.read(key, "secret", |text| Some((!text.is_empty()).then_some(text)))
     }
@@ -177,7 +177,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Like `FromStr`, but without a sign.
+/// Parses a number within `range`. Unlike `FromStr`, rejects a leading `+`.
 pub fn number<T: FromStr + PartialOrd>(text: &str, range: &RangeInclusive<T>) -> Option<T> {
     let number = text.parse().ok().filter(|_| !text.starts_with('+'));
     number.filter(|number| range.contains(number))

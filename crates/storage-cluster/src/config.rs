@@ -60,7 +60,7 @@ fn needs_openssl(name: &str, value: &str) -> bool {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicConfig {
-    /// Without the prefix.
+    /// The topic's name, without the prefix.
     pub name: String,
     /// The topic's settings in Kafka, with `partitions` and `replication.factor`. They are used
     /// when the topic is created.

@@ -25,7 +25,8 @@ pub(super) struct FrameApplier {
     pub(super) trigger: Arc<CheckpointTrigger>,
 }
 
-/// The consumer's item for a frame that contains messages. `decoded` avoids parsing it again.
+/// Builds the consumer's item for a frame that contains messages. If `decoded` is given, the frame
+/// is not parsed again.
 pub(super) fn log_item(
     kind: FrameKind,
     metadata: &Bytes,

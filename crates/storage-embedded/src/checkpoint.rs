@@ -129,7 +129,7 @@ impl CheckpointTrigger {
 }
 
 /// The projection is synced early after this many bytes of log, so that their segments can be
-/// reused. Filling new segment files costs more.
+/// reused. The extra sync is cheaper than zero-filling new segment files.
 const SYNC_BYTES: u64 = 128 << 20;
 
 #[derive(Debug)]
@@ -205,19 +205,19 @@ impl Checkpointer {
         let has_changed = (known.applied, known.committed) != (applied, committed)
             || known.state != *state
             || known.clean != last;
-        let routed = self.tables.flush(ROUTING_TABLES.into_iter());
-        if has_changed || !routed.is_empty() {
+        let routing_rows = self.tables.flush(ROUTING_TABLES.into_iter());
+        if has_changed || !routing_rows.is_empty() {
             let state = state.to_vec();
             let record = Checkpoint { log, applied, committed, state, clean: last };
             let mut changes = WriteBatch::default();
             changes.put(Space::Meta, CHECKPOINT_KEY.to_vec(), record.encode());
-            // In the same batch as the commit: after a crash, the consumer must route with the rows
-            // that were valid at its commit.
-            routed
+            // Write these rows in the same batch as the commit: after a crash, the consumer must
+            // route with the rows that were valid at its commit.
+            routing_rows
                 .iter()
                 .for_each(|(table, dirty)| Tables::add_to_batch(&mut changes, *table, dirty));
             let stored = self.projection.commit(changes);
-            for (table, dirty) in &routed {
+            for (table, dirty) in &routing_rows {
                 self.tables.flushed(*table, dirty, stored.is_ok());
             }
             stored?;
@@ -241,7 +241,8 @@ impl Checkpointer {
         let mut result = Ok(());
         let others = Table::ALL.into_iter().filter(|table| !ROUTING_TABLES.contains(table));
         for (table, dirty) in self.tables.flush(others) {
-            // After a failure, the remaining rows are returned to the tables, too.
+            // After a failure, skip the remaining writes, but still call `flushed`, so that the
+            // next checkpoint retries those rows.
             if result.is_ok() {
                 let mut changes = WriteBatch::default();
                 Tables::add_to_batch(&mut changes, table, &dirty);
@@ -273,7 +274,7 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Returns whether anything was written.
+    /// Writes all changed queues. Returns whether anything was written.
     fn write_queues(&self, kind: CheckpointKind) -> Result<bool, StorageError> {
         let (mut result, mut wrote) = (Ok(()), false);
         let (mut changes, mut written) = (WriteBatch::default(), Vec::new());
@@ -354,7 +355,7 @@ impl Checkpointer {
             changes.delete(Space::Entries, entry.to_vec());
             Ok(true)
         })?;
-        // The next checkpoint writes a new queue with this key.
+        // If a new queue has the same key, keep the record: the next checkpoint overwrites it.
         if !self.queues.shard(key).queues.contains_key(key) {
             changes.delete(Space::Queues, key_bytes(key));
         }

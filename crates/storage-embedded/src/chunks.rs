@@ -32,7 +32,7 @@ const IDS: u8 = 1 << 4;
 const GROUP: u8 = 1 << 5;
 /// The message follows. Without this flag, a pointer into the log follows.
 const INLINE: u8 = 1 << 6;
-/// In place of a QoS: the number of skipped sequence numbers follows.
+/// This value in the QoS bits marks a gap: the number of skipped sequence numbers follows.
 const GAP: u8 = 3;
 
 /// Where the message of an entry is.
@@ -68,7 +68,7 @@ struct ClosedChunk {
     bytes: Bytes,
     /// The projection may contain an earlier version.
     maybe_stored: bool,
-    /// It is part of the batch that is being written.
+    /// The chunk is part of the batch that is being written.
     in_batch: bool,
 }
 

@@ -22,8 +22,8 @@ const COPY_RATIO: usize = 4;
 /// time.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
 
-/// The large frames that sessions are sending, by offset. It tracks the bytes, because connections
-/// keep the bytes and not the batch.
+/// The large frames that sessions are sending, by offset. The weak references point to a frame's
+/// bytes rather than its `Batch`, because connections hold only the bytes.
 #[derive(Debug, Default)]
 pub(super) struct SharedFrames(Mutex<HashMap<u64, WeakFrame>>);
 
@@ -118,7 +118,7 @@ impl<'a> MessageReader<'a> {
         let frame = match &self.last {
             Some((at, frame)) if *at == offset => frame.clone(),
             Some(_) | None => {
-                let frame = self.shared(offset);
+                let frame = self.shared_frame(offset);
                 self.last = Some((offset, frame.clone()));
                 frame
             }
@@ -139,7 +139,7 @@ impl<'a> MessageReader<'a> {
         Ok(Some(MessageRef::new(frame.batch, in_batch)))
     }
 
-    fn shared(&self, offset: u64) -> Result<StoredFrame, StorageError> {
+    fn shared_frame(&self, offset: u64) -> Result<StoredFrame, StorageError> {
         let Some(shared_frames) = self.shared_frames else { return self.frame(offset) };
         if let Some(known) = shared_frames.get(offset) {
             return Ok(known);

@@ -17,9 +17,9 @@ use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::{FrameKind, Wal};
 
-/// An idle consumer encodes the dispatcher's state with every commit if it is not larger than this.
-/// A larger state is encoded less often: after [`LARGE_STATE_INTERVAL`] for each
-/// [`STATE_PART_BYTES`] of it.
+/// While the consumer is idle, a dispatcher state up to this size is encoded with every commit. A
+/// larger state is encoded less often: the interval is [`LARGE_STATE_INTERVAL`] per
+/// [`STATE_PART_BYTES`] of state.
 const LARGE_STATE_BYTES: usize = 4096;
 const STATE_PART_BYTES: usize = 64 << 10;
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,8 +38,8 @@ pub(super) struct Consumer {
 #[derive(Default)]
 struct ReadBack {
     items: Vec<(Position, LogItem)>,
-    /// Rows of retained messages. They take effect before later items are read, so this batch has no
-    /// items.
+    /// Rows of retained messages. They take effect before later items are read, so `items` is empty
+    /// if this is set.
     retained: Option<(u64, Vec<Row>)>,
     bytes: usize,
     messages: usize,
@@ -63,7 +63,7 @@ impl Consumer {
                     let full = read.bytes >= batch_bytes
                         || read.messages >= batch_messages
                         || read.retained.is_some();
-                    Ok(!full && read.frame(offset, kind, metadata, body)?)
+                    Ok(!full && read.add_frame(offset, kind, metadata, body)?)
                 })?;
                 read.at = next;
                 Ok(read)
@@ -79,7 +79,7 @@ impl Consumer {
 
 impl ReadBack {
     /// Adds a frame. Returns `false` if it must wait for the next batch.
-    fn frame(
+    fn add_frame(
         &mut self,
         offset: u64,
         kind: FrameKind,

@@ -1,5 +1,5 @@
 //! Implements `DurableQueues` with `Queues`, the write-ahead log, and the database to which
-//! checkpoints copy it (`Projection`).
+//! checkpoints write the state (`Projection`).
 
 use std::sync::Arc;
 
@@ -133,8 +133,8 @@ impl EmbeddedQueues {
         }
     }
 
-    /// When the broker received the first message from the sequence number `seq` on. `None`: there
-    /// is none.
+    /// Returns the time at which the broker received the first message at or above `seq`, or `None`
+    /// if there is no such message.
     async fn received_ms(
         &self,
         key: &QueueKey,
@@ -146,8 +146,8 @@ impl EmbeddedQueues {
         Ok(first.map(|first| first.message.batch().received_at_ms()))
     }
 
-    /// Messages are stored almost in the order in which they were received, so this is a binary
-    /// search.
+    /// Finds the first message received at or after `since_ms`. A binary search is accurate enough,
+    /// because messages are stored almost in the order of receipt.
     async fn first_received_since(
         &self,
         key: &QueueKey,

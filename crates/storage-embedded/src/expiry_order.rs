@@ -25,7 +25,8 @@ impl ExpiryOrder {
         Self { latest: 0, soonest: u64::MAX, search_at: 0 }
     }
 
-    /// For a queue that was loaded from the projection. It must be searched first.
+    /// The state for a queue that was loaded from the projection. Its expiry times are unknown
+    /// until the first search.
     pub(super) fn unknown() -> Self {
         Self { soonest: 0, ..Self::new() }
     }

@@ -98,7 +98,8 @@ impl Feed {
         first.then(|| (state.commit.0, state.commit.1.to_vec()))
     }
 
-    /// The log calls this once per group of frames.
+    /// Adds new items, and evicts the oldest ones beyond the memory limits. The log calls this once
+    /// per group of frames.
     pub(super) fn push(&self, new_items: &mut Vec<PendingItem>, end: u64) {
         {
             let mut state = self.state.lock();
@@ -179,8 +180,8 @@ impl Feed {
         }
     }
 
-    /// Whether a commit at `position` must include the dispatcher's state. `is_cheap`: encoding it
-    /// costs little.
+    /// Whether a commit at `position` must include the dispatcher's state. `is_cheap` tells whether
+    /// the caller can afford to encode the state now.
     pub(super) fn wants_state(&self, position: u64, is_cheap: bool) -> bool {
         let mut state = self.state.lock();
         // A checkpoint may have moved the commit to the end of the log.
@@ -243,7 +244,7 @@ impl FeedState {
 fn item_ms(item: &LogItem) -> u64 {
     match item {
         LogItem::Publishes(batch) => batch.received_at_ms(),
-        // This node made the copies itself, possibly of old messages.
+        // Direct copies may contain old messages, so their age is measured from now.
         LogItem::Direct { .. } => wall_ms(),
     }
 }

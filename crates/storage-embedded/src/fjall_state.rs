@@ -32,7 +32,7 @@ const KEYSPACES: [(Space, &str); 11] = [
     (Space::Table(Table::Integrations), "integrations"),
 ];
 
-/// Backups contain these names, too.
+/// The name of a space's keyspace. These names are also part of the backup format.
 pub(super) fn keyspace_name(space: Space) -> &'static str {
     KEYSPACES.iter().find(|(one, _)| *one == space).map_or("", |(_, name)| name)
 }
@@ -155,7 +155,7 @@ impl Open {
     fn new(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
         let storage_error = |error: fjall::Error| storage_error(path, &error);
         torn_journal::truncate(path).map_err(|error| storage_error(error.into()))?;
-        // With several workers, one of them runs a busy loop while another one compacts.
+        // Use one worker: with several, one of them spins in a busy loop while another compacts.
         let builder = Database::builder(path)
             .cache_size(cache_bytes)
             .max_cached_files(Some(STATE_FILES))
@@ -227,8 +227,8 @@ impl Projection for FjallState {
         let path = self.path.clone();
         self.with(|open| {
             let snapshot = open.database.snapshot();
-            // The iterators must exist before the next change. They keep files that `delete_below`
-            // would remove, which the snapshot alone does not.
+            // Create the iterators now, before the next change. Unlike the snapshot itself, they
+            // keep alive the files that `delete_below` would remove.
             let rows = |(space, keyspace): (&Space, &Keyspace)| {
                 let path = path.clone();
                 let rows = snapshot.iter(keyspace).map(move |guard| {

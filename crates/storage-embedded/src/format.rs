@@ -102,7 +102,7 @@ pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: Delivery) {
 }
 
 pub(super) fn put_ids(out: &mut Vec<u8>, ids: &[u32]) {
-    // A PUBLISH packet cannot contain more identifiers than this.
+    // The count is stored as a `u16`, so any further identifiers are omitted.
     let count = ids.len().min(usize::from(u16::MAX));
     out.put_u16_le(count as u16);
     for id in &ids[..count] {

@@ -95,7 +95,7 @@ impl Embedded {
         self.checkpointer.write(CheckpointKind::Regular)
     }
 
-    /// Makes backups. `folder` is the one that was opened.
+    /// Returns a handle for making backups. `folder` must be the data folder of this storage.
     pub fn backups(&self, folder: &Path) -> Backups {
         Backups::new(Arc::clone(&self.checkpointer), folder)
     }

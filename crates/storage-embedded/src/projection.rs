@@ -55,7 +55,7 @@ impl WriteBatch {
     }
 }
 
-/// Returns whether to continue.
+/// A callback that receives a key and its value, and returns whether the scan should continue.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, StorageError>;
 
 /// The rows of one space in order of their keys.

@@ -30,7 +30,7 @@ pub(super) struct EmbeddedLog {
     pub(super) tables: Arc<Tables>,
     pub(super) driver: Driver,
     pub(super) applied: Arc<AtomicU64>,
-    /// Found by recovery. The consumer takes them when it opens.
+    /// The decisions that recovery found in the log. The consumer takes them when it opens.
     pub(super) decided: Mutex<GroupDecisions>,
     /// Set while checkpoints fail.
     pub(super) problem: Arc<Mutex<Option<String>>>,
@@ -70,7 +70,7 @@ impl PublishLog for EmbeddedLog {
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
         assert_eq!(partition, 0, "embedded storage has one partition");
         let opened = self.feed.open();
-        let (offset, state) = opened.expect("the caller opens one consumer of a partition");
+        let (offset, state) = opened.expect("a partition has only one consumer");
         let state_len = state.len();
         let decided = std::mem::take(&mut *self.decided.lock());
         let decided = decided

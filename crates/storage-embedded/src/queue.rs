@@ -48,14 +48,14 @@ pub(super) struct Queue {
     expiries: ExpiryOrder,
     /// The queue is full and may contain expired entries. The next checkpoint removes them.
     search_due: bool,
-    /// Entries acknowledged since the last checkpoint. A crash restores them.
+    /// The number of entries acknowledged since the last checkpoint. A crash restores them.
     pub(super) acked: u64,
     /// The queue differs from the projection.
     pub(super) dirty: bool,
     /// The log contains a request to remove this queue, which is not applied yet.
     pub(super) closing: bool,
-    /// Set for the queue of an integration: its size limit. Entries stay in the queue after they
-    /// were sent, and `meta.sent_below` is the integration's position.
+    /// The size limit, if this queue belongs to an integration. Entries stay in such a queue after
+    /// they were sent, and `meta.sent_below` is the integration's position.
     history_bytes: Option<u64>,
     /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
@@ -121,7 +121,8 @@ impl Queue {
     }
 
     /// Called after a crash. It is unknown which of the reserved packet ids were used, so all of
-    /// them count as used. Returns whether the projection says otherwise and must be updated.
+    /// them count as used. Returns `true` if this invalidates the stored `sent_below_exact`, so
+    /// that the queue must be written again.
     pub(super) fn recovered(&mut self) -> bool {
         self.sent_floor = self.meta.id_ranges.back().map_or(0, range_end);
         std::mem::replace(&mut self.meta.sent_below_exact, false)
@@ -145,7 +146,7 @@ impl Queue {
         CounterDelta { hot: -(self.hot_bytes as isize), packed, ..CounterDelta::default() }
     }
 
-    /// The first unacknowledged entry, or the next one if there is none.
+    /// The first unacknowledged entry, or `next_seq` if there is none.
     fn floor(&self) -> u64 {
         self.meta.unacked.first().unwrap_or(self.meta.next_seq)
     }
@@ -218,7 +219,7 @@ impl Queue {
         for seq in self.meta.unacked.above(from.saturating_sub(1)) {
             let Some(entry) = self.hot.get((seq - self.hot_first) as usize) else { break };
             let packed = Entry {
-                stored: stored(entry, log_range),
+                stored: location_of(entry, log_range),
                 delivery: entry.delivery,
                 subscription_ids: Arc::clone(&entry.subscription_ids),
                 expires_at_ms: entry.expires_at_ms,
@@ -263,7 +264,7 @@ impl Queue {
 
     /// DEV-5: removes the oldest entry below `end` that may be removed. Returns `false` if there is
     /// none. Entries that were sent stay, because the client knows their packet ids and continues
-    /// the exchange when it reconnects. So do entries whose PUBREC has arrived.
+    /// the exchange when it reconnects. Entries whose PUBREC has arrived also stay.
     fn trim(&mut self, end: u64, effect: &mut CounterDelta) -> bool {
         let received = &self.meta.received;
         let unsent = self.meta.unacked.above(self.meta.sent_below.saturating_sub(1));
@@ -456,7 +457,8 @@ impl Queue {
         (state, lost)
     }
 
-    /// Entries trimmed during a replay were already counted before the restart.
+    /// Forgets the trimmed entries without counting them as dropped. Entries trimmed during a
+    /// replay were already counted before the restart.
     pub(super) fn forget_trimmed(&mut self) {
         self.trimmed.clear();
     }
@@ -552,7 +554,7 @@ impl Queue {
         }
         for seq in expired {
             self.forget(seq, &mut effect);
-            // The client may have received it, and its acknowledgement may still arrive.
+            // The client may have received the message, and its acknowledgement may still arrive.
             if seq < sent_below {
                 self.trimmed.insert(seq);
             } else {
@@ -611,7 +613,7 @@ fn same_partition(one: &SourceId, other: &SourceId) -> bool {
 }
 
 /// A pointer to the message, or the message itself if the log no longer contains it or never did.
-fn stored(entry: &QueueEntry, log_range: &LogRange) -> MessageLocation {
+fn location_of(entry: &QueueEntry, log_range: &LogRange) -> MessageLocation {
     let SourceId { incarnation, position, index } = entry.source;
     let is_in_log = incarnation == log_range.log && position.partition == 0;
     match is_in_log && log_range.offsets.contains(&position.offset) {

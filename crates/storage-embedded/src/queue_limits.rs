@@ -70,9 +70,9 @@ impl SizeExtents {
         }
     }
 
-    /// Like [`Self::add`], for use while the limit is unknown. The current size takes its place, so
-    /// each extent is a small part of the queue, and their number grows only with the logarithm of
-    /// its size.
+    /// Like [`Self::add`], for use while the limit is unknown. The current size stands in for the
+    /// limit, so each extent is a small part of the queue, and the number of extents grows only
+    /// logarithmically.
     pub(super) fn add_without_limit(&mut self, first_seq: u64, sizes: impl Iterator<Item = u64>) {
         for (seq, size) in (first_seq..).zip(sizes) {
             self.add(seq, std::iter::once(size), self.bytes.max(SMALLEST_ASSUMED_LIMIT));

@@ -20,8 +20,8 @@ pub(super) struct QueueMeta {
     pub(super) next_seq: u64,
     /// The sender's last reported position. Entries below were sent.
     pub(super) sent_below: u64,
-    /// Nothing above `sent_below` was sent: it was reported after the last packet ids were
-    /// reserved.
+    /// Set if nothing above `sent_below` was sent, because the connection reported this position
+    /// after its last reservation of packet ids.
     pub(super) sent_below_exact: bool,
     /// The last source of each partition. Older ones are already in the queue.
     pub(super) last_sources: Vec<SourceId>,

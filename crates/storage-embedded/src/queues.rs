@@ -24,9 +24,9 @@ const SHARDS: usize = 64;
 /// A checkpoint starts early when more than 1/32 of a queue's limit has been acknowledged since the
 /// last one.
 ///
-/// After a crash, these messages are in the queue again, and the subscriber must read them before
-/// it receives new ones. If the node crashed again and again, the limit would drop messages that
-/// the subscriber has never received.
+/// A crash puts the messages acknowledged since the last checkpoint back into the queue, and the
+/// subscriber must read them before it receives new ones. If the node crashed again and again, the
+/// limit would drop messages that the subscriber has never received.
 const ACKED_DIVISOR: u64 = 32;
 /// For queues that are limited by size, a checkpoint starts early after this many acknowledgements.
 const ACKED_MAX: u64 = 300;
@@ -168,7 +168,7 @@ impl Queues {
 
     /// Adds a queue that was loaded from the projection.
     pub(super) fn insert_stored(&self, key: QueueKey, meta: QueueMeta, chunks: VecDeque<Chunk>) {
-        let queue = self.for_owner(&key, Queue::from_stored(meta, chunks));
+        let queue = self.register_if_integration(&key, Queue::from_stored(meta, chunks));
         self.shard(&key).queues.insert(key, queue);
     }
 
@@ -231,7 +231,7 @@ impl Queues {
                 return;
             }
         }
-        let fresh = self.for_owner(&key, Queue::new(offset, incarnation));
+        let fresh = self.register_if_integration(&key, Queue::new(offset, incarnation));
         if let Some(old) = shard.queues.insert(key.clone(), fresh) {
             self.discard(&key, &old);
             if old.dirty {
@@ -258,7 +258,7 @@ impl Queues {
         }
     }
 
-    /// DEV-8: messages that are lost with their session are counted.
+    /// Releases a removed queue, and counts the messages that are lost with its session (DEV-8).
     fn discard(&self, key: &QueueKey, old: &Queue) {
         let lost = old.discarded_at_end();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, key.name(), "", lost);
@@ -354,7 +354,8 @@ impl Queues {
         Some(unacked.map(|seq| (*seq, meta.received.contains(seq))).collect())
     }
 
-    /// Returns whether the next checkpoint must start early ([`ACKED_DIVISOR`]).
+    /// Acknowledges entries. Returns whether the next checkpoint must start early
+    /// ([`ACKED_DIVISOR`]).
     pub(super) fn ack(
         &self,
         key: &QueueKey,
@@ -379,7 +380,7 @@ impl Queues {
     // === queues of integrations ===
 
     /// Registers a new queue if it belongs to an integration.
-    fn for_owner(&self, key: &QueueKey, queue: Queue) -> Queue {
+    fn register_if_integration(&self, key: &QueueKey, queue: Queue) -> Queue {
         if !key.is_integration() {
             return queue;
         }

@@ -119,7 +119,7 @@ pub(super) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
     chunks.len() <= SHORT_LIST
 }
 
-/// The list of chunks is `None` if it has its own record.
+/// Decodes a queue record. The list of chunks is `None` if it has its own record.
 pub(super) fn read_queue(
     bytes: &[u8],
 ) -> Result<(QueueMeta, Option<VecDeque<Chunk>>), StorageError> {
@@ -192,7 +192,7 @@ fn read_chunks(
     Ok(chunks)
 }
 
-/// The key of a separate list of chunks. No entry has the sequence number 0.
+/// The key of a separate list of chunks. It uses the sequence number 0, which no entry has.
 pub(super) fn chunk_list_key(number: u64) -> Vec<u8> {
     entry_key(number, 0)
 }

@@ -24,7 +24,8 @@ use super::records::{entry_key, entry_seq};
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
 use super::wal::SegmentInfo;
 
-/// The minimum that one checkpoint copies. If the log is far above its limit, it copies more.
+/// The number of bytes that one checkpoint may relocate. It may relocate more if the log is far
+/// above its limit.
 const COPY_BYTES: u64 = 2 << 20;
 /// Each checkpoint removes at least a sixteenth of the excess, so that the log does not grow faster
 /// than it shrinks.
@@ -83,15 +84,16 @@ fn bytes(segments: &[SegmentInfo]) -> u64 {
 }
 
 impl Checkpointer {
-    /// Removes segments below `retention.floor` that are no longer needed. `synced`: this
-    /// checkpoint has just synced the projection with all queues.
+    /// Removes segments below `retention.floor` that are no longer needed. `synced` tells whether
+    /// this checkpoint has just synced the projection with all queues.
     pub(super) fn remove_segments(
         &self,
         retention: &mut Retention,
         synced: bool,
     ) -> Result<(), StorageError> {
         let mut is_synced = synced;
-        // An integration often needs most messages of the log. Copying them would free no space.
+        // Raise the limit by the size of the largest integration queue. An integration often needs
+        // most messages in the log, so copying them would free no space.
         let max_bytes = self.retain_bytes.saturating_add(self.queues.largest_history_bytes());
         loop {
             let segments = self.wal.segments();
@@ -106,7 +108,7 @@ impl Checkpointer {
             if !self.prepare_removal(range, excess, retention, &mut is_synced)? {
                 break;
             }
-            // Otherwise, a crash could restore entries that point into the removed segment.
+            // Sync first, or a crash could restore entries that point into the removed segment.
             if !is_synced {
                 self.projection.sync()?;
                 is_synced = true;

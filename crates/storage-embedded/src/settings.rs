@@ -22,7 +22,7 @@ pub struct EmbeddedSettings {
     pub batch_messages: usize,
     /// `mqtt.persistent-session.device.persisted-messages.limit` (DEV-5).
     pub queue_limit: u64,
-    /// `….ttl` (DEV-6).
+    /// `mqtt.persistent-session.device.persisted-messages.ttl` (DEV-6).
     pub queue_ttl: Duration,
     /// The size limit of an APPLICATION client's queue (APP-3). Above it, the oldest messages are
     /// dropped and counted. `None`: unlimited.
@@ -41,7 +41,7 @@ pub struct EmbeddedSettings {
     pub row_bytes: u64,
     /// Size limit of the log. Above it, messages that queues still need are copied, and the oldest
     /// segments are removed. Messages that have not been dispatched yet always stay (IN-8). The
-    /// size of the largest queue of an integration is added to it.
+    /// size of the largest queue of an integration is added to this limit.
     pub retain_bytes: u64,
     /// fjall's block cache. A small one is enough: only consecutive pages of a queue read the same
     /// block twice.

@@ -57,10 +57,10 @@ impl Embedded {
         finish_restore(path).map_err(|error| {
             StorageError::Unavailable(format!("cannot finish the restore of a backup: {error}"))
         })?;
-        let watch = StartupProgress::watch("opening the state database");
+        let startup = StartupProgress::watch("opening the state database");
         let state = FjallState::open(&path.join("state"), config.cache_bytes)?;
         let disk = RealDisk::open(&path.join("log"))?;
-        let (embedded, stores) = build(disk, Arc::new(state), config, Driver::Thread, &watch)?;
+        let (embedded, stores) = build(disk, Arc::new(state), config, Driver::Thread, &startup)?;
         *embedded.lock.lock() = Some(lock);
         Ok((embedded, stores))
     }
@@ -71,9 +71,9 @@ pub(super) fn build(
     projection: Arc<dyn Projection>,
     config: EmbeddedSettings,
     driver: Driver,
-    watch: &StartupProgress,
+    startup: &StartupProgress,
 ) -> Result<(Embedded, Stores), StorageError> {
-    let recovered = recover(disk, &*projection, &config, watch)?;
+    let recovered = recover(disk, &*projection, &config, startup)?;
     let Recovered { wal, tables, queues, checkpoint, decided } = recovered;
     let end = wal.end();
     // A log without a commit starts at its first segment.
@@ -112,47 +112,47 @@ pub(super) fn build(
     Ok((embedded, stores))
 }
 
-fn frame_applier(parts: &Checkpointer) -> FrameApplier {
+fn frame_applier(checkpointer: &Checkpointer) -> FrameApplier {
     FrameApplier {
-        tables: Arc::clone(&parts.tables),
-        queues: Arc::clone(&parts.queues),
-        feed: Arc::clone(&parts.feed),
-        applied: Arc::clone(&parts.applied),
+        tables: Arc::clone(&checkpointer.tables),
+        queues: Arc::clone(&checkpointer.queues),
+        feed: Arc::clone(&checkpointer.feed),
+        applied: Arc::clone(&checkpointer.applied),
         new_items: Vec::new(),
-        trigger: Arc::clone(&parts.trigger),
+        trigger: Arc::clone(&checkpointer.trigger),
     }
 }
 
 fn stores(
-    parts: &Checkpointer,
+    checkpointer: &Checkpointer,
     driver: Driver,
     config: &EmbeddedSettings,
     decided: GroupDecisions,
 ) -> Stores {
     let log = EmbeddedLog {
-        wal: parts.wal.clone(),
-        feed: Arc::clone(&parts.feed),
-        tables: Arc::clone(&parts.tables),
+        wal: checkpointer.wal.clone(),
+        feed: Arc::clone(&checkpointer.feed),
+        tables: Arc::clone(&checkpointer.tables),
         driver,
-        applied: Arc::clone(&parts.applied),
+        applied: Arc::clone(&checkpointer.applied),
         decided: Mutex::new(decided),
-        problem: Arc::clone(&parts.problem),
-        damage: Arc::clone(&parts.damage),
+        problem: Arc::clone(&checkpointer.problem),
+        damage: Arc::clone(&checkpointer.damage),
     };
     let tables = EmbeddedTables {
-        tables: Arc::clone(&parts.tables),
-        wal: parts.wal.clone(),
-        projection: Arc::clone(&parts.projection),
+        tables: Arc::clone(&checkpointer.tables),
+        wal: checkpointer.wal.clone(),
+        projection: Arc::clone(&checkpointer.projection),
         row_bytes: config.row_bytes,
     };
     let queues = EmbeddedQueues {
-        queues: Arc::clone(&parts.queues),
-        wal: parts.wal.clone(),
-        projection: Arc::clone(&parts.projection),
+        queues: Arc::clone(&checkpointer.queues),
+        wal: checkpointer.wal.clone(),
+        projection: Arc::clone(&checkpointer.projection),
         driver,
-        trigger: Arc::clone(&parts.trigger),
+        trigger: Arc::clone(&checkpointer.trigger),
         reads: Semaphore::new(PAGE_READS),
-        damage: Arc::clone(&parts.damage),
+        damage: Arc::clone(&checkpointer.damage),
         shared_frames: Arc::default(),
     };
     Stores {
@@ -165,7 +165,7 @@ fn stores(
     }
 }
 
-/// Writes checkpoints until it is stopped. A failed checkpoint is repeated by the next one.
+/// Writes checkpoints until it is stopped. If a checkpoint fails, the next one retries its work.
 async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
     let mut took = Duration::ZERO;
     let mut last_regular = Instant::now();
@@ -192,9 +192,9 @@ fn recover(
     disk: Arc<dyn Disk>,
     projection: &dyn Projection,
     config: &EmbeddedSettings,
-    watch: &StartupProgress,
+    startup: &StartupProgress,
 ) -> Result<Recovered, StorageError> {
-    watch.step("loading queues");
+    startup.step("loading queues");
     let found = projection.get(Space::Meta, CHECKPOINT_KEY)?;
     let known = found.as_deref().map(Checkpoint::decode).transpose()?;
     let tables = Arc::new(Tables::new());
@@ -203,9 +203,9 @@ fn recover(
     let applied = checkpoint.applied;
     let from = applied.min(checkpoint.committed);
     let mut decided = GroupDecisions::new();
-    watch.step("replaying the log");
+    startup.step("replaying the log");
     let wal = Wal::open(disk, config.wal.clone(), from, &mut |offset, kind, metadata, body| {
-        watch.add_read_bytes((metadata.len() + body.len()) as u64);
+        startup.add_read_bytes((metadata.len() + body.len()) as u64);
         if known.is_none() {
             // The checkpoint record is written before the first frame.
             let text =
@@ -222,8 +222,8 @@ fn recover(
         }
         // The projection contains everything from the frames that it covers, except possibly rows
         // of the routing tables.
-        let below = offset < applied;
-        replay(&tables, &queues, offset, kind, &metadata, &body, below)
+        let is_applied = offset < applied;
+        replay(&tables, &queues, offset, kind, &metadata, &body, is_applied)
     })?;
     tables.committed(checkpoint.committed.max(wal.first()));
     if known.as_ref().is_some_and(|known| known.log != wal.incarnation()) {

@@ -26,9 +26,9 @@ type Dirty = HashMap<Bytes, (u64, Option<Bytes>), ahash::RandomState>;
 
 #[derive(Default)]
 struct TableState {
-    /// Newer than the projection.
+    /// Rows that are newer than the projection.
     dirty: Dirty,
-    /// Currently being written to the projection.
+    /// Rows that a checkpoint is currently writing to the projection.
     flushing: Arc<Dirty>,
     observer: Option<Arc<dyn TableObserver>>,
 }
@@ -107,8 +107,9 @@ impl Tables {
         }
     }
 
-    /// An observer of subscriptions immediately receives the rows that `load` has left out. For
-    /// retained messages, the consumer does this.
+    /// Sets the observer of a table. The observer of subscriptions immediately receives the rows
+    /// after the last commit, which `load` omits. For retained messages, the consumer delivers
+    /// those rows when it reaches them.
     pub(super) fn set_observer(&self, table: Table, observer: Arc<dyn TableObserver>) {
         if table == Table::Subscriptions {
             let after_commit = self.after_commit.lock();

@@ -31,11 +31,11 @@ const ITEM_HEADER_BYTES: usize = 1 + 1 + 8 + 2 + 4 + 4;
 pub(super) fn truncate(folder: &Path) -> io::Result<()> {
     let Some(path) = newest(folder)? else { return Ok(()) };
     let file = OpenOptions::new().read(true).write(true).open(&path)?;
-    let whole = whole_bytes(&file)?;
-    if whole == file.metadata()?.len() {
+    let valid = valid_len(&file)?;
+    if valid == file.metadata()?.len() {
         return Ok(());
     }
-    file.set_len(whole)?;
+    file.set_len(valid)?;
     file.sync_all()
 }
 
@@ -50,7 +50,7 @@ fn newest(folder: &Path) -> io::Result<Option<PathBuf>> {
         let name = path.file_name().and_then(|name| name.to_str());
         let number = name.and_then(|name| name.strip_suffix(SUFFIX)?.parse().ok());
         if let Some(number) = number
-            && newest.as_ref().is_none_or(|(most, _)| number > *most)
+            && newest.as_ref().is_none_or(|(highest, _)| number > *highest)
         {
             newest = Some((number, path));
         }
@@ -59,13 +59,13 @@ fn newest(folder: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// The length of the journal up to the first missing or incomplete batch.
-fn whole_bytes(file: &File) -> io::Result<u64> {
+fn valid_len(file: &File) -> io::Result<u64> {
     let mut journal = BufReader::with_capacity(1 << 20, file);
-    let mut whole = 0;
+    let mut valid = 0;
     while read_batch(&mut journal).is_some() {
-        whole = journal.stream_position()?;
+        valid = journal.stream_position()?;
     }
-    Ok(whole)
+    Ok(valid)
 }
 
 fn read<const N: usize>(journal: &mut impl Read) -> Option<[u8; N]> {
@@ -152,8 +152,8 @@ mod tests {
         found.map_or(0, |bytes| u32::from_le_bytes(bytes[..].try_into().expect("4 bytes")))
     }
 
-    fn whole_bytes(path: &Path) -> u64 {
-        super::whole_bytes(&File::open(path).expect("opens")).expect("reads")
+    fn valid_len(path: &Path) -> u64 {
+        super::valid_len(&File::open(path).expect("opens")).expect("reads")
     }
 
     /// STO-3: whichever sector is lost, the database opens with exactly the batches before it.
@@ -163,15 +163,15 @@ mod tests {
         write(made.path());
         let journal = newest(made.path()).expect("lists").expect("a journal");
         let name = journal.file_name().expect("a name").to_owned();
-        let whole = whole_bytes(&journal);
-        assert!(whole > 20 * SECTOR, "the journal is too short: {whole}");
+        let valid = valid_len(&journal);
+        assert!(valid > 20 * SECTOR, "the journal is too short: {valid}");
         let mut newest_found = 0;
         // Starts at the end, because each round truncates the journal.
-        let sectors: Vec<u64> = (0..=whole / SECTOR).rev().step_by(3).chain([0]).collect();
+        let sectors: Vec<u64> = (0..=valid / SECTOR).rev().step_by(3).chain([0]).collect();
         for sector in sectors {
             truncate(made.path()).expect("truncates");
             let torn = made.path().join(&name);
-            let length = whole_bytes(&torn);
+            let length = valid_len(&torn);
             if sector * SECTOR >= length {
                 continue;
             }
@@ -179,7 +179,7 @@ mod tests {
             let hole = SECTOR.min(length - sector * SECTOR) as usize;
             file.write_all_at(&vec![0; hole], sector * SECTOR).expect("tears");
             truncate(made.path()).expect("truncates");
-            assert!(whole_bytes(&torn) <= sector * SECTOR, "sector {sector}");
+            assert!(valid_len(&torn) <= sector * SECTOR, "sector {sector}");
             let found = last_batch(made.path());
             assert!(found < BATCHES && (newest_found == 0 || found <= newest_found));
             newest_found = found;
@@ -193,8 +193,8 @@ mod tests {
         truncate(folder.path()).expect("succeeds without a journal");
         write(folder.path());
         let journal = newest(folder.path()).expect("lists").expect("a journal");
-        let whole = whole_bytes(&journal);
+        let valid = valid_len(&journal);
         truncate(folder.path()).expect("removes only the unwritten end");
-        assert_eq!((whole_bytes(&journal), last_batch(folder.path())), (whole, BATCHES));
+        assert_eq!((valid_len(&journal), last_batch(folder.path())), (valid, BATCHES));
     }
 }

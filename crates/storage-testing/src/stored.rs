@@ -1,5 +1,5 @@
-//! Records that earlier releases have written, as files in the repository. The current code must
-//! read them in the same way as its own records.
+//! Checks compatibility with the records of earlier releases, which are kept as files in the
+//! repository. The current code must read them in the same way as its own records.
 
 use std::collections::BTreeMap;
 use std::fs;

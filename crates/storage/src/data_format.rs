@@ -1,8 +1,9 @@
 //! The overall version of the stored data: the data folder of a single node, and the records in
 //! Kafka and Redis.
 //!
-//! Each kind of record has a version of its own. This number lets an older release refuse newer data
-//! before it writes anything, instead of failing at the first record that it cannot read.
+//! Each kind of record has a version of its own. The overall version lets an older release refuse
+//! newer data before it writes anything, instead of failing at the first record that it cannot
+//! read.
 //!
 //! To change a format, let one release read the new format, and the next one write it. That way,
 //! two consecutive releases can use the same data, and an upgrade can be rolled back
@@ -30,12 +31,12 @@ impl DataFormat {
         Self { number: WRITTEN_FORMAT, release: env!("CARGO_PKG_VERSION").to_owned() }
     }
 
-    /// Encodes it as a line of text, for example `1 0.1.0`.
+    /// Encodes the format as a line of text, for example `1 0.1.0`.
     pub fn encode(&self) -> String {
         format!("{} {}\n", self.number, self.release)
     }
 
-    /// `location` is where the text was found.
+    /// Parses the output of [`Self::encode`]. `location` names its source in error messages.
     pub fn decode(text: &str, location: &str) -> Result<Self, StorageError> {
         let fields = text.trim_end().split_once(' ');
         let fields = fields.and_then(|(number, release)| Some((number.parse().ok()?, release)));

@@ -26,7 +26,7 @@ pub trait ClusterExport: Send + Sync {
     /// This node has read the log up to this offset.
     fn read_to(&self) -> u64;
 
-    /// Increases when this node notices a restart or failover of Redis.
+    /// A counter that increases whenever this node notices a restart or failover of Redis.
     fn redis_terms(&self) -> usize;
 
     /// Visits the unacknowledged messages of each queue and incarnation in order, up to the end
@@ -57,15 +57,15 @@ impl QueueState {
     }
 }
 
-/// Messages that members of shared groups have returned. They may have moved to a queue that a
-/// backup has already read.
+/// Unacknowledged messages that members have returned to their shared groups during a backup. They
+/// are collected separately, because they may move to a queue that the backup has already read.
 #[derive(Debug, Default)]
 pub struct ReturnedMessages(Mutex<Collected>);
 
 #[derive(Debug, Default)]
 struct Collected {
     messages: Vec<(u64, MessageRef)>,
-    /// Several nodes can return the same entry.
+    /// The entries collected so far, for deduplication: several nodes can return the same entry.
     entries: HashSet<(Arc<SourceQueue>, u64)>,
     bytes: usize,
 }

@@ -14,7 +14,7 @@ impl<'a> FieldReader<'a> {
         Self { record, rest: bytes }
     }
 
-    /// Checks the version, which is the first byte of the record.
+    /// Creates a reader after checking the version, which is the first byte of the record.
     pub fn open(record: &'static str, bytes: &'a [u8], version: u8) -> Result<Self, StorageError> {
         let mut reader = Self::new(record, bytes);
         match reader.u8()? {

@@ -76,7 +76,7 @@ impl Peers {
         Arc::clone(&self.members.borrow())
     }
 
-    /// Changes with every membership record.
+    /// Returns a receiver that is notified of every membership record.
     pub fn watch(&self) -> watch::Receiver<Arc<Members>> {
         self.members.subscribe()
     }
@@ -150,8 +150,8 @@ impl Peers {
         if run == self.run && matches!(record, MembershipRecord::Joined { .. }) {
             self.joined.store(true, Ordering::Release);
         }
-        // Also check after this node was removed from the members: failed nodes are removed once
-        // their work is done.
+        // This check also covers a node that is no longer listed at all: a failed node is removed
+        // from the members once its work has been taken over.
         if self.joined.load(Ordering::Acquire) && !members.is_active(self.run) {
             self.fence(match record {
                 MembershipRecord::Joined { .. } => {
@@ -208,7 +208,7 @@ fn log_change(record: &MembershipRecord, members: &Members) {
         MembershipRecord::Failed { node, .. } => {
             tracing::info!(node, nodes, "a node was declared dead");
         }
-        // Does not change which nodes are members.
+        // A heartbeat does not change which nodes are members.
         MembershipRecord::Heartbeat { .. } => {}
     }
 }

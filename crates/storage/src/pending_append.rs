@@ -22,12 +22,12 @@ impl AppendSink for OnceSink {
 #[derive(Debug)]
 pub struct PendingAppend {
     receiver: oneshot::Receiver<AppendOutcome>,
-    /// Saved, because the channel returns it only once.
+    /// The outcome is cached, because the channel returns it only once.
     known: Option<AppendOutcome>,
 }
 
 impl PendingAppend {
-    /// Cancel safe: yes. It can also be called again after the outcome is known.
+    /// Waits for the outcome. Can be called again after it has returned. Cancel safe: yes.
     pub async fn outcome(&mut self) -> AppendOutcome {
         if let Some(known) = self.known {
             return known;

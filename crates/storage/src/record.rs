@@ -144,7 +144,7 @@ impl Batch {
             retain: entry.flags & RETAIN != 0,
             packet_id: PacketId::new(entry.packet_id),
             expiry_s: (entry.flags & EXPIRES != 0).then_some(entry.expiry_s),
-            // Checked when the batch was built or parsed.
+            // The topic was validated when the batch was built or parsed.
             topic: std::str::from_utf8(topic).unwrap_or_default(),
             properties: &self.body[properties_at..payload_at],
             payload: &self.body[payload_at..payload_at + entry.payload_len as usize],
@@ -368,7 +368,8 @@ impl BatchBuilder {
 
     pub fn finish(mut self) -> Arc<Batch> {
         // Queues and slow clients can keep the batch for a long time, so its unused capacity is
-        // freed. This is not worth the copy for a small batch; a large one shrinks in place.
+        // freed. Only large batches are shrunk: they shrink in place, whereas a small one would be
+        // copied.
         if self.body.len() >= MIN_SHRINK_BYTES {
             self.body.shrink_to_fit();
         }

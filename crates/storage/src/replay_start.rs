@@ -6,8 +6,9 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplayStart {
     pub seq: u64,
-    /// This node's writes contained only entries that the queue already had. Another node may have
-    /// stored more, so `seq` can be too high, and must be used only if the whole queue is lost.
+    /// Set if this node's writes contained only entries that the queue already had. Another node
+    /// may have stored more, so `seq` can be too high, and must be used only if the whole queue is
+    /// lost.
     pub is_estimate: bool,
 }
 
@@ -17,8 +18,9 @@ impl ReplayStart {
         Self { seq: next_seq, is_estimate: true }
     }
 
-    /// Includes the next older write. `next_seq` is the next sequence number of the queue before it.
-    /// `repeated` is the number of its entries if the queue already had all of them, and otherwise 0.
+    /// Includes the next older write. `next_seq` is the next sequence number of the queue before
+    /// that write. `repeated` is the number of entries in the write if the queue already had all of
+    /// them, and otherwise 0.
     pub fn include(&mut self, next_seq: u64, repeated: u64) {
         if repeated == 0 {
             // Another node may have stored the entries of later writes before this one.

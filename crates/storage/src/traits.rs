@@ -94,7 +94,7 @@ pub trait AppendSink: Send + Sync {
 pub enum LogItem {
     /// Messages and PUBRELs of one publisher, in order.
     Publishes(Arc<Batch>),
-    /// Copies for one queue or session that a node has created itself: retained messages, and
+    /// Copies that a node has created and addressed to one queue or session: retained messages, and
     /// messages of a shared group for the selected member.
     Direct { to: QueueKey, incarnation: u64, batch: Arc<Batch>, deliveries: Arc<[DirectCopy]> },
 }
@@ -191,7 +191,7 @@ pub trait PublishLog: Send + Sync {
         _sink: Arc<dyn AppendSink>,
         _ticket: u64,
     ) {
-        unreachable!("the caller asks `supports_retained`")
+        unreachable!("the caller must check `supports_retained` first")
     }
 
     /// Appends copies that this node has created for one queue.
@@ -216,7 +216,7 @@ pub trait PublishLog: Send + Sync {
     fn end(&self, partition: u32) -> Position;
 
     /// The size of the records awaiting dispatch, and the age of the oldest one in milliseconds. If
-    /// they are too high, clients are slowed down (IN-8).
+    /// either is too high, clients are slowed down (IN-8).
     fn lag(&self) -> (u64, u64);
 
     /// Why the log cannot store messages, or `None` if it can.
@@ -236,9 +236,9 @@ pub trait LogConsumer: Send {
     /// Cancel safe: yes.
     fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>>;
 
-    /// Called when all items of the last batch, which ends at `end`, are routed. Its retained
-    /// messages take effect now. Its commit may follow much later, so a clustered engine must no
-    /// longer include it in [`PublishLog::lag`].
+    /// Called when all items of the last batch, which ends at `end`, are routed. The batch's
+    /// retained messages take effect now. The commit may follow much later, so from this call on a
+    /// clustered engine must exclude the batch from [`PublishLog::lag`].
     fn routed(&mut self, _end: Position) {}
 
     /// Commits everything up to `position`. The engine calls `state` only if it is about to store
@@ -308,7 +308,7 @@ pub trait TableObserver: Send + Sync {
     }
 }
 
-/// A row after [`Resolve`].
+/// The result of conflict resolution for a row (see [`Resolve`]).
 #[derive(Clone, Debug)]
 pub struct ResolvedRow {
     pub row: Row,
@@ -424,8 +424,8 @@ pub struct QueueState {
 }
 
 impl QueueState {
-    /// Returns the newest reservation if queued messages need it and it may not be durable yet. A
-    /// reservation is known to be durable once a connection has reported using it.
+    /// Returns the newest packet id reservation if queued messages need it and it may not be
+    /// durable yet. A reservation is known to be durable once a connection has reported using it.
     pub fn unconfirmed_range(&self, reported_sent_below: u64) -> Option<PacketIdRange> {
         let unsent = reported_sent_below..self.next_seq;
         self.id_ranges.last().copied().filter(|range| unsent.contains(&range.first_seq))
@@ -490,9 +490,9 @@ pub struct QueueHistory {
 ///
 /// * A queue contains each source only once. An entry is visible to `read` when the future of
 ///   `append` resolves. It becomes durable no later than the consumer commit that covers it. If a
-///   crash removes the end of a queue, it also removes these commits, so the replay adds the
-///   entries again. The replay must route them in the same way. Then each entry gets the same
-///   sequence number, packet id and PUBREC mark as before.
+///   crash removes the end of a queue, it also removes the commits that cover the lost entries, so
+///   the replay adds the entries again. The replay must route them in the same way. Then each entry
+///   gets the same sequence number, packet id and PUBREC mark as before.
 /// * Above the limit, the oldest entries are removed and counted as `Queue limit exceeded` (DEV-5).
 ///   Entries whose PUBREC has arrived stay. An entry that may be in flight is counted only if it is
 ///   never acknowledged.
@@ -549,9 +549,9 @@ pub trait DurableQueues: Send + Sync {
         0
     }
 
-    /// The store can no longer lose writes that it acknowledged before this time. `None`: it may
-    /// still lose any write. Commits wait for this, so that a restarted node appends such writes
-    /// again.
+    /// Returns the time before which all acknowledged writes are safe from loss, or `None` if the
+    /// store may still lose any write. A commit waits until its writes are safe, so that a
+    /// restarted node repeats any write that may have been lost.
     fn safe_before(&self) -> Option<Instant> {
         Some(Instant::now())
     }
@@ -571,9 +571,9 @@ pub trait DurableQueues: Send + Sync {
     /// Removes messages that need not be sent again: they were acknowledged, have expired, or are
     /// too large for the client.
     ///
-    /// `sent_below` is the sender's position, which is needed for DUP. A call without `seqs` is the
-    /// sender's last one: nothing above `sent_below` was sent. Without such a call, and after a
-    /// crash, all reserved packet ids count as sent.
+    /// `sent_below` is the sender's position, which determines the messages that are later resent
+    /// with DUP=1. A call without `seqs` is the sender's last one: nothing above `sent_below` was
+    /// sent. Without such a call, and after a crash, all reserved packet ids count as sent.
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64);
 
     /// Removes entries that were moved to another queue or dropped. Unlike [`Self::ack`], the
@@ -679,8 +679,8 @@ pub type DropStatsRow = (Vec<u8>, Vec<u8>);
 /// Dropped-message statistics shared by the nodes of a cluster. They are for operators only, so a
 /// store may lose them.
 pub trait DropStats: Send + Sync {
-    /// Updates rows of this node; with `replace_all`, also deletes all others. Returns `true` if
-    /// another node has deleted the rows of all nodes since the last call.
+    /// Updates rows of this node; with `replace_all`, also deletes its remaining rows. Returns
+    /// `true` if another node has deleted the rows of all nodes since the last call.
     fn put<'a>(
         &'a self,
         replace_all: bool,

@@ -41,7 +41,7 @@ pub fn steady_ms() -> u64 {
 }
 
 /// How far the wall clock was set forward since the process started, or back if this is negative.
-/// Less than a second is ignored.
+/// Differences of less than a second are ignored.
 pub fn set_forward_ms() -> i64 {
     let ahead_ms = wall_ms() as i64 - steady_ms() as i64;
     if ahead_ms.abs() < 1000 { 0 } else { ahead_ms }
@@ -65,8 +65,8 @@ pub fn expiry_ms() -> u64 {
 }
 
 /// From now on, [`expiry_ms`] follows a wall clock that was set forward by `forward_ms`. Call this
-/// when all messages that were queued before the change have expired. Later messages would
-/// otherwise stay until the process ends.
+/// when all messages that were queued before the change have expired. Without this call, messages
+/// queued after the change would stay until the process ends.
 pub fn follow_for_expiry(forward_ms: i64) {
     EXPIRY_FORWARD_MS.store(forward_ms, Ordering::Relaxed);
 }

@@ -44,8 +44,8 @@ struct Key {
     direction: Direction,
 }
 
-/// Messages dropped for one client, on one topic, for one reason. If client and topic are empty:
-/// all drops for this reason that have no row of their own.
+/// Messages dropped for one client, on one topic, for one reason. If client and topic are empty,
+/// the row counts all drops for this reason that have no row of their own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DroppedRow {
     pub client: Box<str>,
@@ -159,7 +159,8 @@ impl Default for DropStats {
 #[derive(Debug, Default)]
 struct Table {
     rows: Map<RowTotals>,
-    /// Drops without a row of their own: the metric, less all `rows`, less `deleted`.
+    /// Drops without a row of their own: the value of the metric minus the counts in `rows` and
+    /// `deleted`.
     unattributed: HashMap<DropKind, RowTotals>,
     /// Drops in rows that a user has deleted.
     deleted: HashMap<DropKind, u64>,
@@ -278,7 +279,7 @@ impl Table {
 
 /// Counts `n` messages that were dropped for a client on a topic.
 pub fn record_dropped(reason: DropReason, direction: Direction, client: &str, topic: &str, n: u64) {
-    // First the row, then the metric. Otherwise, a merge in between would count the drop as
+    // Update the row before the metric. Otherwise, a merge in between would count the drop as
     // unattributed.
     if n > 0 && is_enabled() {
         STATS.record(reason, direction, client, topic, n);

@@ -14,7 +14,7 @@ mod armed {
 
     struct FailPoint {
         name: String,
-        /// Nothing happens before this many passes.
+        /// The fail point triggers only after it has been reached this many times.
         passes: u64,
         trigger: PathBuf,
         passed: AtomicU64,

@@ -52,7 +52,7 @@ export function explain({ type, reason, reasonCode }) {
 
 /** What to do if a part of a node has a problem. */
 export const COMPONENTS = {
-  integrations: 'Messages wait up to the limit of the integration. Then the oldest are lost.',
+  integrations: 'Messages wait until the backlog of the integration reaches its limit. Then the oldest are lost.',
   node: 'The other nodes take over its sessions. Restart it if it should rejoin the cluster.',
   disk: 'Free up space on the disk of the data folder, or move `storage.embedded.path` to a larger one.',
   storage: 'Publishers wait until this is resolved. Check the disk, or Kafka in a cluster.',

@@ -1,9 +1,9 @@
 // The REST API, and the session of the administrator.
 
-const STORED = 'sluice-session';
+const SESSION_KEY = 'sluice-session';
 const LONGEST_TIMER_MS = 2 ** 31 - 1;
 
-let session = JSON.parse(sessionStorage.getItem(STORED));
+let session = JSON.parse(sessionStorage.getItem(SESSION_KEY));
 let timer;
 
 /** The current session, or null. It ends with its token; `window` then receives a `session` event. */
@@ -16,8 +16,8 @@ export const canChange = () => session?.role === 'ADMINISTRATOR';
 
 function setSession(next) {
   session = next;
-  if (session) sessionStorage.setItem(STORED, JSON.stringify(session));
-  else sessionStorage.removeItem(STORED);
+  if (session) sessionStorage.setItem(SESSION_KEY, JSON.stringify(session));
+  else sessionStorage.removeItem(SESSION_KEY);
   scheduleLogout();
   window.dispatchEvent(new Event('session'));
 }
@@ -41,7 +41,7 @@ export async function startSession(token) {
   const endsAt = Date.now() + (claims.exp - claims.iat) * 1000;
   session = { token };
   const { username, role } = await get('auth/user');
-  // For the commands that the console suggests. A login does not depend on it.
+  // The MQTT port is only needed for the example commands, so the login succeeds even if this request fails.
   const settings = await get('settings').catch(() => null);
   const mqttPort = settings?.data.find(({ key }) => key === 'listener.tcp.bind_port').value ?? '1883';
   setSession({ token, endsAt, username, role, mqttPort });
@@ -70,7 +70,7 @@ async function send(method, path, query, options) {
   }
   if (response.ok) return response;
   const problem = await response.json().catch(() => null);
-  // Here, 401 means that the current password is wrong.
+  // 401 ends the session, except when changing the password: there, it means that the current password is wrong.
   if (response.status === 401 && session && path !== 'auth/changePassword') logout();
   throw new ApiError(response.status, problem?.message ?? `The broker responded with status ${response.status}`);
 }
@@ -109,7 +109,7 @@ export async function stream(path, query, signal, receive) {
     const events = (rest + value).split('\n\n');
     rest = events.pop();
     for (const event of events) {
-      // Not a regular expression, whose lines also end at U+2028. A topic can contain it.
+      // Split by hand: a regular expression would also end a line at U+2028, which a topic can contain.
       const lines = event.split('\n');
       const field = (name) => lines.find((line) => line.startsWith(`${name}:`))?.slice(name.length + 1).trim();
       if (field('data')) receive(field('event'), JSON.parse(field('data')));

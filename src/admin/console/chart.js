@@ -12,7 +12,7 @@ function ceiling(value) {
   return [1, 2, 5, 10].map((step) => step * magnitude).find((step) => step >= value);
 }
 
-/** Missing values leave a gap. A single one does not: it only means that a measurement was late. */
+/** Returns an SVG path. Missing values leave a gap, except a single one, which is only a late measurement. */
 function line(values, top) {
   const points = values.map((value, index) => {
     if (value === null) return '';
@@ -26,8 +26,8 @@ function line(values, top) {
 
 /**
  * `model`: `title`, `from` and `stepMs` (the time of the first value, and between two values),
- * `series` (a list of `name`, `values` and `tone`), `format` for a value, and `least`, the lowest
- * upper end of the scale.
+ * `series` (a list of `name`, `values` and `tone`), `format` for a value, and `least`, the minimum for the upper end of
+ * the scale.
  *
  * The pointer shows the values of one moment, in all charts of the page.
  */

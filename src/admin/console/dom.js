@@ -61,7 +61,7 @@ function update(current, next) {
     return;
   }
   for (const { name } of [...current.attributes]) {
-    // `open` belongs to the user, who has opened a <details>.
+    // Keep `open`, so that a <details> element that the user has opened stays open.
     if (!next.hasAttribute(name) && name !== 'open') current.removeAttribute(name);
   }
   for (const { name, value } of next.attributes) {

@@ -49,7 +49,7 @@ async function droppedMessages(clientId) {
   }));
 }
 
-/** One page of events, from all events before the event `before`, at the time `until`. */
+/** Loads one page of the events that precede the event `before`. `until` is the time of that event. */
 async function load({ clientId, type }, before, until) {
   const onlyDropped = type === 'MESSAGES_DROPPED';
   const [events, dropped] = await Promise.all([

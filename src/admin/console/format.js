@@ -20,7 +20,7 @@ export function bytes(value) {
 
 export const milliseconds = (value) => (value >= 10_000 ? duration(value) : `${number(value)} ms`);
 
-/** The largest units, for example `3 d 4 h`. */
+/** Formats a duration in its largest units, for example `3 d 4 h`. */
 export function duration(ms, units = 2) {
   const seconds = Math.max(0, Math.round(ms / 1000));
   const parts = [

@@ -30,7 +30,7 @@ export function show(title, ...content) {
 
 /**
  * Shows a form in a dialog. `run` receives its `FormData`, and returns what to announce. If it throws, the dialog
- * stays open and shows the reason. `danger`: what cannot be undone has a red button.
+ * stays open and shows the reason. `danger` makes the button red, for actions that cannot be undone.
  */
 export function ask({ title, content, submit, danger, run }) {
   const alert = h('div', { role: 'alert' });

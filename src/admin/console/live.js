@@ -35,7 +35,7 @@ export function live(seconds, load, view) {
     const request = latest;
     const start = performance.now();
     try {
-      // A hidden page costs the broker nothing.
+      // Do not refresh a hidden page, to avoid needless load on the broker.
       if (!document.hidden || !shownAt) {
         const data = await load();
         if (request !== latest) return;

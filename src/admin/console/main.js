@@ -1,7 +1,7 @@
 // The frame of the console: navigation, login, and the page of the current address.
 //
-// A page is a function that returns elements (dom.js). Its parts load their data themselves, and
-// repeat this (live.js, table.js). The browser loads these files as they are: there is no build step.
+// A page is a function that returns elements (dom.js). Its parts load their data themselves, and refresh it (live.js,
+// table.js). The browser loads these files as they are: there is no build step.
 
 import { currentSession, logout } from './api.js';
 import { h } from './dom.js';
@@ -19,7 +19,7 @@ import { topics } from './pages/topics.js';
 import { address, choose, route } from './router.js';
 import { button, empty, heading, icon, link } from './ui.js';
 
-/** By the first part of the address. Each page is a function from the route to its elements. */
+/** The pages, keyed by the first part of the address. Each is a function from the route to its elements. */
 const PAGES = {
   overview: ['Overview', overview],
   clients: ['Clients', clients],

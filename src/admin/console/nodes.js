@@ -5,7 +5,7 @@ import { bytes, count, duration, milliseconds, number } from './format.js';
 import { grid } from './table.js';
 import { badge } from './ui.js';
 
-/** Whether the other nodes have not heard from it for a while. */
+/** Whether the other nodes have not heard from this node for a while. */
 const isSilent = ({ problems }) => problems.some(({ component }) => component === 'node');
 
 function stateOf(node) {
@@ -15,7 +15,7 @@ function stateOf(node) {
   return node.status === 'DEGRADED' ? badge('warning', 'Degraded') : badge('ok', 'Working');
 }
 
-/** What a node last reported. Old values would look as if it still worked. */
+/** A column with a reported value. A silent node shows a dash, because old values would suggest that it works. */
 const value = (title, format, className = 'number wide') =>
   ({ title, class: className, cell: (node) => (isSilent(node) ? '–' : format(node)) });
 

@@ -20,5 +20,5 @@ export function remember(query) {
   history.replaceState(null, '', address(route().path, query));
 }
 
-/** The page with this name. Names come from the address, so they can be `constructor`, for example. */
+/** Returns the page with this name. Names come from the URL, so inherited ones such as `constructor` are ignored. */
 export const choose = (pages, name) => (Object.hasOwn(pages, name) ? pages[name] : undefined);

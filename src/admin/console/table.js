@@ -33,7 +33,7 @@ export function grid(columns, rows, key, sorting) {
  * A table of a list in the REST API, which loads one page at a time. The filters have the names of
  * the query parameters, and are kept in the address of the page.
  *
- * `filters`: `[name, label, options]`; without options, it is a text.
+ * `filters`: `[name, label, options]`; without options, the filter is a text field.
  * `order`: the property to sort by at first, in descending order unless `ascending`.
  * `refresh`: seconds between updates.
  * `above(page)`: content above the table. `empty()`: what to show if the list has no entries.

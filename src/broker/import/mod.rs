@@ -29,7 +29,7 @@ pub use restore::restore_cluster;
 
 /// The name of this process in a cluster.
 const NODE_NAME: &str = "sluice-import";
-/// Sessions or retained messages that are stored together.
+/// How many sessions or retained messages are stored at a time.
 const CHUNK_SIZE: usize = 1000;
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the import waits for other nodes to leave the cluster.
@@ -70,8 +70,8 @@ fn with_stores(
     stored
 }
 
-/// Root can read the files of the other broker, but the service that uses the data folder does not
-/// run as root. So the new files get the owner of the folder.
+/// Changes the owner of everything in `folder`. An import may run as root to read the files of the
+/// other broker, but the service does not, so the new files must belong to the folder's owner.
 fn change_owner(user: u32, group: u32, folder: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
@@ -83,7 +83,7 @@ fn change_owner(user: u32, group: u32, folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Queues drop their oldest messages above this limit.
+/// Fails if `length` exceeds the queue limit, because the queue would drop its oldest messages.
 fn check_queue_length(config: &Config, queue: &QueueKey, length: usize) -> Result<(), BoxError> {
     let limit = config.storage.device_queue_messages;
     if length <= limit {
@@ -104,7 +104,8 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     if let Some(peers) = &stores.peers
         && let Err(error) = wait_until_alone(peers).await
     {
-        // Until this process has left, the nodes expect it to do a part of their work.
+        // Leave the cluster cleanly. Until then, the running nodes expect this process to do part
+        // of their work.
         engine.stop(STOP_TIMEOUT).await?;
         return Err(error);
     }
@@ -118,8 +119,9 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     open_storage().await
 }
 
-/// Other nodes would route the imported messages, too. A node that has crashed counts as running
-/// until it is declared failed.
+/// Waits until this process is the only node of the cluster. Fails if another node is running,
+/// because that node would route the imported messages, too. A node that has crashed counts as
+/// running until it is declared failed.
 async fn wait_until_alone(peers: &Peers) -> Result<(), BoxError> {
     let mut members = peers.watch();
     let is_other = |name: &&str| *name != &**peers.node();

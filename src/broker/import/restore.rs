@@ -14,7 +14,7 @@ use sluice_storage::{NodeId, QueueKey, Row, StorageError, Stores, Table, is_inte
 use sluice_storage_embedded::{BackupReader, ClusterItem, Contents};
 
 use super::restored_queues::RestoredQueues;
-use super::writer::{Writer, independent_retained};
+use super::writer::{Writer, retained_without_epoch};
 use super::{CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores};
 use crate::broker::BoxError;
 use crate::broker::restore_marker::RestoreMarker;
@@ -23,16 +23,16 @@ use crate::config::Config;
 
 /// A backup without its messages.
 #[derive(Default)]
-struct Loaded {
+struct BackupTables {
     /// The rows of [`TABLES`].
     rows: Vec<Row>,
     sessions: Vec<(ClientId, OfflineSession)>,
-    /// With the keys of their rows.
+    /// The subscriptions of each client, with the keys of their rows.
     subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow)>>,
     queue_lengths: HashMap<QueueKey, usize>,
 }
 
-impl Loaded {
+impl BackupTables {
     fn add(&mut self, item: ClusterItem<'_>) -> Result<(), StorageError> {
         match item {
             ClusterItem::Message { queue, message } => {
@@ -51,7 +51,7 @@ impl Loaded {
                 let value = Some(Bytes::copy_from_slice(value));
                 let row = Row { table, key: Bytes::copy_from_slice(key), value };
                 let is_retained = table == Table::Retained;
-                self.rows.push(if is_retained { independent_retained(&row)? } else { row });
+                self.rows.push(if is_retained { retained_without_epoch(&row)? } else { row });
             }
         }
         Ok(())
@@ -72,7 +72,7 @@ pub fn restore_cluster(
 ) -> Result<Contents, BoxError> {
     let backup = BackupReader::open(BufReader::new(&file))?;
     let has_sessions = backup.has_cluster_sessions();
-    let mut loaded = Loaded::default();
+    let mut loaded = BackupTables::default();
     let contents = backup.read_cluster(&mut |item| loaded.add(item), progress)?;
     let devices = loaded.queue_lengths.iter().filter(|(queue, _)| !queue.is_application());
     if let Some((queue, length)) = devices.max_by_key(|(_, length)| **length) {
@@ -125,7 +125,7 @@ async fn replace_tables(
 async fn replace_all(
     writer: &mut Writer,
     stores: &Stores,
-    mut loaded: Loaded,
+    mut loaded: BackupTables,
     file: File,
 ) -> Result<(), BoxError> {
     writer.append_rows(vec![RestoreMarker::row()]).await?;
@@ -159,10 +159,10 @@ async fn replace_all(
 async fn store_sessions(
     writer: &mut Writer,
     sessions: &[(ClientId, OfflineSession)],
-    loaded: &Loaded,
+    loaded: &BackupTables,
 ) -> Result<Vec<(QueueKey, u64)>, BoxError> {
-    // The ID of an integration's message contains the incarnation. With the old one, the target
-    // could discard new messages as duplicates.
+    // The ID of an integration's message contains the incarnation. If the old incarnation were
+    // reused, the target could discard new messages as duplicates.
     let repeats_ids = |(number, (id, old)): (u64, &(ClientId, OfflineSession))| {
         is_integration(id.as_str()) && number == old.incarnation
     };

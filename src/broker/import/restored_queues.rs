@@ -15,14 +15,14 @@ use sluice_storage::{
 use sluice_storage_embedded::{BackupReader, ClusterItem};
 use tokio::sync::mpsc;
 
-use super::writer::{Pending, restore_packet_ids};
+use super::writer::{PendingAppends, restore_packet_ids};
 use crate::broker::BoxError;
 use crate::cluster_backup::{decode_message, decode_queue};
 
 /// Limits for one append, in messages and in bytes.
 const PAGE_MESSAGES: usize = 900;
 const PAGE_BYTES: usize = 1 << 20;
-/// Queues that are opened or checked at the same time.
+/// How many queues are opened or checked at the same time.
 const PARALLEL_QUEUES: usize = 32;
 
 type Page = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
@@ -60,7 +60,7 @@ impl RestoredQueues {
             }
             for (key, incarnation) in chunk.iter().cloned() {
                 if key.is_application() {
-                    // Stops fetching from the topic.
+                    // This empty acknowledgement makes the store stop fetching from the topic.
                     self.store.ack(&key, incarnation, &[], 0);
                 }
                 self.queues.insert(key, Queue { incarnation, length: 0, in_flight: Vec::new() });
@@ -78,7 +78,7 @@ impl RestoredQueues {
         }
         reading.await??;
         for chunk in Vec::from_iter(&self.queues).chunks(PARALLEL_QUEUES) {
-            let mut pending = Pending::default();
+            let mut pending = PendingAppends::default();
             for (key, Queue { incarnation, in_flight, .. }) in chunk {
                 restore_packet_ids(&*self.store, key, *incarnation, in_flight, &mut pending);
             }

@@ -27,7 +27,7 @@ use crate::config::Config;
 /// Batches of messages or rows are not much larger than this.
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_MESSAGES: usize = 1000;
-/// When this much is being stored, further appends wait.
+/// When this many bytes are awaiting storage, further appends wait.
 const PENDING_BYTES: usize = 8 << 20;
 /// How long Kafka and Redis may take to make everything durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -44,19 +44,19 @@ pub(super) struct Writer {
     /// All records before this position have been processed.
     position: Position,
     now_ms: u64,
-    /// QoS 2 messages from clients that were not released. The dispatcher routes them when the
+    /// QoS 2 messages whose publishers had not sent PUBREL yet. The dispatcher routes them when the
     /// broker starts.
     unreleased: Vec<Arc<Batch>>,
 }
 
 /// Appends that are being stored.
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingAppends {
     appends: Vec<PendingAppend>,
     bytes: usize,
 }
 
-impl Pending {
+impl PendingAppends {
     /// Waits until everything is stored.
     pub(super) async fn stored(&mut self) -> Result<(), BoxError> {
         self.bytes = 0;
@@ -115,7 +115,8 @@ impl Writer {
     /// read them again. Afterwards, the tables contain all rows.
     pub(super) async fn discard_log(&mut self) -> Result<(), BoxError> {
         let Some(peers) = self.stores.peers.clone() else { return Ok(()) };
-        // While a stopped node is a member, the next start begins at its commit, with its state.
+        // Wait until all stopped nodes are removed from the cluster. Otherwise, the next node to
+        // start would resume from the committed position and state of one of them.
         self.skip_until(|| peers.members().names().count() == 1).await?;
         let end = self.stores.log.end(0).offset;
         self.skip_until(|| {
@@ -176,7 +177,7 @@ impl Writer {
     pub(super) async fn put_sessions(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (sessions, others): (Vec<Row>, _) =
             rows.into_iter().partition(|row| row.table == Table::Sessions);
-        let mut pending = Pending::default();
+        let mut pending = PendingAppends::default();
         for row in sessions {
             let (sink, append) = pending_append();
             self.stores.tables.put(vec![row], Durability::Durable, sink, 0);
@@ -209,7 +210,7 @@ impl Writer {
     pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (sink, append) = pending_append();
         self.stores.tables.put(rows, Durability::Durable, sink, 0);
-        Pending { appends: vec![append], bytes: 0 }.stored().await
+        PendingAppends { appends: vec![append], bytes: 0 }.stored().await
     }
 
     pub(super) async fn store_retained(
@@ -238,7 +239,7 @@ impl Writer {
         let opened = numbered.iter().zip(&keys).map(|((number, _), key)| queues.open(key, *number));
         try_join_all(opened).await?;
 
-        let mut pending = Pending::default();
+        let mut pending = PendingAppends::default();
         for (number, session) in &numbered {
             for (batch, copies) in queue_batches(&session.queue, self.now_ms) {
                 let (sink, append) = pending_append();
@@ -294,7 +295,7 @@ impl Writer {
 
     /// Appends the messages that the dispatcher has to route.
     pub(super) async fn finish(self) -> Result<(), BoxError> {
-        let mut pending = Pending::default();
+        let mut pending = PendingAppends::default();
         for batch in self.unreleased {
             let (sink, append) = pending_append();
             self.stores.log.append(Arc::clone(&batch), Durability::Durable, sink, 0);
@@ -313,14 +314,14 @@ impl Writer {
     }
 }
 
-/// The client may have received the first messages of the queue. It gets them again with the same
-/// packet ids.
+/// Restores the packet ids of the in-flight messages at the head of a queue. The client may have
+/// received these messages already, so they must be resent with the same ids.
 pub(super) fn restore_packet_ids(
     queues: &dyn DurableQueues,
     key: &QueueKey,
     incarnation: u64,
     in_flight: &[InFlight],
-    pending: &mut Pending,
+    pending: &mut PendingAppends,
 ) {
     let mut first_seq = 1;
     for run in in_flight.chunk_by(|one, next| one.packet_id.next() == next.packet_id) {
@@ -343,7 +344,7 @@ pub(super) fn restore_packet_ids(
 /// Returns the row of a retained message from another cluster. The publisher's epoch is reset,
 /// because epochs start again in the new cluster. Otherwise, later messages from the same client
 /// could not replace it.
-pub(super) fn independent_retained(row: &Row) -> Result<Row, StorageError> {
+pub(super) fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
     let Some(value) = &row.value else { return Ok(row.clone()) };
     let message = retained_message(value)?;
     let batch = message.batch();
@@ -405,7 +406,7 @@ fn direct_copy(queued: &QueuedMessage) -> DirectCopy {
     }
 }
 
-/// Returns the entries of queues that the log contains.
+/// Converts a batch from the log into the entries to append to queues.
 fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
     let mut appends = Vec::new();
     for (position, item) in &batch.items {

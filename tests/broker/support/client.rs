@@ -234,7 +234,7 @@ impl Client {
         }
     }
 
-    /// Unsubscribes. The older protocol versions return no codes.
+    /// Unsubscribes. Returns the reason codes, of which MQTT 3 has none.
     #[track_caller]
     pub(crate) fn unsubscribe(&mut self, filters: &[&[u8]]) -> Vec<u8> {
         let id = self.fresh_id();

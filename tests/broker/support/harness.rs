@@ -37,13 +37,13 @@ impl Start {
         self
     }
 
-    /// Allows WARN and ERROR lines that contain this text. Any other fails the test.
+    /// Allows WARN and ERROR lines that contain this text. Any other such line fails the test.
     pub(crate) fn allow_log(mut self, text: &str) -> Self {
         self.allowed.push(text.to_owned());
         self
     }
 
-    /// Starts the broker under a limit: `-n 1024`, say.
+    /// Starts the broker with these arguments for `ulimit`, for example `-n 1024`.
     #[allow(dead_code, reason = "the other tests run without limits")]
     pub(crate) fn ulimit(mut self, arguments: &'static str) -> Self {
         self.ulimit = Some(arguments);

@@ -40,11 +40,11 @@ pub(crate) mod prop {
         vec![id, value]
     }
 
-    pub(crate) fn two(id: u8, value: u16) -> Vec<u8> {
+    pub(crate) fn u16(id: u8, value: u16) -> Vec<u8> {
         wire::concat(&[&[id], &value.to_be_bytes()])
     }
 
-    pub(crate) fn four(id: u8, value: u32) -> Vec<u8> {
+    pub(crate) fn u32(id: u8, value: u32) -> Vec<u8> {
         wire::concat(&[&[id], &value.to_be_bytes()])
     }
 
@@ -62,11 +62,11 @@ pub(crate) mod prop {
     }
 
     pub(crate) fn session_expiry(seconds: u32) -> Vec<u8> {
-        four(0x11, seconds)
+        u32(0x11, seconds)
     }
 
     pub(crate) fn receive_maximum(value: u16) -> Vec<u8> {
-        two(0x21, value)
+        u16(0x21, value)
     }
 }
 
@@ -101,7 +101,7 @@ pub(crate) mod wire {
         concat(&[&[first], &varint(body.len()), body])
     }
 
-    /// The properties with their length. The older versions have none.
+    /// Encodes a property block, with its length prefix. Returns nothing for MQTT 3.
     pub(crate) fn block(level: Level, properties: &[u8]) -> Vec<u8> {
         if !level.is_v5() {
             assert!(properties.is_empty(), "properties need level 5");
@@ -183,7 +183,7 @@ impl Will {
     }
 
     pub(crate) fn delay(self, seconds: u32) -> Self {
-        self.with(prop::four(0x18, seconds))
+        self.with(prop::u32(0x18, seconds))
     }
 
     pub(crate) fn with(mut self, property: Vec<u8>) -> Self {

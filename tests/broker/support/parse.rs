@@ -211,7 +211,8 @@ fn disconnect(body: &mut Reader<'_>) -> Result<Packet, String> {
         return Ok(Packet::Disconnect { code: 0, properties: Properties::default() });
     }
     let reason = body.byte()?;
-    let allowed = reason == 0 || (0x80..=0xA2).contains(&reason) && !CONNECT_ONLY.contains(&reason);
+    let allowed =
+        reason == 0 || (0x80..=0xA2).contains(&reason) && !NOT_IN_DISCONNECT.contains(&reason);
     if !allowed {
         return Err(format!("DISCONNECT with code {reason:#x}"));
     }
@@ -221,7 +222,7 @@ fn disconnect(body: &mut Reader<'_>) -> Result<Packet, String> {
 }
 
 /// Reason codes of section 2.4 that are not allowed in DISCONNECT.
-const CONNECT_ONLY: [u8; 8] = [0x84, 0x85, 0x86, 0x88, 0x8A, 0x8C, 0x91, 0x92];
+const NOT_IN_DISCONNECT: [u8; 8] = [0x84, 0x85, 0x86, 0x88, 0x8A, 0x8C, 0x91, 0x92];
 
 fn auth(body: &mut Reader<'_>) -> Result<Packet, String> {
     if body.is_empty() {
@@ -259,16 +260,16 @@ impl<'a> Reader<'a> {
         self.take(1).map(|bytes| bytes[0])
     }
 
-    pub(crate) fn two(&mut self) -> Result<u16, String> {
+    pub(crate) fn u16(&mut self) -> Result<u16, String> {
         self.take(2).map(|bytes| u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
-    pub(crate) fn four(&mut self) -> Result<u32, String> {
-        Ok(u32::from(self.two()?) << 16 | u32::from(self.two()?))
+    pub(crate) fn u32(&mut self) -> Result<u32, String> {
+        Ok(u32::from(self.u16()?) << 16 | u32::from(self.u16()?))
     }
 
     fn id(&mut self) -> Result<u16, String> {
-        let id = self.two()?;
+        let id = self.u16()?;
         if id == 0 { Err("packet identifier 0".to_owned()) } else { Ok(id) }
     }
 
@@ -291,7 +292,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn binary(&mut self) -> Result<Vec<u8>, String> {
-        let length = usize::from(self.two()?);
+        let length = usize::from(self.u16()?);
         self.take(length).map(<[u8]>::to_vec)
     }
 

@@ -65,7 +65,8 @@ spec:
             - {name: mqtts, containerPort: 8883}
             - {name: websocket, containerPort: 8084}
             - {name: http, containerPort: 8083}
-          # No new clients while storage is unavailable. A restart would not help.
+          # A node gets no new clients while its storage is unavailable. The liveness probe does not
+          # check storage, because a restart would not help.
           readinessProbe:
             httpGet: {path: /actuator/health, port: http, scheme: {{ include "sluice.httpScheme" . | upper }}}
             periodSeconds: 2
@@ -76,7 +77,7 @@ spec:
             failureThreshold: 6
           lifecycle:
             preStop:
-              # Kubernetes needs some time to send new connections only to the other nodes.
+              # Kubernetes needs a few seconds to stop routing new connections to this pod.
               sleep: {seconds: 5}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:

@@ -115,7 +115,8 @@ impl HttpTarget {
         Some(target)
     }
 
-    /// A request with several messages has one URL and one set of headers.
+    /// Rejects per-message templates if requests contain several messages, because those messages
+    /// share one URL and one set of headers.
     fn check_batch(&self, settings: &mut Fields<'_>) {
         if self.request_format == RequestFormat::Single {
             return;
@@ -185,9 +186,9 @@ impl HttpTarget {
         let default = match self.request_format {
             RequestFormat::JsonLines => "application/x-ndjson",
             RequestFormat::Single if self.body.is_none() && self.format.is_payload() => {
-                let of_message = message.content_type.as_deref();
-                let of_message = of_message.and_then(|text| HeaderValue::from_str(text).ok());
-                return of_message.unwrap_or(HeaderValue::from_static("application/octet-stream"));
+                let declared = message.content_type.as_deref();
+                let declared = declared.and_then(|text| HeaderValue::from_str(text).ok());
+                return declared.unwrap_or(HeaderValue::from_static("application/octet-stream"));
             }
             RequestFormat::Single | RequestFormat::JsonArray => "application/json",
         };
@@ -274,7 +275,7 @@ impl HttpTarget {
 
 fn headers(settings: &mut Fields<'_>) -> Vec<(HeaderName, Template)> {
     let mut headers = Vec::new();
-    // An empty value removes a header whose secret would otherwise be kept.
+    // An empty value removes the header. Omitting a secret header would keep its previous value.
     for (name, value) in settings.pairs(HEADERS).into_iter().filter(|pair| !pair.1.is_empty()) {
         let parsed = name.parse::<HeaderName>().map_err(|_| "invalid header name".to_owned());
         match parsed.and_then(|name| Ok((name, Template::parse(value)?))) {
@@ -290,7 +291,7 @@ fn body(settings: &mut Fields<'_>) -> Option<Template> {
     settings.checked(BODY, template)
 }
 
-/// The header contains seconds or a date.
+/// Parses a `Retry-After` header, which contains a number of seconds or a date.
 fn retry_after(value: &HeaderValue) -> Option<Duration> {
     let text = value.to_str().ok()?;
     if let Ok(seconds) = text.parse() {

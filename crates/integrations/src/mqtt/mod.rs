@@ -33,9 +33,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct MqttTarget {
     broker: Broker,
-    /// `None`: the topic of the message.
+    /// If `None`, each message keeps its original topic.
     topic: Option<Template>,
-    /// `None`: as the message was published.
+    /// If `None`, each message keeps its original QoS. The same applies to `retain`.
     qos: Option<QoS>,
     retain: Option<bool>,
     format: Format,
@@ -48,8 +48,8 @@ pub(crate) struct MqttTarget {
 
 struct Broker {
     /// The value of [`ORIGIN`] in all messages that this bridge sends or receives. It is random,
-    /// because bridges of different brokers can have the same client ID. After a restart, a message
-    /// can cross the bridge once more.
+    /// because bridges of different brokers can have the same client ID. It changes at every
+    /// restart, so a message from before the restart can cross the bridge once more.
     origin_id: String,
     endpoint: Endpoint,
     connect: Connect,
@@ -93,9 +93,9 @@ impl MqttTarget {
     fn prepare(&self, view: &View<'_>) -> Result<Option<Publication>, String> {
         let message = view.message;
         let mut properties = message.user_properties.iter();
-        let has_returned =
+        let has_looped_back =
             properties.any(|(name, value)| name == ORIGIN && *value == self.broker.origin_id);
-        if has_returned || !self.format.includes(view)? {
+        if has_looped_back || !self.format.includes(view)? {
             return Ok(None);
         }
         let now_ms = clock::expiry_ms();

@@ -42,7 +42,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) struct Receiver {
     filters: Vec<TopicFilter>,
-    /// `None`: the topic on the other broker.
+    /// If `None`, each message keeps the topic that it has on the other broker.
     topic: Option<Template>,
     /// QoS 2 messages that are stored here, but may be sent again after the connection has failed.
     unreleased: Mutex<HashSet<PacketId>>,
@@ -55,7 +55,7 @@ struct Pending {
 }
 
 impl Receiver {
-    /// `None`: the bridge receives no messages.
+    /// Returns `None` if the bridge is not configured to receive messages.
     pub(super) fn read(settings: &mut Fields<'_>) -> Option<Self> {
         let topic = settings.text(TOPIC).map(Template::parse).transpose();
         let topic = settings.checked(TOPIC, topic);
@@ -203,7 +203,7 @@ impl Receiver {
         })
     }
 
-    /// `None`: the template cannot be applied to this message.
+    /// Returns `None` if the topic template cannot be applied to this message.
     fn local_topic(&self, publish: &Publish<'_>) -> Option<String> {
         let Some(template) = &self.topic else { return Some(publish.topic.to_owned()) };
         let message = Message {

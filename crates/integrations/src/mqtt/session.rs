@@ -121,8 +121,8 @@ impl Session {
         self.is_present = connack.session_present;
         let properties = &connack.properties;
         let receive_maximum = properties.receive_maximum.map_or(usize::MAX, usize::from);
-        let most = if self.version.is_v5() { MAX_IN_FLIGHT } else { MAX_IN_FLIGHT_V3 };
-        self.max_in_flight = most.min(receive_maximum);
+        let limit = if self.version.is_v5() { MAX_IN_FLIGHT } else { MAX_IN_FLIGHT_V3 };
+        self.max_in_flight = limit.min(receive_maximum);
         self.max_packet_bytes =
             properties.maximum_packet_size.map_or(usize::MAX, |max| max as usize);
         self.max_qos = properties.maximum_qos.unwrap_or(QoS::ExactlyOnce);
@@ -269,7 +269,7 @@ impl Session {
         timeout(RESPONSE_TIMEOUT, self.read_next()).await.unwrap_or(Err(SessionError::Timeout))
     }
 
-    /// Waits for data. If there is none, tests the connection.
+    /// Waits for data. If none arrives within `interval`, sends a PINGREQ to test the connection.
     pub(super) async fn read_or_ping(&mut self, interval: Duration) -> Result<(), SessionError> {
         if let Ok(read) = timeout(interval, self.read_next()).await {
             return read;

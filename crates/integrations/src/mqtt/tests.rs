@@ -28,7 +28,8 @@ fn message(topic: &str, payload: &'static [u8], qos: u8) -> Message {
     Message { topic: topic.into(), payload: Bytes::from_static(payload), qos, ..Message::default() }
 }
 
-/// Receives messages as JSON, in a persistent session, so that messages can be sent in between.
+/// Runs `mosquitto_sub` with JSON output. Its session is persistent, so it also receives the
+/// messages that are published between two runs.
 struct Subscriber {
     port: String,
     qos: &'static str,
@@ -74,7 +75,7 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
     assert!(matches!(&outcomes[2], Outcome::Rejected(_)), "{outcomes:?}");
     assert_eq!(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count(), 3);
-    // The broker forwards a QoS 2 message only after its PUBREL, so it can be the second one.
+    // The broker forwards a QoS 2 message only after its PUBREL, so it may arrive second.
     let mut received = subscriber.receive(2).await;
     received.sort_by_key(|message| message["qos"] != 2);
     assert_eq!((&received[0]["topic"], &received[0]["qos"]), (&"plant-1/a/b".into(), &2.into()));
@@ -86,7 +87,8 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     assert_eq!((&received[1]["topic"], &received[1]["qos"]), (&"plant-1/a".into(), &1.into()));
 }
 
-/// Otherwise, two bridges that send to each other, or to their own broker, would never stop.
+/// Without loop detection, bridges that send to each other, or to their own broker, would forward a
+/// message forever.
 #[tokio::test]
 async fn a_message_that_returns_is_not_sent_again() {
     if !is_installed("mosquitto") {

@@ -27,7 +27,7 @@ impl ThroughputAlert {
         }
     }
 
-    /// If the alert is active: when it was raised, in milliseconds of wall-clock time.
+    /// Returns the Unix time in milliseconds at which the alert was raised, if it is still active.
     pub fn since_ms(&self) -> Option<u64> {
         let raised = *self.0.lock();
         raised.filter(|(at, _)| at.elapsed() < DURATION).map(|(_, wall_ms)| wall_ms)

@@ -88,8 +88,8 @@ impl Quota {
         }
     }
 
-    /// Whether a full block is probably all that the bucket had. If so, drawing again immediately
-    /// would find it empty.
+    /// Whether a draw that was granted in full has probably exhausted the bucket. If so, drawing
+    /// again immediately would find it empty.
     fn is_still_scarce(&self, state: &BucketState, drawn: u64, now: Instant) -> bool {
         let is_recent = |at: Instant| now.duration_since(at) < 2 * self.settings.back_off;
         self.settings.paced
@@ -119,7 +119,7 @@ impl Quota {
             return;
         }
         if let Err(error) = with_timeout(self.bucket.give_back(unused)).await {
-            // The bucket may have received the tokens. To use them here as well would exceed the
+            // The bucket may have received the tokens. Using them here as well would exceed the
             // limit, so they are lost: at most one block.
             self.set_unavailable(&error);
             self.drawn.notify_waiters();

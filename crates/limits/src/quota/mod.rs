@@ -37,7 +37,7 @@ pub use self::alert::ThroughputAlert;
 
 /// How long all messages are admitted while the bucket is unavailable (QUO-8; not a setting).
 pub const GRACE: Duration = Duration::from_secs(30);
-/// A draw or return that takes longer has failed.
+/// Timeout for drawing tokens from the bucket or returning them.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to try an unavailable bucket.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,8 +60,8 @@ pub struct QuotaSettings {
     pub block: u64,
     /// The pause after a draw that found the bucket empty: the time in which a block refills.
     pub back_off: Duration,
-    /// A block takes at least as long as `back_off` to refill. Then, if tokens are scarce, each
-    /// block is followed by a pause.
+    /// Whether a block takes at least `back_off` to refill. If so, and while tokens are scarce,
+    /// each draw is followed by a pause.
     pub paced: bool,
     /// How often to return unused tokens; `None`: never (QUO-7).
     pub lease_return: Option<Duration>,
@@ -84,8 +84,8 @@ impl QuotaSettings {
     }
 }
 
-/// Tokens that were taken for a message. They can be given back if the message is not stored. A
-/// message that was admitted without the bucket has none.
+/// Tokens that were taken for a message. They can be given back if the message is not stored. The
+/// charge is zero if the message was admitted without leased tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Charge(u64);
@@ -184,7 +184,7 @@ impl Quota {
             self.draw_ahead();
             return Attempt::Admitted(Charge(n));
         }
-        self.without_lease(1)
+        self.attempt_without_tokens(1)
     }
 
     /// Takes `n` tokens. If the lease has too few, waits for a draw (QUO-6). Returns `None` if the
@@ -221,7 +221,7 @@ impl Quota {
                 self.draw_ahead();
                 return reservation;
             }
-            match self.without_lease(missing) {
+            match self.attempt_without_tokens(missing) {
                 Attempt::Admitted(_) => {
                     reservation.free = missing;
                     return reservation;
@@ -246,7 +246,7 @@ impl Quota {
                     if self.lease.take(n) {
                         return Some(Charge(n));
                     }
-                    self.bucket_is_empty();
+                    self.on_bucket_empty();
                     None
                 }
                 None => {
@@ -257,7 +257,7 @@ impl Quota {
         }
     }
 
-    fn bucket_is_empty(&self) {
+    fn on_bucket_empty(&self) {
         self.state.lock().back_off_until = Some(Instant::now() + self.settings.back_off);
         if self.settings.purpose == Purpose::Throughput {
             self.alert.raise();
@@ -304,7 +304,7 @@ impl Quota {
     }
 
     /// Decides whether to admit `messages` messages for which the lease has no tokens.
-    fn without_lease(&self, messages: u64) -> Attempt {
+    fn attempt_without_tokens(&self, messages: u64) -> Attempt {
         let now = Instant::now();
         let state = self.state.lock();
         if let Some(since) = state.unavailable_since {

@@ -50,7 +50,7 @@ impl FaultyBucket {
         }
         self.concurrent.fetch_sub(1, Ordering::Relaxed);
         if self.fails.load(Ordering::Relaxed) {
-            return Err(StorageError::Unavailable("on purpose".into()));
+            return Err(StorageError::Unavailable("injected failure".into()));
         }
         Ok(())
     }
@@ -109,7 +109,7 @@ async fn sleep(seconds: f64) {
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
 }
 
-/// QUO-6: a tenth of a second's tokens, at least one.
+/// QUO-6: by default, a block holds the tokens for 100 ms, and at least one token.
 #[test]
 fn the_block_is_a_tenth_of_the_sustained_rate() {
     let settings = |text: &str, block| {

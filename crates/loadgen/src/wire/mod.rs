@@ -146,7 +146,7 @@ impl Wire {
     }
 }
 
-/// The remaining bytes are sent later.
+/// Treats `WouldBlock` as success, because a later flush sends the remaining bytes.
 fn ignore_would_block(flushed: io::Result<()>) -> io::Result<()> {
     match flushed {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(()),

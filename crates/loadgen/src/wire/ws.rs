@@ -146,7 +146,7 @@ impl WsLayer {
     }
 }
 
-/// Returns the stage after a frame header, or `None` if it is incomplete.
+/// Returns the stage after a frame header, or `None` if the header is incomplete.
 fn frame_stage(head: &[u8]) -> io::Result<Option<Stage>> {
     let [first, second, lengths @ ..] = head else { return Ok(None) };
     let left = match (second, lengths) {

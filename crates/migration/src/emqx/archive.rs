@@ -18,13 +18,13 @@ use super::hocon;
 use super::term::Term;
 use crate::ImportError;
 
-/// The start of a file of Erlang's `disk_log`, which contains the backup of a table: a magic
-/// number, and whether the file was closed.
+/// A table backup is an Erlang `disk_log` file. Its header holds a magic number and records whether
+/// the file was closed.
 const LOG_HEADER_BYTES: usize = 8;
 const LOG_MAGIC: &[u8] = &[1, 2, 3, 4];
 /// Each record begins with its length and this number.
 const RECORD_MAGIC: &[u8] = b"bWLA";
-/// Longer records also contain the MD5 hash of their length.
+/// Records of at least this size also contain the MD5 hash of their length.
 const MIN_HASHED_BYTES: usize = 65_528;
 const HASH_BYTES: usize = 16;
 
@@ -33,7 +33,7 @@ const HASH_BYTES: usize = 16;
 pub(super) struct Archive {
     pub(super) version: String,
     pub(super) config: Value,
-    /// The rows of each table. Their first element is the name of the table.
+    /// The rows of each table. The first element of each row is the name of the table.
     pub(super) tables: BTreeMap<String, Vec<Term>>,
 }
 

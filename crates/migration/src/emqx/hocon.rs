@@ -87,7 +87,7 @@ impl<'a> Parser<'a> {
     /// Parses a quoted string, or an unquoted one up to a character for which `is_end` is true.
     fn text(&mut self, is_end: impl Fn(char) -> bool) -> Result<String, String> {
         if self.skip("\"\"\"") {
-            return self.long_text();
+            return self.triple_quoted_text();
         }
         let rest = self.rest();
         if !rest.starts_with('"') {
@@ -107,7 +107,7 @@ impl<'a> Parser<'a> {
 
     /// Parses the text after `"""`. If it begins with `~`, its lines are indented, and it also ends
     /// with `~`.
-    fn long_text(&mut self) -> Result<String, String> {
+    fn triple_quoted_text(&mut self) -> Result<String, String> {
         let rest = self.rest();
         let length = rest.find("\"\"\"").ok_or_else(|| self.expected("a closing \"\"\""))?;
         self.at += length + 3;

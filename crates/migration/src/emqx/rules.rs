@@ -10,7 +10,7 @@ use sluice_security::{Action, Operation, Rule};
 use super::archive::Archive;
 use super::term::{self, Term};
 
-/// The first release that denies topics without a rule by default.
+/// The first EMQX release that, by default, denies access if no rule matches.
 const DENIES_BY_DEFAULT: (u32, u32) = (6, 3);
 const ALL_QOS: [i128; 3] = [0, 1, 2];
 
@@ -214,8 +214,8 @@ fn operation(action: &Term) -> Option<Operation> {
     operations.into_iter().find(|(known, _)| name.is_atom(known)).map(|(_, operation)| operation)
 }
 
-/// `{eq, Filter}` applies only to a subscription to exactly this filter. Without wildcards, this is
-/// the same as the filter.
+/// `{eq, Filter}` applies only to a subscription to exactly this filter. If the filter has no
+/// wildcards, that is equivalent to an ordinary rule. Otherwise it cannot be translated.
 fn filter(topic: &Term) -> Option<String> {
     if topic.is_atom("all") {
         return Some("#".into());

@@ -17,7 +17,8 @@ const TRANSPORTS: [&str; 4] = ["tcp", "ssl", "ws", "wss"];
 /// The port of Sluice's web console and REST API.
 const HTTP_PORT: &str = "8083";
 /// Sections that have no effect on clients, or that other modules read.
-const OTHERS: [&str; 6] = ["authentication", "authorization", "log", "node", "retainer", "rpc"];
+const SKIPPED_SECTIONS: [&str; 6] =
+    ["authentication", "authorization", "log", "node", "retainer", "rpc"];
 /// Sections that exchange messages with other systems.
 const INTEGRATIONS: [&str; 5] = ["actions", "bridges", "connectors", "rule_engine", "sources"];
 
@@ -53,7 +54,7 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
                 "{key} ({}): Sluice can send messages to other systems (docs/integrations.md)",
                 names(value.as_object()).join(", ")
             ));
-        } else if !OTHERS.contains(&key.as_str()) && key != "mqtt" && key != "listeners" {
+        } else if !SKIPPED_SECTIONS.contains(&key.as_str()) && key != "mqtt" && key != "listeners" {
             import.notes.push(format!("{key}: no counterpart"));
         }
     }

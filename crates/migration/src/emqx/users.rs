@@ -1,4 +1,4 @@
-//! Reads the users of the built-in database, and which clients EMQX has banned.
+//! Reads the users of the built-in database, and the clients that EMQX has banned.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -10,7 +10,7 @@ use super::rules::{Rules, is_enabled};
 use super::term::Term;
 use crate::Import;
 
-/// The users that all listeners share.
+/// The name of the user group that all listeners share.
 const SHARED_USERS: &str = "mqtt:global";
 
 /// How EMQX checks the passwords of its built-in database.
@@ -178,8 +178,8 @@ fn address(parts: &[Term]) -> Option<IpAddr> {
     Some(Ipv4Addr::from(<[u8; 4]>::try_from(octets).ok()?).into())
 }
 
-/// Returns a pattern that matches any substring, as in EMQX. Older releases also store the compiled
-/// expression.
+/// Wraps the expression so that it can match anywhere in a value, as it does in EMQX. Older
+/// releases store a tuple of the compiled expression and its source.
 fn expression(value: &Term) -> Option<String> {
     let text = value.as_tuple().last().unwrap_or(value).as_text()?;
     Some(format!(".*(?:{text}).*"))

@@ -32,7 +32,7 @@ pub(super) struct Acl {
     anonymous: Vec<Entry>,
     /// In order of first appearance.
     users: Vec<(String, Vec<Entry>)>,
-    /// For all clients, with `%u` and `%c`.
+    /// Rules for all clients. They can contain the placeholders `%u` and `%c`.
     patterns: Vec<Entry>,
 }
 
@@ -106,7 +106,8 @@ impl Acl {
     pub(super) fn rules_of(&self, username: &str) -> AuthRules {
         let own = self.users.iter().find(|(name, _)| name == username);
         let own = own.map(|(_, entries)| &entries[..]).unwrap_or_default();
-        // Mosquitto ignores patterns for such users, because the names would act as wildcards.
+        // Mosquitto ignores patterns if the user name contains `+` or `#`, which would act as
+        // wildcards.
         let patterns = if username.contains(['+', '#']) { &[] } else { &self.patterns[..] };
         let fill = |filter: &str| filter.replace("%u", username).replace("%c", "${clientId}");
         let own = denials_first(own).map(|entry| entry.rule(entry.filter.clone()));
@@ -185,7 +186,7 @@ mod tests {
         ];
         assert_eq!(rules(&acl, "a"), expected.map(|(a, o, f)| (a, o, f.to_owned())));
         assert_eq!(rules(&acl, "b c")[0], (Allow, Publish, "b d".to_owned()));
-        // Other users have only the patterns, and such names would be wildcards.
+        // Other users get only the patterns, and none at all if their name contains a wildcard.
         assert_eq!(rules(&acl, "z")[1].2, "z/${clientId}");
         assert_eq!(rules(&acl, "+"), []);
         assert_eq!(acl.rules_of("a").invalid_reason(), None);

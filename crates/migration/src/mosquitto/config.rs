@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::{ImportError, read_text};
 
-/// `include_dir` may occur in included files. Mosquitto limits that as well.
+/// Maximum nesting depth of `include_dir`. Mosquitto also limits the depth.
 const MAX_DEPTH: usize = 10;
 
 /// A line with a setting. The value is empty if there is none.
@@ -78,7 +78,7 @@ impl Setting {
         ImportError::Line { path, line, problem: problem.into() }
     }
 
-    /// The line without its value, which may be a password.
+    /// Returns the file, line number and key. The value is omitted, because it may be a password.
     pub(super) fn location(&self) -> String {
         format!("{}:{}: {}", self.path.display(), self.line, self.key)
     }

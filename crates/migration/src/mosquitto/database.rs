@@ -15,7 +15,7 @@ use sluice_mqtt::{ClientId, PacketId, ProtocolVersion, QoS, SubscriptionOptions,
 use crate::{Import, ImportError, InFlight, Message, QueuedMessage, Session};
 
 const MAGIC: &[u8] = b"\0\xB5\0mosquitto db";
-/// A session that never expires.
+/// The expiry interval of a session that never expires.
 const NEVER: u32 = u32::MAX;
 
 /// Types of chunks.
@@ -219,7 +219,7 @@ impl Database {
         let (qos, state) = (qos(fields.u8()?)?, fields.u8()?);
         let (retain_and_dup, direction) = (fields.u8()?, fields.u8()?);
         let client_id = fields.text(id_len)?;
-        // Missing messages have expired.
+        // A message is missing if `add_message` skipped it because it had expired.
         let Some(message) = self.messages.get(&number).cloned() else { return Ok(()) };
         let identifiers =
             with_properties(&message.topic, fields.0, |publish| publish.subscription_ids.clone())?;
@@ -297,7 +297,8 @@ fn qos(bits: u8) -> Result<QoS> {
     QoS::from_bits(bits).ok_or_else(|| format!("{bits} is not a QoS"))
 }
 
-/// Reads the properties that follow a record. The codec checks them as part of a PUBLISH.
+/// Reads the properties that follow a record. They are wrapped in a PUBLISH packet, so that the
+/// codec can decode and validate them.
 fn with_properties<T: Default>(
     topic: &str,
     properties: &[u8],

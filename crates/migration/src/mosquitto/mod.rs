@@ -64,7 +64,7 @@ fn credential(username: String, hash: Option<String>, acl: &Option<Acl>) -> Impo
     }
 }
 
-/// `None`: Mosquitto stores nothing.
+/// Returns `None` if persistence is disabled.
 fn database_file(config: &Config) -> Option<PathBuf> {
     let name = config.last("persistence_file").unwrap_or("mosquitto.db");
     let folder = config.last("persistence_location").unwrap_or_default();

@@ -70,7 +70,7 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
             "acl_file" => set_file(&mut access.acl_file, setting, &mut import.notes),
             // See `max_packet` and `set_expiry`.
             "max_packet_size" | "message_size_limit" | "persistent_client_expiration" => {}
-            _ => match general(setting) {
+            _ => match translate_global(setting) {
                 Some(translated) => import.settings.push(translated),
                 None => set_on_listener(&mut listeners, setting, &mut import.notes),
             },
@@ -100,7 +100,7 @@ fn set_file(file: &mut Option<PathBuf>, setting: &Setting, notes: &mut Vec<Strin
 }
 
 /// Translates a setting that does not belong to a listener.
-fn general(setting: &Setting) -> Option<(String, String)> {
+fn translate_global(setting: &Setting) -> Option<(String, String)> {
     const QUEUE_LIMIT: &str = "mqtt.persistent-session.device.persisted-messages.limit";
     const IN_FLIGHT: &str = "mqtt.flow-control.mqtt3x-receive-max";
     let (key, value) = match (setting.key.as_str(), setting.value.as_str()) {

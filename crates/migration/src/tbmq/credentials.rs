@@ -30,7 +30,7 @@ struct Credential {
     client_type: ClientType,
     #[serde(alias = "credentials_type")]
     credentials_type: String,
-    /// JSON.
+    /// A JSON document, whose fields depend on `credentials_type`.
     #[serde(alias = "credentials_value")]
     credentials_value: String,
     #[serde(default)]
@@ -84,7 +84,7 @@ pub(super) fn read(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Str
     Ok(())
 }
 
-/// Adds the credentials in a file with rows of the table.
+/// Adds the credentials from a dump of TBMQ's table `mqtt_client_credentials`.
 pub(super) fn read_file(path: &Path, import: &mut Import) -> Result<(), ImportError> {
     let mut refused = Refused::default();
     for (index, line) in read_text(path)?.lines().enumerate() {
@@ -201,7 +201,8 @@ impl Credential {
     }
 }
 
-/// TBMQ accepts a few regular expressions that Sluice does not support.
+/// Validates the rules, because TBMQ accepts a few regular expressions that Sluice does not
+/// support.
 fn checked(rules: Option<AuthRules>) -> Result<AuthRules, String> {
     let rules = rules.unwrap_or_default();
     rules.invalid_reason().map_or(Ok(rules), Err)

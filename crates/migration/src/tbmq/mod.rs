@@ -29,8 +29,8 @@ pub trait RestApi {
 
 /// Reads everything. Blocks that have expired at `now_s`, in seconds since the epoch, are left out.
 ///
-/// `credentials`: a file with the rows of TBMQ's table, one JSON object in each line. TBMQ 2.2 and
-/// later do not return password hashes.
+/// `credentials` is a dump of TBMQ's credentials table, with one JSON object per line. It is needed
+/// for TBMQ 2.2 and later, whose REST API does not return password hashes.
 pub fn read(
     api: &mut dyn RestApi,
     credentials: Option<&Path>,
@@ -70,7 +70,8 @@ fn read_others(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result
     read_providers(api, import)
 }
 
-/// Returns the elements of all pages. Older releases do not have all resources.
+/// Returns the elements of all pages. A missing resource counts as empty, because older releases
+/// lack some of them.
 fn pages<T: DeserializeOwned>(api: &mut dyn RestApi, path: &str) -> Result<Vec<T>, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -176,7 +177,7 @@ fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Stri
     set("security.allow-anonymous", "false".into());
     let mut providers = pages::<Provider>(api, "/api/mqtt/auth/providers")?;
     if providers.is_empty() {
-        // Until release 2.1, they are configured in a file.
+        // Until release 2.1, providers are configured in a file.
         providers.push(Provider { kind: "MQTT_BASIC".into(), enabled: true });
     }
     for Provider { kind, .. } in providers.into_iter().filter(|provider| provider.enabled) {

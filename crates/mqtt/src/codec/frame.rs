@@ -142,7 +142,7 @@ fn check_other_first_byte(
         PacketType::Pubrel | PacketType::Subscribe | PacketType::Unsubscribe => {
             flags == 0b0010 || (v31 && flags & 0b0110 == 0b0010)
         }
-        // `check_connect_flags` checks them when the version is known.
+        // `check_connect_flags` checks the flags once the version is known.
         PacketType::Connect => true,
         PacketType::Connack
         | PacketType::Puback

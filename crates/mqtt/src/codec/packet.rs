@@ -174,8 +174,8 @@ pub struct Subscribe {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubscribeFilter {
-    /// An invalid wildcard in v5 rejects only this filter, with 0x8F (SUB-7). Other invalid
-    /// filters, and all in v3.x, make the packet malformed.
+    /// An invalid wildcard in v5 rejects only this filter, with 0x8F (SUB-7). Any other invalid
+    /// filter, including an invalid wildcard in v3.x, makes the packet malformed.
     pub filter: Result<TopicFilter, TopicError>,
     pub options: SubscriptionOptions,
 }

@@ -76,9 +76,9 @@ pub(super) struct Provider {
     order_name: &'static str,
     /// The setting that enables it.
     enabled_by: &'static str,
-    /// Reads its settings, and creates it if they are complete, even if it is disabled: an
-    /// administrator can enable it while the broker runs. If `enabled`, incomplete settings are an
-    /// error. May read files.
+    /// Reads the provider's settings, and creates the authenticator if they are complete. It does
+    /// so even for a disabled provider, because an administrator can enable it while the broker
+    /// runs. If `enabled`, incomplete settings are an error. May read files.
     create: fn(settings: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>>,
 }
 

@@ -45,7 +45,8 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
             credential: Some(Arc::clone(&credential.id)),
             rules: credential.rules(Some(cn)),
             cn: Some(cn.clone()),
-            // Not `cn`: it can be the name of a CA, which all its clients share.
+            // Use the client's own common name. `cn` can be the name of a CA, which all clients of
+            // that CA share.
             owner: attempt.cn().map(|own| format!("cn:{own}")),
             ..Identity::of(attempt)
         };

@@ -60,7 +60,8 @@ impl<E: Event> EventList<E> {
         found.take(limit).cloned().collect()
     }
 
-    /// Calls `on_new` with the events that were loaded, and their positions.
+    /// Periodically stores pending events and loads new ones. Calls `on_new` with the events that
+    /// were loaded, and their positions.
     pub(super) async fn run(
         &self,
         log: &dyn EventLog,

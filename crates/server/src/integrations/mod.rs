@@ -47,8 +47,8 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(5);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection test may take. It is longer than the default timeouts of the targets,
-/// because their errors name the field and the reason.
+/// How long a connection test may take. It is longer than the default timeouts of the targets, so
+/// that the administrator sees the target's own error, which names the field and the reason.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_NAME_CHARS: usize = 255;
 /// Limited because each integration has its own metrics and reads its own queue.
@@ -57,7 +57,7 @@ const MAX_INTEGRATIONS: usize = 100;
 /// An integration that an administrator wants to save or check.
 #[derive(Clone, Debug)]
 pub struct Draft {
-    /// `None`: a new integration.
+    /// `None` if the integration is new.
     pub id: Option<String>,
     pub name: String,
     pub r#type: String,
@@ -274,8 +274,9 @@ impl Integrations {
         }
     }
 
-    /// Returns the target that is already open, or opens it. Two of them would conflict: for
-    /// example, only one can write to a folder, or connect with the client ID of an MQTT bridge.
+    /// Returns the target that is already open, or opens it. Two instances of a target would
+    /// conflict: for example, only one can write to a folder, or connect with the client ID of an
+    /// MQTT bridge.
     fn open_target(&self, integration: &Integration) -> Result<Arc<dyn Target>, IntegrationError> {
         let Integration { id, r#type, configuration, .. } = integration;
         let mut targets = self.targets.lock();
@@ -332,7 +333,8 @@ impl Integrations {
         }
     }
 
-    /// Applies the limits of the queue. `is_idle`: there is no worker to report its oldest message.
+    /// Applies the limits of the queue. If `is_idle` is set, no worker is running, so this also
+    /// reports the age of the oldest unsent message.
     async fn apply_retention(
         &self,
         queue: &IntegrationQueue,
@@ -392,7 +394,7 @@ impl Integrations {
         ids.into_iter().filter_map(status).collect()
     }
 
-    /// `None`: the integration does not run on this node, or has not started yet.
+    /// Returns `None` if the integration does not run on this node, or has not started yet.
     pub fn status(&self, id: &str) -> Option<StatusView> {
         let stored = self.store.get(id)?;
         let settings = Settings::read(&stored.integration.configuration).ok()?;
@@ -591,7 +593,7 @@ impl Integrations {
         }
     }
 
-    /// Deletes dead letters. `None`: all of them.
+    /// Deletes the dead letters with these sequence numbers, or all of them if `seqs` is `None`.
     pub async fn delete_dead_letters(
         &self,
         id: &str,
@@ -630,7 +632,8 @@ fn no_response() -> IntegrationError {
 fn example(settings: &Settings) -> Message {
     let filter = settings.filters.first().map_or("example", |filter| filter.as_str());
     Message {
-        // No real message has this ID, so the target cannot mistake one for a duplicate.
+        // No real message has this ID, so the target cannot mistake a real message for a duplicate
+        // of the example.
         id: MessageId { incarnation: 0, seq: 0 },
         topic: filter.replace(['+', '#'], "example"),
         payload: json!({ "temperature": 21.5 }).to_string().into(),

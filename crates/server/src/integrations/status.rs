@@ -28,7 +28,7 @@ pub enum State {
 /// Shared by the tasks of one integration and the REST API.
 #[derive(Debug)]
 pub(super) struct Status {
-    /// `None`: the integration has not started yet.
+    /// `None` until the integration has started.
     state: Mutex<Option<State>>,
     pub(super) sent: AtomicU64,
     /// Messages that the settings exclude.
@@ -36,7 +36,7 @@ pub(super) struct Status {
     pub(super) rejected: AtomicU64,
     /// Requests that were retried.
     pub(super) retries: AtomicU64,
-    /// When the broker received the oldest message that is being sent. 0: there is none.
+    /// When the broker received the oldest message that is being sent, or 0 if there is none.
     oldest_ms: AtomicU64,
     history: Mutex<QueueHistory>,
 }
@@ -53,7 +53,7 @@ pub struct StatusView {
     pub lost: u64,
     /// Messages that were not sent yet.
     pub lag_messages: u64,
-    /// The age of the oldest one.
+    /// The age of the oldest unsent message.
     pub lag_ms: u64,
     /// How much of the queue's limits the waiting messages use.
     pub limit_used_percent: u64,
@@ -87,7 +87,7 @@ impl Status {
         }
     }
 
-    /// `None`: no message is waiting.
+    /// Records when the oldest waiting message was received, or `None` if no message is waiting.
     pub(super) fn set_oldest(&self, received_ms: Option<u64>) {
         self.oldest_ms.store(received_ms.unwrap_or(0), Ordering::Relaxed);
     }
@@ -104,7 +104,7 @@ impl Status {
         self.history.lock().next_seq = next_seq;
     }
 
-    /// `None`: the integration has not started yet.
+    /// `None` until the integration has started.
     pub(super) fn view(&self, limits: RetentionLimits) -> Option<StatusView> {
         let state = self.state.lock().clone()?;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

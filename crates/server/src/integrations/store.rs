@@ -1,5 +1,5 @@
 //! The stored integrations and their dead letters: messages that a target has rejected. All nodes
-//! of a cluster have the same ones.
+//! of a cluster share this data.
 //!
 //! The key of an integration is its id, and that of a dead letter is the id, a slash, and the
 //! sequence number of the message in the integration's queue.
@@ -20,7 +20,8 @@ use sluice_storage::{
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::sync::watch;
 
-/// The maximum number of dead letters of one integration. Above a limit, the oldest are deleted.
+/// The maximum number and total size of one integration's dead letters. Above either limit, the
+/// oldest are deleted.
 const MAX_DEAD_LETTERS: usize = 1000;
 const MAX_DEAD_LETTER_BYTES: usize = 16 << 20;
 
@@ -35,13 +36,13 @@ pub struct Integration {
     pub name: String,
     /// The type of the target, such as `HTTP`.
     pub r#type: String,
-    /// Whether messages are sent. Otherwise, they wait.
+    /// Whether messages are sent. While this is `false`, they wait in the queue.
     pub enabled: bool,
     pub configuration: Value,
     #[serde(default)]
     pub additional_info: Value,
     /// Messages that were received from this time on have to be sent again. The node that runs the
-    /// integration removes this value when it has moved the position.
+    /// integration removes this value once it has rewound the queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rewind_to_ms: Option<u64>,
 }
@@ -49,7 +50,7 @@ pub struct Integration {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StoredIntegration {
     pub(super) integration: Integration,
-    /// Changes with every write.
+    /// The log position of the row, which changes with every write.
     pub(super) revision: Position,
 }
 
@@ -282,7 +283,7 @@ impl Store {
     }
 }
 
-/// The store owns the tables, so they must not own the store.
+/// Holds a weak reference to avoid a cycle: the store owns the tables, which own this observer.
 struct Observer(Weak<Store>);
 
 impl TableObserver for Observer {

@@ -80,7 +80,8 @@ struct Item {
 struct SentBatch {
     shard: usize,
     bytes: usize,
-    /// The messages that are done. Others remain only if the integration stops.
+    /// The sequence numbers of the completed messages. This is the whole batch, unless the
+    /// integration has stopped.
     done: Vec<u64>,
 }
 
@@ -154,7 +155,8 @@ impl Worker {
                     self.finish(sent)?;
                     next_read = next_read.min(Instant::now() + POLL_MIN);
                 }
-                // Even the shortest sleep would take a millisecond for each page.
+                // Yield instead of sleeping: even the shortest sleep would take a millisecond for
+                // each page.
                 () = tokio::task::yield_now(), if self.can_read_more() => {}
                 () = tokio::time::sleep_until(next_read) => {}
                 () = stop.cancelled() => {}
@@ -268,7 +270,8 @@ impl Sender {
                 Err(error) => (error.outcomes.clone(), Some(error)),
             };
             let finished = outcomes.len().min(messages.len() - done);
-            let handled = self.handle(&stored[done..done + finished], &outcomes[..finished]).await;
+            let handled =
+                self.record_outcomes(&stored[done..done + finished], &outcomes[..finished]).await;
             if handled.is_none() {
                 break;
             }
@@ -284,9 +287,14 @@ impl Sender {
         stored[..done].iter().map(|(seq, _)| *seq).collect()
     }
 
-    /// Stores rejected messages as dead letters, and counts the outcomes. `None`: the integration
-    /// stops before storage accepts the dead letters, so these messages are sent again later.
-    async fn handle(&self, messages: &[(u64, MessageRef)], outcomes: &[Outcome]) -> Option<()> {
+    /// Stores rejected messages as dead letters, and counts the outcomes. Returns `None` if the
+    /// integration stops before the dead letters are stored. The messages are then sent again
+    /// later.
+    async fn record_outcomes(
+        &self,
+        messages: &[(u64, MessageRef)],
+        outcomes: &[Outcome],
+    ) -> Option<()> {
         let (mut sent, mut skipped, mut rejected) = (0, 0, Vec::new());
         for ((seq, message), outcome) in messages.iter().zip(outcomes) {
             match outcome {
@@ -318,7 +326,7 @@ impl Sender {
         Some(())
     }
 
-    /// Waits before the next attempt. `None`: the integration stops.
+    /// Waits before the next attempt. Returns `None` if the integration stops meanwhile.
     async fn pause(&self, error: TemporaryError, failures: u32) -> Option<()> {
         let TemporaryError { message, retry_after, .. } = error;
         let longest = RETRY_MIN.saturating_mul(1 << failures.clamp(1, 20)).min(RETRY_MAX);

@@ -41,7 +41,8 @@ impl ListeningSocket {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
         if let Some(bytes) = config.so_receive_buffer_bytes {
-            // Before `listen`, because the kernel chooses the TCP window scale from it (IN-3).
+            // Set this before `listen`, because the kernel chooses the TCP window scale from it
+            // (IN-3).
             socket.set_recv_buffer_size(bytes)?;
         }
         socket.set_nonblocking(true)?;
@@ -125,7 +126,7 @@ mod tests {
         drop(first);
         assert!(!path.exists(), "the listener deletes its file");
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-        assert!(path.exists(), "this listener does not");
+        assert!(path.exists(), "a std listener leaves its file behind");
         drop(bind().unwrap());
         std::fs::write(&path, "not a socket").unwrap();
         assert!(bind().is_err());

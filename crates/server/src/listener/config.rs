@@ -21,7 +21,7 @@ pub struct Config {
     /// SO_SNDBUF (OUT-1). `None` keeps the default of the operating system.
     pub so_send_buffer_bytes: Option<usize>,
     /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
-    /// `None`: no limit. The broker derives a limit from the open file limit.
+    /// `None` means no limit, but the broker derives a limit from the open file limit.
     pub max_connections: Option<usize>,
     /// Maximum number of connections from one address to all listeners. Further ones are closed.
     pub max_connections_per_address: Option<usize>,
@@ -46,7 +46,7 @@ pub struct TcpListenerConfig {
     pub bind: SocketAddr,
     /// Maximum size of a packet from a client, announced to MQTT 5 clients (QTA-2).
     pub max_packet_bytes: usize,
-    /// Maximum number of connections to this listener. `None`: only the total limit applies.
+    /// Maximum number of connections to this listener. If `None`, only the total limit applies.
     pub max_connections: Option<usize>,
     pub so_keep_alive: bool,
     /// Whether each connection starts with a PROXY header.
@@ -72,7 +72,8 @@ pub struct WsConfig {
     pub sub_protocols: Vec<String>,
     /// Whether to use the headers X-Forwarded-For and X-Real-IP from trusted networks.
     pub forwarded: bool,
-    /// Origins of web pages that may connect, for example `https://example.com`. Empty: all.
+    /// Origins of web pages that may connect, for example `https://example.com`. An empty list
+    /// allows all origins.
     pub allowed_origins: Vec<String>,
 }
 
@@ -94,9 +95,10 @@ pub enum ClientAuth {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsConfig {
     pub min_version: TlsVersion,
-    /// Names of cipher suites. Empty: all secure ones.
+    /// Names of cipher suites. An empty list enables all secure suites.
     pub cipher_suites: Vec<String>,
-    /// At least one. The first is used for clients that request no host name or an unknown one.
+    /// The server's certificates, of which there is at least one. The first is used for clients
+    /// that request no host name or an unknown one.
     pub identities: Vec<Identity>,
     pub client_auth: ClientAuth,
     pub ca_file: Option<PathBuf>,

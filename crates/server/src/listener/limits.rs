@@ -132,7 +132,7 @@ struct HandshakeSlots {
 #[derive(Debug, Default)]
 struct UsedSlots {
     last_id: u64,
-    /// By id, so the first entry is the oldest.
+    /// Keyed by increasing id, so the first entry is the oldest.
     slots: BTreeMap<u64, (Instant, Arc<Notify>)>,
 }
 
@@ -155,12 +155,13 @@ impl HandshakeSlots {
                 }
                 Err(since) => since,
             };
-            // Either way, try again.
+            // Try again when a slot is released or the grace period ends.
             drop(timeout_at(oldest + GRACE, released).await);
         }
     }
 
-    /// Fails with the time at which the oldest connection got its slot.
+    /// If no slot can be taken, returns `Err` with the time at which the oldest connection got its
+    /// slot.
     fn try_acquire(&self) -> Result<(u64, Arc<Notify>), Instant> {
         let mut used = self.used.lock();
         if used.slots.len() >= self.limit

@@ -94,7 +94,7 @@ impl Listeners {
             };
             listeners.push(Listener::new(socket, context, unix.max_connections));
         }
-        // Plain TCP is last: when its port is open, all others are open, too.
+        // Bind plain TCP last, so that once its port is open, all other listeners are open too.
         let tcp_listeners = [
             (ListenerKind::Wss, &config.wss),
             (ListenerKind::Ws, &config.ws),

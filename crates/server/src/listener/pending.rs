@@ -90,7 +90,7 @@ impl ListenerContext {
     }
 }
 
-/// The connection must be closed.
+/// Why a connection is closed before its session starts.
 struct Rejected {
     reason: RejectReason,
     error: Option<io::Error>,
@@ -125,7 +125,7 @@ pub(super) struct PendingConnection {
     slot: HandshakeSlot,
 }
 
-/// Any transport except plain TCP, which is handled separately, so that idle connections over it
+/// Any transport except plain TCP. Plain TCP has its own code path, so that its idle connections
 /// need less memory.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -276,8 +276,8 @@ impl PendingConnection {
     }
 }
 
-/// Whether a proxy on another machine has forwarded the connection. It can claim any address, so
-/// the client does not count as local.
+/// Whether a proxy on another machine has forwarded the connection. Such a proxy can claim any
+/// address, so the client does not count as local.
 fn is_forwarded_from_remote(context: &ListenerContext, proxy: Option<SocketAddr>) -> bool {
     context.proxy && proxy.is_some_and(|proxy| !proxy.ip().is_loopback())
 }

@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_telemetry::{Throttle, metrics};
 
-/// A part of the table is swept after this many connections.
+/// Each time this many connections have arrived, idle sources are removed from a part of the table.
 const SWEEP_INTERVAL: u32 = 64;
 
 static LIMITED: Throttle = Throttle::per_minute();
 
-/// `listener.connection-rate`.
+/// The settings under `listener.connection-rate`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionRateConfig {
-    /// Connections to this node. `None`: no limit.
+    /// The limit for all connections to this node, if any.
     pub node: Option<RateWindows>,
-    /// Connections from one IPv4 address or one IPv6 /64 network. `None`: no limit.
+    /// The limit for connections from one IPv4 address or one IPv6 /64 network, if any.
     pub source: Option<RateWindows>,
 }
 

@@ -1,8 +1,8 @@
 //! The current state and the recent load of all nodes, for operators.
 //!
 //! Every five seconds, each node writes a report about itself, exchanges it with the other nodes of
-//! the cluster, and adds the sums to its time series. So every node can show the whole cluster. At
-//! the same time, it finds out whether an administrator wants it to drain.
+//! the cluster, and adds the cluster-wide totals to its time series. So every node can show the
+//! whole cluster. In the same cycle, each node checks whether an administrator wants it to drain.
 
 mod report;
 mod series;
@@ -34,7 +34,7 @@ pub struct Monitoring {
     node: Arc<str>,
     /// Whether an administrator has taken this node out of service.
     draining: watch::Sender<bool>,
-    /// The reports of the other nodes. `None`: there are none.
+    /// Where the nodes of a cluster exchange their reports. `None` on a single node.
     store: Option<Arc<dyn NodeReports>>,
     reports: RwLock<Vec<NodeReport>>,
     recorder: Mutex<Recorder>,
@@ -102,7 +102,7 @@ impl Monitoring {
             let check = Arc::clone(&problems);
             // The health check may block.
             let found = tokio::task::spawn_blocking(move || check()).await.unwrap_or_default();
-            // If the store is not available, the node continues as before.
+            // If the store is not available, the node keeps its current drain state.
             if let Some(store) = &self.store
                 && let Ok(drained) = store.drained().await
             {

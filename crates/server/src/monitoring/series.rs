@@ -81,7 +81,7 @@ pub struct TimeSeries {
     /// The time of the first value, in milliseconds since 1970-01-01 UTC.
     pub from: u64,
     pub step_ms: u64,
-    /// By measure. `None`: there is no measurement for this step.
+    /// One series per measure. A value is `None` if nothing was measured during its step.
     pub series: Vec<(Measure, Vec<Option<f32>>)>,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct Recorder {
     coarse: Samples,
 }
 
-/// Samples, each with its step number counted from the Unix epoch.
+/// For each step, its number counted from the Unix epoch, the number of samples, and their average.
 #[derive(Debug, Default)]
 struct Samples(VecDeque<(u64, u32, Values)>);
 

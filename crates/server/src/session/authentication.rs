@@ -48,7 +48,7 @@ impl From<AuthError> for Refusal {
 /// An authenticated client.
 #[derive(Debug, Default)]
 pub(super) struct Authenticated {
-    /// `None`: the client is anonymous and has all permissions.
+    /// The client's permissions. `None` for an anonymous client, which has all permissions.
     pub(super) grant: Option<Arc<Grant>>,
     /// The authentication method and final data for CONNACK.
     pub(super) method: Option<String>,

@@ -14,13 +14,14 @@ use super::conn::{Conn, EndReason};
 use super::context::Context;
 use super::{cluster, groups, lifecycle};
 
-/// Short enough for a keep alive of one second.
+/// How often connections are checked. The interval is short enough to enforce a keep alive of one
+/// second.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay between retries of failed session writes.
 const STORE_AGAIN_PAUSE: Duration = Duration::from_millis(5);
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A smaller change of the wall clock is not worth storing all sessions again.
+/// Offline sessions are stored again only if the wall clock has jumped by at least this much.
 const MIN_CLOCK_CHANGE_MS: u64 = 60_000;
 /// After such a change, this many sessions are stored at a time, with a pause after each page.
 /// Otherwise, publishers would wait until a million sessions are stored.
@@ -57,7 +58,7 @@ async fn store_again(context: Arc<Context>) {
     loop {
         let (client_id, row) = context.unstored_sessions.next().await;
         lifecycle::store_again(&context, &client_id, row).await;
-        // While storage is unavailable, every attempt fails.
+        // Avoid a busy loop while storage is unavailable and every attempt fails.
         tokio::time::sleep(STORE_AGAIN_PAUSE).await;
     }
 }
@@ -119,7 +120,7 @@ async fn check_connections(context: Arc<Context>) {
             } else if conn.is_append_overdue(append_timeout) {
                 conn.end(EndReason::StorageFailed);
             } else if has_lost_permissions(conn, &providers, now_ms) {
-                // The expiry of a token is not reported as a change.
+                // `apply_permission_changes` is not notified when a token expires, so check here.
                 conn.end(EndReason::Server(ReasonCode::NotAuthorized));
             }
         });

@@ -4,7 +4,7 @@
 use sluice_telemetry::metrics;
 use tokio::sync::Semaphore;
 
-/// Bytes per permit: large budgets would exceed the semaphore's number of permits.
+/// Bytes per permit. With one permit per byte, a large budget would exceed the semaphore's maximum.
 const PERMIT_BYTES: usize = 64;
 
 /// If the budget is exhausted, readers wait; no message is dropped.
@@ -39,7 +39,8 @@ impl Budget {
         }
     }
 
-    /// Limited to the whole budget, so that a larger batch does not wait forever.
+    /// The number of permits for `bytes`. It is capped at the whole budget, so that a larger batch
+    /// does not wait forever.
     fn permits(&self, bytes: usize) -> u32 {
         units(bytes).min(self.total) as u32
     }

@@ -122,7 +122,7 @@ async fn claim_in_turn(
     }
     context.registry.add_connection(&conn);
     context.update_group_gauge(&conn);
-    // MQTT-3.2.2-2: in MQTT 3.1, CONNACK has no such flag.
+    // MQTT-3.2.2-2: in MQTT 3.1, CONNACK has no Session Present flag.
     connack.session_present = session_present && request.settings.version != ProtocolVersion::V31;
     outbox.control(&Packet::Connack(Box::new(connack)));
     let view =
@@ -132,7 +132,8 @@ async fn claim_in_turn(
     if let Some(queue) = queue {
         attach_queue(context, &conn, queue, incarnation, opened).await;
     }
-    if context.directory.as_ref().is_some_and(|all| all.epoch(client_id) != Some(epoch)) {
+    if context.directory.as_ref().is_some_and(|directory| directory.epoch(client_id) != Some(epoch))
+    {
         // Another node has claimed the session before this connection was registered.
         conn.end(EndReason::TakenOver);
     }
@@ -165,7 +166,7 @@ fn session_permit(
     let client_id = &request.client_id;
     let bytes = memory_of(client_id, request.will.as_deref());
     let before = match &context.directory {
-        Some(all) => all.bytes_of(client_id),
+        Some(directory) => directory.bytes_of(client_id),
         None => known.map_or(0, |known| known.permit.bytes()),
     };
     if bytes.saturating_sub(before) > context.free_bytes() {
@@ -190,7 +191,7 @@ fn new_session_permit(
     context: &Context,
     client_id: &ClientId,
 ) -> Result<SessionPermit, ReasonCode> {
-    if context.directory.as_ref().is_some_and(|all| all.epoch(client_id).is_some()) {
+    if context.directory.as_ref().is_some_and(|directory| directory.epoch(client_id).is_some()) {
         // The session comes from another node, where it was counted.
         return Ok(context.session_counter.acquire());
     }
@@ -201,18 +202,18 @@ fn new_session_permit(
         return Err(ExceededLimit::Sessions.reject());
     }
     let permit = match &context.directory {
-        // The position of the claim in the log decides. This check only avoids writing claims that
-        // would be rejected.
-        Some(all) => {
-            (!all.is_full(ExceededLimit::Sessions)).then(|| context.session_counter.acquire())
+        // The limit is enforced when the claim is read from the log. This check only avoids writing
+        // claims that would be rejected.
+        Some(directory) => {
+            (!directory.is_full(ExceededLimit::Sessions)).then(|| context.session_counter.acquire())
         }
         None => context.session_counter.try_acquire(context.config.sessions_limit),
     };
     permit.ok_or_else(|| ExceededLimit::Sessions.reject())
 }
 
-/// Like [`session_permit`], for `mqtt.application-clients-limit`. `None`: the session is not an
-/// APPLICATION client's, or comes from another node.
+/// Like [`session_permit`], for `mqtt.application-clients-limit`. Returns `None` if the session
+/// does not belong to an APPLICATION client.
 fn application_permit(
     context: &Context,
     request: &ConnectRequest,
@@ -226,9 +227,10 @@ fn application_permit(
         return Ok(None);
     }
     let permit = match &context.directory {
-        Some(all) => {
-            let is_counted = all.get(&request.client_id).is_some_and(|row| row.is_application());
-            let is_allowed = is_counted || !all.is_full(ExceededLimit::Applications);
+        Some(directory) => {
+            let is_counted =
+                directory.get(&request.client_id).is_some_and(|row| row.is_application());
+            let is_allowed = is_counted || !directory.is_full(ExceededLimit::Applications);
             is_allowed.then(|| context.application_counter.acquire())
         }
         None => context.application_counter.try_acquire(context.config.application_clients_limit),
@@ -320,7 +322,7 @@ async fn store_rows(
 /// All changes by the previous connection are complete by now.
 ///
 /// The queue is opened only once: opening it again would treat all reserved packet ids as used.
-/// `None`: the queue is opened after CONNACK.
+/// Returns `None` if there is no queue, or if it is to be opened after CONNACK.
 async fn open_before_connack(
     context: &Context,
     queue: Option<&QueueKey>,

@@ -1,5 +1,6 @@
-//! Moves sessions between nodes without a connection: gives up sessions that other nodes have
-//! claimed, and takes over sessions of nodes that have left the cluster.
+//! Follows changes of session ownership that no local CONNECT has caused. This node gives up
+//! sessions that other nodes have claimed, and takes over sessions of nodes that have left the
+//! cluster.
 
 use std::sync::Arc;
 
@@ -78,8 +79,8 @@ async fn reconcile(context: &Arc<Context>, directory: &Directory, client_id: &Cl
             lifecycle::leave_to_other_node(context, client_id, &mut locked);
         }
         Some(_) => {}
-        // A claim in progress on this node holds the session's lock. A failed claim has left its
-        // session here.
+        // This cannot race with a local claim: a claim in progress holds the session's lock, and a
+        // failed one leaves its session in the registry.
         None if owned => take_over(context, directory, client_id, row, &mut locked),
         None => {}
     }
@@ -97,7 +98,7 @@ fn take_over(
     let was_connected = row.offline_since_ms.is_none();
     if was_connected {
         context.record_lost_connection(client_id, &row, clock::wall_ms());
-        // The node has been restarted, so its clients may reconnect soon.
+        // If the node has been restarted, its clients may reconnect soon.
         let is_back = directory.peers.members().is_alive(&row.node);
         let grace_ms = if is_back { WILL_GRACE_MS } else { 0 };
         row.offline_since_ms = Some(clock::wall_ms() + grace_ms);

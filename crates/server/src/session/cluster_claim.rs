@@ -17,7 +17,8 @@ use super::request::ConnectRequest;
 use super::rows::{ClientDetails, SessionRow};
 use super::{groups, lifecycle, wills};
 
-/// An epoch that no connection has: no connection may append while a claim is being stored.
+/// An epoch that no connection has. It is set as the owner so that no connection may append while a
+/// claim is being stored.
 const NO_OWNER: u64 = u64::MAX;
 
 /// How often to check whether a connection to another node has ended.
@@ -158,8 +159,8 @@ fn has_returned_messages(locked: &mut Locked<'_>, row: Option<&SessionRow>) -> b
     both.is_some_and(|(session, row)| session.epoch == row.epoch && session.group_messages_returned)
 }
 
-/// Closes the connection of a session that was claimed in order to end it, publishes its Will, and
-/// returns its messages to its groups.
+/// Prepares to end a session after its preliminary claim: closes its connection, publishes its
+/// Will, and returns its messages to its groups.
 async fn prepare_end(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -197,9 +198,9 @@ async fn wait_for_disconnect(
     }
 }
 
-/// Returns the messages of a session that the claim `now` has ended to its shared groups. This must
-/// happen before the new session uses the queue. Messages that are not returned in time are counted
-/// as lost.
+/// After the claim `now` has ended a session, returns that session's messages to its shared groups.
+/// This must happen before the new session uses the queue. Messages that are not returned in time
+/// are counted as lost.
 async fn return_group_messages(
     context: &Arc<Context>,
     client_id: &ClientId,

@@ -7,7 +7,8 @@ use sluice_limits::{DataLimit, RateWindows};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Time from CONNECT until its claim is stored. If exceeded: CONNACK 0x88 (v3: 3).
+    /// The maximum time from CONNECT until its claim is stored. After that, the client gets CONNACK
+    /// 0x88 (v3: 3).
     pub claim_timeout: Duration,
     /// Packets that a client may send before CONNACK. If exceeded, the connection is closed, and
     /// the packets are counted as `Quota exceeded` (MET-3).
@@ -29,12 +30,12 @@ pub struct Config {
     pub dispatch_lag_max_age: Duration,
     /// The broker's Receive Maximum (RM-1). A client that exceeds it is disconnected with 0x93.
     pub receive_maximum: u16,
-    /// Server Keep Alive for v5 clients that request a longer keep alive, or none. `None`: no
+    /// Server Keep Alive for v5 clients that request a longer keep alive, or none. `None` means no
     /// limit.
     pub max_keep_alive_secs: Option<u16>,
-    /// Maximum number of levels in a topic name or filter. `None`: no limit.
+    /// Maximum number of levels in a topic name or filter, or `None` for no limit.
     pub max_topic_segments: Option<u16>,
-    /// Topic Alias Maximum in CONNACK. 0: clients cannot use topic aliases.
+    /// Topic Alias Maximum in CONNACK. If it is 0, clients cannot use topic aliases.
     pub topic_alias_max: u16,
     /// Whether clients may subscribe to `#`.
     pub allow_root_wildcard: bool,
@@ -42,38 +43,39 @@ pub struct Config {
     /// that uses one is disconnected with 0x9E (v3: 0x80 in SUBACK).
     pub shared_subscriptions: bool,
     /// Whether APPLICATION clients may use shared subscriptions that were not created with the REST
-    /// API. If not: 0x8F in SUBACK (v3: 0x80).
+    /// API. If not, such a subscription is refused with 0x8F (v3: 0x80).
     pub app_shares_without_entity: bool,
-    /// Maximum number of subscriptions of one client; `None`: no limit. If exceeded: 0x97 in
-    /// SUBACK.
+    /// Maximum number of subscriptions of one client, if limited. Further subscriptions are refused
+    /// with 0x97.
     pub max_subscriptions_per_client: Option<usize>,
-    /// Maximum number of sessions, connected or not; `None`: no limit. If exceeded: CONNACK 0x97
+    /// Maximum number of sessions, connected or not, if limited. Further clients get CONNACK 0x97
     /// (v3: 3).
     pub sessions_limit: Option<u64>,
-    /// Maximum memory of sessions and subscriptions; `None`: no limit. If exceeded: CONNACK and
-    /// SUBACK 0x97 (v3: 3 and 0x80).
+    /// Maximum memory of sessions and subscriptions, if limited. At the limit, CONNECT and
+    /// SUBSCRIBE are refused with 0x97 (v3: 3 and 0x80).
     pub sessions_max_bytes: Option<DataLimit>,
-    /// Maximum number of persistent APPLICATION clients; `None`: no limit. If exceeded: CONNACK
-    /// 0x97 (v3: 3).
+    /// Maximum number of persistent APPLICATION clients, if limited. Further ones get CONNACK 0x97
+    /// (v3: 3).
     pub application_clients_limit: Option<u64>,
-    /// Maximum Session Expiry Interval of v5 clients; `None`: no limit.
+    /// Maximum Session Expiry Interval of v5 clients, or `None` for no limit.
     pub max_session_expiry_secs: Option<u32>,
-    /// Time after which the persistent session of an offline v3 client expires; `None`: never.
+    /// Time after which the persistent session of an offline v3 client expires. With `None`, it
+    /// never expires.
     pub v3_session_ttl_secs: Option<u32>,
-    /// Maximum length of the client id of an MQTT 3.1 client, in characters. If exceeded: CONNACK
-    /// 2.
+    /// Maximum length of the client id of an MQTT 3.1 client, in characters. A longer id is refused
+    /// with return code 2.
     pub v31_max_client_id_chars: usize,
-    /// Response Information for v5 clients that request it; `None`: not sent.
+    /// Response Information for v5 clients that request it. With `None`, the property is not sent.
     pub response_info: Option<Arc<str>>,
-    /// Rate limit for the messages of one client (LIM-1); `None`: no limit.
+    /// Rate limit for the messages of one client (LIM-1), or `None` for no limit.
     pub incoming_rate: Option<RateWindows>,
     /// Throughput quota of the whole cluster (QUO-1).
     pub total_rate: TotalRate,
-    /// Wall-clock time in milliseconds after which new sessions are rejected, because the plan has
-    /// expired: CONNACK 0x97 (v3: 3). `None`: never.
+    /// Wall-clock time in milliseconds after which new sessions are refused with 0x97 (v3: 3),
+    /// because the plan has expired. `None` if there is no expiry.
     pub new_sessions_until_ms: Option<u64>,
-    /// Maximum number of log lines per minute about disconnected clients; `None`: these events are
-    /// not logged.
+    /// Maximum number of log lines per minute about disconnected clients. With `None`, these events
+    /// are not logged.
     pub disconnects_logged_per_minute: Option<u32>,
 }
 
@@ -87,11 +89,11 @@ impl Config {
 /// The throughput quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TotalRate {
-    /// `None`: no limit.
+    /// The allowed rates, or `None` for no limit.
     pub windows: Option<RateWindows>,
-    /// Number of tokens that a node reserves at once; `None`: a tenth of the sustained rate, at
-    /// least 1 (QUO-6).
+    /// Number of tokens that a node reserves at once. The default is a tenth of the sustained rate,
+    /// but at least 1 (QUO-6).
     pub block_size: Option<u64>,
-    /// How often unused tokens are returned; `None`: never (QUO-7).
+    /// How often unused tokens are returned (QUO-7). With `None`, they are never returned.
     pub lease_return: Option<Duration>,
 }

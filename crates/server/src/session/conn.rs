@@ -56,8 +56,8 @@ impl EndReason {
         }
     }
 
-    /// Returns the reason code that a v5 client receives (MQTT-4.13.1-1). `None`: no DISCONNECT is
-    /// sent.
+    /// Returns the reason code that a v5 client receives (MQTT-4.13.1-1), or `None` if no
+    /// DISCONNECT is sent.
     pub(super) fn reason(self) -> Option<ReasonCode> {
         match self {
             EndReason::Closed | EndReason::Disconnect(_) | EndReason::DisconnectWithWill(_) => None,
@@ -90,7 +90,7 @@ impl fmt::Display for EndReason {
 /// keep-alive check.
 pub(super) struct Conn {
     pub(super) client_id: ClientId,
-    /// The number of its session.
+    /// The incarnation of the connection's session.
     pub(super) incarnation: u64,
     /// The number of this connection. Later connections of a client have higher numbers.
     pub(super) epoch: u64,
@@ -105,22 +105,22 @@ pub(super) struct Conn {
     pub(super) inbound_state: Arc<InboundState>,
     pub(super) replays: Replays,
     pub(super) peer: Peer,
-    /// `None`: the client is anonymous and has all permissions.
+    /// The client's permissions. `None` for an anonymous client, which has all permissions.
     pub(super) grant: Option<Arc<Grant>>,
     /// The authentication method in CONNECT.
     pub(super) method: Option<Box<str>>,
     pub(super) connected_ms: u64,
     /// Present if the session belongs to an APPLICATION client.
     pub(super) application: Option<Box<ApplicationGauges>>,
-    /// 0: no keep alive.
+    /// 0 disables the keep alive.
     keep_alive_s: u16,
     started: Instant,
     /// When the last complete packet was received, in milliseconds since `started`.
     last_packet_ms: AtomicU64,
     /// The broker has paused reading. Meanwhile the keep alive does not expire (IN-5).
     read_paused: AtomicBool,
-    /// When the oldest pending append began, in milliseconds since `started`, plus one. 0: there is
-    /// none.
+    /// When the oldest pending append began, in milliseconds since `started`, plus one. 0 means
+    /// that no append is pending.
     oldest_append_ms: AtomicU64,
     /// How many times newer connections from the same client have asked this one to process the
     /// packets that it has received.
@@ -149,7 +149,7 @@ impl ApplicationGauges {
         Self { _connected, groups: Mutex::default() }
     }
 
-    /// Sets the number of its shared groups.
+    /// Sets the number of shared groups that the client has joined.
     pub(super) fn set_groups(&self, groups: usize) {
         let one = || CountGuard::new(&metrics::ACTIVE_SHARED_APP_PROCESSORS);
         self.groups.lock().resize_with(groups, one);
@@ -201,7 +201,7 @@ impl Conn {
         }
     }
 
-    /// The keep alive in seconds. 0: none.
+    /// The keep alive in seconds, or 0 if it is disabled.
     pub(super) fn keep_alive_s(&self) -> u64 {
         self.keep_alive_s.into()
     }
@@ -247,8 +247,9 @@ impl Conn {
     }
 
     /// Asks the session task to process all packets that its socket has already received, because
-    /// there may be a DISCONNECT. Returns the number of the request, for `caught_up`. The caller
-    /// must hold the session's lock, because the end of the connection also completes the request.
+    /// they may include a DISCONNECT. Returns the number of the request, for `caught_up`. The
+    /// caller must hold the session's lock, because the end of the connection also completes the
+    /// request.
     pub(super) fn request_catch_up(&self) -> u32 {
         let request = self.catch_up_requests.fetch_add(1, Ordering::SeqCst) + 1;
         self.wake_reader();
@@ -280,7 +281,7 @@ impl Conn {
         read: &mut (impl AsyncRead + Unpin),
         frame: usize,
     ) -> Poll<Result<usize, EndReason>> {
-        // This comes first, so that any change after the checks below wakes the task.
+        // Register the waker first, so that any change after the checks below wakes the task.
         self.reader_waker.lock().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
         if let Some(end) = self.end_reason() {
             return Poll::Ready(Err(end));
@@ -309,8 +310,8 @@ impl Conn {
         }
     }
 
-    /// Returns the number of QoS 1 and 2 messages that the client has not acknowledged. `None`:
-    /// they are in the session's queue.
+    /// Returns the number of QoS 1 and 2 messages that the client has not acknowledged, or `None`
+    /// if they are in the session's queue.
     pub(super) fn messages_in_memory(&self) -> Option<u64> {
         let status = self.outbox.status();
         (!self.persistent).then(|| status.delayed as u64 + u64::from(status.in_flight))

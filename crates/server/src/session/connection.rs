@@ -118,7 +118,7 @@ struct SessionTask {
     conn: Arc<Conn>,
     max_packet_bytes: u32,
     buffer: ReadBuffer,
-    /// Length of the packet at the beginning of the buffer. 0: not known yet.
+    /// Length of the packet at the beginning of the buffer, or 0 if it is not known yet.
     needed: usize,
     /// `None` until the client sends PUBLISH or PUBREL.
     inbound: Option<Box<Inbound>>,
@@ -130,13 +130,14 @@ struct SessionTask {
     reauthentication: Option<Box<ScramExchange>>,
     /// The shutdown of the node waits until this is dropped.
     tracker_token: TaskTrackerToken,
-    /// For metrics.
+    /// These guards count the connection in the gauges of connected sessions.
     _connected: CountGuard,
     _encrypted: Option<CountGuard>,
 }
 
 impl SessionTask {
-    /// Reads and handles packets until the connection ends. Rarely used futures are boxed.
+    /// Reads and handles packets until the connection ends. Rarely used futures are boxed, so that
+    /// an idle connection needs little memory.
     async fn run(&mut self, read: &mut (impl AsyncRead + Unpin)) -> EndReason {
         loop {
             if let Some(step) = self.handle_buffered() {
@@ -198,8 +199,8 @@ impl SessionTask {
         }
     }
 
-    /// Appends the batch to the log, then waits for the step: for the quota, for a stored row, or
-    /// for space for further packets.
+    /// Appends the batch to the log, then carries out the step. This may wait for the quota, for a
+    /// stored row, or for space for further packets.
     async fn wait_for(&mut self, step: Step) -> Result<(), EndReason> {
         if let Some(inbound) = &mut self.inbound {
             tokio::select! {
@@ -388,8 +389,8 @@ impl SessionTask {
             }
             Packet::Disconnect(disconnect)
         });
-        // This comes first: once the client sees the closed connection, it may connect again at
-        // once, even as another user.
+        // Mark the connection as ended before closing it: once the client sees the closed
+        // connection, it may connect again at once, even as another user.
         self.conn.end(end);
         self.conn.outbox.close(last.as_ref());
         lifecycle::disconnected(&self.context, &self.conn, end).await;
@@ -455,7 +456,8 @@ mod tests {
         size_of::<F>()
     }
 
-    /// Every idle connection keeps the first future, and with TLS or WebSocket also the second.
+    /// Every idle connection holds the session future. With TLS or WebSocket, it also holds the
+    /// writer future.
     #[test]
     fn the_futures_of_a_connection_stay_small() {
         let session = size(AcceptedClient::<OwnedReadHalf>::serve::<()>);

@@ -60,9 +60,9 @@ pub struct Handles {
     pub retained_expiry_period: std::time::Duration,
     /// How long a message without a Message Expiry Interval can stay in any queue.
     pub max_message_ttl: std::time::Duration,
-    /// The other nodes of a cluster. `None`: there is only one node.
+    /// The other nodes of a cluster, or `None` on a single node.
     pub peers: Option<Arc<Peers>>,
-    /// Messages that wait for members of shared groups.
+    /// Moves messages between shared groups and their members.
     pub groups: GroupRedelivery,
     /// How many retained messages may wait in the queue of a session.
     pub refill_limit: u64,
@@ -95,7 +95,7 @@ pub(super) struct Context {
     pub(super) unstored_sessions: Arc<UnstoredSessions>,
     /// Limits how many long retained replays run at the same time.
     pub(super) replay_permits: Semaphore,
-    /// The sessions of all nodes. `None`: there is only one node.
+    /// The sessions of all nodes, or `None` on a single node.
     pub(super) directory: Option<Directory>,
     last_epoch: AtomicU64,
     /// Routing is too far behind the log, so publishers are paused (IN-8).
@@ -109,7 +109,7 @@ pub(super) struct Context {
     pub(super) draining: watch::Sender<bool>,
     /// The last reported problem of the log, so that only changes are logged.
     pub(super) log_problem: Mutex<Option<String>>,
-    /// Limits log lines about disconnected clients. `None`: they are not logged.
+    /// Limits log lines about disconnected clients. `None` if disconnects are not logged.
     pub(super) disconnect_log: Option<Throttle>,
 }
 
@@ -200,7 +200,8 @@ impl Context {
     }
 
     /// Stores the row of a session without waiting for the result. If that fails in a cluster, the
-    /// session is stored again. On a single node, only a restart would read the row.
+    /// session is stored again. A single node only logs the failure, because it does not read the
+    /// row until it restarts.
     pub(super) fn put_session(&self, client_id: &ClientId, row: Row, about: UnstoredRow) {
         if self.directory.is_none() {
             return self.put(vec![row], "a session's row");
@@ -243,14 +244,15 @@ impl Context {
     pub(super) fn free_bytes(&self) -> u64 {
         let Some(max) = self.config.sessions_max_bytes else { return u64::MAX };
         let sessions = match &self.directory {
-            Some(all) => all.bytes(),
+            Some(directory) => directory.bytes(),
             None => self.session_counter.bytes(),
         };
         max.total.saturating_sub(sessions + self.subscriptions.bytes())
     }
 
     /// Returns a number above every epoch and incarnation so far, including earlier runs of the
-    /// broker: the end of the log grows faster than the number of connections.
+    /// broker. The end offset of the log is such a number, because it grows faster than the number
+    /// of connections.
     pub(super) fn next_epoch(&self) -> u64 {
         let end = self.log.end(0).offset;
         let next = |last: u64| Some(end.max(last + 1));

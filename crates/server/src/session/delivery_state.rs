@@ -11,10 +11,10 @@ use super::sessions::Sessions;
 /// A snapshot of the messages to and from a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryState {
-    /// The messages that the client has not acknowledged. `None`: only the client's node knows
-    /// them, or storage is unavailable.
+    /// The messages that the client has not acknowledged. `None` if only the client's node knows
+    /// them, or if storage is unavailable.
     pub backlog: Option<Backlog>,
-    /// `None`: the client is not connected to this node.
+    /// `None` if the client is not connected to this node.
     pub connection: Option<ConnectionState>,
 }
 
@@ -34,7 +34,7 @@ impl Sessions {
             .session()
             .as_ref()
             .map(|session| (session.queue(&client_id), session.incarnation, session.conn.clone()));
-        // Reading the backlog can take some time.
+        // Release the lock first, because reading the backlog can take some time.
         drop(locked);
         let Some((queue, incarnation, conn)) = local else {
             return self.delivery_state_elsewhere(&client_id).await;

@@ -26,7 +26,7 @@ pub(super) struct ClaimResult {
     pub(super) exceeded_limit: Option<ExceededLimit>,
 }
 
-/// Bounded by the number of sessions in the cluster.
+/// This node's view of all sessions in the cluster. Its size is bounded by their number.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) peers: Arc<Peers>,
@@ -113,7 +113,7 @@ impl Directory {
         self.index.lock().bytes()
     }
 
-    /// Returns the memory used by one session. 0: it does not exist.
+    /// Returns the memory used by one session, or 0 if it does not exist.
     pub(super) fn bytes_of(&self, client_id: &ClientId) -> u64 {
         self.index.lock().bytes_of(client_id)
     }
@@ -133,8 +133,8 @@ impl Directory {
         self.peers.owns(client_id.as_str(), &row.node, row.epoch)
     }
 
-    /// Call this before a claim is stored. The claim is undone if its result was not taken when the
-    /// returned value is dropped, or if it is stored later.
+    /// Call this before a claim is stored. If the returned guard is dropped before the claim's
+    /// result is taken, the claim is undone, even if it is only stored afterwards.
     pub(super) fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> ClaimInProgress<'a> {
         self.claiming.lock().insert(client_id.clone());
         ClaimInProgress { directory: self, client_id }
@@ -148,13 +148,14 @@ impl Directory {
         }
     }
 
-    /// Takes the result of a claim that nobody waits for any more. `None`: there is a newer claim.
+    /// Takes the result of a claim that nobody waits for any more. Returns `None` if there is a
+    /// newer claim.
     pub(super) fn take_abandoned_claim(&self, client_id: &ClientId) -> Option<ClaimResult> {
         let result = self.claim_results.lock().remove(client_id)?;
         (self.epoch(client_id) == Some(result.now.epoch)).then_some(result)
     }
 
-    /// Takes the result of the claim at `position`. `None`: the claim had no effect.
+    /// Takes the result of the claim at `position`. Returns `None` if the claim had no effect.
     pub(super) fn take_claim_result(
         &self,
         client_id: &ClientId,

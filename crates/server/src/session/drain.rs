@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::conn::EndReason;
 use super::sessions::Sessions;
 
-/// The time between two steps.
+/// Clients are disconnected in steps, with this pause between two steps.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// At shutdown, all clients are disconnected within ten seconds.
 const SHUTDOWN_STEPS: usize = 100;

@@ -20,7 +20,7 @@ use super::rows::SessionRow;
 /// acknowledgements do not wake the task. It doubles up to the maximum.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(80);
-/// Pause after a wake-up, because several often arrive together.
+/// A short pause after a wake-up, so that one pass handles wake-ups that arrive close together.
 const WAKE_UP_DELAY: Duration = Duration::from_millis(2);
 /// How often to remove backlogs of groups that no longer exist.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,8 +82,8 @@ pub(super) async fn run(context: Arc<Context>) {
     }
 }
 
-/// Makes one pass. The older messages come first: those in the queues of offline members, then
-/// those in the backlogs of groups.
+/// Makes one pass over all waiting messages. The older messages come first: those in the queues of
+/// offline members, then those in the backlogs of groups.
 async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
     let mut group_states = HashMap::new();
     let mut members_busy = false;

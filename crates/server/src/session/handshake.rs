@@ -164,7 +164,7 @@ where
 /// The client sent no valid CONNECT.
 struct NoConnect {
     why: RejectReason,
-    /// The response. `None`: the connection is closed without one.
+    /// The response, or `None` if the connection is closed without one.
     connack: Option<ErrorConnack>,
 }
 
@@ -273,8 +273,8 @@ fn generated_id() -> String {
     format!("auto-{:016x}{:016x}", bits(), bits())
 }
 
-/// v5: the requested interval, up to the limit. v3.x: the interval follows from the clean session
-/// flag.
+/// Returns the Session Expiry Interval. A v5 client gets the interval that it requested, up to the
+/// limit. For a v3.x client, the interval follows from the clean session flag.
 fn effective_expiry(context: &Context, connect: &Connect) -> u32 {
     if connect.version.is_v5() {
         return context.config.capped_expiry_s(connect.properties.session_expiry_s.unwrap_or(0));
@@ -282,7 +282,8 @@ fn effective_expiry(context: &Context, connect: &Connect) -> u32 {
     if connect.clean_start { 0 } else { context.config.v3_session_ttl_secs.unwrap_or(NEVER) }
 }
 
-/// The limit applies to v5 clients that request a longer keep alive, or none (MQTT-3.2.2-21).
+/// Returns the keep alive to use. The configured maximum applies only to v5 clients that request a
+/// longer keep alive, or none (MQTT-3.2.2-21).
 fn effective_keep_alive(context: &Context, connect: &Connect) -> u16 {
     match context.config.max_keep_alive_secs {
         Some(max) if connect.version.is_v5() => match connect.keep_alive_s {

@@ -13,7 +13,8 @@ use super::read_buffer::ReadBuffer;
 /// How long a peer may take to receive its last packet.
 pub(super) const LAST_PACKET_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many bytes are read from such a peer before the socket is closed.
+/// After the last packet, at most this many bytes are read and discarded before the socket is
+/// closed.
 const LINGER_BYTES: usize = 1 << 20;
 
 pub(super) struct HandshakeStream<R, W> {

@@ -37,9 +37,9 @@ impl InboundState {
         *self.owner.lock() = epoch;
     }
 
-    /// Prevents a change of the owner during one append. `None`: the connection with this epoch is
-    /// not the owner. A caller may take any other lock while it holds this one, but never the
-    /// reverse.
+    /// Prevents a change of the owner during one append. Returns `None` if the connection with this
+    /// epoch is not the owner. A caller may take any other lock while it holds this one, but never
+    /// the reverse.
     pub(super) fn lock_for_append(&self, epoch: u64) -> Option<MutexGuard<'_, u64>> {
         let owner = self.owner.lock();
         (*owner == epoch).then_some(owner)
@@ -51,7 +51,8 @@ impl InboundState {
     }
 }
 
-/// Bounded by the broker's Receive Maximum for v5 clients, and by the 65 535 packet ids for v3.x.
+/// The open QoS 2 exchanges of a session. Their number is bounded by the broker's Receive Maximum
+/// for v5 clients, and by the 65 535 packet ids for v3.x.
 #[derive(Debug, Default)]
 pub(super) struct OpenExchanges(Option<Box<Ids>>);
 

@@ -30,7 +30,7 @@ pub struct Peer {
     /// The client may be on another host although `address` is local: it is a web page from another
     /// site in a browser on this machine, or it uses a proxy that forwards no address.
     pub may_be_remote: bool,
-    /// `None`: the connection is not encrypted.
+    /// `None` if the connection is not encrypted.
     pub tls: Option<Arc<TlsPeer>>,
 }
 

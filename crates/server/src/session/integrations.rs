@@ -26,12 +26,12 @@ pub(crate) struct IntegrationQueue {
     pub(crate) key: QueueKey,
     pub(crate) incarnation: u64,
     pub(crate) state: QueueState,
-    /// For messages that the integration receives.
+    /// The publisher of the messages that the integration receives from its target.
     pub(crate) publisher: Publisher,
 }
 
-/// The highest QoS, so that no copy gets a lower one than its message. Messages that the integration
-/// has received from its target are not sent back.
+/// The subscription options of integrations. QoS 2 ensures that no message is downgraded. No Local
+/// keeps messages that came from the target from being sent back to it.
 const OPTIONS: SubscriptionOptions = SubscriptionOptions {
     qos: QoS::ExactlyOnce,
     no_local: true,
@@ -76,7 +76,7 @@ impl Sessions {
         ids.collect()
     }
 
-    /// The incarnation of the integration's session. 0: it has none.
+    /// The incarnation of the integration's session, or 0 if it has no session.
     pub(crate) fn integration_incarnation(&self, id: &str) -> u64 {
         let slot = self.context.slots.by_client(integration_client(id).as_str());
         slot.map_or(0, |slot| slot.view().incarnation)

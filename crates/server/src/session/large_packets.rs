@@ -76,7 +76,7 @@ impl LargePackets {
     }
 
     /// Reads the rest of a packet of `needed` bytes. While the client sends fast enough, its keep
-    /// alive does not expire, because it cannot send a PINGREQ in between.
+    /// alive does not expire, because it cannot send a PINGREQ in the middle of a packet.
     pub(super) async fn read(
         self: &Arc<Self>,
         conn: &Conn,
@@ -162,7 +162,8 @@ mod tests {
         stuck.expect_end().await;
     }
 
-    /// IN-4: this also applies to a client that would need the memory for longer than 30 s.
+    /// IN-4: a client that would hold the memory for longer than 30 s is also disconnected when
+    /// others need it.
     #[tokio::test(start_paused = true)]
     async fn a_slow_large_packet_is_abandoned_when_others_need_memory() {
         let node = Node::new(1 << 20);

@@ -46,7 +46,11 @@ async fn go_offline(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
     if !locked.is_current(conn) {
         return;
     }
-    if context.directory.as_ref().is_some_and(|all| all.epoch(client_id) != Some(conn.epoch)) {
+    if context
+        .directory
+        .as_ref()
+        .is_some_and(|directory| directory.epoch(client_id) != Some(conn.epoch))
+    {
         return leave_to_other_node(context, client_id, &mut locked);
     }
     let Some(session) = locked.session() else { return };
@@ -74,7 +78,7 @@ pub(super) async fn timer_due(context: &Arc<Context>, client_id: &ClientId) {
 }
 
 /// Performs the due steps of an offline session: publishes its Will, ends it, or sets its next
-/// timer. `changed`: its row has to be stored.
+/// timer. Set `changed` if the session's row has to be stored.
 pub(super) fn advance(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -147,7 +151,7 @@ async fn will_stored(context: &Arc<Context>, client_id: &ClientId, epoch: u64) {
     let count = session.pending_wills.len();
     session.pending_wills.retain(|one| one.epoch != epoch);
     if session.pending_wills.len() == count {
-        // The session was moved to another node, which published the Will, and back.
+        // Meanwhile, the session moved to another node and back, and that node published the Will.
         return;
     }
     match session.conn {
@@ -172,8 +176,8 @@ fn return_messages_and_end(context: &Arc<Context>, client_id: &ClientId) {
     });
 }
 
-/// Keeps a session whose connection was closed for a newer one: the claim that would have ended the
-/// session could not be stored.
+/// Keeps a session alive, but offline, if its connection was closed for a take-over and the new
+/// connection's claim then failed.
 pub(super) fn keep_session(context: &Arc<Context>, client_id: &ClientId, locked: &mut Locked<'_>) {
     let is_offline = |session: &&mut Session| session.conn.is_none();
     if let Some(session) = locked.session().as_mut().filter(is_offline) {
@@ -207,7 +211,8 @@ pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut 
 /// Deletes everything that belongs to a session: subscriptions, queue, QoS 2 exchanges, row.
 fn end_session(context: &Context, client_id: &ClientId, session: &Session) {
     if context.directory.is_some() {
-        // Every node deletes its part when it reads this row, unless a newer claim precedes it.
+        // Every node deletes its own state of the session when it reads this row, unless a newer
+        // claim precedes it.
         store_end(context, client_id, session.epoch);
         return close_exchanges(context, client_id, session);
     }
@@ -252,8 +257,8 @@ fn delete_data(context: &Context, client_id: &ClientId, session: &Session) {
     close_exchanges(context, client_id, session);
 }
 
-/// QoS 2 exchanges end with the session (MQTT-3.1.2-4). This is a log record, so that the
-/// dispatcher removes them after it has handled their messages.
+/// QoS 2 exchanges end with the session (MQTT-3.1.2-4). Their end is written to the log, so that
+/// the dispatcher removes them only after it has handled their messages.
 fn close_exchanges(context: &Context, client_id: &ClientId, session: &Session) {
     let open = session.inbound_state.exchanges().ids();
     if open.is_empty() {

@@ -61,8 +61,10 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
     first_error?;
     // A stale subscription may have been created again since. If other nodes are running, that
     // can happen at any time, so a node deletes such rows only if no other node is running.
-    let is_only_node =
-        context.directory.as_ref().is_none_or(|all| all.peers.members().alive().count() == 1);
+    let is_only_node = context
+        .directory
+        .as_ref()
+        .is_none_or(|directory| directory.peers.members().alive().count() == 1);
     let may_be_written = |row: &Row| row.table != Table::Subscriptions || is_only_node;
     corrections.retain(|row| may_be_written(row) && !context.subscriptions.contains_row(row));
     for rows in corrections.chunks(ROWS_PER_WRITE) {
@@ -134,11 +136,11 @@ fn load_session(
     Ok(offline)
 }
 
-/// Rows in one buffer, which needs only two allocations for each page.
+/// A page of rows. They share one buffer, which avoids an allocation per row.
 #[derive(Debug, Default)]
 struct Page {
     bytes: Vec<u8>,
-    /// Position, and the lengths of key and value.
+    /// For each row, its log position and the lengths of its key and value.
     rows: Vec<(Position, usize, usize)>,
 }
 

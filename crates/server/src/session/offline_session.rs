@@ -14,11 +14,11 @@ use super::rows::{NEVER, SessionRow};
 pub struct OfflineSession {
     /// Higher than that of any earlier session of the client.
     pub incarnation: u64,
-    /// The Session Expiry Interval in seconds. `None`: the session never expires.
+    /// The Session Expiry Interval in seconds, or `None` if the session never expires.
     pub expiry_s: Option<u32>,
     /// When the client disconnected, in milliseconds since the epoch.
     pub offline_since_ms: u64,
-    /// The only identity that may resume the session. `None`: any client may.
+    /// The only identity that may resume the session, or `None` if any client may.
     pub owner: Option<Arc<str>>,
     /// The session belongs to an APPLICATION client.
     pub application: bool,

@@ -13,8 +13,8 @@ use super::sessions::Sessions;
 
 /// How often one node of the cluster searches for such topics.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
-/// A topic is deleted after it has been without an owner for this long, because a node may
-/// currently be using it.
+/// A topic is deleted only after it has had no owner for this long, because a node may still be
+/// using it.
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Topics without an owner, and when they were first found. Their number is limited by the number
@@ -36,8 +36,9 @@ impl OrphanTopics {
 
 impl Sessions {
     /// Returns the topics that belong to no session and no group. A session's claim is stored in
-    /// the log before its topic is created. If a topic was listed before the log was read up to
-    /// some row, and no session up to that row owns it, no session ever will.
+    /// the log before its topic is created. This function therefore lists the topics first, and
+    /// then catches up with the log. If no session owns a listed topic at that point, none ever
+    /// will.
     async fn orphan_topics(
         &self,
         topics: &dyn ApplicationTopics,

@@ -33,7 +33,7 @@ pub struct SessionView {
     pub version: u8,
     /// Whether the session outlives its connection.
     pub persistent: bool,
-    /// Session Expiry Interval in seconds. `u32::MAX`: it never expires.
+    /// Session Expiry Interval in seconds. `u32::MAX` means that the session never expires.
     pub expiry_s: u32,
     /// When the session expires if the client does not reconnect.
     pub ends_at_ms: Option<u64>,
@@ -49,10 +49,10 @@ pub struct SessionView {
     /// the storage engine.
     pub lag: Option<u64>,
     pub username: Option<String>,
-    /// The authentication provider that accepted the client. `None`: the client is anonymous, or
+    /// The authentication provider that accepted the client. `None` if the client is anonymous, or
     /// has not connected since the node started.
     pub provider: Option<String>,
-    /// The identity that owns the session. `None`: any authenticated client may take it over.
+    /// The identity that owns the session. If `None`, any authenticated client may take it over.
     pub owner: Option<Arc<str>>,
 }
 

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use sluice_limits::READ_CHUNK_BYTES;
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// Number of unused buffers that a thread keeps. TLS connections use the same ones.
+/// Number of unused buffers that a thread keeps. The TLS reader uses the same pool.
 const MAX_POOLED: usize = 4;
 /// A partial packet up to this size is moved to an exactly sized buffer while the connection waits.
 const SMALL_PACKET: usize = 2048;

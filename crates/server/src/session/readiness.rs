@@ -51,11 +51,11 @@ impl Rejections {
     }
 }
 
-/// Returns the reason if the node is not ready. `late`: the age of the oldest message awaiting
-/// delivery.
-pub(super) fn problem(late: Duration, rejections: &Rejections) -> Option<String> {
-    if late > MAX_DELIVERY_DELAY {
-        return Some(format!("deliveries are {} s late", late.as_secs()));
+/// Returns the reason if the node is not ready. `delivery_delay` is the age of the oldest message
+/// awaiting delivery.
+pub(super) fn problem(delivery_delay: Duration, rejections: &Rejections) -> Option<String> {
+    if delivery_delay > MAX_DELIVERY_DELAY {
+        return Some(format!("deliveries are {} s late", delivery_delay.as_secs()));
     }
     rejections.problem()
 }

@@ -35,8 +35,8 @@ pub(super) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
 /// previous connection. Only a client that keeps sending, or an overloaded node, needs that long.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
-/// The maximum time that a CONNECT waits for the end of a previous connection to another node. It
-/// always waits that long if the client has lost that connection.
+/// The maximum time that a CONNECT waits for the end of a previous connection to another node. The
+/// full time passes if the client has lost that connection without the other node noticing.
 const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
 
 /// The deadlines for a CONNECT that takes over a session.
@@ -69,17 +69,17 @@ pub(super) struct Session {
     pub(super) expiry_s: u32,
     /// The current connection.
     pub(super) conn: Option<Arc<Conn>>,
-    /// When the client disconnected, by [`clock::steady_ms`]. `None`: it is connected.
+    /// When the client disconnected, by [`clock::steady_ms`], or `None` while it is connected.
     pub(super) offline_since_ms: Option<u64>,
     pub(super) will: Option<Box<WillRow>>,
     /// Wills that are to be published, but are not stored in the log yet. The session does not end
-    /// before they are.
+    /// until they are stored.
     pub(super) pending_wills: Vec<PendingWill>,
     /// Epochs of the pending Wills that a task of this node is publishing.
     pub(super) wills_in_progress: Vec<u64>,
     /// The permissions of the last connection. They also apply to the Will.
     pub(super) grant: Option<Arc<Grant>>,
-    /// The identity that owns the session. `None`: any client may take it over.
+    /// The identity that owns the session. If `None`, any client may take it over.
     pub(super) owner: Option<Arc<str>>,
     /// QoS 2 messages from the client that are not complete. They outlive a connection.
     pub(super) inbound_state: Arc<InboundState>,
@@ -90,7 +90,7 @@ pub(super) struct Session {
     /// Counts the session for `mqtt.sessions-limit`.
     pub(super) permit: Arc<SessionPermit>,
     /// Present if the session was created for an APPLICATION client, whose messages are in a log of
-    /// its own. Counts it for `mqtt.application-clients-limit`.
+    /// its own. The permit counts the session for `mqtt.application-clients-limit`.
     pub(super) application: Option<Arc<SessionPermit>>,
     /// The session has returned the messages of its shared groups, and may end.
     pub(super) group_messages_returned: bool,
@@ -149,8 +149,8 @@ impl Session {
         QueueKey::of(client_id, self.application.is_some())
     }
 
-    /// When the session expires if the client does not reconnect, by [`clock::steady_ms`]. `None`:
-    /// the client is connected, or the session never expires.
+    /// When the session expires if the client does not reconnect, by [`clock::steady_ms`]. `None`
+    /// if the client is connected, or if the session never expires.
     pub(super) fn expires_at_ms(&self) -> Option<u64> {
         let since_ms = self.offline_since_ms?;
         let never = self.expiry_s == NEVER;
@@ -173,7 +173,7 @@ impl Session {
     }
 
     /// When the Will is due: after its delay, or when the session expires, whichever is first
-    /// (MQTT-3.1.2-8). `None`: the client is connected, or there is no Will.
+    /// (MQTT-3.1.2-8). `None` if the client is connected, or if there is no Will.
     pub(super) fn will_due_ms(&self) -> Option<u64> {
         let (since_ms, will) = (self.offline_since_ms?, self.will.as_ref()?);
         let due_ms = since_ms.saturating_add(u64::from(will.delay_s) * 1000);
@@ -213,7 +213,8 @@ pub(super) fn all_clients(
     std::iter::successors(Some(first), next).flatten()
 }
 
-/// Bounded by the number of sessions (`mqtt.sessions-limit`, if set).
+/// This node's sessions and connections. Its size is bounded by the number of sessions
+/// (`mqtt.sessions-limit`, if set).
 pub(super) struct Registry {
     entries: [Mutex<BTreeMap<ClientId, Arc<SessionEntry>>>; SHARDS],
     /// All connections, by their epochs.
@@ -254,9 +255,9 @@ impl Registry {
         }
     }
 
-    /// Locks the session after its connection has handled all received packets, or at `deadline`:
-    /// there may be a DISCONNECT, which determines what happens to the Will and the session
-    /// (MQTT-3.14.4-3). Cancel safe: yes.
+    /// Locks the session after its connection has handled all received packets, or at `deadline`.
+    /// These packets may include a DISCONNECT, which determines what happens to the Will and the
+    /// session (MQTT-3.14.4-3). Cancel safe: yes.
     pub(super) async fn lock_caught_up(
         &self,
         client_id: &ClientId,

@@ -8,14 +8,15 @@ use sluice_delivery::RetainedReplayGuard;
 use sluice_mqtt::TopicFilter;
 use tokio::sync::Semaphore;
 
-/// A permit for each long replay that may run at the same time. Half of the processors stay free
-/// for everything else.
+/// Creates a semaphore with one permit for each long replay that may run at the same time. Half of
+/// the processors stay free for everything else.
 pub(super) fn replay_permits() -> Semaphore {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     Semaphore::new((processors / 2).max(1))
 }
 
-/// `None` if no request is waiting. Then no replay task runs for the connection.
+/// The replay requests of one connection. While this is `None`, no request is waiting, and no
+/// replay task runs for the connection.
 #[derive(Default)]
 pub(super) struct Replays(Mutex<Option<Box<PendingReplays>>>);
 
@@ -33,8 +34,8 @@ pub(super) struct ReplayRequest {
 }
 
 impl Replays {
-    /// Adds requests. Returns `false` if none was waiting: then the caller has to start a replay
-    /// task. The guard is kept until the list is empty.
+    /// Adds requests. Returns `false` if no replay task is running, in which case the caller must
+    /// start one. The guard is kept until the list is empty.
     pub(super) fn add(
         &self,
         requests: impl Iterator<Item = ReplayRequest>,

@@ -14,7 +14,7 @@ use super::rows::{ClientDetails, SessionRow, WillRow};
 pub(super) struct ConnectRequest {
     pub(super) client_id: ClientId,
     pub(super) peer: Peer,
-    /// `None`: the client is anonymous and has all permissions.
+    /// The client's permissions. `None` for an anonymous client, which has all permissions.
     pub(super) grant: Option<Arc<Grant>>,
     /// The authentication method of the CONNECT.
     pub(super) method: Option<String>,
@@ -22,7 +22,7 @@ pub(super) struct ConnectRequest {
     /// The effective Session Expiry Interval.
     pub(super) expiry_s: u32,
     pub(super) keep_alive_s: u16,
-    /// If a new persistent session is created, it gets the log of an APPLICATION client.
+    /// If a new persistent session is created, it gets the queue of an APPLICATION client.
     pub(super) application: bool,
     pub(super) will: Option<Box<WillRow>>,
     pub(super) settings: Settings,

@@ -125,15 +125,15 @@ impl Replay {
         self.send(filter, &copies, &ids).await;
     }
 
-    /// Returns the current subscription, which the client may have replaced. `None`: it was
-    /// deleted, and nothing more is sent (MQTT-3.10.4-2).
+    /// Returns the current subscription, which the client may have replaced. Returns `None` if it
+    /// was deleted, after which nothing more is sent (MQTT-3.10.4-2).
     fn subscription(&self, filter: &TopicFilter) -> Option<SubscriptionOptions> {
         self.context.subscriptions.get(self.slot, filter).map(|entry| entry.options)
     }
 
-    /// Waits for a permit, which has to be held for one step of work and not while waiting for
-    /// anything else. Short replays need none: many clients that connect at the same time must not
-    /// wait for each other.
+    /// Waits for a permit for one step of work. The caller must not wait for anything else while it
+    /// holds the permit. Short replays need no permit, so that clients that connect at the same
+    /// time do not wait for each other.
     async fn work_permit(&self) -> Option<SemaphorePermit<'_>> {
         if self.work < SHORT_REPLAY {
             return None;

@@ -48,9 +48,9 @@ pub(super) struct SessionRow {
     pub(super) node: String,
     /// The protocol level, combined with the flag [`APPLICATION`].
     version: u8,
-    /// Session Expiry Interval in seconds. 0: the session ends with its connection.
+    /// Session Expiry Interval in seconds. With 0, the session ends with its connection.
     pub(super) expiry_s: u32,
-    /// When the connection ended, in milliseconds of wall-clock time. `None`: the client is
+    /// When the connection ended, in milliseconds of wall-clock time, or `None` while the client is
     /// connected.
     pub(super) offline_since_ms: Option<u64>,
     pub(super) will: Option<Box<WillRow>>,
@@ -101,7 +101,8 @@ struct Claim {
     at_ms: u64,
 }
 
-/// The epoch in a claim whose node knows of no connection.
+/// The epoch that a claim expects if its node knows of no session for the client (see
+/// [`SessionRow::expecting`]).
 const NO_CONNECTION: u64 = u64::MAX;
 
 /// Flag in the field `version`: the session was created for an APPLICATION client.
@@ -142,8 +143,8 @@ impl SessionRow {
         Self { pending_wills, ..self }
     }
 
-    /// When the session expires if the client does not reconnect. `None`: the client is connected,
-    /// or the session never expires.
+    /// When the session expires if the client does not reconnect. `None` if the client is
+    /// connected, or if the session never expires.
     pub(super) fn expires_at_ms(&self) -> Option<u64> {
         let since_ms = self.offline_since_ms.filter(|_| self.expiry_s != NEVER)?;
         Some(since_ms.saturating_add(u64::from(self.expiry_s) * 1000))
@@ -191,27 +192,30 @@ impl SessionRow {
         self.claim.is_some_and(|claim| claim.clean_start)
     }
 
-    /// Turns the claim into one that only moves the session `known` to its node.
+    /// Turns the claim into one that only moves the existing session `known` to the claiming node,
+    /// without connecting the client.
     pub(super) fn transfer_only(self, known: &SessionRow) -> Self {
         let claim = self.claim.map(|claim| Claim { clean_start: false, ..claim });
         let offline_since_ms = Some(clock::wall_ms());
         Self { claim, offline_since_ms, expiry_s: known.expiry_s, will: None, ..self }
     }
 
-    /// Makes the claim conditional on the newest claim that this node knows of (`None`: there is no
-    /// session). Claims written by earlier versions are unconditional.
+    /// Makes the claim conditional on the newest claim that this node knows of (`None` if there is
+    /// no session). Claims written by earlier versions are unconditional.
     pub(super) fn expecting(mut self, epoch: Option<u64>) -> Self {
         self.epoch = epoch.unwrap_or(NO_CONNECTION);
         self
     }
 
-    /// Whether the session has a claim that this claim's node did not know of. The client may have
-    /// been refused there, and have connected again since.
+    /// Whether the session has a claim that this claim's node did not know of. This happens, for
+    /// example, if that node refused the CONNECT after a timeout, and the client has reconnected
+    /// since.
     fn is_overtaken(&self, known: &SessionRow) -> bool {
         self.epoch == NO_CONNECTION || (1..known.epoch).contains(&self.epoch)
     }
 
-    /// Returns the session after this row has claimed it, on a single node and in a cluster.
+    /// Applies this claim to the previous row `before`, and returns the session's new row. Single
+    /// nodes and clusters both use this.
     pub(super) fn replacing(
         mut self,
         before: Option<SessionRow>,
@@ -259,7 +263,7 @@ pub(super) fn tombstone(client_id: &ClientId) -> Row {
     Row { table: Table::Sessions, key: key(client_id), value: None }
 }
 
-/// First byte of a row that ends a session, instead of a version.
+/// Replaces the version byte in a row that ends a session.
 const ENDED: u8 = 0xFF;
 /// First byte of a row that contains a command.
 const COMMAND: u8 = 0xFE;
@@ -295,7 +299,7 @@ fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
 /// row is valid only if it belongs to the newest claim.
 ///
 /// A claim does not check whether the session has expired, because the clocks of the nodes may
-/// differ. The node that owns the session deletes it in time.
+/// differ. The node that owns the session deletes it when it expires.
 pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Option<ResolvedRow> {
     let known = before.and_then(|value| SessionRow::decode(value).ok());
     let Some(value) = &row.value else { return Some(ResolvedRow { row, claimed: None }) };

@@ -39,7 +39,7 @@ impl SessionCounter {
         Some(SessionPermit { totals: Arc::clone(&self.0), bytes: AtomicU64::new(0) })
     }
 
-    /// For sessions that already exist: they are counted even above the limit.
+    /// Counts a session without checking the limit. Use this for sessions that already exist.
     pub(super) fn acquire(&self) -> SessionPermit {
         self.0.sessions.fetch_add(1, Ordering::Relaxed);
         SessionPermit { totals: Arc::clone(&self.0), bytes: AtomicU64::new(0) }

@@ -1,8 +1,8 @@
 //! Indexes all sessions of the cluster by client id, and counts them.
 //!
 //! Claims are counted in the order of the log. All nodes therefore agree which claims exceed
-//! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, however many are in progress. Such a
-//! claim is not counted, and the node that made it withdraws it.
+//! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, however many are in progress. A claim
+//! that exceeds a limit is not counted, and the node that made it withdraws it.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -43,7 +43,7 @@ struct IndexEntry {
     position: u64,
     epoch: u64,
     application: bool,
-    /// `false`: the session exceeds a limit and is about to be removed.
+    /// `false` if the session exceeds a limit and is about to be removed.
     is_counted: bool,
 }
 
@@ -163,7 +163,7 @@ impl SessionIndex {
         self.put(client_id, now, row, true);
     }
 
-    /// Applies a new row of the newest claim.
+    /// Applies an update to a session's row that is not a new claim.
     pub(super) fn update(&mut self, client_id: &ClientId, now: &SessionRow, row: (u64, Bytes)) {
         let is_counted = self.take(client_id).is_none_or(|before| before.is_counted);
         self.put(client_id, now, row, is_counted);
@@ -260,11 +260,7 @@ mod tests {
         assert_eq!(claims(&mut index, "b", row(3, true)), Some(ExceededLimit::Applications));
         assert_eq!(claims(&mut index, "a", row(4, true)), None, "it is already counted");
         assert_eq!(claims(&mut index, "a", row(5, false)), None);
-        assert_eq!(
-            claims(&mut index, "b", row(6, true)),
-            None,
-            "another one is a DEVICE client now"
-        );
+        assert_eq!(claims(&mut index, "b", row(6, true)), None, "client a is a DEVICE client now");
         let stored = row(7, true);
         index.load(&id("c"), &stored, (7, stored.row(&id("c")).value.expect("not a tombstone")));
         assert_eq!(index.applications.current, 2, "stored sessions are kept");

@@ -131,7 +131,8 @@ impl Sessions {
             loop {
                 let end = EndReason::Server(ReasonCode::ServerShuttingDown);
                 self.context.registry.each_connection(|conn| conn.end(end));
-                // A client whose handshake was in progress may only be registered now.
+                // Repeat until all connections have ended, because a client whose handshake was in
+                // progress may be registered later.
                 if tokio::time::timeout(STOP_INTERVAL, connections.wait()).await.is_ok() {
                     break;
                 }

@@ -19,12 +19,12 @@ const MAX_PARTITIONS: u64 = 1000;
 /// A request to create or change a shared subscription.
 #[derive(Clone, Debug, Default)]
 pub struct ShareDraft {
-    /// The shared subscription to change. `None`: create a new one.
+    /// The shared subscription to change, or `None` to create a new one.
     pub id: Option<String>,
     pub name: String,
     pub filter: String,
     pub partitions: Option<u64>,
-    /// The name of the distribution policy. `None`: use the configured default.
+    /// The name of the distribution policy, or `None` to use the configured default.
     pub policy: Option<String>,
 }
 

@@ -42,7 +42,7 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Deducts one subscription from the allowance. `None`: the limit is reached.
+    /// Deducts one subscription from the allowance. Returns `None` if a limit is reached.
     fn take(&mut self, filter: &TopicFilter) -> Option<()> {
         let subscriptions = self.subscriptions.checked_sub(1)?;
         let bytes = self.bytes.checked_sub(subscription_bytes(filter))?;
@@ -136,8 +136,8 @@ impl Subscriber<'_> {
         Allowance {
             subscriptions: max_count.saturating_sub(count),
             bytes: free_bytes.min(self.context.free_bytes()),
-            // Pausing the reader instead could block the client forever: a replay may wait for its
-            // acknowledgements.
+            // Excess requests are refused. Pausing the reader instead could deadlock, because a
+            // replay may be waiting for the client's acknowledgements.
             replays: self.conn.replays.len() <= count + PENDING_REPLAYS,
         }
     }
@@ -180,7 +180,8 @@ impl Subscriber<'_> {
         Ok(filter)
     }
 
-    /// SHR-14, and TBMQ's rule for APPLICATION clients, if it is enabled (SHR-4).
+    /// Refuses a shared subscription if the feature is disabled (SHR-14). Optionally, as in TBMQ,
+    /// APPLICATION clients may use only those that an administrator has created (SHR-4).
     fn check_share(&self, filter: &TopicFilter) -> Result<(), ReasonCode> {
         let config = &self.context.config;
         if !config.shared_subscriptions {
@@ -241,7 +242,7 @@ impl Subscriber<'_> {
         });
         let wait = tokio::time::timeout(self.context.config.append_timeout, settled.outcome());
         matches!(wait.await, Ok(AppendOutcome::Stored(_)))
-            && directory.is_none_or(|all| all.epoch(self.client_id()) == Some(epoch))
+            && directory.is_none_or(|directory| directory.epoch(self.client_id()) == Some(epoch))
     }
 
     fn deletion(&self, filter: &TopicFilter) -> Row {

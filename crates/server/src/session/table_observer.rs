@@ -112,7 +112,8 @@ fn session_claimed(
         directory.add_claim_result(client_id, result);
         return;
     }
-    // The session's connection to this node ends. A task does the rest.
+    // Close the session's connection to this node. The task in `cluster.rs` then removes the local
+    // state of the session.
     if let Some(conn) = before.and_then(|old| context.registry.connection(old.epoch)) {
         conn.end(EndReason::TakenOver);
     }

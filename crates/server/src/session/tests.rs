@@ -165,7 +165,7 @@ impl Node {
         self.memory.set_faults(Faults::default());
     }
 
-    /// Connects a client with a persistent session. `level`: the protocol level, 4 or 5.
+    /// Connects a client with a persistent session. `level` is the protocol level, 4 or 5.
     pub(super) async fn connect(&self, level: u8, id: u8) -> Client {
         let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', level, 0, 0, 0];
         if level == 5 {
@@ -227,7 +227,7 @@ impl Client {
         self.expect(0x90).await;
     }
 
-    /// Returns the next packet. `None`: the connection has ended.
+    /// Returns the next packet, or `None` if the connection has ended.
     async fn recv(&mut self) -> Option<(u8, Vec<u8>)> {
         let first = self.stream.read_u8().await.ok()?;
         let (mut length, mut shift) = (0, 0);

@@ -18,7 +18,8 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Moves the entry of a session from `timer_ms` to `due_ms`. `None`: removes it.
+    /// Moves the entry of a session from `timer_ms` to `due_ms`, or removes it if `due_ms` is
+    /// `None`.
     pub(super) fn set(
         &self,
         timer_ms: &mut Option<u64>,

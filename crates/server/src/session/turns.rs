@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-/// Bounded by the number of claims in progress.
+/// A fair mutex for each client id that has a claim in progress.
 #[derive(Debug, Default)]
 pub(super) struct ClaimOrder(Mutex<HashMap<ClientId, Arc<AsyncMutex<()>>, ahash::RandomState>>);
 
-/// The turn of one claim, or its position in the queue.
+/// A guard that exists while a claim waits or runs. Dropping it lets the next claim proceed.
 #[derive(Debug)]
 pub(super) struct Turn<'a> {
     turns: &'a ClaimOrder,

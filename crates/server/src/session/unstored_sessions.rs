@@ -20,7 +20,7 @@ pub(super) struct UnstoredRow {
     pub(super) is_end: bool,
 }
 
-/// At most one row for each session.
+/// The writes to retry, at most one per session.
 #[derive(Debug, Default)]
 pub(super) struct UnstoredSessions {
     rows: Mutex<BTreeMap<ClientId, UnstoredRow>>,

@@ -42,7 +42,7 @@ async fn a_pending_will_survives_a_crash() {
     }
 }
 
-/// WIL-1: this also applies if another connection has taken over the session.
+/// WIL-1: a pending Will survives a crash even if another connection has taken over the session.
 #[tokio::test(start_paused = true)]
 async fn a_pending_will_of_a_displaced_connection_survives_a_crash() {
     for expiry_s in [0, 255] {

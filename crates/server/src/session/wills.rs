@@ -36,7 +36,8 @@ pub(super) fn make_pending(session: &mut Session) {
     session.pending_wills.push(PendingWill { incarnation, epoch, will });
 }
 
-/// The client's rules may have changed since its CONNECT.
+/// Whether the client may still publish this Will. Its authorization rules may have changed since
+/// its CONNECT.
 fn is_allowed(session: &Session, will: &WillRow) -> bool {
     session.grant.as_ref().is_none_or(|grant| grant.may_publish(will.topic()))
 }

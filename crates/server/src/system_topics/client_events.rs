@@ -5,7 +5,7 @@ use sluice_mqtt::topic_str;
 
 use crate::history::{ClientEvent, ClientEventKind};
 
-/// `None`: the event is not published.
+/// Returns the topic for an event, or `None` if the event is not published.
 pub(super) fn topic(event: &ClientEvent) -> Option<String> {
     let kind = match event.kind {
         ClientEventKind::Connected => "connected",

@@ -58,14 +58,15 @@ impl SystemTopics {
         let mut state = BrokerState::new(monitoring, Arc::clone(&self.dispatcher.subscriptions));
         loop {
             let batch = self.batch(&state.messages(), true);
-            // This comes first: a new subscriber gets the state either from here or live.
+            // Store the state before sending it, so that a new subscriber gets either the stored
+            // messages or the live ones.
             *self.state.write() = Some(Arc::clone(&batch));
             self.dispatcher.send_unlogged(batch);
             tokio::time::sleep(interval).await;
         }
     }
 
-    /// Publishes which clients have connected and disconnected, on any node, since this one
+    /// Publishes which clients have connected and disconnected, on any node, since this node
     /// started.
     pub fn publish_events(&self, events: &[(u64, ClientEvent)]) {
         let new = events.iter().map(|(_, event)| event).filter(|one| one.time >= self.started_ms);

@@ -68,7 +68,7 @@ impl<T> RecordAccumulator<T> {
         }
     }
 
-    /// Whether this node has read more of the log than it can process at once.
+    /// Records whether this node has fetched more log records than it can process at once.
     pub(super) fn set_read_backlog(&self, has_backlog: bool) {
         self.has_read_backlog.store(has_backlog, Ordering::Relaxed);
     }
@@ -125,7 +125,8 @@ impl<T> RecordAccumulator<T> {
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// One record of the last request was answered, or could not be sent.
+    /// Records that Kafka has responded to one record of the last request, or that the record could
+    /// not be sent.
     pub(super) fn answered(&self) {
         let mut inner = self.inner.lock();
         inner.in_flight = inner.in_flight.saturating_sub(1);

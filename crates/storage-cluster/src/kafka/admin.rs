@@ -71,7 +71,7 @@ pub(super) fn await_broker(
     let mut timeout = FIRST_ANSWER_TIMEOUT;
     loop {
         let metadata = client.fetch_metadata(Some(&log_topic), timeout);
-        // Runs the error callback.
+        // Polling runs the error callback.
         while client.poll(Duration::ZERO).is_some() {}
         match (metadata, health.rejection()) {
             (Ok(_), _) => return Ok(()),
@@ -95,7 +95,7 @@ impl TopicAdmin {
         Ok(Self { client, timeout: settings.config.command_timeout })
     }
 
-    /// Asks about one topic only, because a cluster can have many thousands.
+    /// Fetches the metadata of one topic only, because a cluster can have many thousands of topics.
     fn metadata(&self, topic: &str) -> Result<Metadata, StorageError> {
         self.client
             .inner()
@@ -201,7 +201,7 @@ impl TopicAdmin {
         config.properties.extend(values.map(|(name, value)| (name.to_owned(), value)));
         let name = settings.topic_name(&config);
         let topic = RequiredTopic { config: &config, kind: TopicKind::Application };
-        // This replaces all settings of the topic, so it must contain the others, too.
+        // This request replaces all settings of the topic, so it must include the unchanged ones.
         let spec = TopicSpec::new(settings, &topic, self.broker_count(settings)?)?;
         let change = AlterConfig::new(ResourceSpecifier::Topic(&name));
         let change = spec.settings.iter().fold(change, |all, (key, value)| all.set(key, value));
@@ -319,7 +319,7 @@ impl TopicAdmin {
         }
     }
 
-    /// Deletes the records of a topic with one partition that are below an offset.
+    /// Deletes the records below an offset from a single-partition topic.
     pub(super) fn delete_records_below(
         &self,
         topic: &str,
@@ -374,7 +374,7 @@ const COMPACTION_SETTINGS: [(&str, &str); 4] = [
     ("min.cleanable.dirty.ratio", "0.2"),
 ];
 
-/// As in TBMQ.
+/// The segment size of APPLICATION topics. TBMQ uses the same value.
 const APPLICATION_SEGMENT_BYTES: &str = "26214400";
 
 /// How to create a topic.
@@ -455,7 +455,7 @@ impl TopicKind {
         all
     }
 
-    /// What can happen if a requirement is not met.
+    /// The warning to log if a topic deviates from [`Self::fixed_settings`].
     fn consequence(self) -> &'static str {
         match self {
             Self::Log | Self::Application => "this topic setting can cause message loss",

@@ -103,13 +103,13 @@ impl Checkpointer {
         self.wakeup.notify_one();
     }
 
-    /// Runs until `stopped` returns true. If `flushes` also returns true, writes the last commit
-    /// and all rows before returning.
+    /// Runs until `stopped` returns true. If `should_flush` also returns true, writes the last
+    /// commit and all rows before returning.
     pub(super) fn run(
         &self,
         committed: Commit,
         stopped: &dyn Fn() -> bool,
-        flushes: &dyn Fn() -> bool,
+        should_flush: &dyn Fn() -> bool,
     ) {
         let mut thread = ThreadState {
             commit_writer: TransactionalWriter::new(
@@ -137,7 +137,7 @@ impl Checkpointer {
                 std::thread::sleep(self.settings.commit_interval);
             }
         }
-        if flushes() {
+        if should_flush() {
             let deadline = Instant::now() + self.settings.config.command_timeout;
             let is_late = || Instant::now() > deadline;
             self.checkpoint(&mut thread, &is_late);
@@ -208,7 +208,7 @@ impl Checkpointer {
 
     /// The position below which all rows are in their table topics.
     fn tables_written_below(&self) -> u64 {
-        // Rows that are read after this line are above the position.
+        // Take this position first: any row that the reader adds afterwards lies at or above it.
         let read_to = self.queue.read_to();
         let unwritten = self.tables.unwritten.lock();
         let first = |rows: &VecDeque<(u64, Row)>| rows.front().map_or(u64::MAX, |row| row.0);
@@ -226,7 +226,7 @@ impl Checkpointer {
         }
         if !self.become_row_writer(thread, cancelled)? {
             thread.row_writer = None;
-            // The node that writes rows now also writes those that this node has not written.
+            // Another node is the table writer, so discard the rows that it has already written.
             let members = self.peers.members();
             let writer = members.table_writer().and_then(|node| members.get(node));
             tables.discard_written_below(writer.map_or(0, |writer| writer.tables));
@@ -269,7 +269,8 @@ impl Checkpointer {
         let (topic, partitions) = self.tables.topic_of(row.table);
         OutgoingRecord {
             topic,
-            // Not Kafka's partitioner: a key must always have the same partition.
+            // The partition is computed here rather than by Kafka's partitioner, because a key must
+            // always map to the same partition.
             partition: crc32c::crc32c(&row.key) % partitions.max(1),
             key: row.key.clone(),
             payload: row.value.as_deref().map(encode_value),
@@ -277,11 +278,11 @@ impl Checkpointer {
         }
     }
 
-    /// Makes sure that this node is the one that writes rows; `false` if it is not.
+    /// Prepares this node to write the table topics. Returns `false` if it is not the table writer.
     ///
-    /// Its own view of the cluster may be outdated, for example after it was suspended. So it first
-    /// fences all earlier writers, and then reads the log to the end that it had at that time. A
-    /// later writer fences this node.
+    /// The node's view of the cluster may be outdated, for example after the process was suspended.
+    /// So it first fences all earlier writers, then catches up with the log, and checks that it is
+    /// still the table writer. Any later writer fences this node in turn.
     fn become_row_writer(
         &self,
         thread: &mut ThreadState,
@@ -297,11 +298,11 @@ impl Checkpointer {
         if !row_writer.fence_others()? {
             return Ok(true);
         }
-        let stops = || cancelled() || self.queue.is_closed();
+        let should_stop = || cancelled() || self.queue.is_closed();
         let is_up_to_date = self
             .admin
             .watermarks(&self.log_topic)
-            .map(|(_, end)| self.wait_until_read(position(end).offset, &stops));
+            .map(|(_, end)| self.wait_until_read(position(end).offset, &should_stop));
         if !matches!(is_up_to_date, Ok(true)) {
             // The next call fences and reads again.
             thread.row_writer = None;
@@ -309,11 +310,11 @@ impl Checkpointer {
         is_up_to_date.map(|is_up_to_date| is_up_to_date && is_chosen())
     }
 
-    /// Waits until the log has been read up to `end`. Returns `false` if `stops` returns true
+    /// Waits until the log has been read up to `end`. Returns `false` if `should_stop` returns true
     /// first.
-    fn wait_until_read(&self, end: u64, stops: &dyn Fn() -> bool) -> bool {
+    fn wait_until_read(&self, end: u64, should_stop: &dyn Fn() -> bool) -> bool {
         while self.queue.read_to() < end {
-            if stops() {
+            if should_stop() {
                 return false;
             }
             std::thread::sleep(TICK);
@@ -335,7 +336,7 @@ impl Checkpointer {
     }
 
     /// Deletes the commits of nodes that have left for good. The next start would otherwise read
-    /// the log from there.
+    /// the log from their outdated positions.
     fn delete_old_commits(&self, thread: &mut ThreadState) {
         let members = self.peers.members();
         let current: BTreeSet<String> = members.names().map(str::to_owned).collect();

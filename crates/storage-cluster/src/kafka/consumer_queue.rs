@@ -85,12 +85,12 @@ impl ConsumerQueue {
         Self { inner: Mutex::new(inner), has_entries: Notify::new(), has_space: Condvar::new() }
     }
 
-    /// Counts a record of messages as lag. Returns the bytes of all records that are not routed.
+    /// Adds a record of messages to the lag. Returns the total size of all unrouted records.
     pub(super) fn add_lag(&self, offset: u64, item: &LogItem) -> u64 {
         let bytes = item.batch().body().len() as u64;
         let received_at_ms = match item {
             LogItem::Publishes(batch) => batch.received_at_ms(),
-            // Copies that a node has made, possibly of old messages.
+            // Direct copies may contain old messages, so their age is measured from now.
             LogItem::Direct { .. } => wall_ms(),
         };
         let mut inner = self.inner.lock();
@@ -245,7 +245,7 @@ fn at(offset: u64) -> Position {
 
 /// The result of [`ConsumerQueue::take`].
 enum Next {
-    /// With the retained rows of the last message, if it has any.
+    /// A batch, and the retained rows of its last record, if there are any.
     Batch(LogBatch, Option<(Position, Vec<Row>)>),
     Retained(Position, Vec<Row>),
     Error(StorageError),

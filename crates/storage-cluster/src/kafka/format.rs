@@ -124,8 +124,9 @@ struct DirectMetadata<'a> {
     copies: Vec<CopyFields>,
 }
 
-/// QoS, RETAIN, subscription identifiers; for a message of a shared group, also the offset and the
-/// index of the decision, which are 0 for a moved copy, and the group.
+/// The fields of one copy: QoS, RETAIN, subscription identifiers and, for a message of a shared
+/// group, `(offset, index, group)`. Offset and index identify the `GroupDecision`; both are 0 for a
+/// moved copy.
 type CopyFields = (u8, bool, Vec<u32>, Option<(u64, u32, u64)>);
 
 #[derive(Serialize, Deserialize)]

@@ -78,14 +78,15 @@ impl ConsumerContext for HealthCallbacks {}
 /// Forwards a librdkafka log line to our log.
 pub(super) fn log_line(level: RDKafkaLogLevel, facility: &str, message: &str) {
     let is_detail = matches!(level, RDKafkaLogLevel::Info | RDKafkaLogLevel::Debug);
-    // Sluice sets this one itself. Warnings about the operator's settings are shown.
+    // Hide the warning about a setting that Sluice itself enables. Warnings about the operator's
+    // settings are still shown.
     let is_own_setting = facility == "CONFWARN" && message.contains("enable.gapless.guarantee");
     if is_detail || is_own_setting {
         tracing::debug!(facility, "kafka: {message}");
     } else if facility != "FAIL" {
         tracing::info!(facility, "kafka: {message}");
     } else if let Some(suppressed) = CONNECTION_FAILED.ready() {
-        // While Kafka is unavailable, this is repeated several times a second.
+        // While Kafka is unavailable, librdkafka repeats this line several times a second.
         tracing::info!(facility, suppressed, "kafka: {message}");
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct KafkaLog {
     /// The end of the log when this node started.
     pub(super) end_at_start: u64,
     pub(super) has_consumer: AtomicBool,
-    /// Set while a backup runs.
+    /// Collects the messages returned to shared groups while a backup is running.
     pub(super) returned: Arc<Mutex<Weak<ReturnedMessages>>>,
 }
 

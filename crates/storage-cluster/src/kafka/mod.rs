@@ -51,8 +51,8 @@ use crate::Redis;
 pub use application::ApplicationLogs;
 pub use settings::KafkaSettings;
 
-// The phases of a backend. The threads run until `STOPPING` or `STOPPED`; after `STOPPING`, the
-// checkpointer first writes what is left.
+// The phases of a backend. The threads run until `STOPPING` or `STOPPED`; in `STOPPING`, the
+// checkpointer writes the last commit and the remaining rows before it exits.
 const RUNNING: u8 = 0;
 const STOPPING: u8 = 1;
 const STOPPED: u8 = 2;

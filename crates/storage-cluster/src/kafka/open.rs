@@ -35,7 +35,7 @@ use super::transactional_writer::{OutgoingRecord, TransactionalWriter};
 use super::writer::LogWriter;
 use super::{Kafka, KafkaSettings, RUNNING, STOPPED, STOPPING, position};
 
-/// How often to read a record again that is not readable yet.
+/// The delay between attempts to read back a record that is not visible yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The contents of the state topic.
@@ -159,7 +159,7 @@ fn random() -> u64 {
     hasher.finish()
 }
 
-fn is_later_than(deadline: Instant) -> impl Fn() -> bool {
+fn deadline_check(deadline: Instant) -> impl Fn() -> bool {
     move || Instant::now() > deadline
 }
 
@@ -319,12 +319,12 @@ impl Startup {
                 Some((topic, partitions))
             })
             .collect();
-        // The lowest bit makes sure that it is not 0.
+        // Setting the lowest bit ensures that the incarnation is not 0.
         let pinned = PinnedProperties { incarnation: random() | 1, partitions };
         self.write_state(pinned_key(self.run), encode_state(&pinned))?;
         // Another node may have written its record first. After a commit, the records take a moment
         // to become readable.
-        let is_late = is_later_than(Instant::now() + self.settings.config.command_timeout);
+        let is_late = deadline_check(Instant::now() + self.settings.config.command_timeout);
         loop {
             if let Some(pinned) = self.read_state()?.pinned {
                 return Ok(pinned);
@@ -337,8 +337,9 @@ impl Startup {
         }
     }
 
-    /// Tells older releases that they cannot read the data any more. Each format has its own key, so
-    /// that an older node that starts at the same time does not replace the record.
+    /// Records the current data format, so that releases that cannot read it refuse to start. Each
+    /// format has its own key, so that an older node that starts at the same time does not replace
+    /// the record.
     fn record_format(&self, newest: Option<&DataFormat>) -> Result<(), StorageError> {
         let current = DataFormat::current();
         if newest.is_some_and(|newest| newest.number >= current.number) {
@@ -356,7 +357,7 @@ impl Startup {
             payload: Some(payload),
             header: RecordHeader { kind: RecordKind::State, writer: self.run, number: 0 },
         };
-        let is_late = is_later_than(Instant::now() + self.settings.config.command_timeout);
+        let is_late = deadline_check(Instant::now() + self.settings.config.command_timeout);
         self.writer.lock().write(&[record], &is_late)
     }
 
@@ -382,7 +383,7 @@ impl Startup {
             node: self.settings.node.clone(),
             commit: committed.position,
         };
-        let is_late = is_later_than(Instant::now() + self.settings.config.command_timeout);
+        let is_late = deadline_check(Instant::now() + self.settings.config.command_timeout);
         announce(&mut self.writer.lock(), &self.log_topic, self.run, &record, &is_late)
     }
 
@@ -393,8 +394,8 @@ impl Startup {
         self.write_state(key, encode_state(committed))
     }
 
-    /// Reads the log from the commit, or from where the table topics end. Passes rows to the
-    /// tables.
+    /// Reads the log from the commit or from the position that the table topics cover, whichever is
+    /// lower, and passes the rows to `tables`.
     fn read_tail(
         &self,
         tables: &Tables,
@@ -417,11 +418,11 @@ impl Startup {
                     tail.members.apply(at.offset, record.header.writer, &decode_state(payload)?);
                 }
                 RecordKind::Rows if is_valid && is_new_row => {
-                    tables.add_found(at.offset, decode_rows(payload)?);
+                    tables.add_recovered(at.offset, decode_rows(payload)?);
                 }
                 RecordKind::Retaining if is_new_row => {
                     let item = decode_messages(kind, payload)?;
-                    tables.add_found(at.offset, retained_rows(payload, item.batch())?);
+                    tables.add_recovered(at.offset, retained_rows(payload, item.batch())?);
                 }
                 RecordKind::Direct | RecordKind::Moved if is_after_commit && is_valid => {
                     if let LogItem::Direct { deliveries, .. } = decode_messages(kind, payload)? {
@@ -464,8 +465,8 @@ fn start_threads(kafka: &Kafka, reader: LogReader, committed: Commit) -> Result<
         spawn_thread("kafka reader", move || reader.run(&|| is_stopped(&reader_phase)))?,
         spawn_thread("kafka checkpointer", move || {
             let phase = checkpointer_phase;
-            let flushes = || phase.load(Ordering::Acquire) == STOPPING;
-            checkpointer.run(committed, &|| is_stopped(&phase), &flushes);
+            let should_flush = || phase.load(Ordering::Acquire) == STOPPING;
+            checkpointer.run(committed, &|| is_stopped(&phase), &should_flush);
         })?,
     ];
     kafka.threads.lock().extend(threads);

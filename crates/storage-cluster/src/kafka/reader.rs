@@ -42,7 +42,7 @@ pub(super) struct LogReader {
     pub(super) peers: Arc<Peers>,
     /// The cluster members at this thread's position in the log.
     pub(super) members: Mutex<Members>,
-    /// Set while a backup runs.
+    /// Collects the messages returned to shared groups while a backup is running.
     pub(super) returned: Arc<Mutex<Weak<ReturnedMessages>>>,
 }
 

@@ -146,7 +146,7 @@ pub(super) fn watermarks(
             Err(error) if is_permanent(&error) || Instant::now() > deadline => {
                 return Err(unreadable(topic, &error));
             }
-            // librdkafka caches that a topic does not exist, until its metadata is requested.
+            // librdkafka remembers a topic as missing until its metadata is requested again.
             Err(_) => {
                 drop(client.fetch_metadata(Some(topic), METADATA_TIMEOUT));
                 std::thread::sleep(RETRY_DELAY);

@@ -127,7 +127,7 @@ impl KafkaSettings {
         admin
     }
 
-    /// The producer of the log. Its `linger.ms` and `batch.size` are for the
+    /// The producer of the log. Its `linger.ms` and `batch.size` configure the
     /// [`RecordAccumulator`](super::accumulator::RecordAccumulator).
     pub(super) fn log_producer(&self) -> ClientConfig {
         self.producer_with_linger(LOG_LINGER_MS, &self.config.topics.log)

@@ -38,8 +38,9 @@ struct Observers {
     backlog: Backlog,
     /// For tables that several nodes write.
     resolvers: BTreeMap<Table, Resolver>,
-    /// Resolvers of tables that are not loaded yet. They would reject valid rows, so the rows that
-    /// arrive meanwhile are kept as they are, and resolved after the load.
+    /// Resolvers of tables that are not loaded yet. Without the table's content they would reject
+    /// valid rows, so the rows that arrive meanwhile are kept as they are, and resolved after the
+    /// load.
     waiting_resolvers: BTreeMap<Table, Resolver>,
     /// The current rows of tables whose resolver needs them. Once a table has an observer, the
     /// observer is asked instead.
@@ -80,8 +81,14 @@ impl Observers {
         Some(resolved)
     }
 
-    /// Activates the resolver of a loaded table, beginning with the rows that were read so far.
-    fn resolve_found(&mut self, table: Table, newest: &NewestRows, unwritten: &mut UnwrittenRows) {
+    /// Activates the resolver of a loaded table, and applies it to the rows already read from the
+    /// log.
+    fn activate_resolver(
+        &mut self,
+        table: Table,
+        newest: &NewestRows,
+        unwritten: &mut UnwrittenRows,
+    ) {
         let Some(resolver) = self.waiting_resolvers.remove(&table) else { return };
         self.resolvers.insert(table, resolver.clone());
         if resolver.needs_previous {
@@ -111,7 +118,7 @@ impl Observers {
 /// Rows that are in the log but not in their table topics, in order of their positions.
 #[derive(Default)]
 pub(super) struct UnwrittenRows {
-    /// Can be written at once.
+    /// Rows that can be written at once.
     pub(super) immediate: VecDeque<(u64, Row)>,
     /// Subscriptions and retained messages. They must not be written before a commit has passed
     /// them: a restart routes messages again from the last commit, with the rows as they were then.
@@ -212,7 +219,7 @@ impl Tables {
     }
 
     /// Adds the rows of a put that was found in the log at startup.
-    pub(super) fn add_found(&self, position: u64, rows: Vec<Row>) {
+    pub(super) fn add_recovered(&self, position: u64, rows: Vec<Row>) {
         // The messages after the commit are routed again, with the subscriptions as they were then,
         // so the observer gets later subscriptions in order.
         if position >= *self.committed.lock() {
@@ -267,7 +274,8 @@ impl Tables {
 
     /// Forgets rows below `position`, which another node has written to their topics.
     pub(super) fn discard_written_below(&self, position: u64) {
-        // A load may have read the topic before these rows were written. The next call forgets them.
+        // Do nothing during a load: it may have read the topic before these rows were written, and
+        // then still needs them. A later call discards them.
         let Some(_not_loading) = self.write_lock.try_lock() else { return };
         let mut unwritten = self.unwritten.lock();
         let UnwrittenRows { immediate, after_commit } = &mut *unwritten;
@@ -282,7 +290,7 @@ impl Tables {
         let Some(observer) = observer else { return };
         for row in rows {
             if !observer.accept(position, row) {
-                // Outdated: it must not be written to its topic, either.
+                // The row is outdated, so it must not be written to its topic either.
                 let rows = &mut self.unwritten.lock().after_commit;
                 rows.retain(|(at, other)| *at != position.offset || other != row);
             }
@@ -316,7 +324,7 @@ impl Tables {
         let committed = *self.committed.lock();
         let mut observers = self.observers.lock();
         let mut unwritten = self.unwritten.lock();
-        observers.resolve_found(table, &newest, &mut unwritten);
+        observers.activate_resolver(table, &newest, &mut unwritten);
         let end = if affects_routing(table) { committed } else { u64::MAX };
         unwritten.of(table).retain(|(position, row)| {
             if row.table != table || *position >= end {
@@ -367,11 +375,11 @@ impl TableStore for Tables {
 
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
         let mut observers = self.observers.lock();
-        let remembers =
+        let needs_previous =
             observers.resolvers.get(&table).is_some_and(|resolver| resolver.needs_previous);
         for (position, row) in observers.backlog.remove(&table).unwrap_or_default() {
-            // If the resolver remembers rows, these were resolved when they arrived.
-            let row = if remembers {
+            // If the resolver needs previous values, the rows were already resolved on arrival.
+            let row = if needs_previous {
                 Some(row)
             } else {
                 observers.resolve(position.offset, row).map(|resolved| resolved.row)
@@ -380,7 +388,7 @@ impl TableStore for Tables {
                 observer.apply(position, &row);
             }
         }
-        if remembers {
+        if needs_previous {
             observers.current = HashMap::default();
         }
         observers.by_table.insert(table, observer);
@@ -407,7 +415,7 @@ mod tests {
             unwritten.push(20, arrived.into_iter().map(|resolved| resolved.row).collect());
         }
         let loaded = NewestRows::from([(key.clone(), (10, Some("old".into())))]);
-        observers.resolve_found(table, &loaded, &mut unwritten);
+        observers.activate_resolver(table, &loaded, &mut unwritten);
         assert_eq!(Vec::from_iter(observers.current), [(key, (20, "new".into()))]);
     }
 }

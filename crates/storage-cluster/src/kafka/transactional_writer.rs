@@ -102,7 +102,7 @@ impl TransactionalWriter {
         self.config.get("transactional.id").is_some()
     }
 
-    /// Drops the producer. The next writer to call `fence_others` aborts its open transaction.
+    /// Drops the producer. The next writer to call `fence_others` aborts any transaction left open.
     fn fail(&mut self, what: &str, error: &KafkaError) -> StorageError {
         self.producer = None;
         unavailable(what, error)

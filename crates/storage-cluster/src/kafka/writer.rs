@@ -21,9 +21,9 @@ use super::health::{KafkaHealth, log_line, unavailable};
 use super::pending_appends::PendingAppends;
 use super::position;
 
-/// How often the thread checks whether it must stop, and whether librdkafka has given up. The
-/// timeout is just over a whole number of milliseconds, because librdkafka sleeps only in whole
-/// milliseconds and busy-polls for the remainder.
+/// How often the thread checks whether it must stop, and whether the producer has had a fatal
+/// error. The timeout is just over a whole number of milliseconds, because librdkafka sleeps only
+/// in whole milliseconds and busy-polls for the remainder.
 const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
 /// A reader that keeps up never has more unrouted bytes than this: a few tens of milliseconds'
 /// worth.
@@ -216,8 +216,9 @@ impl LogWriter {
         let length = content.payload().len();
         let (appends, bytes) =
             if is_rows { (&self.pending.rows, 0) } else { (&self.pending.messages, length as u64) };
-        // Always lock the producer before the pending appends: `replace_producer` holds it while
-        // the last delivery reports need the appends.
+        // Always lock the producer before the pending appends: `replace_producer` holds the
+        // producer lock while it waits for the last delivery reports, which lock the pending
+        // appends.
         let producer = self.producer.read();
         appends.push(sink, ticket, bytes, |number| {
             // Reject an oversized record here, because a rejection by Kafka is fatal for the
@@ -235,8 +236,8 @@ impl LogWriter {
     /// Sends requests until [`Self::stop_sending`]; runs on its own thread.
     pub(super) fn send_requests(&self) {
         while self.accumulator.wait() {
-            // Locked before the request is taken, so that no record of a replaced producer is sent
-            // by the next one.
+            // Lock the producer before taking the request, so that no record of a replaced producer
+            // is sent by the next one.
             let producer = self.producer.read();
             if let Some(producer) = &*producer {
                 self.send_request(producer);
@@ -250,7 +251,7 @@ impl LogWriter {
             return;
         }
         let started = Instant::now();
-        // Prepared first, so that all records are handed over within `HANDOVER_TIME`.
+        // Build the headers first, so that all records are handed over within `HANDOVER_TIME`.
         let headers: Vec<_> =
             request.iter().map(|(_, record)| record.header.to_headers()).collect();
         for ((_, record), headers) in request.iter().zip(headers) {
@@ -312,8 +313,9 @@ impl LogWriter {
         }
     }
 
-    /// After a fatal error, no record of the old producer may be sent again (docs/decisions/020).
-    /// Unconfirmed records are in doubt, and settle before anything new is sent.
+    /// Replaces the producer after a fatal error. No record of the old producer may be sent again
+    /// (docs/decisions/020). Unconfirmed records are in doubt, and settle before anything new is
+    /// sent.
     fn replace_producer(&self) {
         let mut producer = self.producer.write();
         if let Some(old) = producer.take() {

@@ -29,7 +29,7 @@ pub(super) struct Term(pub(super) [u8; 8]);
 pub(super) struct MasterConnection {
     connection: MultiplexedConnection,
     pub(super) term: Term,
-    /// The Sentinel configuration that named this server as the master.
+    /// The epoch of the Sentinel configuration that named this server as the master.
     config_epoch: Option<u64>,
     replicas: AtomicU32,
 }
@@ -237,7 +237,7 @@ fn parse_role(info: &str) -> ServerRole {
     let digest: [u8; 32] = hash.finalize().into();
     let mut term = [0; 8];
     term.copy_from_slice(&digest[..8]);
-    // All zero would mean "no term".
+    // Set a bit, because a value of all zeros means "no term".
     term[0] |= 1;
     ServerRole {
         is_master: field("role") == Some("master") && field("loading") != Some("1"),

@@ -59,7 +59,8 @@ impl DeliveryStateStore {
         self.run(session, "read", &[], false).await
     }
 
-    /// With `durable`, waits until a replica has the state, if there are replicas.
+    /// Stores the session's state. With `durable`, waits until a replica has the state, if there
+    /// are replicas.
     pub(crate) async fn write(
         &self,
         session: &SessionRef,

@@ -74,7 +74,8 @@ impl ClusterDropStats {
                     break;
                 }
             }
-            // Recreated containers have new names. A node that still exists adds itself again.
+            // Unregister nodes without rows, or the set would grow with every recreated container,
+            // which has a new name. A node that still exists registers again.
             if rows.len() == rows_before {
                 let mut remove = Pipeline::new();
                 remove.srem(self.keys.key("dropped-nodes"), &node).ignore();

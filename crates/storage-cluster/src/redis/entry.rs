@@ -33,7 +33,7 @@ const MESSAGE_EXPIRES: u8 = 1 << 4;
 
 const U48: u64 = (1 << 48) - 1;
 
-/// `expires_at_ms` is the expiry of the entry, or the default.
+/// Encodes an entry. `expires_at_ms` is the entry's own expiry time, or else the default one.
 pub(super) fn encode(entry: &QueueEntry, expires_at_ms: u64) -> Vec<u8> {
     let view = entry.message.view();
     let batch = entry.message.batch();

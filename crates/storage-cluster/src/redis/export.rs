@@ -13,7 +13,7 @@ use super::queues::{parse_page, parse_ranges, unexpected};
 use super::script::Script;
 use super::shards::{Purpose, Shards};
 
-/// Small, because the calls of sessions wait while Redis reads a page.
+/// Pages are small, because the calls of sessions wait while Redis reads a page.
 const PAGE_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
@@ -24,7 +24,7 @@ impl RedisExport {
         self.0.health.terms()
     }
 
-    /// Blocks.
+    /// Visits the unacknowledged messages of each queue. Blocks.
     pub(crate) fn read_queues(
         &self,
         runtime: &Handle,

@@ -23,7 +23,8 @@ struct Inner {
     unavailable: BTreeMap<String, (Instant, String)>,
     /// All terms that were ever seen.
     terms: Vec<Term>,
-    /// All masters were available once. From then on, a new term means a new master.
+    /// Set once this node has connected to all masters. From then on, a new term means a new
+    /// master.
     is_started: bool,
     last_master_change: Option<Instant>,
 }

@@ -2,7 +2,8 @@
 //!
 //! Every change to a queue is one script call, and calls for the same master share a pipeline.
 //! Redis may run standalone, with Sentinel, or as a Cluster. After a failover, the new master may
-//! lack the last writes, so each node first replays its own there (`recent_writes.rs`).
+//! lack the last writes, so each node first replays its own recent writes on that master
+//! (`recent_writes.rs`).
 
 mod append;
 mod bucket;
@@ -170,8 +171,9 @@ impl Redis {
         Ok(())
     }
 
-    /// Opening a queue invalidates the cursor that its last connection has reported. If nothing has
-    /// been sent since, this reports it again, so that the next connection does not set DUP.
+    /// Opening a queue invalidates the cursor (the final send position) that the previous
+    /// connection reported. This method restores the cursor of every queue that has sent nothing
+    /// since, so that the next connection does not set DUP needlessly.
     fn report_unused_cursors(&self) {
         for (epoch, cursor) in self.shards.open_queues.unused_cursors() {
             let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &cursor.queue));

@@ -1,8 +1,8 @@
 //! The calls from sessions to one Redis master.
 //!
 //! All waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
-//! An acknowledgement, a PUBREC mark or a removal must not be lost, so it waits until a master has
-//! executed it; all of them can safely be sent twice. A call whose caller waits for a reply fails
+//! An acknowledgement, a PUBREC mark or a removal must not be lost, so it is retried until a master
+//! has executed it. All three can safely be sent twice. A call whose caller waits for a reply fails
 //! at its deadline.
 //!
 //! The callers limit the number of waiting calls: a queue's acknowledgements are merged and cannot
@@ -31,7 +31,7 @@ const CALLS_PER_PIPELINE: usize = 256;
 /// The delay between retries while a master is unavailable.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(1000);
-/// The timeout of one WAIT command. It is repeated until a replica has the writes.
+/// The timeout of one WAIT command. The command is repeated until a replica has the writes.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A script call for one queue.
@@ -187,7 +187,7 @@ impl Call {
 
     fn fail(self, error: StorageError) {
         match self.waiter {
-            // Fails if the task is no longer waiting.
+            // Sending fails only if the task is no longer waiting.
             Waiter::Task { reply, .. } => drop(reply.send(Err(error))),
             Waiter::Sink(sink, ticket) => {
                 tracing::error!(%error, "cannot store a PUBREC or packet ids in Redis");
@@ -278,7 +278,7 @@ impl Call {
     fn complete(self, value: Value, open_queues: &OpenQueues) {
         let is_removal = matches!(self.operation, Operation::Remove);
         match (self.waiter, value) {
-            // Fails if the task is no longer waiting.
+            // Sending fails only if the task is no longer waiting.
             (Waiter::Task { reply, .. }, value) => drop(reply.send(Ok(value))),
             (Waiter::Sink(sink, ticket), _) => {
                 sink.settled(ticket, AppendOutcome::Stored(Position::default()));
@@ -357,7 +357,7 @@ impl Reply {
             _ if ["OOM ", "MISCONF ", "NOREPLICAS "].iter().any(|code| reason.contains(code)) => {
                 Self::TryAgain { reason, is_server_lost: false }
             }
-            // Raised by a script itself.
+            // The script itself raised this error.
             _ if reason.contains("user_script") => Self::Failed(StorageError::Damaged(reason)),
             _ => Self::TryAgain { reason, is_server_lost: false },
         }
@@ -566,7 +566,8 @@ async fn wait_for_replica(
         metrics::REDIS_REPLICA_LATE.inc();
         // The replica may have become the master.
         connection.check_config_epoch(sentinel::config_epoch(&shards.settings).await)?;
-        // Or it may be gone. Asking for the role also updates the number of replicas.
+        // The replica may also have disconnected. Asking for the role also updates the number of
+        // replicas.
         if !connection.role().await?.is_master {
             return Err(unavailable("the server is no longer the Redis master"));
         }

@@ -230,8 +230,8 @@ impl DurableQueues for RedisQueues {
         incarnation: u64,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let keys = self.keys(queue);
-        // Another node may have the queue open. A number above all earlier ones is safe for every
-        // node.
+        // If the queue is not open here, another node may have it open. In that case, use the
+        // current time: it exceeds all earlier sequence numbers, so it is safe for every node.
         let next_seq = self.shards.open_queues.next_seq(keys.tag).unwrap_or_else(wall_ms);
         let restored = self.call(keys, incarnation, 0, Operation::Restore { next_seq });
         Box::pin(async move { receive(restored).await.map(|_| ()) })

@@ -15,7 +15,8 @@ use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, Secret};
 
 /// How long to wait for the other Sentinels once the first one has answered.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
-/// Unreachable Sentinels must not hold up the work with a healthy master.
+/// Limits the query for the configuration epoch, so that unreachable Sentinels do not delay calls
+/// to a healthy master.
 const EPOCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where to find a master.

@@ -1,6 +1,6 @@
 //! The Redis masters, the slots that they own, and the connections to them.
 //!
-//! The cluster connection of the `redis` crate cannot replace this, because it reconnects by
+//! The cluster connection of the `redis` crate cannot replace this module, because it reconnects by
 //! itself. After a failover, new writes would reach the new master before this node has replayed
 //! its recent ones there, and a WAIT could use a different connection from the writes that it must
 //! confirm.
@@ -59,7 +59,7 @@ pub(super) struct Shard {
     /// replayed on a new master.
     master: Mutex<Option<Master>>,
     recent_writes: RecentWrites,
-    /// Held while recent writes are replayed. The master is not used before that.
+    /// Held while recent writes are replayed. The master is not used until the replay is complete.
     replay_lock: tokio::sync::Mutex<()>,
     pub(super) session: CallPipeline,
     pub(super) durable: CallPipeline,
@@ -236,7 +236,8 @@ impl Shards {
         }
     }
 
-    /// Runs a script for a key that belongs to no queue. Also returns the connection that was used.
+    /// Runs a script directly, bypassing the call pipelines. Returns the reply and the connection
+    /// that was used.
     pub(super) async fn run_script(
         self: &Arc<Self>,
         slot: u16,

@@ -22,7 +22,7 @@ use sluice_storage::{DataFormat, FieldReader, StorageError};
 const MAGIC: [u8; 8] = *b"SluiceBk";
 /// The version for single nodes. A cluster backup in this version contains no sessions.
 pub(super) const FIRST_VERSION: u32 = 1;
-/// Adds the sessions and queues of a cluster.
+/// The current version, which adds the sessions and queues of a cluster.
 pub(super) const FORMAT_VERSION: u32 = 2;
 const FILE_HEADER_BYTES: usize = 12;
 const BLOCK_HEADER_BYTES: usize = 12;
@@ -199,7 +199,8 @@ impl<R: Read> BlockReader<R> {
         Ok((kind, &self.data))
     }
 
-    /// Memory is allocated only as the data arrives, because a damaged length can be any number.
+    /// Reads `length` bytes into `data`. Memory is allocated only as the data arrives, because a
+    /// damaged length can be any number.
     fn read_exact(&mut self, length: usize) -> Result<(), BackupError> {
         self.data.clear();
         let read = self.source.by_ref().take(length as u64).read_to_end(&mut self.data)?;

@@ -21,7 +21,8 @@ impl LogHold {
         Self { log_end, needed_from, is_cancelled }
     }
 
-    /// Segments from this offset on must stay. `u64::MAX`: none.
+    /// The offset from which the backup still needs the log, or `u64::MAX` if it needs no more
+    /// segments.
     pub(crate) fn needed_from(&self) -> u64 {
         self.needed_from.load(Ordering::Acquire)
     }

@@ -97,7 +97,8 @@ impl Backup {
         let mut out = BlockWriter::new(out, FIRST_VERSION)?;
         let hold = Arc::clone(&self.hold);
         let written = self.write_blocks(&mut out);
-        // After a cancellation, a segment may be missing. `check` returns the reason for that.
+        // After a cancellation, writing may fail because a segment is missing. Report the
+        // cancellation instead, because it is the cause.
         let written = hold.check().and(written);
         match &written {
             Ok(()) => out.block(BlockKind::End, &[])?,
@@ -115,7 +116,7 @@ impl Backup {
         self.write_events(out)
     }
 
-    /// The log comes first, so that its segments can be removed early.
+    /// Writes the log. It comes first in the backup, so that its segments can be removed early.
     fn write_log(&self, out: &mut BlockWriter<'_>) -> Result<(), BackupError> {
         for (index, segment) in self.segments.iter().enumerate() {
             self.hold.release_below(segment.base);

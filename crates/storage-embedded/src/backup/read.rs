@@ -149,7 +149,8 @@ fn text(data: &[u8]) -> Result<&str, BackupError> {
     std::str::from_utf8(data).map_err(|_| BackupError::new("the backup has an invalid file name"))
 }
 
-/// A backup may come from an untrusted source, so only files in these two folders are restored.
+/// Validates a path. A backup may come from an untrusted source, so only files in `log/` and
+/// `events/` are restored.
 fn checked_path(data: &[u8]) -> Result<&str, BackupError> {
     let path = text(data)?;
     let name = path.strip_prefix("log/").or_else(|| path.strip_prefix("events/"));

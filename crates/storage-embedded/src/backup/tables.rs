@@ -86,7 +86,7 @@ pub enum ClusterItem<'a> {
     Message { queue: &'a [u8], message: &'a [u8] },
 }
 
-/// Passes on rows and messages.
+/// Forwards rows and messages to a callback.
 struct Visitor<'a>(&'a mut dyn FnMut(ClusterItem<'_>) -> Result<(), StorageError>);
 
 fn single_node_error() -> BackupError {

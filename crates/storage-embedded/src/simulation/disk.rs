@@ -67,7 +67,8 @@ struct Faults {
     crash_in: Option<u64>,
 }
 
-/// Exists as long as a name or an open file refers to it. Lock the state first.
+/// The contents of a file, which exist as long as a name or an open handle refers to them. When
+/// both locks are needed, lock `State` before the inode.
 type SharedInode = Arc<Mutex<Inode>>;
 
 #[derive(Clone, Debug, Default)]
@@ -186,7 +187,7 @@ impl State {
         after
     }
 
-    /// Called before each change.
+    /// Counts down to the scheduled power failure. Called before each change.
     fn tick(&mut self) {
         match self.faults.crash_in {
             Some(0) => {

@@ -56,7 +56,7 @@ async fn later_changes_are_not_part_of_a_backup() {
     settings.retain_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
     engine.open().await;
-    // Some of them are in the log, and others were copied out of removed segments.
+    // Some of these messages stay in the log, and others are copied out of removed segments.
     for number in 1..=200 {
         engine.publish(&[&number.to_string()]).await;
         engine.route().await;

@@ -197,7 +197,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     assert_eq!(
         outcomes.stored(2).await.offset,
         offset,
-        "the row has the offset at which it was applied"
+        "the frame has the offset at which it was applied"
     );
     consumer.commit(node.stores.log.end(0), &mut Vec::new);
     let mut node = node.crash();

@@ -40,7 +40,8 @@ impl Backend for SimBackend {
 
     fn crash(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            // The disk must stop before the engine, which writes when it is dropped.
+            // Take the crash image before dropping the engine, because the engine writes when it is
+            // dropped.
             self.disk = self.disk.crash();
             let keep = self.below(self.projection.unsynced() + 1);
             let frozen = Arc::new(self.projection.crash(keep));

@@ -109,8 +109,8 @@ async fn relocated_messages_are_deleted_with_the_last_queue_that_needs_them() {
     assert_eq!(engine.projection.bytes(Space::Entries), 0);
 }
 
-/// INT-4: the log may grow by the messages of an integration. They are copied only when other
-/// messages fill it.
+/// INT-4: the log may exceed its limit by the size of an integration's queue. That queue's messages
+/// are relocated only when other messages fill the log.
 #[tokio::test]
 async fn the_messages_of_an_integration_stay_in_the_log() {
     let mut settings = settings();

@@ -46,7 +46,8 @@ impl FolderLock {
 /// detected. While the folder is in use, `LOCK` therefore contains its own creation time. A copied
 /// `LOCK` has a later creation time, whereas a crash or a file system snapshot preserves it.
 impl FolderLock {
-    /// Call this before reading the data.
+    /// Marks the folder as in use, and fails if it is such a copy. Call this before reading the
+    /// data.
     pub fn begin_use(&self, folder: &Path) -> Result<(), StorageError> {
         let refused = |error: io::Error| {
             StorageError::Unavailable(format!("cannot write to {}: {error}", folder.display()))
@@ -65,12 +66,14 @@ impl FolderLock {
         self.write(&in_use).map_err(refused)
     }
 
-    /// Call this when all data is written. Copies are complete from now on.
+    /// Clears the in-use mark, so that the folder can be copied. Call this when all data is
+    /// written.
     pub fn end_use(&self) -> io::Result<()> {
         self.write("")
     }
 
-    /// `None`: the file system does not know when a file was created.
+    /// The contents of `LOCK` while the folder is in use, or `None` if the file system does not
+    /// record creation times.
     fn in_use_text(&self) -> Option<String> {
         let created = self.file.metadata().and_then(|about| about.created()).ok()?;
         let since_1970 = created.duration_since(UNIX_EPOCH).ok()?;

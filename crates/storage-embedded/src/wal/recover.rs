@@ -214,7 +214,7 @@ fn replay_segments(
                 return Err(segment.damaged(stop.at, what));
             }
             StopReason::Closed | StopReason::Broken => {
-                refuse_damage(&valid[index..], stop)?;
+                check_torn_tail(&valid[index..], stop)?;
                 abandoned.extend(valid.drain(index + 1..));
                 return Ok(tail);
             }
@@ -224,7 +224,7 @@ fn replay_segments(
 }
 
 /// Returns an error if a later frame or header says that the frame at `stop` was durable.
-fn refuse_damage(rest: &[SegmentReader], stop: Stop) -> Result<(), StorageError> {
+fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<(), StorageError> {
     let mut synced = 0;
     for (index, segment) in rest.iter().enumerate() {
         let from = if index == 0 { stop.at } else { segment.header.base };
@@ -262,7 +262,7 @@ fn choose_predecessor(
 }
 
 /// Removes invalid segments and truncates the last valid one. This must happen after the new
-/// segment's header is durable, because it marks them as invalid.
+/// segment's header is durable, because that header marks the removed data as invalid.
 fn remove_unused(
     disk: &dyn Disk,
     valid: &[SegmentReader],

@@ -34,9 +34,9 @@ pub(super) struct Stop {
 pub(super) enum StopReason {
     /// The log continues in the next segment.
     Sealed,
-    /// A clean shutdown.
+    /// The log was closed by a clean shutdown.
     Closed,
-    /// The caller's limit.
+    /// Reading reached the caller's limit.
     Limit,
     /// There is no complete frame.
     Broken,

@@ -137,8 +137,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Removes a segment's file, or renames it for reuse. Concurrent readers notice this, because
-    /// frames are valid only at their own offset.
+    /// Removes a segment's file, or renames it for reuse. A concurrent reader cannot mistake a
+    /// reused file for the old segment, because frames are valid only at their own offset.
     fn retire(&self, base: u64, more_spares: usize) -> io::Result<Option<String>> {
         let name = format::file_name(base);
         let wanted = self.spares.lock().len() + more_spares < SPARES_MAX

@@ -113,7 +113,7 @@ impl std::fmt::Debug for Writer {
 }
 
 impl Writer {
-    /// Continues in `prepared`, which must be empty.
+    /// Creates a writer that appends to the segment `prepared`, which must be empty.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         config: WalConfig,
@@ -415,13 +415,13 @@ impl Writer {
     }
 }
 
-/// A segment after a failed update of its header.
+/// The state of a segment after a failed update of its header.
 enum SegmentState {
     Unchanged,
     Unknown,
 }
 
-/// The format stores lengths as 32-bit numbers.
+/// Whether the frame's lengths fit into the 32-bit fields of the header.
 fn fits_format(frame: &Frame) -> bool {
     u32::try_from(frame.metadata.len().max(frame.body.len())).is_ok()
 }

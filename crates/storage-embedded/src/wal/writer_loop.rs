@@ -47,7 +47,7 @@ impl SubmissionQueue {
     pub(super) fn push(&self, submission: Submission) {
         let mut waiting = self.waiting.lock();
         if waiting.closed {
-            // The submission calls its sink when it is dropped.
+            // Unlock first, because dropping the submission calls its sink.
             drop(waiting);
             return;
         }
@@ -174,7 +174,8 @@ pub(super) async fn run(
     let _guard = CloseOnExit { queue: Arc::clone(&queue), problem };
     loop {
         // The slot is not locked during the step: a sink may drop the last handle of the log, which
-        // stops it. If the step panics, the writer is dropped, which settles its group.
+        // stops the log and locks the slot. If the step panics, the writer is dropped, which
+        // settles its group.
         let Some(mut writer) = slot.lock().take() else { return };
         match writer.step() {
             Step::Continue => {

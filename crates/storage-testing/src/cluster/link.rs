@@ -84,7 +84,8 @@ impl Link {
         self.state.lock().rng.below(bound)
     }
 
-    /// Whether the next append fails without an answer, and whether it is stored.
+    /// Decides at random whether the next append fails without a response. If so, returns
+    /// `Some(is_stored)`.
     pub(super) fn draw_in_doubt(&self) -> Option<bool> {
         let in_doubt = u64::from(self.state.lock().faults.in_doubt);
         (in_doubt > 0 && self.draw(1000) < in_doubt).then(|| self.draw(2) == 0)

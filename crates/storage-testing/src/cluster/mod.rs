@@ -85,7 +85,8 @@ impl Cluster {
         self.journal.observe(Box::new(observer));
     }
 
-    /// Starts the storage of a node. The caller must load the node before it awaits anything else.
+    /// Starts the storage of a node. The caller must load the node's tables before it awaits
+    /// anything else.
     pub async fn start(&self, name: &str) -> ClusterNode {
         let rng = self.rng.lock().fork();
         let log = NodeLog::join(Arc::clone(&self.log), name, rng).await;

@@ -131,7 +131,8 @@ impl NodeLog {
         self.unsent.lock().records.drain(..).collect()
     }
 
-    /// After a crash: requests that have left the node, and will arrive.
+    /// Called after a crash. Returns a random prefix of the unsent records, which simulates
+    /// requests that had already left the node and will still arrive.
     pub(super) fn take_sent_requests(&self) -> Vec<(u64, Record)> {
         self.messages.clear();
         self.rows.clear();

@@ -50,7 +50,7 @@ pub(super) enum Read {
 
 #[derive(Debug)]
 pub(super) enum Reply {
-    /// With the position below which connections have reported messages as sent.
+    /// The queue's state, and the send position that a connection last reported.
     Opened(QueueState, u64),
     Appended(Appended),
     Page(Page),
@@ -162,7 +162,7 @@ impl QueueServer {
         if let Some(queues) = state.replica.take() {
             state.queues = queues;
         }
-        // The new master does not know what was sent since.
+        // The new master does not know which messages were sent after replication stopped.
         state.queues.values_mut().for_each(|queue| Arc::make_mut(queue).recovered());
         state.term += 1;
         drop(state);

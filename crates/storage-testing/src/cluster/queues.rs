@@ -44,7 +44,7 @@ struct Master {
 struct RecentWrite {
     at: Instant,
     write: Write,
-    /// The next sequence number of the queue before it.
+    /// The next sequence number of the queue before this write.
     next_seq: Option<u64>,
     /// The number of entries, if the queue already contained all of them.
     repeated: u64,
@@ -97,7 +97,7 @@ impl NodeQueues {
     }
 
     pub(super) fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
-        let mut tasks = vec![task::spawn("check queues", check(Arc::clone(self)))];
+        let mut tasks = vec![task::spawn("check queues", monitor_master(Arc::clone(self)))];
         for (pipeline, durable) in
             [(&self.appends, false), (&self.sessions, false), (&self.durable, true)]
         {
@@ -159,7 +159,7 @@ impl NodeQueues {
         }
     }
 
-    /// Remembers what was executed.
+    /// Updates the cached queue state after a request, and keeps a write for replay.
     pub(super) fn record(&self, request: Request, reply: &Reply) {
         let now = Instant::now();
         self.master.lock().last_reply = now;
@@ -233,7 +233,7 @@ impl NodeQueues {
         request: Request,
     ) -> impl Future<Output = Result<Reply, StorageError>> + Send + use<> {
         let (sender, reply) = oneshot::channel();
-        // Fails if the caller is no longer waiting.
+        // Sending fails only if the caller is no longer waiting.
         let on_reply: OnReply = Box::new(|reply| drop(sender.send(reply)));
         pipeline.push(Call { request, on_reply, deadline: Some(Instant::now() + TIMEOUT) });
         async move {
@@ -246,7 +246,7 @@ impl NodeQueues {
     }
 }
 
-async fn check(node: Arc<NodeQueues>) {
+async fn monitor_master(node: Arc<NodeQueues>) {
     loop {
         node.link.transfer().await;
         node.use_master();
@@ -313,8 +313,8 @@ impl DurableQueues for NodeQueues {
         queue: &QueueKey,
         incarnation: u64,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
-        // Another node may have the queue open. A number above all earlier ones is safe for every
-        // node.
+        // If the queue is not open here, another node may have it open. In that case, use the
+        // current time: it exceeds all earlier sequence numbers, so it is safe for every node.
         let known = self.open.lock().get(queue).map(|open| open.next_seq);
         let restore =
             Change::Restore(ReplayStart { seq: known.unwrap_or_else(wall_ms), is_estimate: false });

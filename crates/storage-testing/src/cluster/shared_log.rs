@@ -23,7 +23,7 @@ pub(super) struct LoggedRecord {
     /// Identifies an append of this run.
     pub(super) number: u64,
     pub(super) record: Record,
-    /// The node that wrote it had already been declared dead, so it has no effect.
+    /// Set if the record has no effect because its writer had already been declared dead.
     pub(super) is_void: bool,
     /// The cluster members after this record.
     pub(super) members: Arc<Members>,
@@ -154,8 +154,8 @@ impl SharedLog {
         self.state.lock().commits.insert(node.to_owned(), commit);
     }
 
-    /// Until a new node has a commit of its own, other nodes must not start from a later position
-    /// than it did.
+    /// Stores a new node's starting commit, so that no other node starts from a later position
+    /// before the new node commits for the first time.
     pub(super) fn store_first_commit(&self, node: &str, commit: &Commit) {
         let mut state = self.state.lock();
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());
@@ -214,7 +214,7 @@ impl SharedLog {
         rows
     }
 
-    /// The keys of a table, as far as a node has read the log.
+    /// The keys of a table, as of the furthest log position that any node has read.
     pub(super) fn keys(&self, table: Table) -> BTreeSet<Bytes> {
         let state = self.state.lock();
         let mut keys = BTreeSet::new();

@@ -8,7 +8,7 @@ use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 use super::harness::{client, entry, id_range, messages, text};
 use super::{Factory, Harness, Options};
 
-async fn filled(harness: &mut Harness, queue: &QueueKey, texts: &[&str]) -> Vec<QueueEntry> {
+async fn fill_queue(harness: &mut Harness, queue: &QueueKey, texts: &[&str]) -> Vec<QueueEntry> {
     harness.open(queue, 1).await;
     harness.publish(texts).await;
     let mut entries: Vec<QueueEntry> = Vec::new();
@@ -39,12 +39,12 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     harness.publish(&["c"]).await;
     let entries: Vec<QueueEntry> =
         messages(&harness.next().await).into_iter().map(|(s, m)| entry(s, m)).collect();
-    let run = |queue: &QueueKey| QueueAppend {
+    let append_to = |queue: &QueueKey| QueueAppend {
         queue: queue.clone(),
         incarnation: 1,
         entries: entries.clone(),
     };
-    let appends = vec![run(&queue), run(&client("nobody")), run(&group)];
+    let appends = vec![append_to(&queue), append_to(&client("nobody")), append_to(&group)];
     let results = harness.stores.queues.append(appends).await.expect("a healthy backend appends");
     let expected = [
         Appended::Added { first_seq: 3, skipped: 0 },
@@ -69,7 +69,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
 pub async fn each_source_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
-    let entries = filled(&mut harness, &queue, &["a", "b", "c"]).await;
+    let entries = fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     let again = harness.enqueue(&queue, 1, entries.clone()).await;
     assert_eq!(again, Appended::Added { first_seq: 4, skipped: 3 });
     harness.publish(&["d"]).await;
@@ -88,7 +88,7 @@ pub async fn pages_respect_their_limits(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     let large = "x".repeat(1000);
-    filled(&mut harness, &queue, &[&large, &large, "y"]).await;
+    fill_queue(&mut harness, &queue, &[&large, &large, "y"]).await;
     let page = harness.page(&queue, 1, 1, 1).await;
     assert_eq!(page.messages.iter().map(|one| one.seq).collect::<Vec<_>>(), [2]);
     let queues = &harness.stores.queues;
@@ -103,7 +103,7 @@ pub async fn pages_respect_their_limits(factory: &dyn Factory) {
 pub async fn messages_can_be_acknowledged_in_any_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
-    filled(&mut harness, &queue, &["a", "b", "c", "d", "e"]).await;
+    fill_queue(&mut harness, &queue, &["a", "b", "c", "d", "e"]).await;
     harness.stores.queues.ack(&queue, 1, &[4, 2], 5);
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3, 5]);
     harness.stores.queues.ack(&queue, 1, &[2, 77, 1], 5);
@@ -116,7 +116,7 @@ pub async fn messages_can_be_acknowledged_in_any_order(factory: &dyn Factory) {
 pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
-    let entries = filled(&mut harness, &queue, &["a", "b"]).await;
+    let entries = fill_queue(&mut harness, &queue, &["a", "b"]).await;
     harness.publish(&["c"]).await;
     let fresh = messages(&harness.next().await).into_iter().map(|(s, m)| entry(s, m)).collect();
     assert_eq!(harness.enqueue(&queue, 2, fresh).await, Appended::NoQueue);
@@ -140,7 +140,7 @@ pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory
 pub async fn a_new_incarnation_empties_the_queue(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
-    filled(&mut harness, &queue, &["a", "b"]).await;
+    fill_queue(&mut harness, &queue, &["a", "b"]).await;
     let before = dropped_so_far(DropReason::SessionEnded, Direction::Outbound);
     let state = harness.open(&queue, 2).await;
     assert_eq!((state.incarnation, state.next_seq), (2, 1));
@@ -160,7 +160,7 @@ pub async fn a_new_incarnation_empties_the_queue(factory: &dyn Factory) {
 pub async fn a_removed_queue_is_empty(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
-    filled(&mut harness, &queue, &["a"]).await;
+    fill_queue(&mut harness, &queue, &["a"]).await;
     let before = dropped_so_far(DropReason::SessionEnded, Direction::Outbound);
     harness.stores.queues.remove(&queue, 1);
     // A later `open` sees an empty queue, even with the same incarnation.
@@ -176,7 +176,7 @@ pub async fn the_oldest_messages_are_dropped_above_the_limit(factory: &dyn Facto
     let mut harness = Harness::with(factory, options).await;
     let queue = client("c");
     let before = dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound);
-    filled(&mut harness, &queue, &["a", "b", "c", "d", "e"]).await;
+    fill_queue(&mut harness, &queue, &["a", "b", "c", "d", "e"]).await;
     assert!(dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound) >= before + 2);
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [3, 4, 5]);
     harness.publish(&["f"]).await;
@@ -192,8 +192,8 @@ pub async fn the_backlog_reports_its_size_and_age(factory: &dyn Factory) {
     let queue = client("c");
     let queues = Arc::clone(&harness.stores.queues);
     assert!(queues.backlog(&queue, 1).await.is_err(), "there is no queue");
-    let mut entries = filled(&mut harness, &queue, &["a", "b"]).await;
-    entries.extend(filled(&mut harness, &queue, &["c"]).await);
+    let mut entries = fill_queue(&mut harness, &queue, &["a", "b"]).await;
+    entries.extend(fill_queue(&mut harness, &queue, &["c"]).await);
     for (acked, oldest) in [(0, Some(1)), (2, Some(1)), (1, Some(3)), (3, None)] {
         if acked > 0 {
             queues.ack(&queue, 1, &[acked], 4);
@@ -212,7 +212,7 @@ pub async fn messages_with_a_pubrec_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 3, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
     let queue = client("c");
-    filled(&mut harness, &queue, &["a", "b", "c"]).await;
+    fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.receive(&queue, 1, &[1]).await;
     harness.publish(&["d", "e"]).await;
     harness.route(&queue, 1).await;
@@ -225,7 +225,7 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 4, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
     let queue = client("c");
-    filled(&mut harness, &queue, &["a", "b", "c", "d"]).await;
+    fill_queue(&mut harness, &queue, &["a", "b", "c", "d"]).await;
     harness.reserve(&queue, 1, id_range(1, 1, 9)).await;
     harness.stores.queues.ack(&queue, 1, &[2], 4);
     harness.stores.queues.ack(&queue, 1, &[], 4);
@@ -244,7 +244,7 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
 pub async fn pubrecs_are_stored_when_they_settle(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
-    filled(&mut harness, &queue, &["a", "b", "c"]).await;
+    fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.receive(&queue, 1, &[2, 99]).await;
     let page = harness.page(&queue, 1, 0, 9).await;
     let received: Vec<bool> = page.messages.iter().map(|one| one.received).collect();
@@ -258,7 +258,7 @@ pub async fn pubrecs_are_stored_when_they_settle(factory: &dyn Factory) {
 pub async fn packet_ids_are_returned_until_acknowledged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
-    filled(&mut harness, &queue, &["a", "b", "c", "d"]).await;
+    fill_queue(&mut harness, &queue, &["a", "b", "c", "d"]).await;
     harness.reserve(&queue, 1, id_range(1, 65_535, 2)).await;
     harness.reserve(&queue, 1, id_range(3, 2, 4)).await;
     let state = harness.open(&queue, 1).await;
@@ -279,7 +279,7 @@ pub async fn packet_ids_are_returned_until_acknowledged(factory: &dyn Factory) {
 pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
-    filled(&mut harness, &queue, &["a", "b", "c", "d"]).await;
+    fill_queue(&mut harness, &queue, &["a", "b", "c", "d"]).await;
     harness.reserve(&queue, 1, id_range(1, 1, 4)).await;
     harness.stores.queues.ack(&queue, 1, &[1], 3);
     harness.stores.queues.ack(&queue, 1, &[], 3);

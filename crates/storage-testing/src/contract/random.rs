@@ -45,7 +45,7 @@ impl Model {
         texts
     }
 
-    /// Compares the messages that were read from the queue.
+    /// Compares the messages that were read from the queue with the model.
     fn check(&mut self, found: &[(u64, String, bool)], what: &str) {
         let mut queued = BTreeSet::new();
         for (seq, text, received) in found {

@@ -82,7 +82,8 @@ pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
         let expected =
             [(1, "a".to_owned(), false), (2, "b".to_owned(), true), (3, "c".to_owned(), false)];
         assert_eq!(found, expected, "round {round}");
-        // This is not the sender's last report, so a crash hides what was sent later.
+        // The next crash must invalidate this reported position, because more messages may have
+        // been sent after it.
         harness.stores.queues.ack(&queue, 1, &[], 2);
         harness.commit("");
     }
@@ -121,7 +122,8 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
     harness.stores.queues.ack(&queue, 1, &[], 1);
     harness.restart().await;
     assert_eq!(harness.open(&queue, 1).await.sent_below, 1, "nothing was sent yet");
-    // All three messages are sent now, and nothing reports it.
+    // Assume that all three messages are sent now, and that the node crashes before it reports the
+    // send position.
     harness.crash().await;
     harness.restart().await;
     assert!(harness.open(&queue, 1).await.sent_below >= 4);

@@ -54,7 +54,7 @@ struct Snapshot {
     commit: (u64, Vec<u8>),
     queues: Queues,
     rows: Arc<Rows>,
-    routed: Arc<Rows>,
+    routing_rows: Arc<Rows>,
 }
 
 /// A linear congruential generator.
@@ -66,7 +66,7 @@ impl Rng {
         Self(seed)
     }
 
-    /// A separate generator.
+    /// Derives an independent generator from this one.
     pub(crate) fn fork(&mut self) -> Self {
         Self(self.below(u64::MAX) << 31 ^ self.below(u64::MAX))
     }
@@ -99,7 +99,7 @@ pub(super) struct State {
     pub(super) commit: (u64, Vec<u8>),
     pub(super) rows: Arc<Rows>,
     /// Subscriptions and retained messages as of the last commit.
-    pub(super) routed: Arc<Rows>,
+    pub(super) routing_rows: Arc<Rows>,
     pub(super) queues: Queues,
     pub(super) observers: BTreeMap<Table, Arc<dyn TableObserver>>,
     snapshots: VecDeque<Snapshot>,
@@ -149,7 +149,7 @@ impl Engine {
             processed: 1,
             commit: (1, Vec::new()),
             rows: Arc::default(),
-            routed: Arc::default(),
+            routing_rows: Arc::default(),
             queues: BTreeMap::new(),
             observers: BTreeMap::new(),
             snapshots: VecDeque::new(),
@@ -305,23 +305,24 @@ impl State {
         put(Arc::make_mut(&mut self.rows), offset, row);
     }
 
-    /// Moves the commit to `end`. A replay starts with the rows below it already applied.
-    pub(super) fn route_to(&mut self, end: u64) {
-        for (offset, row) in self.routed_from(self.commit.0) {
+    /// Applies the rows between the last commit and `end` to `routing_rows`, so that a replay from
+    /// `end` starts with them.
+    pub(super) fn commit_routing_rows(&mut self, end: u64) {
+        for (offset, row) in self.routing_rows_from(self.commit.0) {
             if offset < end {
-                put(Arc::make_mut(&mut self.routed), offset, &row);
+                put(Arc::make_mut(&mut self.routing_rows), offset, &row);
             }
         }
     }
 
     /// Durable rows of the tables that routing uses, from an offset on.
-    pub(super) fn routed_from(&self, from: u64) -> Vec<(u64, Row)> {
+    pub(super) fn routing_rows_from(&self, from: u64) -> Vec<(u64, Row)> {
         let first = self.log.partition_point(|logged| logged.offset < from);
         let mut found = Vec::new();
         for LoggedRecord { offset, record, .. } in self.log.range(first..) {
             if let Record::Rows { rows, relaxed: false } = record {
-                let routed = [Table::Subscriptions, Table::Retained];
-                let ours = rows.iter().filter(|row| routed.contains(&row.table));
+                let routing_tables = [Table::Subscriptions, Table::Retained];
+                let ours = rows.iter().filter(|row| routing_tables.contains(&row.table));
                 found.extend(ours.map(|row| (*offset, row.clone())));
             }
         }
@@ -342,7 +343,7 @@ impl State {
             commit: self.commit.clone(),
             queues: self.queues.clone(),
             rows: Arc::clone(&self.rows),
-            routed: Arc::clone(&self.routed),
+            routing_rows: Arc::clone(&self.routing_rows),
         });
         if self.snapshots.len() > SNAPSHOTS {
             self.snapshots.pop_front();
@@ -406,9 +407,10 @@ impl State {
             commit: (1, Vec::new()),
             queues: BTreeMap::new(),
             rows: Arc::default(),
-            routed: Arc::default(),
+            routing_rows: Arc::default(),
         };
-        let Snapshot { applied, commit, queues, rows, routed } = snapshot.unwrap_or_else(start);
+        let Snapshot { applied, commit, queues, rows, routing_rows } =
+            snapshot.unwrap_or_else(start);
         let mut next = State {
             incarnation: self.incarnation,
             rng: self.rng.clone(),
@@ -426,7 +428,7 @@ impl State {
             processed: commit.0,
             commit: commit.clone(),
             rows,
-            routed,
+            routing_rows,
             queues,
             observers: BTreeMap::new(),
             snapshots: VecDeque::new(),

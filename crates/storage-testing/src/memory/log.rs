@@ -188,7 +188,7 @@ impl LogConsumer for MemoryConsumer {
         let encoded = encode();
         let mut state = self.engine.state.lock();
         state.processed = state.processed.max(position.offset);
-        state.route_to(position.offset);
+        state.commit_routing_rows(position.offset);
         state.commit = (position.offset, encoded);
         if state.rng.below(SNAPSHOT_EVERY) == 0 {
             state.snapshot();

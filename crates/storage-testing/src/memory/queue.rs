@@ -48,7 +48,8 @@ impl MemoryQueue {
         }
     }
 
-    /// Whether a connection with this epoch has been replaced. 0: the caller is not a connection.
+    /// Returns whether a newer connection has replaced the one with this epoch, and records the
+    /// highest epoch seen. Epoch 0 means that the caller is not a connection, and is never fenced.
     pub(crate) fn fences(&mut self, epoch: u64) -> bool {
         let is_fenced = epoch != 0 && epoch < self.epoch;
         self.epoch = self.epoch.max(epoch);

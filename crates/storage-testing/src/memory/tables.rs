@@ -26,7 +26,9 @@ impl TableStore for MemoryTables {
         visit: &mut dyn FnMut(Position, &[u8], &[u8]),
     ) -> Result<(), StorageError> {
         let rows = match table {
-            Table::Subscriptions | Table::Retained => Arc::clone(&self.engine.state.lock().routed),
+            Table::Subscriptions | Table::Retained => {
+                Arc::clone(&self.engine.state.lock().routing_rows)
+            }
             Table::Sessions
             | Table::Credentials
             | Table::Blocked
@@ -42,7 +44,7 @@ impl TableStore for MemoryTables {
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
         let mut state = self.engine.state.lock();
         if table == Table::Subscriptions {
-            let late = state.routed_from(state.commit.0).into_iter();
+            let late = state.routing_rows_from(state.commit.0).into_iter();
             for (offset, row) in late.filter(|(_, row)| row.table == table) {
                 observer.apply(Position { partition: 0, offset }, &row);
             }

@@ -11,7 +11,8 @@ pub struct FailureDetector {
     /// node is declared failed.
     own_timeout_ms: u64,
     received: HashMap<u64, u64>,
-    /// When this node's last heartbeat came back, and since when they have come back without a gap.
+    /// The time at which this node last read back its own heartbeat, and the time since which it
+    /// has read them back without interruption.
     own_heartbeats: Option<(u64, u64)>,
 }
 

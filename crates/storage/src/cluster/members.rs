@@ -9,8 +9,8 @@ use super::placement::rendezvous;
 /// A log record in which a node reports its own status or that of another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipRecord {
-    /// The node starts a new run, which lasts until its process exits. It has received everything
-    /// that it needs to route from `commit` on.
+    /// The node starts a new run, which lasts until its process exits. The node has loaded all the
+    /// state needed to route the log from offset `commit` on.
     Joined { node: String, commit: u64 },
     /// The node has shut down cleanly.
     Left { node: String },
@@ -24,11 +24,11 @@ pub enum MembershipRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub run: u64,
-    /// The position of its `Joined` record.
+    /// The position of the node's `Joined` record.
     pub joined: u64,
     pub commit: u64,
     pub tables: u64,
-    /// The position at which it left or failed.
+    /// The position at which the node left or failed.
     pub left_at: Option<u64>,
     /// Whether the node failed. This is not stored, so nodes that start later do not see it.
     #[serde(skip)]
@@ -49,7 +49,7 @@ impl Members {
     pub fn apply(&mut self, position: u64, run: u64, record: &MembershipRecord) -> bool {
         let changed = match record {
             MembershipRecord::Joined { node, commit } => {
-                // Records that an earlier run routed need not be routed again.
+                // Keep the lower commit, so that records an earlier run did not route are retained.
                 let commit = self.nodes.get(node).map_or(*commit, |old| old.commit.min(*commit));
                 let (joined, tables) = (position, 0);
                 let member = Member { run, joined, commit, tables, left_at: None, failed: false };
@@ -87,8 +87,8 @@ impl Members {
         true
     }
 
-    /// Removes a node after all nodes that may have taken over its work are past the position at
-    /// which it left.
+    /// Removes a departed node once every node that may have taken over its work has committed
+    /// beyond the position of its departure.
     fn remove_finished(&mut self) {
         while let Some(name) = self.finished().map(str::to_owned) {
             self.nodes.remove(&name);
@@ -165,14 +165,15 @@ impl Members {
         self.changed
     }
 
-    /// The node has done all its work below this position. Returns 0 if it has sent no heartbeat
-    /// since the members last changed.
+    /// Returns the position below which the node has done all its work, or 0 if the node has not
+    /// reported a commit beyond the last membership change.
     pub fn completed_below(&self, node: &str) -> u64 {
         let commit = self.nodes.get(node).map_or(0, |member| member.commit);
         if commit > self.changed { commit } else { 0 }
     }
 
-    /// No node except `except` needs records below this position.
+    /// Returns the lowest commit of all nodes other than `except`. None of them needs the records
+    /// below it.
     pub fn min_commit_except(&self, except: &str) -> Option<u64> {
         let others = self.nodes.iter().filter(|(name, _)| *name != except);
         others.map(|(_, member)| member.commit).min()

@@ -21,7 +21,7 @@ pub(super) const DROPPED: (&str, &str) = (
 );
 pub(super) const DROPPED_BY_REASON: (&str, &str) = (
     "droppedMsgs_by_reason_total",
-    "Messages that were not delivered, by reason and direction. Counts like droppedMsgs_total.",
+    "Messages that were not delivered (droppedMsgs_total), split by reason and direction.",
 );
 pub(super) const ACCEPTED: (&str, &str) =
     ("listenerConnections_total", "Accepted connections, by listener.");
@@ -202,16 +202,16 @@ fn metrics_of(family: &Family) -> Vec<proto::Metric> {
     metrics
 }
 
-/// `None`: this is not a metric of integrations.
+/// Returns `None` if `family` is not an integration metric.
 fn integration_metrics(family: &str) -> Option<Vec<proto::Metric>> {
-    let results = |one: &IntegrationMetrics| {
+    let results = |stats: &IntegrationMetrics| {
         [
-            ("sent", one.sent),
-            ("skipped", one.skipped),
-            ("rejected", one.rejected),
-            ("lost", one.lost),
+            ("sent", stats.sent),
+            ("skipped", stats.skipped),
+            ("rejected", stats.rejected),
+            ("lost", stats.lost),
         ]
-        .map(|(result, n)| counter(&[("integration", &one.name), ("result", result)], n))
+        .map(|(result, n)| counter(&[("integration", &stats.name), ("result", result)], n))
     };
     let value = |name: &str, value: f64| {
         let mut out = labelled(&[("integration", name)]);
@@ -223,13 +223,13 @@ fn integration_metrics(family: &str) -> Option<Vec<proto::Metric>> {
     Some(match family {
         name if name == integrations::MESSAGES.0 => all.flat_map(results).collect(),
         name if name == integrations::RETRIES.0 => {
-            all.map(|one| counter(&[("integration", &one.name)], one.retries)).collect()
+            all.map(|stats| counter(&[("integration", &stats.name)], stats.retries)).collect()
         }
         name if name == integrations::LAG_MESSAGES.0 => {
-            all.map(|one| value(&one.name, one.lag_messages as f64)).collect()
+            all.map(|stats| value(&stats.name, stats.lag_messages as f64)).collect()
         }
         name if name == integrations::LAG_SECONDS.0 => {
-            all.map(|one| value(&one.name, one.lag_seconds)).collect()
+            all.map(|stats| value(&stats.name, stats.lag_seconds)).collect()
         }
         _ => return None,
     })

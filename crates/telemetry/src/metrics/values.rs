@@ -93,7 +93,8 @@ impl Gauge {
     }
 }
 
-/// Upper bounds of the buckets in microseconds. Another bucket contains longer durations.
+/// Upper bounds of the buckets in microseconds. An additional overflow bucket counts longer
+/// durations.
 pub(super) const BOUNDS_US: [u64; 17] = [
     50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 5_000_000, 10_000_000,

@@ -9,9 +9,9 @@ import { field, input, prose } from '../ui.js';
 
 /** On a slow or busy machine, 100 passwords would take longer than the request timeout. */
 const PART_LINES = 20;
-/** Less than the broker accepts, because some characters have several bytes. */
+/** Characters per part. This is below the broker's limit in bytes, because a character can take several. */
 const PART_LENGTH = 20_000;
-/** If the columns are wrong, every line has an error. */
+/** Limits the list of errors, because every line has one if the columns are wrong. */
 const SHOWN_ERRORS = 100;
 
 export function importCredentials(onDone) {

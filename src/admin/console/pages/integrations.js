@@ -95,7 +95,7 @@ function details(id) {
         status.nextAttempt && [h('br'), `Messages wait. The next attempt is in ${duration(status.nextAttempt - Date.now())}. `,
           action('Try now', async () => { await request('POST', path); main.refresh(); })]),
       status?.limitUsedPercent >= NEARLY_FULL && notice('error',
-        `The backlog uses ${status.limitUsedPercent} % of the limit. At 100 %, the oldest are lost. `,
+        `The backlog uses ${status.limitUsedPercent} % of the limit. At 100 %, the oldest messages are lost. `,
         'To keep them, raise the limit, or repair the target.'),
       facts(
         ['State', state(integration)],

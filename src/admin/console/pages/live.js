@@ -6,7 +6,7 @@ import { decode, payload, preview } from '../payload.js';
 import { remember } from '../router.js';
 import { clientLink, empty, field, heading, input, notice, problem, prose, select, topicLink } from '../ui.js';
 
-const KEPT = 200;
+const MAX_MESSAGES = 200;
 const NO_SUBSCRIBERS = 0x10;
 const QOS = { 0: 'QoS 0: at most once', 1: 'QoS 1: at least once', 2: 'QoS 2: exactly once' };
 
@@ -36,7 +36,7 @@ function watcher(topicFilter) {
   const receive = (type, data) => {
     if (type === 'skipped') skipped += data.count;
     else list.prepend(row(data));
-    if (list.children.length > KEPT) list.lastChild.remove();
+    if (list.children.length > MAX_MESSAGES) list.lastChild.remove();
     draw();
   };
 

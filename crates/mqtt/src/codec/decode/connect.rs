@@ -82,7 +82,7 @@ fn check_flags(flags: u8, version: ProtocolVersion) -> Result<()> {
     if flags & RESERVED != 0 && !v31 {
         return Err(DecodeError::malformed("reserved CONNECT flag is set (MQTT-3.1.2-3)"));
     }
-    // v3.1 ignores them without a Will.
+    // v3.1 ignores Will QoS and Will Retain if there is no Will.
     if flags & WILL == 0 && flags & WILL_DETAILS != 0 && !v31 {
         return Err(DecodeError::malformed(
             "Will QoS or Will Retain without a Will (MQTT-3.1.2-11, -13)",

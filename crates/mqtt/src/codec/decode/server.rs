@@ -47,7 +47,7 @@ fn connack(reader: &mut Reader<'_>, version: ProtocolVersion) -> Result<Connack>
     Ok(Connack { session_present, code, properties })
 }
 
-/// Section 3.2.2.2.
+/// Whether a CONNACK may carry this reason code (section 3.2.2.2).
 fn connack_allows(code: ReasonCode) -> bool {
     matches!(
         code,
@@ -125,7 +125,7 @@ fn suback(reader: &mut Reader<'_>, version: ProtocolVersion) -> Result<Suback> {
     Ok(Suback { packet_id, codes: codes(reader, allowed)?, properties })
 }
 
-/// Section 3.9.3.
+/// Whether a SUBACK may carry this reason code (section 3.9.3).
 fn suback_allows(code: ReasonCode) -> bool {
     matches!(
         code,
@@ -167,8 +167,8 @@ fn unsuback(reader: &mut Reader<'_>, version: ProtocolVersion) -> Result<Unsubac
     Ok(Unsuback { packet_id, codes: codes(reader, allowed)?, properties })
 }
 
-/// Reads the reason codes until the end of the packet. There is one for each filter, so at least
-/// one.
+/// Reads the reason codes until the end of the packet. There is one per filter, so the list cannot
+/// be empty.
 fn codes(
     reader: &mut Reader<'_>,
     is_allowed: impl Fn(ReasonCode) -> bool,

@@ -11,7 +11,7 @@ const DUP: u8 = 0b1000;
 const FIRST_BYTE: u8 = 0b0011_0000;
 
 /// All fields of a PUBLISH before the payload. v3.x has no alias, expiry, subscription identifiers
-/// and properties, so they are left out.
+/// or properties, so they are left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishHeader<'a> {
     pub version: ProtocolVersion,
@@ -86,7 +86,7 @@ impl<'a> PublishHeader<'a> {
         let lengths = self.lengths();
         let too_large = EncodeError::TooLarge { limit: MAX_PACKET_SIZE };
         let remaining = u32::try_from(lengths.remaining).map_err(|_| too_large)?;
-        // The properties are a part of the packet, so they cannot be longer.
+        // The properties are a part of the packet, so their length fits whenever the packet's does.
         let properties = u32::try_from(lengths.properties).map_err(|_| too_large)?;
         if remaining > MAX_REMAINING {
             return Err(too_large);

@@ -22,7 +22,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(super) enum Sample {
     Publish {
-        /// Without topic and payload, which follow.
+        /// The packet without its topic and payload, which are stored in the fields below.
         rest: Publish<'static>,
         topic: String,
         payload: Vec<u8>,

@@ -2,7 +2,8 @@
 //! the result must be the same packet.
 //!
 //! The other codecs are `mqttbytes`, for the packets that it handles correctly, and `rmqtt-codec`,
-//! which a broker uses. Each test skips the valid packets that the other codec does not support.
+//! which the RMQTT broker uses. Each test skips the valid packets that the other codec does not
+//! support.
 
 use std::borrow::Cow;
 
@@ -58,8 +59,8 @@ fn sort_properties(packet: &mut Packet<'_>) {
     }
 }
 
-/// Also removes "not text", because the other codecs sometimes treat it like an absent Payload
-/// Format Indicator.
+/// Sorts the properties by type. Also removes a Payload Format Indicator of 0, because the other
+/// codecs sometimes omit it.
 fn sorted(encoded: &[u8]) -> Vec<u8> {
     let mut properties: Vec<_> = forwarded_properties(encoded)
         .filter(|property| *property != ForwardedProperty::PayloadIsText(false))

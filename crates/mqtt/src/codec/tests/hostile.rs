@@ -115,8 +115,9 @@ fn heap_size(packet: &Packet<'_>) -> usize {
     }
 }
 
-/// PAR-5: the memory of a packet is limited by its length. The worst packets are a SUBSCRIBE with
-/// filters of one byte, and empty User Properties, if the list has just doubled its capacity.
+/// PAR-5: the memory of a packet is limited by its length. The worst cases are many one-byte
+/// filters in a SUBSCRIBE and many empty User Properties, just after their `Vec` has doubled its
+/// capacity.
 const MAX_HEAP_PER_BYTE: usize = 32;
 const MIN_HEAP_LIMIT: usize = 1024;
 
@@ -241,7 +242,7 @@ fn invalid_packets_are_rejected_before_their_body_arrives() {
     assert_eq!(largest.total, MAX_PACKET_SIZE as usize);
 }
 
-/// This works even if only the start of the packet is available.
+/// The protocol level and the size can be read even if only the start of the packet is available.
 #[test]
 fn the_level_and_size_of_rejected_packets_are_known() {
     let v5 = b"\x10\x0f\x00\x04MQTT\x05\x02";

@@ -42,7 +42,7 @@ static FAILURE_LOG: Throttle = Throttle::per_minute();
 #[derive(Default)]
 struct HttpConfig {
     service: HttpClientConfig,
-    /// POST with a body, otherwise GET.
+    /// Whether to send a POST request with a body rather than a GET request.
     is_post: bool,
     /// The body with placeholders. `None`: a JSON object with all values.
     body: Option<String>,
@@ -143,10 +143,11 @@ enum CircuitBreaker {
     HalfOpen,
 }
 
-/// Held during a request. If a test request is cancelled, the next one tests the service again.
-struct TestRequest<'a>(&'a HttpAuthenticator);
+/// Held during a request. If the request that probes a half-open circuit breaker is cancelled, this
+/// guard lets the next request probe the service instead.
+struct ProbeGuard<'a>(&'a HttpAuthenticator);
 
-impl Drop for TestRequest<'_> {
+impl Drop for ProbeGuard<'_> {
     fn drop(&mut self) {
         let mut circuit_breaker = self.0.circuit_breaker.lock();
         if *circuit_breaker == CircuitBreaker::HalfOpen {
@@ -219,9 +220,9 @@ impl HttpAuthenticator {
         if !self.may_send() {
             return Ok(AuthOutcome::Unavailable("the service is unavailable".into()));
         }
-        let test_request = TestRequest(self);
+        let probe_guard = ProbeGuard(self);
         let result = self.send(method, &path, body).await;
-        drop((test_request, waiting_client));
+        drop((probe_guard, waiting_client));
         Ok(match result {
             Ok(response) => {
                 let decision = decision(&response);

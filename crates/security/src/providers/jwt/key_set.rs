@@ -34,7 +34,7 @@ impl std::fmt::Debug for JwksKey {
 }
 
 impl JwksKey {
-    /// Whether a token with this header may have been signed with it.
+    /// Whether a token with this header may have been signed with this key.
     pub(super) fn matches(&self, header: &Header) -> bool {
         let has_id = header.kid.is_none() || header.kid == self.id;
         has_id && self.algorithms.contains(&header.alg)
@@ -95,7 +95,7 @@ impl KeySet {
     }
 
     /// Returns the keys for a token. If the token refers to an unknown key, this waits until the
-    /// set has been loaded again, unless that has just happened.
+    /// set has been loaded again, unless a reload was attempted very recently.
     pub(super) async fn keys_for(&self, token: &str) -> Arc<Vec<JwksKey>> {
         let keys = Arc::clone(&self.keys.read());
         let Ok(header) = decode_header(token) else { return keys };

@@ -38,7 +38,7 @@ const MIN_SECRET_BYTES: usize = 32;
 /// How many keys are tried for one token. Each attempt verifies a signature.
 const MAX_KEYS_TRIED: usize = 4;
 
-const SHARED: &[Algorithm] = &[Algorithm::HS256, Algorithm::HS384, Algorithm::HS512];
+const HMAC: &[Algorithm] = &[Algorithm::HS256, Algorithm::HS384, Algorithm::HS512];
 const RSA: &[Algorithm] = &[
     Algorithm::RS256,
     Algorithm::RS384,
@@ -186,7 +186,7 @@ impl JwtKeys {
                 return Err(format!("the JWT secret is shorter than {MIN_SECRET_BYTES} bytes"));
             }
             let key = DecodingKey::from_secret(secret.as_bytes());
-            keys.push((SHARED, key.map_err(|error| format!("the JWT secret: {error}"))?));
+            keys.push((HMAC, key.map_err(|error| format!("the JWT secret: {error}"))?));
         }
         if let Some(path) = &config.public_key_file {
             let file = path.display();
@@ -271,10 +271,10 @@ impl JwtKeys {
         let configured =
             self.keys.iter().filter(|(algorithms, _)| algorithms.contains(&header.alg));
         let configured = configured.map(|(_, key)| key);
-        let of_set = set.iter().filter(|key| key.matches(header)).map(|key| &key.key);
+        let from_set = set.iter().filter(|key| key.matches(header)).map(|key| &key.key);
         let validation = self.validation(header.alg);
         let mut last_error = format!("JWT: no key for algorithm {:?}", header.alg);
-        for key in configured.chain(of_set).take(MAX_KEYS_TRIED) {
+        for key in configured.chain(from_set).take(MAX_KEYS_TRIED) {
             match decode::<Map<String, Value>>(token, key, &validation) {
                 Ok(decoded) => return Ok(decoded.claims),
                 Err(error) => last_error = format!("JWT: {error}"),

@@ -24,7 +24,8 @@ pub struct CertificateInfo {
 }
 
 impl Certificates {
-    /// Reads the certificates of all listeners. Files that cannot be read are left out. Blocks.
+    /// Reads the certificates of all listeners. Files that cannot be read are left out.
+    /// Performs blocking I/O.
     pub fn list(&self) -> Vec<CertificateInfo> {
         let files = self.files().into_iter();
         files.filter_map(|(section, file)| read(section, &file)).collect()
@@ -39,7 +40,7 @@ fn read(section: &'static str, file: &Path) -> Option<CertificateInfo> {
     Some(CertificateInfo { section, file: file.to_owned(), subject, not_before, not_after })
 }
 
-/// Reads when a certificate is valid (RFC 5280 section 4.1).
+/// Reads the validity period of a certificate (RFC 5280 section 4.1).
 fn validity(certificate: &[u8]) -> der::Result<(u64, u64)> {
     let parts = Vec::<AnyRef<'_>>::from_der(certificate)?;
     let missing = || der::Error::from(der::ErrorKind::Failed);

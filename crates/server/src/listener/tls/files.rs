@@ -41,7 +41,7 @@ pub(in crate::listener) struct LoadedTls {
     pub(super) anchors: TrustAnchors,
 }
 
-/// Reads all files. Returns all errors, not only the first. Blocks.
+/// Reads all files. Returns all errors, not only the first. Performs blocking I/O.
 pub(in crate::listener) fn load(config: &TlsConfig) -> Result<LoadedTls, Vec<TlsConfigError>> {
     let mut errors = Vec::new();
     let mut provider = ring::default_provider();

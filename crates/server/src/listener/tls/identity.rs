@@ -23,7 +23,8 @@ const LEGACY_ENCRYPTION: &str = "Proc-Type: 4,ENCRYPTED";
 /// Selects a certificate by the host name that the client requests (SNI).
 #[derive(Debug)]
 pub(super) struct CertificateResolver {
-    /// The first is used if the client requests no host name, or one without a certificate.
+    /// The first is used if the client requests no host name, or a name that no certificate
+    /// matches.
     pub(super) identities: Vec<Arc<CertifiedKey>>,
 }
 
@@ -93,7 +94,8 @@ fn certified_key(
 }
 
 /// Keys exported from Java key stores lack the public key, which ring requires for elliptic curves.
-/// Takes it from the certificate. Returns `None` if `key` is another kind of key.
+/// This function adds the public key from the certificate. Returns `None` if `key` is another kind
+/// of key.
 fn add_public_key(
     key: &PrivateKeyDer<'_>,
     certificate: &CertificateDer<'_>,

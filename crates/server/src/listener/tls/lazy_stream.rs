@@ -22,7 +22,7 @@ pub struct TlsServer(Arc<ReloadableTls>);
 
 impl TlsServer {
     /// Reads the files configured under `section`, and adds them to `certificates`, so that changes
-    /// are noticed. Blocks.
+    /// are noticed. Performs blocking I/O.
     pub fn load(
         section: &'static str,
         config: &TlsConfig,

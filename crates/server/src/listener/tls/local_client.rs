@@ -64,7 +64,7 @@ impl ServerCertVerifier for PinnedCertificate {
     }
 }
 
-/// Starts a TLS session with the server that uses `config`. Blocks.
+/// Starts a TLS session with the server that uses `config`. Performs blocking I/O.
 pub fn connect_to_own_server(
     stream: TcpStream,
     config: &TlsConfig,

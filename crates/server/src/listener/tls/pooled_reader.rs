@@ -1,5 +1,5 @@
-//! A buffered reader for TLS connections. rustls reads only 4 KiB at a time, and this reader needs
-//! fewer system calls. Buffers come from a thread-local pool, so that idle connections hold none.
+//! A buffered reader for TLS connections. rustls reads only 4 KiB at a time, so buffering saves
+//! system calls. Buffers come from a thread-local pool, so that idle connections hold none.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,7 +12,8 @@ use crate::session::{return_to_pool, take_from_pool};
 #[derive(Debug)]
 pub(super) struct PooledReader<S> {
     io: S,
-    /// `buffer[start..end]` contains bytes that were read from `io`, but not from this reader.
+    /// `buffer[start..end]` contains bytes that were read from `io`, but not yet returned to the
+    /// caller.
     buffer: Vec<u8>,
     start: usize,
     end: usize,

@@ -18,7 +18,7 @@ type FileVersion = Option<(u64, u64, u64, i64, i64)>;
 /// The TLS configuration of one listener, which can be replaced while it is in use.
 #[derive(Debug)]
 pub(in crate::listener) struct ReloadableTls {
-    /// The configuration section, for messages.
+    /// The configuration section, for log and error messages.
     section: &'static str,
     config: TlsConfig,
     current: RwLock<LoadedTls>,
@@ -26,7 +26,7 @@ pub(in crate::listener) struct ReloadableTls {
 }
 
 impl ReloadableTls {
-    /// Reads the files. Blocks.
+    /// Reads the files. Performs blocking I/O.
     pub(in crate::listener) fn load(
         section: &'static str,
         config: &TlsConfig,
@@ -43,7 +43,7 @@ impl ReloadableTls {
     }
 
     /// Reads the files again if they have changed, or if `force` is set. If there are errors, the
-    /// current configuration stays in use. Blocks.
+    /// current configuration stays in use. Performs blocking I/O.
     fn reload(&self, force: bool) -> Result<(), Vec<TlsConfigError>> {
         let files = file_versions(&self.config);
         {
@@ -93,7 +93,7 @@ pub struct Certificates(Arc<Mutex<Vec<Arc<ReloadableTls>>>>);
 
 impl Certificates {
     /// Reads all files again, and returns all errors. A listener with an error keeps its previous
-    /// certificates. Blocks.
+    /// certificates. Performs blocking I/O.
     pub fn reload(&self) -> Result<(), Vec<String>> {
         let mut texts = Vec::new();
         for tls in self.all() {
@@ -138,7 +138,7 @@ pub(in crate::listener) async fn reload_periodically(certificates: Certificates,
     loop {
         tokio::time::sleep(period).await;
         let certificates = certificates.clone();
-        // It fails only if the task panics, which is logged.
+        // Joining fails only if the task panics, which is logged.
         drop(tokio::task::spawn_blocking(move || certificates.reload_changed()).await);
     }
 }

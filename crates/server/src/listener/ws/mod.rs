@@ -48,11 +48,12 @@ pub(super) struct Ws<S> {
     early: Vec<u8>,
     end: Option<End>,
     frame: OutgoingFrame,
-    /// Control frames to send, without the first `control_at` bytes, which have been written.
+    /// Control frames to send. The first `control_at` bytes have already been written.
     control: Vec<u8>,
     control_at: usize,
     close_is_sent: bool,
-    /// The write half waits for the socket. If the read half wrote now, it would replace the waker.
+    /// The write half waits for the socket. If the read half wrote now, it would replace the write
+    /// half's waker.
     writer_waits: bool,
 }
 
@@ -94,8 +95,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Replaces an earlier pong, unless a part of it has been sent. The client can send another
-    /// ping.
+    /// Queues a pong, replacing any unsent one. If an earlier pong is partly sent, this ping goes
+    /// unanswered, and the client can send another.
     fn queue_pong(&mut self, ping: &[u8]) {
         if self.control_at == 0 && !self.close_is_sent {
             self.control = frame::pong(ping);
@@ -170,7 +171,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             Some(End::Error(code)) => code.to_be_bytes().to_vec(),
             None => code::NORMAL.to_be_bytes().to_vec(),
         };
-        // No frame may follow. Drop a pong, unless a part of it has been sent.
+        // No frame may follow a close frame. Drop a pong, unless a part of it has been sent.
         if self.control_at == 0 {
             self.control.clear();
         }

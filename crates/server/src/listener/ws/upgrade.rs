@@ -56,7 +56,7 @@ struct Request {
     forwarded: Vec<String>,
     /// Whether a proxy has forwarded the request.
     is_forwarded: bool,
-    /// Whether a browser has sent it for a web page that is not from the same machine.
+    /// Whether a browser has sent the request for a web page that is not from the same machine.
     is_from_remote_page: bool,
 }
 
@@ -338,7 +338,7 @@ mod tests {
         assert!(!is_local("127.0.0.1", &["invalid"]));
     }
 
-    /// A page from another host, or an untrusted proxy.
+    /// A request may be remote if it comes from another host's web page, or through a proxy.
     #[test]
     fn a_request_from_another_machine_is_recognized() {
         let may_be_remote = |line: &str| {
@@ -400,7 +400,7 @@ mod tests {
         (upgraded, response)
     }
 
-    /// Bytes after the request are kept.
+    /// Also checks that bytes after the request are kept.
     #[tokio::test]
     async fn forwarded_addresses_are_used_only_from_trusted_networks() {
         let lines = ["GET /mqtt HTTP/1.1", UPGRADE, KEY, VERSION, "Sec-WebSocket-Protocol: mqtt"];

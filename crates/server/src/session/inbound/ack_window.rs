@@ -20,8 +20,8 @@ use crate::session::budget::Budget;
 use crate::session::conn::{Conn, EndReason};
 use crate::session::context::Context;
 
-/// The initial capacity of a `VecDeque`. A publisher that needs no more is idle most of the time,
-/// so its list is freed whenever it is empty.
+/// The initial capacity of a `VecDeque`. A publisher whose list of pending appends never outgrows
+/// it is idle most of the time, so its list is freed whenever it is empty.
 const SMALLEST_CAPACITY: usize = 4;
 
 /// The appends of one connection that have not been acknowledged yet. Their number is limited by
@@ -75,8 +75,9 @@ pub(super) struct Append {
     pub(super) bytes: usize,
     /// Number of QoS 1 and 2 messages, which count towards the broker's Receive Maximum (RM-3).
     pub(super) exchanges: usize,
-    /// Number of results still expected: one for the batch, and one for its retained rows. 0: there
-    /// is nothing to store, but the acknowledgements have to wait for earlier ones.
+    /// Number of results still expected: one for the batch, and one for its retained rows. If it
+    /// starts at 0, there is nothing to store, but the acknowledgements have to wait for earlier
+    /// ones.
     pub(super) pending_results: u8,
     /// Retained messages of the batch, for which the retained table has reserved space.
     pub(super) retained: Vec<MessageRef>,
@@ -160,7 +161,7 @@ impl AckWindow {
         self.progress.notify_one();
     }
 
-    /// Returns the acknowledgement for the result of the append. `None`: the connection ends
+    /// Returns the acknowledgement for the result of the append, or `None` if the connection ends
     /// instead.
     fn ack_for_result(&self, mut ack: AckOut, failed: Option<AppendOutcome>) -> Option<AckOut> {
         let Some(outcome) = failed else { return Some(ack) };

@@ -174,7 +174,7 @@ impl Inbound {
         Ok(PublishResult::Done)
     }
 
-    /// Returns the topic of an alias. `None`: the packet contains its topic.
+    /// Returns the topic of an alias, or `None` if the packet contains its topic.
     fn resolve_alias(&mut self, publish: &Publish<'_>) -> Result<Option<Box<str>>, DecodeError> {
         let Some(alias) = publish.topic_alias else { return Ok(None) };
         if alias > self.context.config.topic_alias_max {
@@ -223,8 +223,9 @@ impl Inbound {
         self.limiter.check(&context.limits, subscriptions, publisher, (topic, publish), is_repeated)
     }
 
-    /// Waits for quota for the packet that returned [`PublishResult::WaitForQuota`]. The quota has
-    /// a timeout, and meanwhile the keep alive does not expire (IN-5). Cancel safe: yes.
+    /// Waits for quota for the packet that returned [`PublishResult::WaitForQuota`]. The wait is
+    /// limited by the quota's timeout, and meanwhile the keep alive does not expire (IN-5). Cancel
+    /// safe: yes.
     pub(super) async fn wait_for_quota(&mut self) -> Result<(), EndReason> {
         self.conn.set_read_paused(true);
         let end = tokio::select! {
@@ -299,8 +300,8 @@ impl Inbound {
         });
         let is_new = publish.qos == QoS::ExactlyOnce && !publish.dup && !repeated;
         if let Some(id) = publish.packet_id.filter(|_| self.releases_ids && is_new) {
-            // A delayed PUBLISH of an earlier connection may have used this id again. The release
-            // marks the new message as a different one.
+            // A PUBLISH of an earlier connection may have reached the log late and marked this id
+            // as in use. Release the id, so that the new message is not dropped as a duplicate.
             batch.push_release(id);
         }
         if publish.retain {
@@ -492,8 +493,8 @@ impl Inbound {
         self.pending = self.window.pending();
     }
 
-    /// RM-3. The last known total is an upper bound, so it is only updated if it exceeds the
-    /// maximum.
+    /// Whether the client has exceeded the broker's Receive Maximum (RM-3). The cached total is an
+    /// upper bound, so it is refreshed only if it exceeds the maximum.
     fn exceeds_receive_maximum(&mut self) -> bool {
         let maximum = usize::from(self.context.config.receive_maximum);
         let current = self.current().exchanges;

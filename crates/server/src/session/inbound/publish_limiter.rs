@@ -53,13 +53,13 @@ pub struct PublishLimiter {
 }
 
 impl PublishLimiter {
-    /// `resends`: how many unacknowledged messages the client may resend.
+    /// `resends` is how many unacknowledged messages the client may resend.
     pub fn new(limits: &RateLimits, client_id: &ClientId, resends: u16) -> Self {
         let key = limits.incoming.as_ref().map(|table| table.key(client_id.as_str()));
         Self { key, waiting: None, fan_outs: None, exempt_resends: resends }
     }
 
-    /// Checks the current packet. `is_repeated`: the log may already contain it.
+    /// Checks the current packet. `is_repeated` means that the log may already contain it.
     pub fn check(
         &mut self,
         limits: &RateLimits,

@@ -133,8 +133,8 @@ fn log_record(log: &ApplicationLog, entry: &QueueEntry) -> LogRecord {
     LogRecord { payload: record::encode(entry), time_ms }
 }
 
-/// All messages count as skipped, so that the caller does not pass them to the connection, which
-/// reads them from the log.
+/// Reports all messages as skipped, so that the caller does not pass them directly to the
+/// connection. The connection reads them from the log instead.
 fn all_skipped(append: &QueueAppend, log: &ApplicationLog) -> Appended {
     Appended::Added { first_seq: log.end(), skipped: append.entries.len() }
 }

@@ -88,7 +88,7 @@ impl ConsumerPool {
         self.consumers.len() + 1
     }
 
-    /// Blocks.
+    /// Returns whether the topic appears in Kafka's metadata. Blocks.
     pub(super) fn topic_exists(&self, topic: &str) -> Result<bool, StorageError> {
         let metadata = self
             .control
@@ -99,7 +99,7 @@ impl ConsumerPool {
         }))
     }
 
-    /// Waits until the topic can be read. Blocks.
+    /// Returns the bounds of a topic, blocking until the topic can be read.
     pub(super) fn bounds(&self, topic: &str) -> Result<LogBounds, StorageError> {
         let (low, end) = watermarks(self.control.client(), topic, 0, self.command_timeout)?;
         // Sequence numbers are offsets plus one.

@@ -19,7 +19,7 @@ use crate::kafka::format::{damaged, decode_state, encode_state};
 pub(super) struct DeliveryState {
     /// Nothing below this sequence number has to be delivered any more.
     acked_below: u64,
-    /// The source of the last record below it that was not a duplicate.
+    /// The source of the last record below `acked_below` that was not a duplicate.
     last_source: Option<SourceId>,
     /// The sources of the records that were read, from `acked_below` on. `None`: a duplicate, or no
     /// record at this offset.

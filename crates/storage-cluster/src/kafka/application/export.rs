@@ -19,7 +19,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct ApplicationExport(pub(super) Arc<Inner>);
 
 impl ApplicationExport {
-    /// Blocks.
+    /// Visits the unacknowledged messages of one queue. Blocks.
     pub(crate) fn read_queue(
         &self,
         queue: &QueueKey,
@@ -51,7 +51,8 @@ impl ApplicationExport {
                     {
                         message.received = is_received;
                         visit(queue, &message, sent.sent_id(seq))?;
-                        // Keeps this copy of the state small. It is never stored.
+                        // Acknowledging keeps this private copy of the state small. The copy is
+                        // never stored.
                         state.ack(&[seq], 0);
                     }
                     (next, last_record) = (seq + 1, Instant::now());

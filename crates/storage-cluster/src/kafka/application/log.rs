@@ -220,7 +220,7 @@ impl ApplicationLog {
                 NextRecord::Closed => return Ok(ReadResult::Closed),
                 NextRecord::Removed => return Ok(ReadResult::Removed),
                 NextRecord::Empty(seq) => read_ahead.next = read_ahead.next.max(seq + 1),
-                // Fetched before the stream was reopened at another offset.
+                // This record was fetched before the stream was reopened at another offset.
                 NextRecord::Message(seq, _) if seq < read_ahead.next => {}
                 NextRecord::Message(seq, record) => {
                     let (source, mut message) = *record;

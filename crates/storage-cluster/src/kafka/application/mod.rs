@@ -75,7 +75,7 @@ struct Inner {
     context: LogContext,
     /// The store of all other queues.
     other_queues: Arc<dyn DurableQueues>,
-    /// One for each session and group that this node appends to or reads from.
+    /// One log for each session and group that this node appends to or reads from.
     logs: Mutex<HashMap<QueueKey, Arc<ApplicationLog>, ahash::RandomState>>,
     is_stopped: Arc<AtomicBool>,
 }
@@ -194,7 +194,8 @@ impl Inner {
         logs.get(queue).filter(|log| log.incarnation == incarnation).cloned()
     }
 
-    /// Returns a log, and adds it if it is new. `None` if a newer session exists.
+    /// Returns the log of a session, registering it if this node does not use it yet. Returns
+    /// `None` if a newer session exists.
     fn log_or_new(&self, queue: &QueueKey, incarnation: u64) -> Option<Arc<ApplicationLog>> {
         let mut logs = self.logs.lock();
         if let Some(log) = logs.get(queue) {
@@ -345,7 +346,7 @@ fn client_topic_part(client_id: &str) -> String {
 }
 
 /// The part of a topic's name that identifies a group: a readable form of its filter, and a hash.
-/// It contains a dash, which no client's part does.
+/// It always contains a dash, so it cannot collide with a result of [`client_topic_part`].
 fn group_topic_part(filter: &str) -> String {
     let filter_text = filter.strip_prefix("$share/").unwrap_or(filter);
     let readable: String = filter_text

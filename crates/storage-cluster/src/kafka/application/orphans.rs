@@ -84,7 +84,7 @@ fn split_name<'a>(topic: &'a str, prefix: &str) -> Option<(&'a str, u64)> {
     Some((owner, incarnation.parse().ok()?))
 }
 
-/// Whether [`group_topic_part`] could have returned this.
+/// Whether [`group_topic_part`] could have returned this string.
 fn is_group_part(owner: &str) -> bool {
     let Some((_, digest)) = owner.rsplit_once('-') else { return false };
     owner.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use crate::kafka::health::{KafkaHealth, log_line, unavailable};
 
-/// How often the thread checks whether it must stop, and whether librdkafka has given up. The
-/// timeout is just over a whole number of milliseconds, because librdkafka sleeps only in whole
-/// milliseconds and busy-polls for the remainder.
+/// How often the thread checks whether it must stop, and whether the producer has had a fatal
+/// error. The timeout is just over a whole number of milliseconds, because librdkafka sleeps only
+/// in whole milliseconds and busy-polls for the remainder.
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 /// How long a replaced producer may take to report its last deliveries.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -35,13 +35,13 @@ pub(super) struct LogRecord {
 /// The delivery of records that were sent together to one log.
 #[derive(Debug)]
 pub(super) struct Delivery {
-    /// Records without a delivery report.
+    /// The number of records that still await a delivery report.
     pending: AtomicU64,
     /// The highest sequence number that was reported.
     last_seq: AtomicU64,
     has_failed: AtomicBool,
     topic_is_missing: AtomicBool,
-    /// The producer that sends the records.
+    /// The generation of the producer that sends the records.
     generation: u64,
     is_done: Notify,
 }
@@ -51,10 +51,10 @@ pub(super) enum AppendResult {
     Stored {
         last_seq: u64,
     },
-    /// Some records may be stored.
+    /// The append failed and can be retried. Some of its records may have been stored.
     Failed,
-    /// Some records may be stored. The topic will never accept one of the others: it is too large,
-    /// or this node lacks the permission (IN-9).
+    /// The topic will never accept one of the records: it is too large, or this node lacks the
+    /// permission (IN-9). Some of the other records may have been stored.
     Rejected,
     NoTopic,
 }
@@ -141,7 +141,7 @@ const REJECTIONS: [RDKafkaErrorCode; 3] = [
 /// reason only as a string.
 fn is_rejection(reason: &str) -> bool {
     REJECTIONS.into_iter().any(|code| {
-        // `Name (description)`
+        // An error code is displayed as `Name (description)`.
         let text = code.to_string();
         let description = text.split_once('(').map(|(_, rest)| rest.trim_end_matches(')'));
         reason.contains(description.unwrap_or(&text))
@@ -154,7 +154,7 @@ pub(super) struct ApplicationProducer {
     producer: RwLock<Option<BaseProducer<DeliveryReports>>>,
     /// The number of the current producer.
     generation: AtomicU64,
-    /// The last producer that failed because a topic rejected a record.
+    /// The generation of the last producer that failed because a topic rejected a record.
     rejected_generation: AtomicU64,
 }
 
@@ -208,7 +208,8 @@ impl ApplicationProducer {
     /// Waits until the records are stored or have failed. Cancel safe: yes.
     ///
     /// If a topic rejects one record, librdkafka reports the same error for all records in flight.
-    /// The reason is known only when the producer is replaced, so this waits for that, too.
+    /// The reason is known only when the producer is replaced, so after a failure this method also
+    /// waits for the replacement.
     pub(super) async fn result(&self, delivery: &Delivery) -> AppendResult {
         let result = delivery.wait().await;
         if result != AppendResult::Failed {
@@ -253,8 +254,8 @@ impl ApplicationProducer {
         drop(self.producer.write().take());
     }
 
-    /// Discards what the old producer has not sent, so that it cannot follow records of the new
-    /// one.
+    /// Replaces the producer. The old producer's unsent records are discarded, so that they cannot
+    /// arrive after records of the new one.
     fn replace_producer(&self) {
         let mut producer = self.producer.write();
         if let Some(old) = producer.take() {

@@ -1,5 +1,5 @@
--- The slow path of an append: over the limit, after a failover, or many entries. If PUBREC arrived
--- for an entry before a failover, the entry gets its mark back.
+-- The slow path of an append, taken if the queue is over its limit, after a failover, or for a
+-- large batch. If PUBREC arrived for an entry before a failover, the entry gets its mark back.
 if #m.early_pubrecs > 0 then
   for at = 6 + skipped, #ARGV do
     local known = find(m.early_pubrecs, first + at - 6 - skipped)

@@ -5,7 +5,7 @@
 -- earlier one is replaced by an empty string until it reaches the head of the list. If there are
 -- too many empty strings, the remaining entries are parked: they move to the hash.
 --
--- The meta string contains, little endian:
+-- Field types are `struct.pack` codes. The meta string contains, little endian:
 --   version B, incarnation c8, epoch c8 (big endian), final term c8, next I6, base I6,
 --   sent below I6, depth I4, parked I4;
 --   the numbers H of last sources, id ranges, early PUBRECs and trimmed entries, the length H of
@@ -15,7 +15,8 @@
 --   ranges of reserved packet ids: first sequence number I6, first id H, count H;
 --   entries whose PUBREC arrived before they were appended: I6;
 --   entries that were trimmed while in flight: I6.
--- The final term is the master's term in which the last connection reported its final cursor.
+-- The final term is the master's term (see `connection.rs`) in which the last connection reported
+-- its final send position, called the cursor.
 -- ARGV[1] is the identity, ARGV[2] the incarnation.
 -- Functions that are rarely needed are defined after the common case: defining one costs time in
 -- every call.
@@ -58,8 +59,8 @@ end
 local function fenced(m, epoch)
   if epoch == m.epoch or epoch == ZERO then return false end
   local high, low = unpack_at('>I4I4', epoch)
-  local mine_high, mine_low = unpack_at('>I4I4', m.epoch)
-  if high < mine_high or (high == mine_high and low < mine_low) then return true end
+  local stored_high, stored_low = unpack_at('>I4I4', m.epoch)
+  if high < stored_high or (high == stored_high and low < stored_low) then return true end
   m.epoch, m.has_new_epoch = epoch, true
   return false
 end

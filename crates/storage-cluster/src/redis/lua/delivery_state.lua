@@ -14,15 +14,15 @@ local function save(state)
 end
 local stored, state = call('GET', KEYS[1]), nil
 if stored then
-  local version, its_incarnation, its_epoch, length, at = unpack('<Bc8c8H', stored)
+  local version, stored_incarnation, stored_epoch, length, at = unpack('<Bc8c8H', stored)
   if version ~= 1 then error('SLUICE this state was written by a later version') end
   if sub(stored, at, at + length - 1) ~= identity then error('SLUICE two ids share this key') end
-  local same = its_incarnation == incarnation
+  local same = stored_incarnation == incarnation
   if operation == 'remove' then
     if same then call('DEL', KEYS[1]) end
     return 0
   end
-  if operation ~= 'read' and newer(its_epoch, epoch) then return -1 end
+  if operation ~= 'read' and newer(stored_epoch, epoch) then return -1 end
   if operation == 'write' and not same then return -1 end
   if same then state = sub(stored, at + length) end
 end

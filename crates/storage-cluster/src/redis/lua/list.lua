@@ -30,7 +30,7 @@ local function trim_start(m)
   end
 end
 
--- The lowest sequence number that is not acknowledged, or the next one.
+-- The lowest sequence number that is not acknowledged, or `m.next` if the queue is empty.
 local function lowest_unacked(m)
   return parked(m)[1] or m.base
 end

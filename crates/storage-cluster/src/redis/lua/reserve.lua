@@ -8,7 +8,7 @@ local insert_at = 1
 for at = 1, #m.id_ranges, 10 do
   local start = unpack_at('<I6HH', m.id_ranges, at)
   if start == first then
-    -- Without a write, the caller would not wait for a replica.
+    -- The range is already reserved. Write anyway, so that the caller's WAIT covers it.
     save(m)
     return 0
   end

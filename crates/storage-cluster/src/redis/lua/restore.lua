@@ -5,8 +5,8 @@
 local m, next = load(true), tonumber(ARGV[3])
 if m and m.incarnation ~= ARGV[2] then
   local low, high = unpack_at('<I4I4', ARGV[2])
-  local its_low, its_high = unpack_at('<I4I4', m.incarnation)
-  if its_high > high or (its_high == high and its_low > low) then return 0 end
+  local stored_low, stored_high = unpack_at('<I4I4', m.incarnation)
+  if stored_high > high or (stored_high == high and stored_low > low) then return 0 end
   call('DEL', KEYS[2], KEYS[3])
   m = nil
 end

@@ -108,7 +108,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
     }
     let segments = wal.segments();
     assert!(segments.len() > 2);
-    // In the headers and bodies of frames, in the first and in the last segment.
+    // Damage the headers and bodies of frames, in the first and in the last segment.
     for (ticket, byte) in [(0, 0), (3, 50), (5, 9), (28, 100)] {
         let offset = sink.offset(ticket);
         let segment = segments.iter().rfind(|one| one.base <= offset).expect("a segment");
@@ -131,7 +131,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
     let at = sink.offset(29) - last.base + 4096;
     image.damage(&format::file_name(last.base), at as usize + 40);
     assert_eq!(open(&image).1.len(), 29);
-    // After a clean shutdown, the final frame shows it.
+    // After a clean shutdown, the closing frame proves that the last frame was durable.
     wal.stop();
     disk.damage(&format::file_name(last.base), at as usize + 40);
     assert!(open_at(&disk.disk(), small(), 0).is_err());
