@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sluice_storage::{EventLog, StoredEvent};
 use sluice_telemetry::clock;
+use tokio::sync::Notify;
 
 use super::Config;
 
@@ -27,13 +28,15 @@ pub trait Event: Serialize + DeserializeOwned + Clone + Send + Sync {
 #[derive(Debug)]
 pub struct EventList<E> {
     pending: Mutex<VecDeque<E>>,
+    /// Notified when enough events for one append are pending.
+    batch_ready: Notify,
     /// The stored events with their positions, the oldest first.
     stored: RwLock<VecDeque<(u64, E)>>,
 }
 
 impl<E> Default for EventList<E> {
     fn default() -> Self {
-        Self { pending: Mutex::default(), stored: RwLock::default() }
+        Self { pending: Mutex::default(), batch_ready: Notify::new(), stored: RwLock::default() }
     }
 }
 
@@ -43,6 +46,9 @@ impl<E: Event> EventList<E> {
         let mut pending = self.pending.lock();
         if pending.len() < PENDING_MAX {
             pending.push_back(event);
+        }
+        if pending.len() == EVENTS_PER_APPEND {
+            self.batch_ready.notify_one();
         }
     }
 
@@ -80,7 +86,7 @@ impl<E: Event> EventList<E> {
                 self.stored.write().extend(events);
             }
             self.remove_old(config);
-            tokio::time::sleep(INTERVAL).await;
+            drop(tokio::time::timeout(INTERVAL, self.batch_ready.notified()).await);
         }
     }
 

@@ -8,13 +8,14 @@
 
 mod bind;
 mod config;
+mod hibernation;
 mod limits;
 mod networks;
 mod pending;
 mod proxy;
 mod rate;
+mod tcp_socket;
 mod tls;
-mod write_half;
 mod ws;
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use tokio::task::JoinHandle;
 
 use crate::session::Sessions;
 use bind::{Accepted, ListeningSocket};
+use hibernation::Hibernation;
 use limits::{ConnectionLimits, ListenerLimit};
 use pending::{ListenerContext, PendingConnection};
 use tls::ReloadableTls;
@@ -117,7 +119,10 @@ impl Listeners {
             }
             let socket = ListeningSocket::tcp(config, tcp.bind)
                 .map_err(|error| bind_error(error.to_string()))?;
+            let is_plain_tcp = tls.is_none() && tcp.ws.is_none();
+            let hibernation = is_plain_tcp.then(Hibernation::start).transpose();
             let context = ListenerContext {
+                hibernation: hibernation.map_err(|error| bind_error(error.to_string()))?,
                 max_packet_bytes: tcp.max_packet_bytes,
                 so_keep_alive: tcp.so_keep_alive,
                 proxy: tcp.proxy,
@@ -175,11 +180,14 @@ impl Listener {
             };
             let pending = PendingConnection::new(&self.context, address, slot);
             let sessions = sessions.clone();
-            match accepted {
-                Accepted::Tcp(stream, _) if self.context.is_plain_tcp() => {
-                    task::spawn("handshake", pending::serve_tcp(stream, pending, permit, sessions));
+            match (accepted, self.context.hibernation.clone()) {
+                (Accepted::Tcp(stream, _), Some(hibernation)) => {
+                    task::spawn(
+                        "handshake",
+                        pending::serve_tcp(stream, pending, permit, sessions, hibernation),
+                    );
                 }
-                accepted => {
+                (accepted, _) => {
                     task::spawn(
                         "handshake",
                         pending::serve_other(accepted, pending, permit, sessions),

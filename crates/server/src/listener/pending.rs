@@ -15,10 +15,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::bind::Accepted;
+use super::hibernation::{Hibernation, TcpConnection};
 use super::limits::{AddressPermit, ConnectionLimits, ConnectionPermit, HandshakeSlot};
 use super::networks::Networks;
+use super::tcp_socket::TcpSocket;
 use super::tls::{self, ReloadableTls};
-use super::write_half::WriteHalf;
 use super::ws::Ws;
 use super::{Config, WsConfig, proxy};
 use crate::session::{IncomingConnection, Peer, Sessions};
@@ -41,6 +42,8 @@ pub(super) struct ListenerContext {
     /// Limits how many TLS handshakes use a CPU at the same time, over all listeners.
     pub(super) tls_permits: Arc<Semaphore>,
     pub(super) ws: Option<WsConfig>,
+    /// Present if clients speak MQTT directly over TCP.
+    pub(super) hibernation: Option<Arc<Hibernation>>,
 }
 
 impl ListenerContext {
@@ -63,12 +66,8 @@ impl ListenerContext {
             tls: None,
             tls_permits: Arc::clone(tls_permits),
             ws: None,
+            hibernation: None,
         }
-    }
-
-    /// Whether clients speak MQTT directly over TCP.
-    pub(super) fn is_plain_tcp(&self) -> bool {
-        self.tls.is_none() && self.ws.is_none()
     }
 
     fn set_socket_options(&self, stream: &TcpStream) -> Result<(), Rejected> {
@@ -145,17 +144,19 @@ pub(super) async fn serve_tcp(
     pending: Box<PendingConnection>,
     permit: ConnectionPermit,
     sessions: Sessions,
+    hibernation: Arc<Hibernation>,
 ) {
     let Some(Established { stream, mut incoming, address_permit }) =
         Box::pin(pending.establish_tcp(stream)).await
     else {
         return;
     };
-    let (read, write) = stream.into_split();
-    let write = WriteHalf::new(write);
-    incoming.socket = Some(write.socket());
+    let Ok(socket) = stream.into_std().map(TcpSocket::new) else { return };
+    let (read, write) = (socket.half(), socket.half());
+    incoming.socket = Some(socket);
     if let Some(client) = Box::pin(sessions.open(read, write, incoming)).await {
-        task::spawn("session", client.serve((address_permit, permit)));
+        let permits = (address_permit, permit);
+        hibernation.hibernate_or_serve(Box::new(TcpConnection { client, permits }));
     }
 }
 

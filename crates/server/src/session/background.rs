@@ -101,7 +101,7 @@ async fn check_clock(context: Arc<Context>) {
 }
 
 /// Ends connections whose keep alive has expired (MQTT-3.1.2-22), whose messages have waited too
-/// long for the log (IN-7), or whose credentials have expired.
+/// long for the log (IN-7), or whose credentials have expired. Lets silent connections hibernate.
 async fn check_connections(context: Arc<Context>) {
     let append_timeout = context.config.append_timeout;
     loop {
@@ -122,6 +122,8 @@ async fn check_connections(context: Arc<Context>) {
             } else if has_lost_permissions(conn, &providers, now_ms) {
                 // `apply_permission_changes` is not notified when a token expires, so check here.
                 conn.end(EndReason::Server(ReasonCode::NotAuthorized));
+            } else {
+                conn.check_activity();
             }
         });
         metrics::ALL_CLIENT_SESSIONS.set(context.session_counter.count() as i64);

@@ -24,9 +24,12 @@ use super::replays::Replays;
 use super::request::ConnectRequest;
 use super::rows::SessionRow;
 
+/// An active connection becomes idle when its client has sent nothing for this long.
+const IDLE_AFTER_MS: u64 = 10_000;
+
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EndReason {
+pub(crate) enum EndReason {
     /// The socket was closed or failed.
     Closed,
     /// The client sent DISCONNECT 0x00, which deletes the Will (MQTT-3.1.2-10). The value is its
@@ -119,6 +122,8 @@ pub(super) struct Conn {
     last_packet_ms: AtomicU64,
     /// The broker has paused reading. Meanwhile the keep alive does not expire (IN-5).
     read_paused: AtomicBool,
+    /// The client has recently published or acknowledged a message.
+    is_active: AtomicBool,
     /// When the oldest pending append began, in milliseconds since `started`, plus one. 0 means
     /// that no append is pending.
     oldest_append_ms: AtomicU64,
@@ -192,6 +197,7 @@ impl Conn {
             started: Instant::now(),
             last_packet_ms: AtomicU64::new(0),
             read_paused: AtomicBool::new(false),
+            is_active: AtomicBool::new(false),
             oldest_append_ms: AtomicU64::new(0),
             catch_up_requests: AtomicU32::new(0),
             catch_ups_completed: AtomicU32::new(0),
@@ -211,6 +217,10 @@ impl Conn {
         self.end_reason.lock().get_or_insert_with(|| Box::new(end));
         self.changed.notify_waiters();
         self.wake_reader();
+    }
+
+    pub(super) fn set_reader_waker(&self, waker: &Waker) {
+        self.reader_waker.lock().get_or_insert_with(|| waker.clone()).clone_from(waker);
     }
 
     fn wake_reader(&self) {
@@ -282,7 +292,7 @@ impl Conn {
         frame: usize,
     ) -> Poll<Result<usize, EndReason>> {
         // Register the waker first, so that any change after the checks below wakes the task.
-        self.reader_waker.lock().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        self.set_reader_waker(cx.waker());
         if let Some(end) = self.end_reason() {
             return Poll::Ready(Err(end));
         }
@@ -301,6 +311,32 @@ impl Conn {
     /// A complete packet has arrived. Partial packets do not reset the keep-alive timer (KAL-2).
     pub(super) fn packet_received(&self) {
         self.last_packet_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Milliseconds since the last complete packet.
+    fn silence_ms(&self) -> u64 {
+        let now_ms = self.started.elapsed().as_millis() as u64;
+        now_ms.saturating_sub(self.last_packet_ms.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_active(&self) {
+        self.is_active.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets the connection hibernate if its client has been silent for long enough.
+    pub(super) fn check_activity(&self) {
+        if self.is_active.load(Ordering::Relaxed) && self.silence_ms() >= IDLE_AFTER_MS {
+            self.is_active.store(false, Ordering::Relaxed);
+            self.wake_reader();
+        }
+    }
+
+    /// Whether the client is inactive, and no other task is waiting for the session task.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_active.load(Ordering::Relaxed)
+            && !self.is_ended()
+            && self.catch_ups_completed.load(Ordering::SeqCst)
+                >= self.catch_up_requests.load(Ordering::SeqCst)
     }
 
     pub(super) fn set_read_paused(&self, paused: bool) {
@@ -336,12 +372,9 @@ impl Conn {
 
     /// Whether the client has exceeded its keep alive.
     pub(super) fn is_keep_alive_expired(&self) -> bool {
-        if self.keep_alive_s == 0 || self.is_read_paused() {
-            return false;
-        }
-        let now_ms = self.started.elapsed().as_millis() as u64;
-        now_ms.saturating_sub(self.last_packet_ms.load(Ordering::Relaxed))
-            > self.keep_alive_s() * 1500
+        self.keep_alive_s > 0
+            && !self.is_read_paused()
+            && self.silence_ms() > self.keep_alive_s() * 1500
     }
 }
 

@@ -8,7 +8,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{self, Poll};
+use std::task::{self, Poll, Waker};
 
 use sluice_delivery::{ClientAck, WrongAck};
 use sluice_limits::CONTROL_PACKET_BYTES;
@@ -46,7 +46,7 @@ const UNEXPECTED: DecodeError =
 /// A client that was accepted, and the read side of its connection.
 pub(crate) struct AcceptedClient<R> {
     session: Box<SessionTask>,
-    read: R,
+    pub(crate) read: R,
 }
 
 impl<R: AsyncRead + Unpin> AcceptedClient<R> {
@@ -54,12 +54,43 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
     #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
     pub(crate) fn serve<P>(mut self, permits: P) -> impl Future<Output = ()> {
         async move {
-            let end = self.session.run(&mut self.read).await;
-            Box::pin(self.session.finish(self.read, end)).await;
-            metrics::CLIENT_DISCONNECTS.inc();
-            drop(permits);
+            if let Err(end) = self.session.run(&mut self.read, Until::End).await {
+                Box::pin(self.finish(end, permits)).await;
+            }
         }
     }
+
+    /// Serves the connection until it can hibernate. If it ends instead, call [`Self::finish`].
+    pub(crate) fn serve_until_idle(&mut self) -> impl Future<Output = Result<(), EndReason>> {
+        self.session.run(&mut self.read, Until::Idle)
+    }
+
+    /// Closes the connection, and then drops `permits`.
+    pub(crate) async fn finish<P>(self, end: EndReason, permits: P) {
+        self.session.finish(self.read, end).await;
+        metrics::CLIENT_DISCONNECTS.inc();
+        drop(permits);
+    }
+
+    /// Frees the buffers, and returns whether the connection can hibernate. If so, `waker` is woken
+    /// when another task needs the session task.
+    pub(crate) fn prepare_hibernation(&mut self, waker: &Waker) -> bool {
+        self.session.buffer.shrink();
+        self.session.acks.shrink_to_fit();
+        self.session.conn.set_reader_waker(waker);
+        self.session.is_idle()
+    }
+
+    pub(crate) fn postpone_hibernation(&self) {
+        self.session.conn.set_active();
+    }
+}
+
+/// How long a session task runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Until {
+    End,
+    Idle,
 }
 
 /// Accepts the client, and starts to write to it. Returns `None` if the client was rejected.
@@ -136,31 +167,41 @@ struct SessionTask {
 }
 
 impl SessionTask {
-    /// Reads and handles packets until the connection ends. Rarely used futures are boxed, so that
-    /// an idle connection needs little memory.
-    async fn run(&mut self, read: &mut (impl AsyncRead + Unpin)) -> EndReason {
+    /// Reads and handles packets. Returns `Ok` only with [`Until::Idle`]. Rarely used futures are
+    /// boxed, so that a waiting task needs little memory.
+    async fn run(
+        &mut self,
+        read: &mut (impl AsyncRead + Unpin),
+        until: Until,
+    ) -> Result<(), EndReason> {
+        let mut has_read = false;
         loop {
             if let Some(step) = self.handle_buffered() {
-                match Box::pin(self.wait_for(*step)).await {
-                    Ok(()) => continue,
-                    Err(end) => return end,
-                }
+                Box::pin(self.wait_for(*step)).await?;
+                continue;
             }
             // Everything before this read has been appended to the log.
             self.packet_memory = None;
             if is_large(self.needed, &self.buffer) {
-                match Box::pin(self.read_large(read)).await {
-                    Ok(()) => continue,
-                    Err(end) => return end,
-                }
+                Box::pin(self.read_large(read)).await?;
+                continue;
             }
-            match poll_fn(|cx| self.poll_read(cx, read)).await {
-                Ok(bytes) => {
-                    tracing::trace!(step = 2, client = %self.conn.client_id, bytes, "read");
-                }
-                Err(end) => return end,
+            if has_read && until == Until::Idle && self.is_idle() {
+                return Ok(());
             }
+            let bytes = poll_fn(|cx| match self.poll_read(cx, read) {
+                Poll::Pending if until == Until::Idle && self.is_idle() => Poll::Ready(Ok(None)),
+                polled => polled.map_ok(Some),
+            })
+            .await?;
+            let Some(bytes) = bytes else { return Ok(()) };
+            tracing::trace!(step = 2, client = %self.conn.client_id, bytes, "read");
+            has_read = true;
         }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.conn.is_idle() && self.buffer.unread().is_empty()
     }
 
     fn poll_read(
@@ -202,6 +243,7 @@ impl SessionTask {
     /// Appends the batch to the log, then carries out the step. This may wait for the quota, for a
     /// stored row, or for space for further packets.
     async fn wait_for(&mut self, step: Step) -> Result<(), EndReason> {
+        self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
             tokio::select! {
                 biased;
@@ -226,6 +268,7 @@ impl SessionTask {
     /// Decodes and handles complete packets until none is left, or until one has to wait.
     fn decode(&mut self) -> Result<Step, DecodeError> {
         let mut received = false;
+        let mut has_messages = false;
         if let Some(inbound) = &mut self.inbound {
             inbound.refresh_pending();
         }
@@ -246,6 +289,7 @@ impl SessionTask {
             let packet = codec::decode(&unread[..self.needed], version, Peer::Client)?;
             let (client, bytes) = (&self.conn.client_id, self.needed);
             tracing::trace!(step = 3, %client, packet = packet.name(), bytes, "decoded");
+            has_messages |= matches!(packet, Packet::Publish(_) | Packet::Ack(..));
             let step = Self::handle_packet(
                 || Inbound::get_or_create(&mut self.inbound, &self.context, &self.conn),
                 &mut self.acks,
@@ -262,6 +306,9 @@ impl SessionTask {
         };
         if received {
             self.conn.packet_received();
+        }
+        if has_messages {
+            self.conn.set_active();
         }
         Ok(step)
     }

@@ -193,6 +193,8 @@ where
     let packet = packet.map_err(|error| malformed(unread, error))?;
     let Packet::Connect(connect) = packet else { return Err(RejectReason::InvalidConnect.into()) };
     stream.buffer.consume(length);
+    // Thousands of clients can be waiting for authentication or storage at the same time.
+    stream.buffer.shrink();
     Ok(connect)
 }
 

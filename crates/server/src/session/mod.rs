@@ -66,6 +66,7 @@ mod wills;
 
 pub use administration_publish::{PublishError, ServerMessage};
 pub use config::{Config, TotalRate};
+pub(crate) use connection::AcceptedClient;
 pub use context::Handles;
 pub use delivery_state::{ConnectionState, DeliveryState};
 #[doc(hidden)]

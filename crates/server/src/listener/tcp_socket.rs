@@ -1,0 +1,186 @@
+//! The socket of a plain TCP connection, shared by its session task, its writer task, and threads
+//! that write to it directly.
+//!
+//! Unlike Tokio's `TcpStream`, it is registered with the runtime only while a task needs it, so a
+//! hibernating connection does not pay for the registration.
+
+use std::io::{self, IoSlice, Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::{AsRawFd, RawFd};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+
+use parking_lot::Mutex;
+use sluice_delivery::{self as delivery, Outbox, Owner, Socket};
+use sluice_telemetry::task;
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::Handle;
+use tokio::task::coop;
+
+#[derive(Debug)]
+pub(super) struct TcpSocket {
+    /// A socket can be registered only once, so both halves share the registration.
+    registration: Mutex<Option<Arc<AsyncFd<RawFd>>>>,
+    stream: TcpStream,
+    /// Some callers of [`Socket::start_writer`] are threads outside the runtime.
+    runtime: Handle,
+}
+
+impl TcpSocket {
+    /// `stream` must be non-blocking. Call this on the runtime that serves the connection.
+    pub(super) fn new(stream: TcpStream) -> Arc<Self> {
+        Arc::new(Self { registration: Mutex::default(), stream, runtime: Handle::current() })
+    }
+
+    /// At most one half may read, and at most one may write.
+    pub(super) fn half(self: &Arc<Self>) -> TcpHalf {
+        TcpHalf { registration: None, socket: Arc::clone(self) }
+    }
+
+    fn register(&self) -> io::Result<Arc<AsyncFd<RawFd>>> {
+        let mut shared = self.registration.lock();
+        if let Some(registration) = &*shared {
+            return Ok(Arc::clone(registration));
+        }
+        // SAFETY: only this socket and its halves hold the registration. The halves keep `stream`
+        // open, and the last of them drops the registration.
+        #[expect(unsafe_code, reason = "Tokio has no safe way to register a descriptor")]
+        let registration = Arc::new(unsafe { AsyncFd::register(self.stream.as_raw_fd()) }?);
+        Ok(Arc::clone(shared.insert(registration)))
+    }
+
+    fn try_read(&self, buf: &mut ReadBuf<'_>) -> io::Result<usize> {
+        let bytes = (&self.stream).read(buf.initialize_unfilled())?;
+        buf.advance(bytes);
+        Ok(bytes)
+    }
+}
+
+impl Socket for TcpSocket {
+    fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        // `send` uses 10 % less CPU time than `writev` (docs/performance.md).
+        match slices {
+            [one] => (&self.stream).write(one),
+            _ => (&self.stream).write_vectored(slices),
+        }
+    }
+
+    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>) {
+        task::spawn_on(&self.runtime, "writer", delivery::write(outbox, self.half(), owner));
+    }
+}
+
+/// The read or write half of a socket. It registers the socket the first time it has to wait.
+#[derive(Debug)]
+pub(super) struct TcpHalf {
+    registration: Option<Arc<AsyncFd<RawFd>>>,
+    socket: Arc<TcpSocket>,
+}
+
+impl TcpHalf {
+    /// Deregisters the socket, unless the other half is using the registration.
+    pub(super) fn deregister(&mut self) {
+        if self.registration.take().is_some() {
+            let mut shared = self.socket.registration.lock();
+            drop(shared.take_if(|registration| Arc::strong_count(registration) == 1));
+        }
+    }
+
+    /// Tries an operation on an unregistered socket. If it would block, this registers the socket
+    /// and returns `None`.
+    fn try_or_register(
+        &mut self,
+        cx: &mut Context<'_>,
+        operation: impl FnOnce(&TcpSocket) -> io::Result<usize>,
+    ) -> Poll<io::Result<Option<usize>>> {
+        // A socket that never blocks must not keep other tasks from running.
+        ready!(coop::poll_proceed(cx)).made_progress();
+        match operation(&self.socket) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.registration = Some(self.socket.register()?);
+                Poll::Ready(Ok(None))
+            }
+            result => Poll::Ready(result.map(Some)),
+        }
+    }
+}
+
+impl Drop for TcpHalf {
+    fn drop(&mut self) {
+        self.deregister();
+    }
+}
+
+impl AsRawFd for TcpHalf {
+    fn as_raw_fd(&self) -> RawFd {
+        self.socket.stream.as_raw_fd()
+    }
+}
+
+impl AsyncRead for TcpHalf {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        loop {
+            let Some(registration) = &self.registration else {
+                match ready!(self.try_or_register(cx, |socket| socket.try_read(buf)))? {
+                    Some(_) => return Poll::Ready(Ok(())),
+                    None => continue,
+                }
+            };
+            let mut readiness = ready!(registration.poll_read_ready(cx))?;
+            if let Ok(bytes) = readiness.try_io(|_| self.socket.try_read(buf)) {
+                // A short read has drained the socket, so the next one would block.
+                if bytes? > 0 && buf.remaining() > 0 {
+                    readiness.clear_ready();
+                }
+                return Poll::Ready(Ok(()));
+            }
+        }
+    }
+}
+
+impl AsyncWrite for TcpHalf {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            let Some(registration) = &self.registration else {
+                match ready!(self.try_or_register(cx, |socket| socket.try_write(slices)))? {
+                    Some(bytes) => return Poll::Ready(Ok(bytes)),
+                    None => continue,
+                }
+            };
+            let mut readiness = ready!(registration.poll_write_ready(cx))?;
+            if let Ok(written) = readiness.try_io(|_| self.socket.try_write(slices)) {
+                return Poll::Ready(written);
+            }
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(self.socket.stream.shutdown(Shutdown::Write))
+    }
+}
