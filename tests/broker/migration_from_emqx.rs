@@ -129,8 +129,9 @@ fn banned(client_id: &str, until: Encoded) -> Encoded {
     tuple([atom("emqx_banned"), who, by, reason, at, until])
 }
 
-/// Creates an archive with the users `pump`, whose password is `s3cret`, and `root`.
-fn export(folder: &Path) -> PathBuf {
+/// Creates an archive with the users `pump`, whose password is `s3cret`, and `root`. `replaced`
+/// contains files that differ, by their path from the folder of the tables.
+fn export(folder: &Path, replaced: &[(&str, &[u8])]) -> PathBuf {
     const SALT: &str = "5f2ab4c69d0e1837a6b5c4d3e2f10987";
     const HASH: &str = "ac62795fa7cbef5a5ab8b77dd16c4cd067b2fd153f1023380c186e87bfcf60c4";
     let name = "emqx-export-2026-01-31-12-00-00.000";
@@ -146,6 +147,9 @@ fn export(folder: &Path) -> PathBuf {
     write("emqx_app", &table([tuple([atom("emqx_app"), binary("key")])]));
     let messages = [retained("public/a", b"kept", 0), retained("public/b", b"expired", 1_000)];
     write("emqx_retainer_message", &table(messages));
+    for (name, content) in replaced {
+        write(name, content);
+    }
     let archive = folder.join(format!("{name}.tar.gz"));
     let mut tar = Command::new("tar");
     tar.arg("czf").arg(&archive).arg("-C").arg(folder).arg(name);
@@ -157,7 +161,7 @@ fn export(folder: &Path) -> PathBuf {
 #[test]
 fn everything_is_imported_from_an_emqx_export() {
     let folder = TempDir::new().unwrap();
-    let archive = export(folder.path());
+    let archive = export(folder.path(), &[]);
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
     broker.stop();
     let output = run_import(&broker, "emqx", &archive, &["--dry-run"]);
@@ -197,4 +201,77 @@ fn check_clients(broker: &Broker) {
     assert_eq!(message.properties.user().len(), 1);
     let mut root = Client::connect(broker, &Connect::v5("r").user("root").password("s3cret"));
     assert!(root.publish("public/x", "", 1) < 0x80);
+}
+
+/// Returns a broker that has imported an export with this configuration, and the report.
+fn import(config: &str, replaced: &[(&str, &[u8])]) -> (Broker, String) {
+    let folder = TempDir::new().unwrap();
+    let archive =
+        export(folder.path(), &[replaced, &[("../cluster.hocon", config.as_bytes())]].concat());
+    let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
+    broker.stop();
+    let output = run_import(&broker, "emqx", &archive, &[]);
+    assert!(output.status.success(), "{}", text(&output));
+    broker.start_again();
+    (broker, text(&output))
+}
+
+fn with_rules(rules: &str) -> String {
+    CONFIG.replace(r#"{allow,all,subscribe,["public/#"]}."#, rules)
+}
+
+fn connect_pump(broker: &Broker) -> Client {
+    Client::connect(broker, &Connect::v5("p").user("pump").password("s3cret"))
+}
+
+#[test]
+fn denied_topics_stay_denied() {
+    let rules = r##"{deny,all,all,["secret/#",{eq,"#"},"eq exact","%u"]}. {allow,all}."##;
+    let (broker, shown) = import(&with_rules(rules), &[]);
+    let mut pump = connect_pump(&broker);
+    let codes = ["secret/a", "exact", "%u", "pump"].map(|topic| pump.subscribe(topic, 1));
+    assert_eq!(codes, [0x87, 0x87, 0x87, 1]);
+    assert!(shown.contains(r##"{deny, all, all, {eq, "#"}}"##), "{shown}");
+}
+
+#[test]
+fn emqx_6_denies_topics_without_a_rule() {
+    for (rules, code) in [("", 0x87), ("{allow,{security_profile,legacy}}.", 1)] {
+        let config = with_rules(rules).replace("no_match = deny", "");
+        let (broker, _) = import(&config, &[("../META.hocon", b"version = \"6.2.2\"")]);
+        assert_eq!(connect_pump(&broker).subscribe("other", 1), code, "{rules}");
+    }
+}
+
+#[test]
+fn a_long_pbkdf2_hash_keeps_its_password() {
+    let hash = "bb1481edac02e0116ade6351bb616310f4e2b33c58cab23f3d2dcdff0ce8e01e798b0b9951d3f339";
+    let algorithm = "pbkdf2, mac_fun = sha256, iterations = 9, dk_length = 40";
+    let config = CONFIG.replace("sha256, salt_position = suffix", algorithm);
+    let users = table([user("pump", hash, "salt", "false")]);
+    let (broker, _) = import(&config, &[("emqx_authn_mnesia", &users)]);
+    connect_pump(&broker).disconnect();
+}
+
+#[test]
+fn a_user_with_too_many_rules_is_listed_and_does_not_stop_the_import() {
+    let (_, shown) = import(&with_rules(&r#"{allow,{user,"pump"},all,["a"]}."#.repeat(129)), &[]);
+    assert!(shown.contains("users: 1") && shown.contains("user pump: rules has more"), "{shown}");
+}
+
+#[test]
+fn settings_with_the_value_zero_are_not_copied() {
+    let (_, shown) = import("mqtt {max_mqueue_len = 0, session_expiry_interval = 0s}", &[]);
+    let (_, notes) = check_printed_settings(&shown);
+    assert!(notes.contains("max_mqueue_len, session_expiry_interval"), "{notes}");
+}
+
+/// The export omits an authenticator that `emqx.conf` defines, but contains its users.
+#[test]
+fn anonymous_clients_are_allowed_only_without_users() {
+    let (_, shown) = import("", &[]);
+    assert!(shown.contains("allow-anonymous: false"), "{shown}");
+    let config = with_rules("{allow,all}.").replace("user_id_type = username", "enable = false");
+    let (_, shown) = import(&config, &[("emqx_authn_mnesia", &table([]))]);
+    assert!(shown.contains("allow-anonymous: true") && shown.contains("emqx.conf"), "{shown}");
 }

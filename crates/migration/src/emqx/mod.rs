@@ -9,6 +9,7 @@ mod settings;
 mod term;
 mod users;
 
+use std::collections::HashSet;
 use std::path::Path;
 
 use super::{Import, ImportError};
@@ -44,21 +45,27 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let allows_anonymous =
         users::allows_anonymous(&archive) && !rules.restricts_anonymous_clients();
     import.settings.push(("security.allow-anonymous".into(), allows_anonymous.to_string()));
+    if allows_anonymous {
+        import.notes.push(
+            "the export contains no authentication, so the settings above let everybody connect; \
+             check whether emqx.conf or a listener requires it"
+                .into(),
+        );
+    }
     let has_users = !import.credentials.is_empty();
     import.settings.push(("security.mqtt.basic.enabled".into(), has_users.to_string()));
     Ok(import)
 }
 
 fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
-    let has_credential = |(username, client_id): &(Option<&str>, Option<&str>)| {
-        import.credentials.iter().any(|credential| {
-            credential.username.as_deref() == *username
-                && credential.client_id.as_deref() == *client_id
-        })
-    };
+    let known: HashSet<_> = import
+        .credentials
+        .iter()
+        .map(|credential| (credential.username.as_deref(), credential.client_id.as_deref()))
+        .collect();
     let mut unknown: Vec<&str> = rules
         .names()
-        .filter(|names| !has_credential(names))
+        .filter(|names| !known.contains(names))
         .filter_map(|(username, client_id)| username.or(client_id))
         .collect();
     unknown.dedup();

@@ -3,6 +3,8 @@
 //! In both brokers, the first matching rule wins. EMQX has rules for client IDs, user names and
 //! everybody, while each Sluice credential has its own list.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 use sluice_mqtt::TopicFilter;
 use sluice_security::{Action, Operation, Rule};
@@ -11,21 +13,22 @@ use super::archive::Archive;
 use super::term::{self, Term};
 
 /// The first release that denies topics without a rule by default.
-const DENIES_BY_DEFAULT: (u32, u32) = (6, 3);
+const DENIES_BY_DEFAULT: (u32, u32) = (6, 0);
 const ALL_QOS: [i128; 3] = [0, 1, 2];
 
 /// The clients that a rule applies to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Who {
     Everybody,
     Username(String),
     ClientId(String),
 }
 
-/// All rules, in the order in which EMQX checks them.
+/// The rules of all clients.
 #[derive(Debug)]
 pub(super) struct Rules {
-    rules: Vec<(Who, Rule)>,
+    /// Each rule has its position in the order in which EMQX checks them.
+    rules: BTreeMap<Who, Vec<(usize, Rule)>>,
     /// Whether topics without a rule are allowed.
     allows_others: bool,
 }
@@ -34,12 +37,13 @@ impl Rules {
     /// Adds notes for the rules that Sluice does not support.
     pub(super) fn read(archive: &Archive, notes: &mut Vec<String>) -> Result<Self, String> {
         let config = &archive.config["authorization"];
+        let sources = config["sources"].as_array();
         let allows_others = match config["no_match"].as_str() {
             Some(action) => action == "allow",
-            None => version(&archive.version) < DENIES_BY_DEFAULT,
+            // The `acl.conf` that comes with EMQX ends with a rule that allows everything.
+            None => sources.is_none() || version(&archive.version) < DENIES_BY_DEFAULT,
         };
         let mut translation = Translation::default();
-        let sources = config["sources"].as_array();
         for source in sources.into_iter().flatten().filter(|source| is_enabled(source)) {
             match (source["type"].as_str().unwrap_or_default(), source["rules"].as_str()) {
                 ("built_in_database", _) => translation.add_table(archive.rows("emqx_acl")),
@@ -70,18 +74,21 @@ impl Rules {
                 translation.refused.join("; ")
             ));
         }
-        Ok(Self { rules: translation.rules, allows_others })
+        let mut rules = BTreeMap::<_, Vec<_>>::new();
+        for (position, (who, rule)) in translation.rules.into_iter().enumerate() {
+            rules.entry(who).or_default().push((position, rule));
+        }
+        Ok(Self { rules, allows_others })
     }
 
     /// The rules of one client. `None`: it may use all topics.
     pub(super) fn of(&self, username: Option<&str>, client_id: Option<&str>) -> Option<Vec<Rule>> {
-        let applies = |who: &Who| match who {
-            Who::Everybody => true,
-            Who::Username(name) => username == Some(name),
-            Who::ClientId(id) => client_id == Some(id),
-        };
-        let rules = self.rules.iter().filter(|(who, _)| applies(who));
-        let mut rules: Vec<Rule> = rules.map(|(_, rule)| rule.clone()).collect();
+        let username = username.map(|name| Who::Username(name.into()));
+        let client_id = client_id.map(|id| Who::ClientId(id.into()));
+        let keys = [Some(Who::Everybody), username, client_id].into_iter().flatten();
+        let mut rules: Vec<_> = keys.filter_map(|who| self.rules.get(&who)).flatten().collect();
+        rules.sort_by_key(|(position, _)| *position);
+        let mut rules: Vec<Rule> = rules.into_iter().map(|(_, rule)| rule.clone()).collect();
         if self.allows_others {
             let all = Rule { action: Action::Allow, operation: Operation::All, filter: "#".into() };
             rules.push(all);
@@ -90,14 +97,19 @@ impl Rules {
         restricts.then_some(rules)
     }
 
-    /// Whether clients without a credential may use only some topics.
+    /// Whether clients without a credential may use only some topics. `$SYS` does not count, because
+    /// EMQX denies it by default.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
-        self.of(None, None).is_some()
+        let Some(rules) = self.of(None, None) else { return false };
+        !rules
+            .iter()
+            .take_while(|rule| rule.action == Action::Allow || rule.filter.starts_with("$SYS/"))
+            .any(|rule| rule.operation == Operation::All && rule.filter == "#")
     }
 
     /// User names and client IDs that have rules.
     pub(super) fn names(&self) -> impl Iterator<Item = (Option<&str>, Option<&str>)> {
-        self.rules.iter().filter_map(|(who, _)| match who {
+        self.rules.keys().filter_map(|who| match who {
             Who::Everybody => None,
             Who::Username(name) => Some((Some(name.as_str()), None)),
             Who::ClientId(id) => Some((None, Some(id.as_str()))),
@@ -139,11 +151,24 @@ impl Translation {
     }
 
     fn add(&mut self, who: &Who, rule: &Term) {
-        match translate(who, rule) {
-            Some(translated) => self.rules.extend(translated),
-            None => self.refused.push(rule.to_string()),
+        for rule in split_by_topic(rule) {
+            match (translate(who, &rule), who) {
+                (Some(translated), _) => self.rules.push(translated),
+                (None, Who::Everybody) => self.refused.push(rule.to_string()),
+                (None, Who::Username(name) | Who::ClientId(name)) => {
+                    self.refused.push(format!("{rule} of {name}"));
+                }
+            }
         }
     }
+}
+
+/// Returns one rule for each topic, so that an unsupported topic does not affect the others.
+fn split_by_topic(rule: &Term) -> Vec<Term> {
+    let Some((Term::List(topics), start)) = rule.as_tuple().split_last() else {
+        return vec![rule.clone()];
+    };
+    topics.iter().map(|topic| Term::Tuple(start.iter().chain([topic]).cloned().collect())).collect()
 }
 
 /// Reads `{emqx_acl, Who, Rules}`. To save space, EMQX writes numbers: 0 for everybody, 1 for a
@@ -160,17 +185,19 @@ fn table_row(row: &Term) -> Option<(Who, &[Term])> {
 }
 
 /// Translates `{Permission, all}`, `{Permission, Action, Topic}` or
-/// `{Permission, Condition, Action, Topics}`. `None`: Sluice does not support this rule.
-fn translate(who: &Who, rule: &Term) -> Option<Vec<(Who, Rule)>> {
+/// `{Permission, Condition, Action, Topic}`. `None`: Sluice does not support this rule.
+fn translate(who: &Who, rule: &Term) -> Option<(Who, Rule)> {
     let all = Term::Atom("all".into());
-    let (permission, condition, action, topics) = match rule.as_tuple() {
+    let (permission, condition, action, topic) = match rule.as_tuple() {
         [permission, condition] => (permission, condition, &all, &all),
         [permission, action, topic] => (permission, &all, action, topic),
-        [permission, condition, action, topics] => (permission, condition, action, topics),
+        [permission, condition, action, topic] => (permission, condition, action, topic),
         _ => return None,
     };
     let who = match condition.as_tuple() {
         [] if condition.is_atom("all") => who.clone(),
+        // The export does not name the profile. This is the default one.
+        [kind, name] if kind.is_atom("security_profile") && name.is_atom("legacy") => who.clone(),
         [kind, name] if kind.is_atom("username") || kind.is_atom("user") => {
             Who::Username(name.as_text()?)
         }
@@ -181,12 +208,7 @@ fn translate(who: &Who, rule: &Term) -> Option<Vec<(Who, Rule)>> {
     };
     let action_of_rule = if permission.is_atom("deny") { Action::Deny } else { Action::Allow };
     let operation = operation(action)?;
-    let filters = match topics {
-        Term::List(topics) => topics.iter().map(filter).collect::<Option<Vec<_>>>()?,
-        topic => vec![filter(topic)?],
-    };
-    let rule = |filter| (who.clone(), Rule { action: action_of_rule, operation, filter });
-    Some(filters.into_iter().map(rule).collect())
+    Some((who, Rule { action: action_of_rule, operation, filter: filter(topic)? }))
 }
 
 /// Reads an action such as `publish` or `{publish, [{qos, [0, 1, 2]}, {retain, all}]}`.
@@ -224,16 +246,14 @@ fn filter(topic: &Term) -> Option<String> {
         [eq, topic] if eq.is_atom("eq") => (topic.as_text()?, true),
         _ => (topic.as_text()?, false),
     };
-    let filter = text
-        .replace("${clientid}", "${clientId}")
-        .replace("%c", "${clientId}")
-        .replace("%u", "${username}")
-        .replace("${cert_common_name}", "${cn}");
+    let (text, is_exact) = text.strip_prefix("eq ").map_or((&*text, is_exact), |rest| (rest, true));
+    let filter = text.replace("${clientid}", "${clientId}").replace("${cert_common_name}", "${cn}");
     let plain = ["${clientId}", "${username}", "${cn}"]
         .iter()
         .fold(filter.clone(), |text, placeholder| text.replace(placeholder, "x"));
     let is_valid = !plain.contains("${") && TopicFilter::new(&plain).is_ok();
-    (is_valid && !(is_exact && plain.contains(['+', '#']))).then_some(filter)
+    let is_literal = plain == text && !plain.contains(['+', '#']);
+    (is_valid && (is_literal || !is_exact)).then_some(filter)
 }
 
 #[cfg(test)]
@@ -259,7 +279,7 @@ mod tests {
     #[test]
     fn rules_keep_their_order() {
         let (rules, notes) = read(
-            r##"{allow, {username, "a"}, subscribe, ["$SYS/#", "${clientid}/%u"]}.
+            r##"{allow, {username, "a"}, subscribe, ["$SYS/#", "${clientid}/${username}"]}.
                {deny, {client, "c"}, {publish, [{qos, [2, 1, 0]}, {retain, all}]}, [{eq, "x"}]}.
                {deny, {ipaddr, "10.0.0.0/8"}, all, all}.
                {deny, all, subscribe, [{eq, "#"}]}.

@@ -26,7 +26,8 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
     let mut unknown = Vec::new();
     for (key, value) in section("mqtt") {
         let known = MQTT.iter().find(|(name, _)| name == key).map(|(_, setting)| *setting);
-        match known.zip(value.as_str().and_then(number)) {
+        // 0 has a different meaning in each broker.
+        match known.zip(value.as_str().and_then(number).filter(|value| *value > 0)) {
             Some((setting, value)) => import.settings.push((setting.into(), value.to_string())),
             None => unknown.push(key.as_str()),
         }

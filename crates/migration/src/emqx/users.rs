@@ -3,7 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde_json::Value;
-use sluice_security::{Block, BlockType, ImportedCredential, ImportedPassword, MatchTarget};
+use sluice_security::{
+    AuthRules, Block, BlockType, ImportedCredential, ImportedPassword, MatchTarget,
+};
 
 use super::archive::Archive;
 use super::rules::{Rules, is_enabled};
@@ -19,9 +21,10 @@ struct Authenticator<'a> {
     users_are_client_ids: bool,
 }
 
-/// Whether clients can connect without credentials: EMQX has no authenticator.
+/// Whether clients can connect without credentials. The export omits authenticators in `emqx.conf`,
+/// so users in the database also count as one.
 pub(super) fn allows_anonymous(archive: &Archive) -> bool {
-    authenticators(archive).next().is_none()
+    authenticators(archive).next().is_none() && archive.rows("emqx_authn_mnesia").is_empty()
 }
 
 fn authenticators(archive: &Archive) -> impl Iterator<Item = &Value> {
@@ -67,7 +70,7 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     let mut refused = Vec::new();
     for row in rows {
         match authenticator.credential(row, rules) {
-            Ok(credential) => import.credentials.push(credential),
+            Ok(credential) => add(credential, import),
             Err(name) => refused.push(name),
         }
     }
@@ -77,6 +80,16 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
              to a single listener: {}",
             refused.join(", ")
         ));
+    }
+}
+
+fn add(credential: ImportedCredential, import: &mut Import) {
+    match (AuthRules { rules: credential.rules.clone(), ..AuthRules::default() }).invalid_reason() {
+        None => import.credentials.push(credential),
+        Some(problem) => {
+            let name = credential.username.or(credential.client_id).unwrap_or_default();
+            import.notes.push(format!("user {name}: {problem}; not imported"));
+        }
     }
 }
 
@@ -116,6 +129,9 @@ impl Authenticator<'_> {
             }
             "pbkdf2" if ["sha256", "sha512"].contains(&option("mac_fun", "")) => {
                 let (function, iterations) = (option("mac_fun", ""), option("iterations", ""));
+                // Sluice computes one block of PBKDF2. A longer hash begins with this block.
+                let digits = if function == "sha256" { 64 } else { 128 };
+                let hash = hash.get(..digits).unwrap_or(&hash);
                 format!("$emqx-pbkdf2-{function}${iterations}${salt}${hash}")
             }
             _ => return None,
