@@ -186,3 +186,85 @@ fn credentials_without_their_password_hash_are_not_imported() {
     let shown = text(&import(&broker, &service, "sysadmin", &options));
     assert!(shown.contains("users: 1") && !shown.contains("add --credentials"), "{shown}");
 }
+
+/// Restarts the broker with these credentials (name, type and value), and returns the report.
+/// `resources` contains the response of the REST API for each path.
+pub fn import_rows(
+    broker: &mut Broker,
+    rows: &[(&str, &str, Value)],
+    mut resources: Value,
+) -> String {
+    resources["/api/auth/login"] = json!({ "token": "t", "refreshToken": "r" });
+    let service = HttpService::start(move |request| {
+        let path = request.line.split([' ', '?']).nth(1).unwrap();
+        resources.get(path).map_or((404, "{}".into()), |body| (200, body.to_string()))
+    });
+    let lines = rows.iter().map(|(name, kind, value)| {
+        json!({ "name": name, "client_type": "DEVICE", "credentials_type": kind,
+            "credentials_value": value.to_string() })
+        .to_string()
+    });
+    let folder = TempDir::new().unwrap();
+    let file = folder.path().join("credentials.json");
+    std::fs::write(&file, lines.collect::<Vec<_>>().join("\n")).unwrap();
+    broker.stop();
+    let output = import(broker, &service, "sysadmin", &["--credentials", file.to_str().unwrap()]);
+    assert!(output.status.success(), "{}", text(&output));
+    broker.start_again();
+    text(&output)
+}
+
+#[test]
+fn empty_and_missing_rules_deny_all_topics() {
+    let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
+    let rows = [("empty", json!([])), ("missing", Value::Null)].map(|(id, publish)| {
+        let rules = json!({ "pubAuthRulePatterns": publish, "subAuthRulePatterns": ["a"] });
+        (id, "MQTT_BASIC", json!({ "clientId": id, "authRules": rules }))
+    });
+    import_rows(&mut broker, &rows, json!({}));
+    for (id, ..) in rows {
+        let mut client = Client::connect(&broker, &Connect::v5(id));
+        assert_eq!(client.publish("a", "", 1), 0x87, "{id}");
+        assert_eq!(client.subscribe("a", 1), 1, "{id}");
+    }
+}
+
+#[test]
+fn unsupported_expressions_are_listed_and_do_not_stop_the_import() {
+    let certificate = |pattern, mapping| json!({ "certCnPattern": pattern, "certCnIsRegex": true, "authRulesMapping": mapping });
+    let rows = [
+        ("pattern", "X_509", certificate("(?=a)", json!({ ".*": {} }))),
+        ("keyword", "X_509", certificate("b", json!({ "b[0-9]": {} }))),
+        ("no rules", "X_509", certificate("c", json!({}))),
+    ];
+    let block = json!({ "type": "REGEX", "expirationTime": 0, "value": "(?=d)",
+        "regexMatchTarget": "BY_CLIENT_ID" });
+    let resources = json!({ "/api/blockedClient": { "data": [block], "hasNext": false } });
+    let shown = import_rows(&mut Start::new().start(), &rows, resources);
+    assert!(shown.contains("users: 0\n  blocked clients: 0"), "{shown}");
+    assert_eq!(shown.matches("; not imported").count(), 4, "{shown}");
+}
+
+#[test]
+fn certificates_of_tbmq_2_1_are_imported_and_enabled() {
+    let value = json!({ "certCnPattern": "pump", "authRulesMapping": { ".*": {} } });
+    let shown = import_rows(&mut Start::new().start(), &[("pump", "SSL", value)], json!({}));
+    assert!(shown.contains("users: 1") && shown.contains("ssl:\n      enabled: true"), "{shown}");
+}
+
+#[test]
+fn credentials_that_tbmq_ignores_are_not_imported() {
+    let rows = ["clientId", "userName"].map(|key| (key, "MQTT_BASIC", json!({ key: "a" })));
+    let provider = json!({ "configuration": { "authStrategy": "USERNAME" } });
+    let resources = json!({ "/api/mqtt/auth/provider/type/MQTT_BASIC": provider });
+    let shown = import_rows(&mut Start::new().start(), &rows, resources);
+    assert!(shown.contains("users: 1") && shown.contains("not imported: clientId"), "{shown}");
+}
+
+#[test]
+fn without_an_enabled_provider_everybody_can_connect() {
+    let page = json!({ "data": [{ "type": "MQTT_BASIC", "enabled": false }], "hasNext": false });
+    let shown =
+        import_rows(&mut Start::new().start(), &[], json!({ "/api/mqtt/auth/providers": page }));
+    assert!(shown.contains("allow-anonymous: true"), "{shown}");
+}

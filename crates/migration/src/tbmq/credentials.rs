@@ -130,7 +130,10 @@ fn add(credential: Credential, import: &mut Import, refused: &mut Refused) {
             None => refused.without_hash.push(name.clone()),
         }),
         "SCRAM" => credential.scram().map(|draft| import.other_credentials.push(draft)),
-        "X_509" => credential.certificate().map(|draft| import.other_credentials.push(draft)),
+        // TBMQ 2.1 and earlier call this type `SSL`.
+        "X_509" | "SSL" => {
+            credential.certificate().map(|draft| import.other_credentials.push(draft))
+        }
         other => Err(format!("unknown type {other}")),
     };
     if let Err(problem) = added {
@@ -150,6 +153,8 @@ impl Credential {
             return Ok(None);
         }
         let rules = checked(value.auth_rules)?;
+        let has_empty_list =
+            [&rules.publish, &rules.subscribe].into_iter().flatten().any(Vec::is_empty);
         let not_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
         Ok(Some(ImportedCredential {
             name: Some(self.name),
@@ -159,7 +164,8 @@ impl Credential {
             password: value.password.map(ImportedPassword::Hash),
             publish: rules.publish,
             subscribe: rules.subscribe,
-            rules: None,
+            // Without this list, an empty list of expressions would allow all topics.
+            rules: has_empty_list.then(Vec::new),
         }))
     }
 
@@ -185,14 +191,24 @@ impl Credential {
 
     fn certificate(self) -> Result<CredentialDraft, String> {
         let value: CommonName = self.value()?;
-        let rules = value.auth_rules_mapping.unwrap_or_default().into_iter();
-        let rules = rules.map(|(keyword, rules)| Ok((keyword, checked(Some(rules))?)));
+        let (pattern, is_expression) = (value.cert_cn_pattern, value.cert_cn_is_regex);
         let certificate = Certificate {
-            cn: value.cert_cn_pattern.clone(),
-            is_expression: value.cert_cn_is_regex,
-            rules: rules.collect::<Result<_, String>>()?,
+            // TBMQ searches the name for the expression, while Sluice matches the whole name.
+            cn: if is_expression { format!(".*(?:{pattern}).*") } else { pattern },
+            is_expression,
+            rules: rules_by_keyword(value.auth_rules_mapping.unwrap_or_default())?,
         };
-        Ok(self.draft(Proof::Certificate(certificate)))
+        let checked = sluice_security::Credential {
+            id: "".into(),
+            name: self.name.clone(),
+            created_ms: 0,
+            client_type: self.client_type,
+            proof: Proof::Certificate(certificate),
+        };
+        match checked.invalid_reason() {
+            Some(problem) => Err(problem),
+            None => Ok(self.draft(checked.proof)),
+        }
     }
 
     fn draft(self, proof: Proof) -> CredentialDraft {
@@ -201,8 +217,43 @@ impl Credential {
     }
 }
 
-/// TBMQ accepts a few regular expressions that Sluice does not support.
+/// TBMQ combines the rules of all expressions that it finds in a common name. Sluice uses only the
+/// longest keyword, so each keyword also gets the rules of the keywords that it contains.
+fn rules_by_keyword(
+    mapping: BTreeMap<String, AuthRules>,
+) -> Result<Vec<(String, AuthRules)>, String> {
+    if mapping.is_empty() {
+        return Err("it has no topic rules, so TBMQ refuses its clients".into());
+    }
+    let entries = mapping.iter().map(|(expression, rules)| Ok((keyword(expression)?, rules)));
+    let entries = entries.collect::<Result<Vec<_>, String>>()?;
+    let mut combined = BTreeMap::new();
+    for (keyword, _) in &entries {
+        let (mut publish, mut subscribe) = (Vec::new(), Vec::new());
+        for (_, rules) in entries.iter().filter(|(other, _)| keyword.contains(other)) {
+            publish.extend(rules.publish.iter().flatten().cloned());
+            subscribe.extend(rules.subscribe.iter().flatten().cloned());
+        }
+        let rules = AuthRules { publish: Some(publish), subscribe: Some(subscribe), rules: None };
+        combined.insert(keyword.clone(), rules);
+    }
+    Ok(combined.into_iter().collect())
+}
+
+/// Returns the text that an expression such as `.*pump.*` searches for. Other dots count as text.
+fn keyword(expression: &str) -> Result<String, String> {
+    let text = expression.trim_start_matches(".*").trim_end_matches(".*").replace(r"\.", ".");
+    if text.contains(|c| r"\^$|?*+()[]{}".contains(c)) {
+        return Err(format!("authRulesMapping: {expression:?} cannot be written as a keyword"));
+    }
+    Ok(text)
+}
+
+/// TBMQ accepts a few regular expressions that Sluice does not have.
 fn checked(rules: Option<AuthRules>) -> Result<AuthRules, String> {
-    let rules = rules.unwrap_or_default();
+    let mut rules = rules.unwrap_or_default();
+    // A missing list denies all topics in TBMQ, but allows them in Sluice.
+    rules.publish.get_or_insert_default();
+    rules.subscribe.get_or_insert_default();
     rules.invalid_reason().map_or(Ok(rules), Err)
 }

@@ -3,6 +3,7 @@
 
 mod credentials;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sluice_mqtt::codec::{ForwardedProperty, put_forwarded_property};
 use sluice_mqtt::{ClientId, QoS};
-use sluice_security::{Block, BlockType, MatchTarget};
+use sluice_security::{Block, BlockType, MatchTarget, Proof};
 
 use super::{Import, ImportError, Message};
 
@@ -52,7 +53,11 @@ pub fn read(
 
 fn read_others(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result<(), String> {
     for block in pages::<BlockedClient>(api, "/api/blockedClient")? {
-        import.blocks.extend(block.translate(now_s));
+        let Some(block) = block.translate(now_s) else { continue };
+        match block.invalid_reason() {
+            None => import.blocks.push(block),
+            Some(problem) => import.notes.push(format!("blocked client: {problem}; not imported")),
+        }
     }
     let mut damaged = Vec::new();
     for message in pages::<RetainedMessage>(api, "/api/retained-msg")? {
@@ -67,6 +72,7 @@ fn read_others(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result
             damaged.join(", ")
         ));
     }
+    apply_basic_strategy(api, import)?;
     read_providers(api, import)
 }
 
@@ -170,19 +176,63 @@ struct Provider {
     enabled: bool,
 }
 
+/// TBMQ can look up basic credentials by only the user name or only the client ID. It then ignores
+/// the other credentials, but Sluice would accept them.
+fn apply_basic_strategy(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
+    let provider = api.get("/api/mqtt/auth/provider/type/MQTT_BASIC")?.unwrap_or_default();
+    let strategy = provider["configuration"]["authStrategy"].as_str().unwrap_or_default();
+    let ignored = import.credentials.extract_if(.., |credential| match strategy {
+        "USERNAME" => credential.client_id.is_some(),
+        "CLIENT_ID" => credential.username.is_some(),
+        _ => false,
+    });
+    let names: Vec<String> = ignored.filter_map(|credential| credential.name).collect();
+    if !names.is_empty() {
+        import.notes.push(format!(
+            "credentials that TBMQ ignores with the strategy {strategy}, not imported: {}",
+            names.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the types of the enabled providers.
+fn enabled_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<Vec<String>, String> {
+    let providers = pages::<Provider>(api, "/api/mqtt/auth/providers")?;
+    if !providers.is_empty() {
+        let enabled = providers.into_iter().filter(|provider| provider.enabled);
+        return Ok(enabled.map(|provider| provider.kind).collect());
+    }
+    import.notes.push(
+        "authentication providers: TBMQ 2.1 and earlier do not report them, so the settings above \
+         enable those that the credentials need"
+            .into(),
+    );
+    let needed = import.other_credentials.iter().map(|draft| match draft.proof {
+        Proof::Basic(_) => "MQTT_BASIC",
+        Proof::Scram(_) => "SCRAM",
+        Proof::Certificate(_) => "X_509",
+    });
+    let needed: BTreeSet<&str> = needed.chain(["MQTT_BASIC"]).collect();
+    Ok(needed.into_iter().map(str::to_owned).collect())
+}
+
 /// Translates which authentication providers are enabled, and their order.
 fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
+    let providers = enabled_providers(api, import)?;
     let mut set = |key: &str, value: String| import.settings.push((key.to_owned(), value));
-    set("security.allow-anonymous", "false".into());
-    let mut providers = pages::<Provider>(api, "/api/mqtt/auth/providers")?;
-    if providers.is_empty() {
-        // Until release 2.1, they are configured in a file.
-        providers.push(Provider { kind: "MQTT_BASIC".into(), enabled: true });
-    }
-    for Provider { kind, .. } in providers.into_iter().filter(|provider| provider.enabled) {
+    // SCRAM only applies to clients that request it.
+    let allows_anonymous = providers.iter().all(|kind| kind == "SCRAM");
+    set("security.allow-anonymous", allows_anonymous.to_string());
+    for kind in providers {
         match kind.as_str() {
             "MQTT_BASIC" => set("security.mqtt.basic.enabled", "true".into()),
-            "X_509" => set("security.mqtt.ssl.enabled", "true".into()),
+            "X_509" => {
+                set("security.mqtt.ssl.enabled", "true".into());
+                import.notes.push(
+                    "client certificates: set listener.ssl.config.client_auth and the trusted CAs; \
+                     Sluice matches common names differently (docs/migration.md)".into());
+            }
             "SCRAM" => set("security.mqtt.scram.enabled", "true".into()),
             _ => import.notes.push(format!(
                 "authentication with {kind}: configure it in Sluice (security.mqtt.{})",
