@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use serde_json::{Value, json};
 
 use crate::certificate_authority::{Authority, Certificate};
+use crate::migration_from_tbmq::import_rows;
 use crate::operator::{self, Operator};
 use crate::support::{Broker, Client, Connect, Level, Start, free_port};
 
@@ -149,4 +150,34 @@ fn revoked_certificates_are_rejected() {
     tls.operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
     before.expect_refusal(&[0x87]);
     assert_eq!(tls.connack(Some(&kept), &Connect::new(Level::V311, "c")), Some(5));
+}
+
+/// Devices that share the credential of their authority do not share their topics.
+#[test]
+fn rules_use_the_common_name_of_the_client() {
+    let tls = TlsBroker::start("required", |start, _| start);
+    let mapping = json!({ "pump": allow("d/${cn}") });
+    tls.credential("factory", &json!({ "certCnPattern": "factory", "authRulesMapping": mapping }));
+    let pump = tls.authority.intermediate("factory").device("pump-1", 7);
+    let mut client = tls.connect(&pump, &Connect::v5("p"));
+    assert_eq!(client.publish("d/pump-1", "m", 1), 0);
+    assert_eq!(client.publish("d/factory", "m", 1), 0x87);
+}
+
+/// TBMQ searches common names for its expressions, and combines the rules of all that it finds.
+#[test]
+fn certificates_of_tbmq_keep_their_permissions() {
+    let mut tls = TlsBroker::start("required", |start, _| start);
+    let allow = |topic| json!({ "pubAuthRulePatterns": [topic], "subAuthRulePatterns": null });
+    let value = json!({ "certCnPattern": "^dev-", "certCnIsRegex": true,
+        "authRulesMapping": { ".*": allow("all"), ".*pump.*": allow("pumps") } });
+    import_rows(&mut tls.broker, &[("devices", "X_509", value)], json!({}));
+    for (cn, code) in [("dev-pump-1", 0), ("dev-fan-1", 0x87)] {
+        let mut client = tls.connect(&tls.authority.device(cn, 7), &Connect::v5(cn));
+        assert_eq!(client.publish("all", "m", 1), 0);
+        assert_eq!(client.publish("pumps", "m", 1), code);
+        assert_eq!(client.subscribe("all", 1), 0x87);
+    }
+    let stranger = tls.authority.device("no-dev-pump", 7);
+    assert_eq!(tls.connack(Some(&stranger), &Connect::v5("x")), Some(0x87));
 }

@@ -43,9 +43,8 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
         let identity = Identity {
             client_type: credential.client_type,
             credential: Some(Arc::clone(&credential.id)),
-            rules: credential.rules(Some(cn)),
-            cn: Some(cn.clone()),
-            // Not `cn`: it can be the name of a CA, which all its clients share.
+            // Not `cn`: it can be the name of an authority, which all its clients share.
+            rules: credential.rules(attempt.cn()),
             owner: attempt.cn().map(|own| format!("cn:{own}")),
             ..Identity::of(attempt)
         };
