@@ -1,5 +1,6 @@
 //! Imports the credentials of many clients at once, for example those of newly produced devices.
 
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -67,15 +68,22 @@ impl Security {
         let _guard = self.writes.lock().await;
         let mut report = ImportReport::default();
         let mut changes: Vec<Change> = Vec::new();
+        let (mut positions, mut keys) = (HashMap::new(), HashSet::new());
         for (index, imported) in credentials.into_iter().enumerate() {
             match self.check_imported(imported).await {
                 Ok(change) => {
-                    changes.retain(|earlier| earlier.new.name != change.new.name);
-                    if changes.iter().any(|earlier| earlier.key == change.key) {
+                    let at = *positions.entry(change.new.name.clone()).or_insert(changes.len());
+                    if let Some(earlier) = changes.get(at) {
+                        keys.remove(&earlier.key);
+                    }
+                    if !keys.insert(change.key.clone()) {
                         let error = "an earlier credential is for the same client";
                         report.errors.push((index, error.to_owned()));
                     }
-                    changes.push(change);
+                    match changes.get_mut(at) {
+                        Some(earlier) => *earlier = change,
+                        None => changes.push(change),
+                    }
                 }
                 Err(ManageError::Busy) => return Err(ManageError::Busy),
                 Err(error) => report.errors.push((index, error.to_string())),
