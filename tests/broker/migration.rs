@@ -219,3 +219,21 @@ fn check_access(broker: &Broker) {
     assert_eq!(pump_client.take().payload(), "retained");
     assert_eq!(pump_client.take().payload(), "for pump");
 }
+
+/// Operators have to learn about this before they stop Mosquitto.
+#[test]
+fn a_dry_run_reports_rules_that_the_import_would_refuse() {
+    let folder = TempDir::new().unwrap();
+    let write = |name: &str, content: String| {
+        let path = folder.path().join(name);
+        std::fs::write(&path, content).unwrap();
+        path.display().to_string()
+    };
+    let users = write("passwd", format!("pump:$6$c2FsdA==${}==\n", "A".repeat(86)));
+    let rules: Vec<_> = (0..129).map(|number| format!("topic write t/{number}\n")).collect();
+    let acl = write("acl", format!("user pump\n{}", rules.concat()));
+    let config = write("mosquitto.conf", format!("password_file {users}\nacl_file {acl}\n"));
+    let output = run_import(&Start::new().start(), "mosquitto", config, &["--dry-run"]);
+    let shown = text(&output);
+    assert!(!output.status.success() && shown.contains("user pump: rules has more"), "{shown}");
+}
