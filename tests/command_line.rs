@@ -4,8 +4,10 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -182,4 +184,37 @@ fn signals_stop_the_broker_with_exit_code_0() {
         assert!(lines.any(|line| line.unwrap().contains("shutting down")));
         assert_eq!(running.0.wait().unwrap().code(), Some(0));
     }
+}
+
+#[test]
+fn systemd_is_notified_of_readiness_liveness_and_shutdown() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("notify");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let mut command = sluice(folder.path());
+    command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "200000");
+    let running = Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let receive = || {
+        let mut buffer = [0; 64];
+        let length = socket.recv(&mut buffer).unwrap();
+        String::from_utf8_lossy(&buffer[..length]).into_owned()
+    };
+    let mut states = std::iter::repeat_with(receive).take(1000);
+    for expected in ["READY=1", "WATCHDOG=1", "WATCHDOG=1"] {
+        assert!(states.any(|state| state == expected), "{expected}");
+    }
+    kill_process(Pid::from_child(&running.0), Signal::TERM).unwrap();
+    assert!(states.any(|state| state == "STOPPING=1"));
+}
+
+#[test]
+fn the_manual_page_lists_the_commands() {
+    let folder = tempfile::tempdir().unwrap();
+    assert_eq!(run(sluice(folder.path()).args(["manual", "."])).0, 0);
+    let page = std::fs::read_to_string(folder.path().join("sluice.1")).unwrap();
+    assert!(
+        [".TH", "backup", "restore", "import"].iter().all(|word| page.contains(word)),
+        "{page}"
+    );
 }
