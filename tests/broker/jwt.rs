@@ -138,17 +138,18 @@ fn the_connection_ends_when_its_token_expires() {
     assert!(now_ms() / 1000 >= exp, "the connection ended too early");
 }
 
-/// Keys are loaded from a URL. A token with an unknown key id waits for a new key set. Removed keys
-/// are no longer valid, and if loading fails, the old key set is used.
+/// Keys are loaded from a URL. If a token has an unknown key id, authentication waits until the key
+/// set has been reloaded. Removed keys are no longer valid, and if loading fails, the old key set
+/// is used.
 #[test]
 fn key_set_changes_are_followed() {
     let kinds = [Algorithm::RS256, Algorithm::ES256, Algorithm::EdDSA];
     let first: Vec<Issuer> = kinds.iter().map(|kind| Issuer::new(*kind, Some("first"))).collect();
-    let of = |issuers: &[Issuer]| {
+    let key_set = |issuers: &[Issuer]| {
         let keys = issuers.iter().map(Issuer::public).collect();
         serde_json::to_string(&JwkSet { keys }).unwrap()
     };
-    let response = Arc::new(Mutex::new((200, of(&first))));
+    let response = Arc::new(Mutex::new((200, key_set(&first))));
     let served = Arc::clone(&response);
     let service = HttpService::start(move |_| served.lock().clone());
     let broker = start()
@@ -163,7 +164,7 @@ fn key_set_changes_are_followed() {
     let other_issuer = Issuer::new(Algorithm::ES256, Some("first"));
     refused(&broker, &connect_with(other_issuer.token(&claims)), 0x86);
     let second = [Issuer::new(Algorithm::ES256, Some("second"))];
-    *response.lock() = (200, of(&second));
+    *response.lock() = (200, key_set(&second));
     broker.eventually("the new key is accepted", |broker| {
         is_accepted(broker, second[0].token(&claims))
     });
@@ -196,7 +197,7 @@ fn a_key_set_that_is_unavailable_at_startup_is_loaded_later() {
     let claims = json!({ "sub": "c", "exp": seconds_from_now(600) });
     refused(&broker, &connect_with(issuer.token(&claims)), 0x88);
     let set = serde_json::to_string(&JwkSet { keys: vec![issuer.public()] }).unwrap();
-    let _web = HttpService::start_at(port, move |_| (200, set.clone()));
+    let _service = HttpService::start_at(port, move |_| (200, set.clone()));
     broker.eventually("the key set is loaded", |broker| is_accepted(broker, issuer.token(&claims)));
 }
 

@@ -27,7 +27,8 @@ pub(super) const NOT_DELIVERED: u64 = 1 << 63;
 /// the topic.
 const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 
-/// Marks the incarnation of a member without a queue, in copies that move to it on a single node.
+/// On a single node, this bit is set in the incarnation of a moved copy if the receiving member has
+/// no queue.
 pub(super) const NO_QUEUE: u64 = 1 << 63;
 
 /// Entries to remove from other queues, by their sequence numbers.
@@ -112,15 +113,16 @@ impl Dispatcher {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
             };
-            // Read this before `is_replaced`, so that a claim in between cannot hide the member from both.
+            // Read the slot before calling `is_replaced`. In the opposite order, both lookups could
+            // miss a member that a claim replaces in between.
             let slot = self.slot_of(to);
             let view = slot.as_ref().map(|slot| slot.view()).unwrap_or_default();
-            // Every node returns the copies for a closed queue, because its session may have no owner
-            // any more. Only the first record counts.
+            // Every node returns the copies for a closed queue, because its session may have no
+            // owner any more. Only the first of these returns to reach the log takes effect.
             if has_ended
                 || live && (self.is_closed(&queue, incarnation) || self.is_replaced(incarnation))
             {
-                let returned = self.returned(&queue, incarnation, &entries, NOT_DELIVERED);
+                let returned = self.return_appends(&queue, incarnation, &entries, NOT_DELIVERED);
                 result.returned.extend(returned);
                 let append = QueueAppend { queue, incarnation, entries: Vec::new() };
                 result.writes.push(QueueWrite { append, slot: None, live, removals });
@@ -208,7 +210,7 @@ impl Dispatcher {
             true => entries.into_iter().partition(is_denied),
             false => (Vec::new(), entries),
         };
-        result.returned.extend(self.returned(&queue, incarnation, &denied, NOT_AUTHORIZED));
+        result.returned.extend(self.return_appends(&queue, incarnation, &denied, NOT_AUTHORIZED));
         let (queued, unqueued): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| {
             (view.persistent || !is_current) && entry.delivery.qos.is_acknowledged()
         });
@@ -230,9 +232,19 @@ impl Dispatcher {
                 SendLimits { subscriber: self.subscriber_limit(&slot), tokens: &mut tokens };
             let refused = outbox.offer(outgoing, &mut limits);
             let refused: Vec<_> = refused.into_iter().map(|at| unqueued[at].clone()).collect();
-            result.returned.extend(self.returned(&queue, incarnation, &refused, NOT_DELIVERED));
+            result.returned.extend(self.return_appends(
+                &queue,
+                incarnation,
+                &refused,
+                NOT_DELIVERED,
+            ));
         } else if !is_remote && !self.are_replayed(&unqueued) {
-            result.returned.extend(self.returned(&queue, incarnation, &unqueued, NOT_DELIVERED));
+            result.returned.extend(self.return_appends(
+                &queue,
+                incarnation,
+                &unqueued,
+                NOT_DELIVERED,
+            ));
         }
         let append = QueueAppend { queue, incarnation, entries: queued };
         if is_remote {
@@ -254,7 +266,7 @@ impl Dispatcher {
 
     /// Creates appends that return copies to the backlogs of their groups, because the member could
     /// not take them. `reason` is [`NOT_DELIVERED`] or [`NOT_AUTHORIZED`].
-    pub(super) fn returned(
+    pub(super) fn return_appends(
         &self,
         queue: &QueueKey,
         incarnation: u64,
@@ -284,8 +296,8 @@ impl Dispatcher {
         returned
     }
 
-    /// If a member returned this message, remembers not to pick it again: for some time, or for this
-    /// topic if it is not allowed to receive it.
+    /// Records that a member returned this message. A busy member is skipped for a while, and an
+    /// unauthorized member is skipped for this topic.
     fn note_return(&self, message: &MessageRef, MovedFrom { from, seq, .. }: &MovedFrom) {
         let Some(client_id) = from.queue.client() else { return };
         match seq & NOT_AUTHORIZED {
@@ -307,7 +319,8 @@ impl Dispatcher {
         }
     }
 
-    /// The key of a group's backlog. A new backlog is a log if the group has APPLICATION members.
+    /// The key of a group's backlog. If the group has APPLICATION members, a new backlog is stored
+    /// like the queue of an APPLICATION client.
     pub(super) fn backlog(&self, group: &Group<SlotId, SubscriptionEntry>) -> QueueKey {
         let is_application = |member: &Subscriber<SlotId, SubscriptionEntry>| {
             self.slots.by_id(member.key).is_some_and(|slot| slot.view().application)
@@ -357,7 +370,8 @@ impl Dispatcher {
         if self.backlogs.is_open(filter, incarnation) {
             return Ok(());
         }
-        // With the incarnation as epoch, a lagging node cannot open an earlier incarnation.
+        // The incarnation also serves as the epoch, so that a lagging node cannot open an earlier
+        // incarnation.
         match self.queues.open_as(queue, incarnation, incarnation).await {
             Ok(_) => self.backlogs.set_open(filter, incarnation, true),
             Err(StorageError::Fenced) => {}

@@ -16,7 +16,7 @@ pub(super) enum Space {
     /// Chunks of queue entries, by queue number and first sequence number.
     Entries,
     /// Messages whose log segment was removed, by offset.
-    Kept,
+    Relocated,
     Table(Table),
 }
 
@@ -55,7 +55,7 @@ impl WriteBatch {
     }
 }
 
-/// Returns whether to continue.
+/// A callback that receives a key and its value, and returns whether the scan should continue.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, StorageError>;
 
 /// The rows of one space in order of their keys.
@@ -81,8 +81,8 @@ pub(super) trait Projection: Send + Sync + fmt::Debug {
 
     fn sync(&self) -> Result<(), StorageError>;
 
-    /// Deletes keys below `end`, possibly not all of them. The keys must not be needed again, even
-    /// after a crash: this is not undone.
+    /// Deletes keys below `end`, possibly not all of them. A crash does not roll the deletion back,
+    /// so recovery must not depend on these keys.
     fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError>;
 
     /// Approximate size on disk.

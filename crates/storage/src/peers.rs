@@ -76,15 +76,16 @@ impl Peers {
         Arc::clone(&self.members.borrow())
     }
 
-    /// Changes with every membership record.
+    /// Returns a receiver that is notified of every membership record.
     pub fn watch(&self) -> watch::Receiver<Arc<Members>> {
         self.members.subscribe()
     }
 
-    /// Whether this node owns the client's session, which `home` has claimed at position `claimed`.
-    pub fn owns(&self, client: &str, home: &str, claimed: u64) -> bool {
+    /// Whether this node owns the client's session, which the node `claimed_by` claimed at position
+    /// `claimed`.
+    pub fn owns(&self, client: &str, claimed_by: &str, claimed: u64) -> bool {
         let members = self.members.borrow();
-        members.owner(hash_name(client), home, claimed) == Some(&*self.node)
+        members.owner(hash_name(client), claimed_by, claimed) == Some(&*self.node)
     }
 
     /// Whether this node writes the table topics.
@@ -149,8 +150,8 @@ impl Peers {
         if run == self.run && matches!(record, MembershipRecord::Joined { .. }) {
             self.joined.store(true, Ordering::Release);
         }
-        // Also check after this node was removed from the members: failed nodes are removed once
-        // their work is done.
+        // This check also covers a node that is no longer listed at all: a failed node is removed
+        // from the members once its work has been taken over.
         if self.joined.load(Ordering::Acquire) && !members.is_active(self.run) {
             self.fence(match record {
                 MembershipRecord::Joined { .. } => {
@@ -207,7 +208,7 @@ fn log_change(record: &MembershipRecord, members: &Members) {
         MembershipRecord::Failed { node, .. } => {
             tracing::info!(node, nodes, "a node was declared dead");
         }
-        // Does not change which nodes are members.
+        // A heartbeat does not change which nodes are members.
         MembershipRecord::Heartbeat { .. } => {}
     }
 }

@@ -30,8 +30,8 @@ pub trait RestApi {
 
 /// Reads everything. Blocks that have expired at `now_s`, in seconds since the epoch, are left out.
 ///
-/// `credentials`: a file with the rows of TBMQ's table, one JSON object in each line. TBMQ 2.2 and
-/// later do not return password hashes.
+/// `credentials` is a dump of TBMQ's credentials table, with one JSON object per line. It is needed
+/// for TBMQ 2.2 and later, whose REST API does not return password hashes.
 pub fn read(
     api: &mut dyn RestApi,
     credentials: Option<&Path>,
@@ -76,7 +76,8 @@ fn read_others(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result
     read_providers(api, import)
 }
 
-/// Returns the elements of all pages. Older releases do not have all resources.
+/// Returns the elements of all pages. A missing resource counts as empty, because older releases
+/// lack some of them.
 fn pages<T: DeserializeOwned>(api: &mut dyn RestApi, path: &str) -> Result<Vec<T>, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -147,7 +148,7 @@ struct UserProperty {
 }
 
 impl RetainedMessage {
-    /// Fails with the topic if TBMQ has replaced bytes of the payload.
+    /// Returns `Err(topic)` if TBMQ corrupted a binary payload by converting it to text.
     fn translate(self) -> Result<Message, String> {
         if self.payload.contains(char::REPLACEMENT_CHARACTER) {
             return Err(self.topic);

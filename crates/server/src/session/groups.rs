@@ -1,6 +1,6 @@
-//! Shared subscriptions in sessions (docs/decisions/010). When its client disconnects or it ends, a
-//! session returns unacknowledged messages to its groups. A task delivers waiting messages to
-//! members that can take them.
+//! Shared subscriptions in sessions (docs/decisions/010). When a session ends or its client
+//! disconnects, its unacknowledged messages go back to their groups. A task delivers waiting
+//! messages to members that can take them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use super::rows::SessionRow;
 /// acknowledgements do not wake the task. It doubles up to the maximum.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(80);
-/// Pause after a wake-up, because several often arrive together.
+/// A short pause after a wake-up, so that one pass handles wake-ups that arrive close together.
 const WAKE_UP_DELAY: Duration = Duration::from_millis(2);
 /// How often to remove backlogs of groups that no longer exist.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,8 +82,8 @@ pub(super) async fn run(context: Arc<Context>) {
     }
 }
 
-/// Makes one pass. The older messages come first: those in the queues of offline members, then
-/// those in the backlogs of groups.
+/// Makes one pass over all waiting messages. The older messages come first: those in the queues of
+/// offline members, then those in the backlogs of groups.
 async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
     let mut group_states = HashMap::new();
     let mut members_busy = false;
@@ -188,7 +188,8 @@ pub(super) fn must_return_messages(
     may_have_messages && !session.group_messages_returned && is_member(context, client_id)
 }
 
-/// Returns the messages of a session that a claim has ended, on any node.
+/// Moves a session's messages back to its groups after a claim has ended the session. The session
+/// may have been on another node.
 pub(super) async fn return_messages_of_ended_session(
     context: &Context,
     client_id: &ClientId,
@@ -202,7 +203,8 @@ pub(super) async fn return_messages_of_ended_session(
     }
 }
 
-/// Returns the messages of a session that is about to end. Its queue must not be read meanwhile.
+/// Moves a session's messages back to its groups before the session ends. Its queue must not be
+/// read meanwhile.
 pub(super) async fn return_messages(
     context: &Context,
     client_id: &ClientId,

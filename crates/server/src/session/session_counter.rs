@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use sluice_limits::{SESSION_BYTES, SESSION_TEXT_BYTES};
 
-/// Estimates the memory of a session whose client id and Will have `text_bytes` bytes. Those above
+/// Estimates the memory of a session whose client id and Will have `text_bytes` bytes. Bytes beyond
 /// [`SESSION_TEXT_BYTES`] count twice, because they are stored twice.
 pub(super) fn session_bytes(text_bytes: usize) -> u64 {
     SESSION_BYTES + 2 * text_bytes.saturating_sub(SESSION_TEXT_BYTES) as u64
@@ -39,7 +39,7 @@ impl SessionCounter {
         Some(SessionPermit { totals: Arc::clone(&self.0), bytes: AtomicU64::new(0) })
     }
 
-    /// For sessions that already exist: they are counted even above the limit.
+    /// Counts a session without checking the limit. Use this for sessions that already exist.
     pub(super) fn acquire(&self) -> SessionPermit {
         self.0.sessions.fetch_add(1, Ordering::Relaxed);
         SessionPermit { totals: Arc::clone(&self.0), bytes: AtomicU64::new(0) }

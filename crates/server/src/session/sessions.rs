@@ -39,7 +39,7 @@ impl Sessions {
         loading::load(&self.context, will_grace)
     }
 
-    /// Restores the QoS 2 ids in use, which the replay of the log has found.
+    /// Restores the packet ids of the open QoS 2 exchanges found during log replay.
     pub async fn restore_qos2_exchanges(&self) {
         for (client_id, incarnation, ids) in self.context.dedup.open_exchanges() {
             let mut locked = self.context.registry.lock(&client_id).await;
@@ -131,7 +131,8 @@ impl Sessions {
             loop {
                 let end = EndReason::Server(ReasonCode::ServerShuttingDown);
                 self.context.registry.each_connection(|conn| conn.end(end));
-                // A client whose handshake was in progress may only be registered now.
+                // Repeat until all connections have ended, because a client whose handshake was in
+                // progress may be registered later.
                 if tokio::time::timeout(STOP_INTERVAL, connections.wait()).await.is_ok() {
                     break;
                 }

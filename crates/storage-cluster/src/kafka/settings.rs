@@ -122,10 +122,12 @@ impl KafkaSettings {
         let mut admin = self.base();
         apply(&mut admin, &self.config.common);
         apply(&mut admin, &self.config.admin);
+        // Looking up a topic must not create it with Kafka's default settings.
+        admin.set("allow.auto.create.topics", "false");
         admin
     }
 
-    /// The producer of the log. Its `linger.ms` and `batch.size` are for the
+    /// The producer of the log. Its `linger.ms` and `batch.size` configure the
     /// [`RecordAccumulator`](super::accumulator::RecordAccumulator).
     pub(super) fn log_producer(&self) -> ClientConfig {
         self.producer_with_linger(LOG_LINGER_MS, &self.config.topics.log)

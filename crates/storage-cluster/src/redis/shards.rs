@@ -1,6 +1,6 @@
 //! The Redis masters, the slots that they own, and the connections to them.
 //!
-//! The cluster connection of the `redis` crate cannot replace this, because it reconnects by
+//! The cluster connection of the `redis` crate cannot replace this module, because it reconnects by
 //! itself. After a failover, new writes would reach the new master before this node has replayed
 //! its recent ones there, and a WAIT could use a different connection from the writes that it must
 //! confirm.
@@ -22,7 +22,8 @@ use super::open_queues::OpenQueues;
 use super::pipeline::{CallPipeline, Reply, run_pipeline, script_call};
 use super::recent_writes::{RecentWrite, RecentWrites, first_seqs};
 use super::script::Script;
-use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, Secret};
+use super::sentinel::{self, MasterLocation};
+use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings};
 
 /// The minimum time between two requests for the slots of Redis Cluster.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,7 +59,7 @@ pub(super) struct Shard {
     /// replayed on a new master.
     master: Mutex<Option<Master>>,
     recent_writes: RecentWrites,
-    /// Held while recent writes are replayed. The master is not used before that.
+    /// Held while recent writes are replayed. The master is not used until the replay is complete.
     replay_lock: tokio::sync::Mutex<()>,
     pub(super) session: CallPipeline,
     pub(super) durable: CallPipeline,
@@ -235,7 +236,8 @@ impl Shards {
         }
     }
 
-    /// Runs a script for a key that belongs to no queue. Also returns the connection that was used.
+    /// Runs a script directly, bypassing the call pipelines. Returns the reply and the connection
+    /// that was used.
     pub(super) async fn run_script(
         self: &Arc<Self>,
         slot: u16,
@@ -266,9 +268,10 @@ impl Shards {
     }
 
     async fn connect(&self, shard: &Shard) -> Result<Arc<MasterConnection>, StorageError> {
-        let address = self.master_address(shard).await?;
+        let location = self.find_master(shard).await?;
+        let address = &location.address;
         let timeout = self.settings.connect_timeout + self.settings.read_timeout;
-        let open = MasterConnection::open(&self.settings, &address);
+        let open = MasterConnection::open(&self.settings, &location);
         let connection = tokio::time::timeout(timeout, open)
             .await
             .map_err(|_| unavailable(format!("Redis at {address} is not responding")))??;
@@ -277,40 +280,15 @@ impl Shards {
         Ok(Arc::new(connection))
     }
 
-    async fn master_address(&self, shard: &Shard) -> Result<RedisAddress, StorageError> {
-        match &self.settings.kind {
-            RedisKind::Standalone(address) => Ok(address.clone()),
+    async fn find_master(&self, shard: &Shard) -> Result<MasterLocation, StorageError> {
+        let address = match &self.settings.kind {
+            RedisKind::Standalone(address) => address.clone(),
             RedisKind::Cluster { .. } => {
-                shard.address.clone().ok_or_else(|| unavailable("Redis Cluster has no nodes"))
+                shard.address.clone().ok_or_else(|| unavailable("Redis Cluster has no nodes"))?
             }
-            RedisKind::Sentinel { master, sentinels, password } => {
-                let mut last_error = unavailable("no Sentinel is configured");
-                for sentinel in sentinels {
-                    match self.query_sentinel(sentinel, password.as_ref(), master).await {
-                        Ok(address) => return Ok(address),
-                        Err(error) => last_error = error,
-                    }
-                }
-                Err(last_error)
-            }
-        }
-    }
-
-    async fn query_sentinel(
-        &self,
-        sentinel: &RedisAddress,
-        password: Option<&Secret>,
-        master: &str,
-    ) -> Result<RedisAddress, StorageError> {
-        let settings = RedisSettings { db: 0, ..self.settings.clone() };
-        let mut connection = connect(&settings, sentinel, password, None).await?;
-        let mut command = redis::cmd("SENTINEL");
-        command.arg("GET-MASTER-ADDR-BY-NAME").arg(master);
-        match command.query_async(&mut connection).await {
-            Ok(Some((host, port))) => Ok(RedisAddress { host, port }),
-            Ok(None) => Err(unavailable(format!("Sentinel {sentinel}: unknown master {master:?}"))),
-            Err(error) => Err(unavailable(format!("Sentinel {sentinel}: {error}"))),
-        }
+            RedisKind::Sentinel { .. } => return sentinel::find_master(&self.settings).await,
+        };
+        Ok(MasterLocation { address, config_epoch: None })
     }
 
     // === recent writes ===
@@ -400,8 +378,13 @@ impl Shards {
             }
         }
         let mut is_healthy = true;
+        let config_epoch = sentinel::config_epoch(&self.settings).await;
         for (purpose, connection) in connections {
-            let error = match connection.role().await {
+            let role = async {
+                connection.check_config_epoch(config_epoch)?;
+                connection.role().await
+            };
+            let error = match role.await {
                 Ok(role) if role.is_master && role.term == connection.term => {
                     // This also keeps `last_reply` current for an idle master.
                     self.record_writes(shard, &connection, None).ok();

@@ -3,7 +3,7 @@
 //! ```text
 //! file:     magic 8 · version u32 · blocks
 //! block:    length u32 · kind u8 · zero 3 · crc u32 · data
-//! About:    created u64 (ms) · expected size u64 · data format, as in the file FORMAT
+//! Info:     created u64 (ms) · expected size u64 · data format, as in the file FORMAT
 //! File:     path in the data folder; its contents follow as Data
 //! Keyspace: name; its contents follow as Rows
 //! Rows:     key length u32 · value length u32 · key · value, repeated
@@ -22,7 +22,7 @@ use sluice_storage::{DataFormat, FieldReader, StorageError};
 const MAGIC: [u8; 8] = *b"SluiceBk";
 /// The version for single nodes. A cluster backup in this version contains no sessions.
 pub(super) const FIRST_VERSION: u32 = 1;
-/// Adds the sessions and queues of a cluster.
+/// The current version, which adds the sessions and queues of a cluster.
 pub(super) const FORMAT_VERSION: u32 = 2;
 const FILE_HEADER_BYTES: usize = 12;
 const BLOCK_HEADER_BYTES: usize = 12;
@@ -52,7 +52,7 @@ impl From<StorageError> for BackupError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockKind {
-    About = 1,
+    Info = 1,
     File,
     Data,
     Keyspace,
@@ -64,7 +64,7 @@ pub(super) enum BlockKind {
 
 impl BlockKind {
     const ALL: [BlockKind; 8] = [
-        BlockKind::About,
+        BlockKind::Info,
         BlockKind::File,
         BlockKind::Data,
         BlockKind::Keyspace,
@@ -199,7 +199,8 @@ impl<R: Read> BlockReader<R> {
         Ok((kind, &self.data))
     }
 
-    /// Memory is allocated only as the data arrives, because a damaged length can be any number.
+    /// Reads `length` bytes into `data`. Memory is allocated only as the data arrives, because a
+    /// damaged length can be any number.
     fn read_exact(&mut self, length: usize) -> Result<(), BackupError> {
         self.data.clear();
         let read = self.source.by_ref().take(length as u64).read_to_end(&mut self.data)?;

@@ -21,12 +21,13 @@ impl LogHold {
         Self { log_end, needed_from, is_cancelled }
     }
 
-    /// Segments from this offset on must stay. `u64::MAX`: none.
+    /// The offset from which the backup still needs the log, or `u64::MAX` if it needs no more
+    /// segments.
     pub(crate) fn needed_from(&self) -> u64 {
         self.needed_from.load(Ordering::Acquire)
     }
 
-    pub(super) fn copied_below(&self, offset: u64) {
+    pub(super) fn release_below(&self, offset: u64) {
         if !self.is_cancelled.load(Ordering::Acquire) {
             self.needed_from.fetch_max(offset, Ordering::AcqRel);
         }

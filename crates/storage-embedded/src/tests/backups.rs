@@ -9,12 +9,12 @@ use super::harness::{Harness, numbers, settings};
 use crate::{BackupReader, Embedded};
 
 /// Runs `change` on the first write to the backup.
-struct Interrupted<F> {
+struct HookedWriter<F> {
     bytes: Vec<u8>,
     change: Option<F>,
 }
 
-impl<F: FnOnce()> Write for Interrupted<F> {
+impl<F: FnOnce()> Write for HookedWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes.extend_from_slice(bytes);
         if let Some(change) = self.change.take() {
@@ -32,7 +32,7 @@ fn back_up(engine: &Harness, change: impl FnOnce()) -> Vec<u8> {
     let backups = engine.embedded.backups(std::path::Path::new("no-events"));
     let backup = backups.start().expect("starts").expect("no other one is running");
     assert!(backups.start().expect("is available").is_none(), "only one runs at a time");
-    let mut out = Interrupted { bytes: Vec::new(), change: Some(change) };
+    let mut out = HookedWriter { bytes: Vec::new(), change: Some(change) };
     backup.write(&mut out).expect("writes");
     out.bytes
 }
@@ -56,7 +56,7 @@ async fn later_changes_are_not_part_of_a_backup() {
     settings.retain_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
     engine.open().await;
-    // Some of them are in the log, and others were copied out of removed segments.
+    // Some of these messages stay in the log, and others are copied out of removed segments.
     for number in 1..=200 {
         engine.publish(&[&number.to_string()]).await;
         engine.route().await;

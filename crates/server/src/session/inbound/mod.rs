@@ -55,14 +55,13 @@ pub(super) struct Inbound {
     aliases: Vec<Option<Box<str>>>,
     /// `None` while the connection is idle, to save memory.
     current: Option<Box<CurrentRead>>,
-    /// A snapshot of the totals not yet in the log. They can only have decreased since it was
-    /// taken.
+    /// Cached totals of the messages awaiting storage. The current totals are never higher.
     pending: PendingTotals,
     limiter: PublishLimiter,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
-    /// Another node may still store a PUBLISH of an earlier connection of this session. New
-    /// messages then release their packet id first.
+    /// Another node may still store a PUBLISH of an earlier connection of this session. If set, a
+    /// release record for the packet id precedes each new QoS 2 message.
     releases_ids: bool,
 }
 
@@ -137,8 +136,8 @@ impl Inbound {
         if let Some(id) = publish.packet_id {
             let is_stored =
                 matches!(exchange, Some(ExchangeState::Received | ExchangeState::Releasing));
-            // A repeated retained message is stored again: a repeated QoS 1 message before it may
-            // just have restored an older value.
+            // Store a resent retained message again, because a QoS 1 message resent just before it
+            // may have overwritten it with an older value.
             if is_stored && !publish.retain {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
@@ -175,7 +174,7 @@ impl Inbound {
         Ok(PublishResult::Done)
     }
 
-    /// Returns the topic of an alias. `None`: the packet contains its topic.
+    /// Returns the topic of an alias, or `None` if the packet contains its topic.
     fn resolve_alias(&mut self, publish: &Publish<'_>) -> Result<Option<Box<str>>, DecodeError> {
         let Some(alias) = publish.topic_alias else { return Ok(None) };
         if alias > self.context.config.topic_alias_max {
@@ -224,8 +223,9 @@ impl Inbound {
         self.limiter.check(&context.limits, subscriptions, publisher, (topic, publish), is_repeated)
     }
 
-    /// Waits for quota for the packet that returned [`PublishResult::WaitForQuota`]. The quota has
-    /// a timeout, and meanwhile the keep alive does not expire (IN-5). Cancel safe: yes.
+    /// Waits for quota for the packet that returned [`PublishResult::WaitForQuota`]. The wait is
+    /// limited by the quota's timeout, and meanwhile the keep alive does not expire (IN-5). Cancel
+    /// safe: yes.
     pub(super) async fn wait_for_quota(&mut self) -> Result<(), EndReason> {
         self.conn.set_read_paused(true);
         let end = tokio::select! {
@@ -300,8 +300,8 @@ impl Inbound {
         });
         let is_new = publish.qos == QoS::ExactlyOnce && !publish.dup && !repeated;
         if let Some(id) = publish.packet_id.filter(|_| self.releases_ids && is_new) {
-            // A delayed PUBLISH of an earlier connection may have used this id again. The release
-            // marks the new message as a different one.
+            // A PUBLISH of an earlier connection may have reached the log late and marked this id
+            // as in use. Release the id, so that the new message is not dropped as a duplicate.
             batch.push_release(id);
         }
         if publish.retain {
@@ -493,8 +493,8 @@ impl Inbound {
         self.pending = self.window.pending();
     }
 
-    /// RM-3. The last known total is an upper bound, so it is only updated if it exceeds the
-    /// maximum.
+    /// Whether the client has exceeded the broker's Receive Maximum (RM-3). The cached total is an
+    /// upper bound, so it is refreshed only if it exceeds the maximum.
     fn exceeds_receive_maximum(&mut self) -> bool {
         let maximum = usize::from(self.context.config.receive_maximum);
         let current = self.current().exchanges;
