@@ -172,7 +172,14 @@ impl Checkpointer {
     /// Writes one checkpoint, and updates `problem` with the result.
     pub(super) fn write(&self, kind: CheckpointKind) -> Result<(), StorageError> {
         let started = Instant::now();
-        let result = self.try_write(kind);
+        let mut progress = self.progress.lock();
+        let result = self.try_write(kind, &mut progress);
+        if result.is_err() {
+            progress.retention.restart_copy();
+            // Only a write reopens a failed projection, and an idle broker has no other writes.
+            progress.unsynced = true;
+        }
+        drop(progress);
         metrics::CHECKPOINT.observe(started.elapsed());
         if let Some(backup) = self.progress.lock().retention.hold.upgrade() {
             let can_write = result.is_ok() && self.wal.problem().is_none();
@@ -190,9 +197,8 @@ impl Checkpointer {
         result
     }
 
-    fn try_write(&self, kind: CheckpointKind) -> Result<(), StorageError> {
+    fn try_write(&self, kind: CheckpointKind, progress: &mut Progress) -> Result<(), StorageError> {
         let last = kind == CheckpointKind::Final;
-        let mut progress = self.progress.lock();
         let applied = self.applied.load(Ordering::Acquire);
         let (committed, state) = self.feed.checkpoint();
         self.tables.committed(committed);

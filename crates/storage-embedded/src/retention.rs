@@ -71,6 +71,12 @@ impl Retention {
         Self { floor, copying: None, kept, hold: Weak::new() }
     }
 
+    /// Starts the copy of the current segment again. After an error, messages that were taken from
+    /// the list may not be stored, and earlier copies that were not synced may be lost.
+    pub(super) fn restart_copy(&mut self) {
+        self.copying = None;
+    }
+
     /// No segment that ends above this offset can be removed.
     fn removable_below(&self) -> u64 {
         let needed_from = self.hold.upgrade().map_or(u64::MAX, |hold| hold.needed_from());

@@ -23,6 +23,7 @@ struct MemoryState {
     /// One entry for each batch since the last sync.
     unsynced: Vec<Undo>,
     failing: bool,
+    failing_space: Option<Space>,
 }
 
 impl MemoryProjection {
@@ -51,6 +52,12 @@ impl MemoryProjection {
     /// Makes commits and syncs fail, or succeed again.
     pub fn fail(&self, failing: bool) {
         self.state.lock().failing = failing;
+    }
+
+    /// Makes only the commits that change this space fail.
+    #[cfg(test)]
+    pub(crate) fn fail_space(&self, space: Option<Space>) {
+        self.state.lock().failing_space = space;
     }
 }
 
@@ -101,6 +108,9 @@ impl Projection for MemoryProjection {
     fn commit(&self, changes: WriteBatch) -> Result<(), StorageError> {
         let mut state = self.state.lock();
         state.check()?;
+        if changes.list.iter().any(|write| Some(write.space) == state.failing_space) {
+            return Err(StorageError::Unavailable("simulated commit error".into()));
+        }
         let mut undo = Vec::with_capacity(changes.list.len());
         for Write { space, key, value } in changes.list {
             let at = (space, key.clone());

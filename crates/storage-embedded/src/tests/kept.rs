@@ -87,6 +87,27 @@ async fn a_message_in_many_queues_is_kept_once() {
     }
 }
 
+/// IN-8.
+#[tokio::test]
+async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
+    let mut settings = settings();
+    settings.retain_bytes = 20 << 10;
+    let mut engine = Harness::new(settings);
+    engine.open().await;
+    for n in 1..=MESSAGES {
+        engine.publish(&[&format!("{n:0500}")]).await;
+    }
+    engine.route().await;
+    let first = engine.embedded.checkpointer.wal.first();
+    engine.projection.fail_space(Some(Space::Kept));
+    engine.embedded.checkpoint().expect_err("the copy fails");
+    engine.projection.fail_space(None);
+    engine.checkpoint();
+    assert!(engine.embedded.checkpointer.wal.first() > first, "no segment was removed");
+    let engine = engine.crash();
+    assert_eq!(texts(&engine, &engine.queue).await, numbers(1..MESSAGES + 1));
+}
+
 /// A copied message is deleted after the last queue has sent it, and not earlier.
 #[tokio::test]
 async fn kept_messages_are_deleted_with_the_last_queue_that_needs_them() {
