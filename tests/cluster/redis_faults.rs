@@ -102,6 +102,29 @@ async fn missing_scripts_are_loaded_again() {
     assert_eq!(texts(&*queues, &queue).await, ["0", "1"]);
 }
 
+/// STO-7.
+#[tokio::test]
+async fn an_acknowledgement_waits_until_the_scripts_can_be_loaded() {
+    let server = RedisServer::start();
+    let redis = Redis::connect(server.settings()).await.unwrap();
+    let (queue, queues) = (client("c"), redis.queues());
+    fill(&redis, &queue, 3).await;
+    // This opens the connection for acknowledgements.
+    queues.ack(&queue, 1, &[1], 2);
+    wait_until("the first acknowledgement", async || texts(&*queues, &queue).await == ["1", "2"])
+        .await;
+    server.command(&["SCRIPT", "FLUSH"]);
+    server.command(&["ACL", "SETUSER", "default", "-script"]);
+    queues.ack(&queue, 1, &[2], 3);
+    wait_until("a refused script", async || {
+        let errors = server.command(&["INFO", "errorstats"]);
+        errors.contains("NOSCRIPT") && errors.contains("NOPERM")
+    })
+    .await;
+    server.command(&["ACL", "SETUSER", "default", "+script"]);
+    wait_until("the second acknowledgement", async || texts(&*queues, &queue).await == ["2"]).await;
+}
+
 /// STO-6, TOP-11: each client id has its own queue, and leaves no key in Redis after its
 /// session has ended.
 #[tokio::test]

@@ -515,8 +515,8 @@ async fn handle_replies(
             }
         }
     }
-    if needs_scripts {
-        connection.load_scripts().await?;
+    if needs_scripts && let Err(not_loaded) = connection.load_scripts().await {
+        error = Some(not_loaded);
     }
     if has_moved {
         redistribute(shards, shard, pipeline, unanswered).await;
