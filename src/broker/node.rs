@@ -52,12 +52,13 @@ impl Node {
         let restore_marker = RestoreMarker::new(Arc::clone(dispatcher.subscriptions.shared()) as _);
         security.load(Arc::clone(&restore_marker) as _)?;
         let sessions = Sessions::new(handles(config, stores, &dispatcher, &security));
-        sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
         let integrations = Integrations::load(
             sessions.clone(),
             config.integrations.clone(),
             Arc::clone(&stores.tables),
         )?;
+        // This comes last because it may write rows. All tables must be loaded before that.
+        sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
         let log = Arc::clone(&stores.log);
         Ok(LoadedNode {
             sessions,

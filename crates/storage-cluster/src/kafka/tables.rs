@@ -22,14 +22,14 @@ use super::health::KafkaHealth;
 use super::scan::{StoredRecord, scan_topic};
 use super::writer::{Content, LogWriter};
 
-/// The maximum number of rows buffered per table between `load` and `observe`. A normal startup
-/// needs far fewer.
-const BACKLOG_ROWS: usize = 1_000_000;
-
 /// A valid claim: the client, and the node that claimed its session.
 type Claim = (ClientId, Arc<str>);
 
 /// Rows for observers that are not registered yet.
+///
+/// It grows only during startup, and shares its keys and values with [`UnwrittenRows`]. It has no
+/// limit of its own: a node that skipped a row would route with wrong subscriptions or sessions, and
+/// a node that refused to start would find the same rows at its next start.
 type Backlog = BTreeMap<Table, VecDeque<(Position, Row)>>;
 
 #[derive(Default)]
@@ -183,10 +183,7 @@ fn at(offset: u64) -> Position {
 }
 
 fn add_to_backlog(backlog: &mut Backlog, position: u64, row: &Row) {
-    let rows = backlog.entry(row.table).or_default();
-    if rows.len() < BACKLOG_ROWS {
-        rows.push_back((at(position), row.clone()));
-    }
+    backlog.entry(row.table).or_default().push_back((at(position), row.clone()));
 }
 
 impl Tables {
@@ -409,5 +406,13 @@ mod tests {
         let loaded = NewestRows::from([(key.clone(), (10, Some("old".into())))]);
         observers.resolve_found(table, &loaded, &mut unwritten);
         assert_eq!(Vec::from_iter(observers.current), [(key, (20, "new".into()))]);
+    }
+
+    #[test]
+    fn a_large_backlog_loses_no_rows() {
+        let row = Row { table: Table::Subscriptions, key: Bytes::new(), value: None };
+        let mut backlog = Backlog::new();
+        (0..1_100_000).for_each(|position| add_to_backlog(&mut backlog, position, &row));
+        assert_eq!(backlog[&row.table].len(), 1_100_000);
     }
 }
