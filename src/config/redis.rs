@@ -35,7 +35,10 @@ pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
 
 fn kind(r: &mut Reader<'_>) -> RedisKind {
     let standalone = RedisKind::Standalone(RedisAddress {
-        host: r.text("redis.standalone.host").unwrap_or("localhost").to_owned(),
+        host: r.read("redis.standalone.host", "host name or IP address", |text| match text {
+            "" => Some("localhost".to_owned()),
+            host => (!host.contains('@')).then(|| host.to_owned()),
+        }),
         port: r.number("redis.standalone.port", "port", 1..=u16::MAX),
     });
     let nodes = addresses(r, "redis.cluster.nodes");

@@ -472,3 +472,12 @@ fn exposed_endpoints_are_chosen_by_name() {
         &["exposure.include", "or *"],
     );
 }
+
+/// SEC-1: addresses appear in the log, so they must not contain credentials.
+#[test]
+fn an_address_with_a_password_is_rejected_without_showing_it() {
+    for key in ["redis.standalone.host", "redis.cluster.nodes", "queue.kafka.bootstrap.servers"] {
+        let found = errors(&format!("{key}: redis://user:hidden@host:6379\n"), &[]).join("\n");
+        assert!(found.contains(key) && !found.contains("hidden"), "{key}: {found}");
+    }
+}

@@ -193,5 +193,6 @@ pub fn host_and_port(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let (host, port) = (bare.unwrap_or(host), number(port, &(1..=u16::MAX))?);
-    (!host.is_empty()).then(|| (host.to_owned(), port))
+    // Addresses appear in the log, so they must not contain credentials.
+    (!host.is_empty() && !host.contains('@')).then(|| (host.to_owned(), port))
 }

@@ -3,21 +3,18 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// Keys whose values are never shown, in addition to those that end with `password` or `secret`.
-const SECRETS: &[&str] = &[
-    "queue.kafka.admin.config",
-    "queue.kafka.default.config",
-    "queue.kafka.default.consumer.config",
-    "queue.kafka.default.producer.config",
-    "security.jwt.signing-key",
-    "security.jwt.tokenSigningKey",
-    "security.mqtt.http.body",
-    "security.mqtt.http.headers",
-];
+/// The values of keys with these endings are never shown. HTTP services accept secrets in every part
+/// of a request.
+const SECRET_SUFFIXES: [&str; 7] =
+    ["password", "secret", "signing-key", "SigningKey", "url", "headers", "body"];
 
 /// Returns the value, or `(secret)` if logs and errors must not contain it.
 pub fn redact<'a>(key: &str, value: &'a str) -> &'a str {
-    let is_secret = key.ends_with("password") || key.ends_with("secret") || SECRETS.contains(&key);
+    let is_secret = SECRET_SUFFIXES.iter().any(|suffix| key.ends_with(suffix))
+        // Properties of Kafka clients, such as `sasl.password`.
+        || (key.starts_with("queue.kafka.") && key.ends_with("config"))
+        // A URL with credentials, given by mistake where an address is expected.
+        || (value.contains("://") && value.contains('@'));
     if is_secret { "(secret)" } else { value }
 }
 
@@ -51,5 +48,30 @@ impl Setting {
     /// The value as errors show it, with its origin.
     pub(super) fn describe(&self, key: &str) -> String {
         format!("{key} = {:?} (from {})", redact(key, &self.text), self.origin)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// SEC-1.
+    #[test]
+    fn settings_that_can_contain_credentials_are_redacted() {
+        for key in [
+            "queue.kafka.admin.config",
+            "queue.kafka.default.consumer.config",
+            "queue.kafka.msg-all.additional-consumer-config",
+            "queue.kafka.state.additional-producer-config",
+            "security.mqtt.http.headers",
+            "security.mqtt.http.url",
+            "security.mqtt.jwt.jwks-headers",
+            "security.mqtt.jwt.jwks-url",
+        ] {
+            assert_eq!(redact(key, "value"), "(secret)", "{key}");
+        }
+        assert_eq!(redact("redis.cluster.nodes", "redis://user:password@host:6379"), "(secret)");
+        assert_eq!(redact("redis.cluster.nodes", "host:6379"), "host:6379");
+        assert_eq!(redact("mqtt.rate-limits.total.config", "10:1"), "10:1");
     }
 }
