@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::operator::{self, Operator};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Start, Will, wire};
@@ -251,4 +251,16 @@ fn copies_into_persistent_queues_are_rate_limited() {
         !more.is_empty()
     });
     assert_eq!(second.count(), 2);
+}
+
+#[test]
+fn rest_messages_above_the_quota_do_not_count_as_retained() {
+    let broker = with_tokens(2).env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
+    let operator = Operator::login(&broker);
+    for (topic, retain) in [("a", false), ("b", false), ("c", true), ("d", true)] {
+        let message = json!({ "topic": topic, "payload": "m", "retain": retain });
+        assert_eq!(operator.post("/api/mqtt/publish", &message).status == 202, !retain);
+    }
+    // The limit for retained messages is checked first, so both messages have passed it.
+    assert_eq!(broker.metric("rateLimited_total"), Some(2.0));
 }

@@ -4,8 +4,10 @@
 use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, QoS, TopicFilter, is_reserved, topic_str};
-use sluice_routing::LiveSubscription;
-use sluice_storage::{BatchBuilder, Kind, MessageRef, MessageView, Publisher, retained_row};
+use sluice_routing::{LiveSubscription, RetainedTable};
+use sluice_storage::{
+    AppendOutcome, AppendSink, BatchBuilder, Kind, MessageRef, MessageView, Publisher, retained_row,
+};
 use sluice_telemetry::clock;
 
 use super::overview::SubscriptionView;
@@ -38,6 +40,24 @@ pub enum PublishError {
     QuotaExceeded,
     #[error("the message could not be stored")]
     NotStored,
+}
+
+/// Releases the reservation for a retained message that was not stored, even if the caller has
+/// stopped waiting.
+struct ReleaseOnFailure {
+    table: Arc<RetainedTable>,
+    topic: String,
+    sink: Arc<dyn AppendSink>,
+}
+
+impl AppendSink for ReleaseOnFailure {
+    fn settled(&self, ticket: u64, outcome: AppendOutcome) {
+        match outcome {
+            AppendOutcome::Stored(_) => {}
+            AppendOutcome::NotStored | AppendOutcome::InDoubt => self.table.abandon(&self.topic),
+        }
+        self.sink.settled(ticket, outcome);
+    }
 }
 
 impl Sessions {
@@ -79,13 +99,23 @@ impl Sessions {
         let batch = batch.finish();
         let bytes = payload.len() + properties.len();
         let is_retained = *retain && !payload.is_empty();
-        if is_retained && !context.retained.admit(&client_id, topic, bytes)
-            || !wills::is_within_quota(context, &batch)
-        {
+        if is_retained && !context.retained.admit(&client_id, topic, bytes) {
+            return Err(PublishError::QuotaExceeded);
+        }
+        if !wills::is_within_quota(context, &batch) {
+            if is_retained {
+                context.retained.abandon(topic);
+            }
             return Err(PublishError::QuotaExceeded);
         }
         let row = retain.then(|| retained_row(&MessageRef::new(Arc::clone(&batch), 0)));
-        let mut appends = wills::append(context, &batch, row.as_ref());
+        let mut appends = wills::append(context, &batch, row.as_ref(), |sink| {
+            if !is_retained {
+                return sink;
+            }
+            let table = Arc::clone(&context.retained);
+            Arc::new(ReleaseOnFailure { table, topic: topic.clone(), sink })
+        });
         let timeout = context.config.append_timeout;
         Ok(async move {
             match tokio::time::timeout(timeout, wills::all_stored(&mut appends)).await {

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_delivery as delivery;
+use sluice_limits::DataLimit;
 use sluice_mqtt::{ClientId, Delivery, QoS};
-use sluice_routing::{Dispatcher, GroupRedelivery};
+use sluice_routing::{Dispatcher, GroupRedelivery, RetainedTable};
 use sluice_security::{self as security, Security};
 use sluice_storage::{
     CopyOrigin, DirectCopy, LogConsumer, NodeId, PublishLog, QueueKey, pending_append,
@@ -15,13 +16,17 @@ use sluice_telemetry::{ListenerKind, task};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
-use super::{Config, Handles, IncomingConnection, Peer, SessionError, Sessions};
+use super::{
+    Config, Handles, IncomingConnection, Peer, PublishError, ServerMessage, SessionError, Sessions,
+};
 use crate::system_topics::SystemTopics;
 
 const PUBLISH: u8 = 0x34;
 const PUBREC: u8 = 0x50;
 const PUBREL: u8 = 0x62;
 const PUBCOMP: u8 = 0x70;
+
+const MAX_RETAINED: u64 = 100;
 
 pub(super) fn config(inbound_budget_bytes: usize) -> Config {
     Config {
@@ -116,7 +121,9 @@ impl Node {
     ) -> Self {
         let mut stores = memory.stores();
         stores.log = wrap_log(stores.log);
-        let dispatcher = Dispatcher::for_test(&stores);
+        let mut dispatcher = Dispatcher::for_test(&stores);
+        let max_count = DataLimit { total: MAX_RETAINED, per_client: MAX_RETAINED };
+        dispatcher.retained = Arc::new(RetainedTable::new(Some(max_count), None));
         let security = Security::new(security::Config::default(), Arc::clone(&stores.tables));
         let sessions = Sessions::new(Handles {
             config,
@@ -513,4 +520,28 @@ async fn an_outdated_retained_message_is_not_delivered() {
     let retained = subscriber.expect(0x33).await;
     assert_eq!(retained.last(), Some(&2), "the outdated value is skipped");
     subscriber.expect_silence().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_messages_that_were_not_stored_do_not_count_as_retained() {
+    let node = Node::new(1 << 20);
+    let publish = |number: u64| {
+        node.sessions.publish(ServerMessage {
+            topic: number.to_string(),
+            payload: b"m".to_vec(),
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            expiry_s: None,
+            properties: Vec::new(),
+        })
+    };
+    node.reject_appends();
+    for number in 0..MAX_RETAINED {
+        assert_eq!(publish(number).await, Err(PublishError::NotStored));
+    }
+    node.recover();
+    for number in MAX_RETAINED..2 * MAX_RETAINED {
+        assert_eq!(publish(number).await, Ok(false));
+    }
+    assert_eq!(publish(0).await, Err(PublishError::QuotaExceeded));
 }

@@ -5,12 +5,13 @@
 //! can therefore lose it (WIL-9). If it is published more than once, the dispatcher drops all
 //! copies but the first (WIL-1).
 
+use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendOutcome, Batch, Durability, PendingAppend, Publisher, Row, pending_append,
+    AppendOutcome, AppendSink, Batch, Durability, PendingAppend, Publisher, Row, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, metrics};
 
@@ -82,7 +83,7 @@ pub(super) fn publish(
     if is_within_quota(context, &batch) {
         retained = will.retained(&context.retained, &batch);
         metrics::WILLS_PUBLISHED.inc();
-        appends = append(context, &batch, retained.as_ref());
+        appends = append(context, &batch, retained.as_ref(), identity);
     }
     let context = Arc::clone(context);
     async move {
@@ -92,7 +93,7 @@ pub(super) fn publish(
             }
             tracing::warn!("cannot store a Will; will retry");
             tokio::time::sleep(RETRY).await;
-            appends = append(&context, &batch, retained.as_ref());
+            appends = append(&context, &batch, retained.as_ref(), identity);
         }
         true
     }
@@ -113,10 +114,12 @@ pub(super) fn is_within_quota(context: &Context, will: &Batch) -> bool {
     charged
 }
 
+/// Appends a message and its retained row. `wrap_row_sink` can observe the outcome of the row.
 pub(super) fn append(
     context: &Context,
     batch: &Arc<Batch>,
     retained: Option<&Row>,
+    wrap_row_sink: impl FnOnce(Arc<dyn AppendSink>) -> Arc<dyn AppendSink>,
 ) -> Vec<PendingAppend> {
     let (sink, settled) = pending_append();
     let mut appends = vec![settled];
@@ -126,13 +129,13 @@ pub(super) fn append(
         return appends;
     };
     if context.log.supports_retained() {
-        context.log.append_retaining(batch, &[0], sink, 0);
+        context.log.append_retaining(batch, &[0], wrap_row_sink(sink), 0);
         return appends;
     }
     let (row_sink, settled) = pending_append();
     context.retained.append_message(|| {
         context.log.append(batch, Durability::Durable, sink, 0);
-        context.tables.put(vec![row.clone()], Durability::Durable, row_sink, 0);
+        context.tables.put(vec![row.clone()], Durability::Durable, wrap_row_sink(row_sink), 0);
     });
     appends.push(settled);
     appends
