@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::authentication::refused;
 use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{Client, Connect, Level, TIMEOUT, prop};
+use crate::support::{Client, Connect, Level, TIMEOUT, prop, wire};
 
 /// Returns `field` of each entry in a list response.
 fn column<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
@@ -449,5 +449,23 @@ fn viewers_cannot_change_anything() {
     assert!(changes >= 15, "{document}");
     for path in ["overview", "client-events", "audit-log", "settings", "log-level", "timeseries"] {
         viewer.get(&format!("/api/{path}")).ok();
+    }
+}
+
+/// ADM-1: MQTT 3.x cannot tell the client why its PUBLISH was rejected, but the history shows it.
+#[test]
+fn the_history_shows_why_a_publish_ended_a_v3_connection() {
+    let broker = operator::start_basic().env("MQTT_TOPIC_MAX_SEGMENTS_COUNT", 2).start();
+    let operator = Operator::login(&broker);
+    let rules = json!({ "rules": [{ "action": "allow", "filter": "own/#" }] });
+    operator.credential("u", &json!({ "userName": "u", "authRules": rules }));
+    for (id, topic, code) in [("denied", "other", 0x87), ("invalid", "own/too/deep", 0x90)] {
+        let mut client = Client::connect(&broker, &Connect::new(Level::V311, id).user("u"));
+        client.send(&wire::publish(Level::V311, 1 << 1, topic, 1, &[], "m"));
+        let events = || operator.get(&format!("/api/client-events?clientId={id}")).ok();
+        broker.eventually("all events are stored", |_| {
+            column(&events(), "type").contains(&"DISCONNECTED")
+        });
+        assert_eq!(events()["data"][0]["reasonCode"], code, "{id}");
     }
 }

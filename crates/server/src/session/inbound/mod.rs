@@ -35,7 +35,10 @@ const RECEIVE_MAXIMUM: DecodeError = DecodeError::protocol(
     "more unacknowledged messages than the broker's Receive Maximum (MQTT-3.3.4-9)",
 )
 .with_reason(ReasonCode::ReceiveMaximumExceeded);
-const REJECTED_V3: DecodeError =
+const DENIED_V3: DecodeError =
+    DecodeError::protocol("PUBLISH denied by topic rules; MQTT 3.x has no reason code for this")
+        .with_reason(ReasonCode::NotAuthorized);
+const INVALID_TOPIC_V3: DecodeError =
     DecodeError::protocol("PUBLISH rejected; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::TopicNameInvalid);
 const RETAINED_V3: DecodeError =
@@ -273,15 +276,15 @@ impl Inbound {
         publish: &Publish<'_>,
         reason: ReasonCode,
     ) -> Result<PublishResult, DecodeError> {
-        let why = match reason {
-            ReasonCode::QuotaExceeded => DropReason::QuotaExceeded,
-            ReasonCode::NotAuthorized => DropReason::NotAuthorized,
-            _ => DropReason::DeliveryFailed,
+        let (why, v3_error) = match reason {
+            ReasonCode::QuotaExceeded => (DropReason::QuotaExceeded, RETAINED_V3),
+            ReasonCode::NotAuthorized => (DropReason::NotAuthorized, DENIED_V3),
+            _ => (DropReason::DeliveryFailed, INVALID_TOPIC_V3),
         };
         self.count_dropped(why, topic, 1);
         let Some(id) = publish.packet_id else { return Ok(PublishResult::Done) };
         if !self.conn.version.is_v5() {
-            return Err(if why == DropReason::QuotaExceeded { RETAINED_V3 } else { REJECTED_V3 });
+            return Err(v3_error);
         }
         let kind = ack_of(publish.qos);
         self.current().acks.push(AckOut { kind, id, reason });
