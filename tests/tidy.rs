@@ -70,27 +70,27 @@ fn no_file_contains_local_paths_or_registries() {
 #[test]
 fn the_life_of_a_publish_names_real_functions() {
     let files = rust_files(&CODE);
-    let Some(text) = source::read("ARCHITECTURE.md") else { return };
+    let text = source::read("ARCHITECTURE.md").unwrap();
     assert_none(documents::packet_steps("publish", 12, &text, &files));
 }
 
 #[test]
 fn the_life_of_a_connect_names_real_functions() {
     let files = rust_files(&CODE);
-    let Some(text) = source::read("ARCHITECTURE.md") else { return };
+    let text = source::read("ARCHITECTURE.md").unwrap();
     assert_none(documents::packet_steps("connect", 10, &text, &files));
 }
 
 #[test]
 fn every_requirement_has_a_test() {
-    let Some(text) = source::read("docs/requirements.md") else { return };
+    let text = source::read("docs/requirements.md").unwrap();
     assert_none(documents::requirements(&text, &rust_files(&CODE)));
 }
 
 #[test]
 fn flow_control_is_tested_on_both_storage_profiles() {
-    let Some(text) = source::read("docs/requirements.md") else { return };
-    let Some(cluster) = source::read("tests/cluster/main.rs") else { return };
+    let text = source::read("docs/requirements.md").unwrap();
+    let cluster = source::read("tests/cluster/main.rs").unwrap();
     assert_none(documents::both_profiles(&text, &cluster));
 }
 
@@ -106,11 +106,23 @@ fn links_between_documents_resolve() {
 
 #[test]
 fn every_mutation_patch_applies() {
-    let Some(list) = source::read("docs/mutations.md") else { return };
+    let list = source::read("docs/mutations.md").unwrap();
     let named = |(path, text): (String, String)| {
         let name = path.strip_prefix("tests/mutations/")?.strip_suffix(".patch")?.to_owned();
         Some((name, text))
     };
     let patches: Vec<_> = tracked_files().into_iter().filter_map(named).collect();
     assert_none(mutations::check(&list, &patches, &rust_files(&CODE)));
+}
+
+/// The series `totalMsgs` includes the others, so their sum would count every message twice.
+#[test]
+fn dashboard_queries_select_a_stats_name() {
+    let metrics = source::read("docs/metrics.md").unwrap();
+    let dashboard = source::read("config/compose/grafana/dashboards/sluice.json").unwrap();
+    let with_label = metrics.lines().filter(|line| line.contains("statsName |"));
+    let names: Vec<_> = with_label.filter_map(|line| line.split('`').nth(1)).collect();
+    assert!(!names.is_empty(), "no metric has the label statsName");
+    let queries = dashboard.lines().filter(|line| names.iter().any(|name| line.contains(name)));
+    assert_none(queries.filter(|line| !line.contains("statsName")).map(str::to_owned).collect());
 }

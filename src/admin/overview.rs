@@ -128,8 +128,7 @@ fn current(api: &Api) -> OverviewBody {
         storage: api.storage,
         totals: TotalsBody {
             connections: load.connections,
-            // Every node knows all sessions.
-            sessions: count(metrics::ALL_CLIENT_SESSIONS.get()),
+            sessions: api.sessions.total(),
             subscriptions: count(metrics::SUBSCRIPTIONS.get()),
             retained_messages: count(metrics::RETAINED_MESSAGES.get()),
             messages_in_per_second: load.messages_in_per_second,

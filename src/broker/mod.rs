@@ -200,8 +200,9 @@ impl Broker {
         let run = Arc::clone(&monitoring).run(move || check.problems(), move || running.statuses());
         background.push(task::spawn("monitoring", run));
         if let Some(interval) = config.system_topics_interval {
-            let system_topics = Arc::clone(node.sessions().system_topics());
-            let run = system_topics.publish_state(monitoring, interval);
+            let sessions = node.sessions();
+            let system_topics = Arc::clone(sessions.system_topics());
+            let run = system_topics.publish_state(monitoring, move || sessions.total(), interval);
             background.push(task::spawn("system topics", run));
         }
         let admin = task::spawn("admin", admin.run(stop_admin.clone()));

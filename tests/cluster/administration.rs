@@ -306,6 +306,14 @@ fn system_topics_show_the_clients_of_all_nodes() {
     while monitor.take().topic() != "$SYS/brokers/b/clients/device/connected" {}
     monitor.subscribe("$SYS/broker/clients/connected", 1);
     while monitor.take().payload() != "2" {}
+    Client::connect(&nodes[1], &Connect::v5("offline").user("u").persistent()).disconnect();
+    for (name, count) in [("disconnected", "1"), ("total", "3")] {
+        let topic = format!("$SYS/broker/clients/{name}");
+        monitor.subscribe(&topic, 0);
+        let mut messages = std::iter::repeat_with(|| monitor.take()).take(40);
+        assert!(messages.any(|one| one.topic() == topic && one.payload() == count), "{topic}");
+    }
+    assert_eq!(operator.get("/api/overview").ok()["totals"]["sessions"], 3);
 }
 
 /// ADM-10, ADM-11: the console of one node shows the cluster, and drains another node.

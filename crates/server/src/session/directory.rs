@@ -113,6 +113,10 @@ impl Directory {
         self.index.lock().bytes()
     }
 
+    pub(super) fn count(&self) -> u64 {
+        self.index.lock().count()
+    }
+
     /// Returns the memory used by one session. 0: it does not exist.
     pub(super) fn bytes_of(&self, client_id: &ClientId) -> u64 {
         self.index.lock().bytes_of(client_id)

@@ -111,6 +111,10 @@ impl SessionIndex {
         self.entry(client_id).map(|entry| entry.epoch)
     }
 
+    pub(super) fn count(&self) -> u64 {
+        self.sessions.current
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -118,6 +118,14 @@ impl Sessions {
         &self.context.system_topics
     }
 
+    /// The number of sessions on all nodes, connected or not.
+    pub fn total(&self) -> u64 {
+        match &self.context.directory {
+            Some(all) => all.count(),
+            None => self.context.session_counter.count(),
+        }
+    }
+
     pub fn connected(&self) -> usize {
         self.context.registry.connected()
     }

@@ -24,11 +24,11 @@ impl BrokerState {
     }
 
     /// Returns a message for each topic.
-    pub(super) fn messages(&mut self) -> Vec<Message> {
+    pub(super) fn messages(&mut self, sessions: u64) -> Vec<Message> {
         let version = format!("sluice version {}", env!("CARGO_PKG_VERSION"));
         let uptime = format!("{} seconds", self.started.elapsed().as_secs());
         let mut values = vec![("version".to_owned(), version), ("uptime".to_owned(), uptime)];
-        let counts = self.cluster_counts().into_iter().chain(self.node_counts());
+        let counts = self.cluster_counts(sessions).into_iter().chain(self.node_counts());
         values.extend(counts.map(|(name, count)| (name.to_owned(), count.to_string())));
         values.extend([1, 5, 15].into_iter().flat_map(|minutes| self.load(minutes)));
         let message = |(name, value)| (format!("$SYS/broker/{name}"), value);
@@ -36,14 +36,14 @@ impl BrokerState {
     }
 
     /// Clients and subscriptions of the whole cluster.
-    fn cluster_counts(&mut self) -> [(&'static str, u64); 7] {
+    fn cluster_counts(&mut self, sessions: u64) -> [(&'static str, u64); 7] {
         let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
         // The first report is from this node, whose metric is more recent.
         let others = self.monitoring.reports().into_iter().skip(1);
         let connected = count(metrics::CONNECTED_SESSIONS.get())
             + others.map(|report| report.load.connections).sum::<u64>();
         self.maximum = self.maximum.max(connected);
-        let total = count(metrics::ALL_CLIENT_SESSIONS.get()).max(connected);
+        let total = sessions.max(connected);
         [
             ("clients/connected", connected),
             ("clients/disconnected", total - connected),

@@ -54,10 +54,15 @@ impl SystemTopics {
     }
 
     /// Publishes the state of the broker until the task is aborted.
-    pub async fn publish_state(self: Arc<Self>, monitoring: Arc<Monitoring>, interval: Duration) {
+    pub async fn publish_state(
+        self: Arc<Self>,
+        monitoring: Arc<Monitoring>,
+        total_sessions: impl Fn() -> u64,
+        interval: Duration,
+    ) {
         let mut state = BrokerState::new(monitoring, Arc::clone(&self.dispatcher.subscriptions));
         loop {
-            let batch = self.batch(&state.messages(), true);
+            let batch = self.batch(&state.messages(total_sessions()), true);
             // This comes first: a new subscriber gets the state either from here or live.
             *self.state.write() = Some(Arc::clone(&batch));
             self.dispatcher.send_unlogged(batch);

@@ -66,7 +66,7 @@ catalogue! {
         UpDownCounter CONNECTED_SESSIONS;
     "connectedSslSessions", "Clients connected to this node over TLS." =>
         UpDownCounter CONNECTED_SSL_SESSIONS;
-    "allClientSessions", "All sessions, connected or not." =>
+    "allClientSessions", "Sessions of this node, connected or not." =>
         Gauge ALL_CLIENT_SESSIONS;
     "subscriptions", "Subscriptions of all sessions." =>
         Gauge SUBSCRIPTIONS;
@@ -115,7 +115,7 @@ catalogue! {
         Counter LOGINS_REFUSED;
 
     "incomingPublishMsg_published_total",
-    "Messages and Wills to be written to the publish log, by result." =>
+    "Messages from clients to be written to the publish log, by result." =>
         Counter PUBLISHED_TOTAL ["statsName" = "totalMsgs"],
         Counter PUBLISHED_SUCCESSFUL ["statsName" = "successfulMsgs"],
         Counter PUBLISHED_FAILED ["statsName" = "failedMsgs"];
