@@ -128,14 +128,16 @@ impl Writer {
     /// Completes any files left by an earlier process, and creates a new one.
     fn create_file(&mut self, new_bytes: u64) -> io::Result<CurrentFile> {
         self.lock()?;
-        let mut total_bytes = new_bytes.max(self.max_file_bytes);
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
             if entry.path().extension().is_some_and(|suffix| suffix == PART) {
                 remove_unfinished_line(&entry.path())?;
                 complete(&entry.path())?;
             }
-            total_bytes += entry.metadata().map_or(0, |metadata| metadata.len());
+        }
+        let mut total_bytes = new_bytes.max(self.max_file_bytes);
+        for entry in fs::read_dir(&self.folder)? {
+            total_bytes += entry?.metadata().map_or(0, |metadata| metadata.len());
         }
         if total_bytes > self.max_total_bytes {
             return Err(io::Error::other(
@@ -327,5 +329,16 @@ mod tests {
 
         let errors = open(json!({"folder": "../a"})).err().expect("an invalid name");
         assert_eq!(errors[0].field, FOLDER);
+    }
+
+    #[tokio::test]
+    async fn a_file_left_by_a_crash_counts_towards_the_total_size() {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        fs::create_dir(dir.path().join("a")).expect("a folder");
+        fs::write(dir.path().join("a/2020.jsonl.part"), "1\n").expect("a file");
+        let settings = json!({"folder": "a", "maxFileSizeMb": 1, "maxTotalSizeMb": 1});
+        let target = target(dir.path(), settings).expect("valid settings");
+        let error = target.deliver(&[message("2")]).await.expect_err("it is full");
+        assert!(error.message.contains("maxTotalSizeMb"), "{error:?}");
     }
 }
