@@ -209,9 +209,27 @@ fn headers(config: &HttpClientConfig, authority: &str) -> Result<HeaderMap, &'st
 
 /// Splits a URL into the part up to the host, and the path with the query.
 pub fn split_url(url: &str) -> (&str, String) {
-    let host = url.find("://").map_or(0, |at| at + 3);
+    let scheme_end = url.find("://").filter(|at| !url[..*at].contains(['/', '?', '#']));
+    let host = scheme_end.map_or(0, |at| at + 3);
     let at = url[host..].find(['/', '?', '#']).map_or(url.len(), |at| host + at);
     let path = url[at..].split('#').next().unwrap_or_default();
     let slash = if path.starts_with('/') { "" } else { "/" };
     (&url[..at], format!("{slash}{path}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_split_after_its_own_host() {
+        for (url, server, path) in [
+            ("https://a", "https://a", "/"),
+            ("https://a:1?b#c", "https://a:1", "/?b"),
+            ("https://a/?next=http://b/c", "https://a", "/?next=http://b/c"),
+            ("a/?next=http://b/c", "a", "/?next=http://b/c"),
+        ] {
+            assert_eq!(split_url(url), (server, path.to_owned()));
+        }
+    }
 }
