@@ -58,7 +58,7 @@ async fn subscribers(
     QueryParams(query): QueryParams<TopicParams>,
 ) -> Result<Json<SubscribersBody>, ApiError> {
     if let Err(error) = topic_str(&query.topic) {
-        return Err(ApiError::invalid(format!("invalid topic: {error}")));
+        return Err(ApiError::invalid(format!("topic {error}")));
     }
     let limit = query.limit.unwrap_or(100).clamp(1, LIMIT_MAX);
     let found = blocking(api, move |api| api.sessions.subscribers(&query.topic, limit));

@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
-/// Why a topic name or filter is invalid.
+/// Why a topic name or filter is invalid. The text needs a subject: `format!("topic {error}")`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TopicError {
     #[error("is empty (MQTT-4.7.3-1)")]
@@ -13,15 +13,13 @@ pub enum TopicError {
     Nul,
     #[error("is longer than 65 535 bytes (MQTT-4.7.3-3)")]
     TooLong,
-    #[error("a topic name must not contain '+' or '#' (MQTT-3.3.2-2)")]
+    #[error("must not contain '+' or '#' (MQTT-3.3.2-2)")]
     Wildcard,
-    #[error("'#' must be the whole last level (MQTT-4.7.1-1)")]
+    #[error("may contain '#' only as the whole last level (MQTT-4.7.1-1)")]
     MultiLevel,
-    #[error("'+' must be a whole level (MQTT-4.7.1-2)")]
+    #[error("may contain '+' only as a whole level (MQTT-4.7.1-2)")]
     SingleLevel,
-    #[error(
-        "a shared subscription needs a filter, and a name without '/', '+' and '#' (MQTT-4.8.2-1, -2)"
-    )]
+    #[error("must have the form $share/NAME/FILTER, without '+' or '#' in NAME (MQTT-4.8.2-1, -2)")]
     Share,
 }
 

@@ -69,7 +69,7 @@ impl SharedSubscription {
     fn decode(id: &str, value: &[u8]) -> Result<Self, StorageError> {
         let fields: Fields = decode_row(value, "shared subscription")?;
         let filter = TopicFilter::new(&fields.filter).map_err(|error| {
-            StorageError::Damaged(format!("invalid shared subscription filter: {error}"))
+            StorageError::Damaged(format!("the filter of a shared subscription {error}"))
         })?;
         // An unknown policy from a later version is replaced with the default one.
         let named = |number: u8| Policy::NAMES.get(usize::from(number)).map(|(_, one)| *one);

@@ -82,7 +82,7 @@ impl ShareDraft {
         }
         let filter = match TopicFilter::new(&self.filter) {
             Ok(filter) => filter,
-            Err(error) => return invalid(format!("topicFilter: {error}")),
+            Err(error) => return invalid(format!("topicFilter {error}")),
         };
         let partitions = self.partitions.unwrap_or(1);
         if !(1..=MAX_PARTITIONS).contains(&partitions) {
