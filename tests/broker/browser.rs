@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::http_service::HttpService;
 use crate::listeners::Listeners;
-use crate::programs::{chromium, installed};
+use crate::programs::{chromium, installed, skipped};
 use crate::support::{Start, Transport};
 
 /// Long, because a browser starts slowly on a loaded machine.
@@ -33,7 +33,7 @@ fn library() -> Option<String> {
 #[test]
 fn mqttjs_works_in_a_browser() {
     let (Some(program), Some(library)) = (chromium(), library()) else {
-        eprintln!("skipped: chromium, or the npm package mqtt, is missing");
+        skipped("chromium, or the npm package mqtt,");
         return;
     };
     let listeners = Listeners::start(Start::new());

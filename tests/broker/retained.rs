@@ -232,18 +232,14 @@ fn a_retained_message_expires() {
 fn a_replaced_retained_message_does_not_expire_with_the_old_one() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS", 100).start();
     let mut publisher = publisher(&broker);
-    for round in 0..30 {
-        publisher.publish_with("t", "short", 3, &prop::four(2, 1));
-        std::thread::sleep(Duration::from_millis(970 + round % 8 * 10));
-        publisher.retain("t", "stays");
-        if round % 8 == 7 {
-            std::thread::sleep(QUIET);
-            assert_eq!(retained_topics(&broker, "late", "t"), ["t"]);
-        }
-        if round == 8 {
-            return;
-        }
+    // Each message is replaced shortly before or after it expires.
+    for age_ms in (970..=1040).step_by(10) {
+        publisher.publish_with(format!("t/{age_ms}"), "short", 3, &prop::four(2, 1));
+        std::thread::sleep(Duration::from_millis(age_ms));
+        publisher.retain(format!("t/{age_ms}"), "stays");
     }
+    std::thread::sleep(QUIET);
+    assert_eq!(retained_topics(&broker, "late", "t/#").len(), 8);
 }
 
 /// RET-10, MQTT-3.3.2-5: retained and queued messages keep their expiry time across a restart.

@@ -238,7 +238,7 @@ fn packets(target: &Target, random: &mut Random) -> Breach {
     let own = wire::publish(level, 1 << 1, "guest/t", 8, &[], "m");
     let subscribe = wire::subscribe(level, 9, &[], &[(b"#", 1), (PRIVATE_TOPIC.as_bytes(), 1)]);
     let shared = wire::subscribe(level, 10, &[], &[(b"$share/g/regular/#", 1)]);
-    let packet = random.pick(&[publish, own, subscribe, shared, wire::ack(0x40, 77)]).clone();
+    let packet = random.pick(&[publish, own, subscribe, shared, wire::ack(4, 77)]).clone();
     let request = match random.below(3) {
         0 => packet,
         1 => mutated(random, &packet),
@@ -292,7 +292,7 @@ fn http(target: &Target, random: &mut Random) -> Breach {
         2 => http_request("POST", "x", &"[".repeat(10_000)).into_bytes(),
         3 => format!("GET {path} HTTP/1.1\r\n{}", "A: b\r\n".repeat(2000)).into_bytes(),
         4 => "POST /api/auth/login HTTP/1.1\r\nHost: h\r\nContent-Type: application/json\r\n\
-              Content-Length: 41\r\nConnection: close\r\n\r\n\
+              Content-Length: 42\r\nConnection: close\r\n\r\n\
               {\"username\":\"nobody\",\"password\":\"guessed\"}"
             .into(),
         _ => mutated(random, valid.as_bytes()),
