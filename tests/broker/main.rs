@@ -34,6 +34,7 @@ mod drain;
 mod dropped_messages;
 mod flow_control;
 mod flow_control_settings;
+mod hibernation;
 mod http_authentication;
 mod http_service;
 mod integrations;

@@ -1,4 +1,4 @@
-//! Lets idle TCP connections wait without a session task (docs/decisions/030).
+//! Lets idle TCP connections wait without a session task (docs/decisions/029).
 //!
 //! One task watches the sockets of all hibernating connections. A connection gets a new session
 //! task when its client sends something, or when another task ends it or takes over its session.

@@ -137,8 +137,8 @@ struct Established<S> {
     address_permit: Option<Box<AddressPermit>>,
 }
 
-/// Performs the handshakes for a plain TCP connection, then spawns its session task. Using a new
-/// task frees the memory needed for the handshakes, so idle connections do not hold it.
+/// Performs the handshakes for a plain TCP connection, then hands it over to `hibernation`. This
+/// task ends there, which frees the memory needed for the handshakes.
 pub(super) async fn serve_tcp(
     stream: TcpStream,
     pending: Box<PendingConnection>,

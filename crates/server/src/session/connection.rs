@@ -1,5 +1,6 @@
-//! The session task serves one connection from its first byte to its last. It reads; the outbox
-//! writes.
+//! The session task reads and handles the packets of one connection; the outbox does the writing.
+//! The task of a plain TCP connection ends while the client is idle, and the listener starts a new
+//! one when it is needed.
 //!
 //! ```text
 //! handshake ──CONNACK──▶ connected ──DISCONNECT, or another reason──▶ ended

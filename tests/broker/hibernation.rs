@@ -1,0 +1,52 @@
+//! Idle TCP connections wait without a session task (docs/decisions/029). Clients must not notice.
+
+use std::time::Duration;
+
+use crate::support::{AckKind, Broker, Client, Connect, Level, Will, wire};
+
+/// Longer than the silence after which an active connection hibernates.
+const SILENCE: Duration = Duration::from_secs(11);
+
+/// Most other tests cover connections that hibernate before their first message.
+#[test]
+fn connections_work_after_a_long_silence() {
+    let mut broker = Broker::start();
+    let [mut subscriber, mut publisher, mut halfway, mut replaced, lost] =
+        ["subscriber", "publisher", "halfway", "replaced", "lost"].map(|id| {
+            let mut client = Client::connect(&broker, &Connect::v5(id).will(Will::new("t", id)));
+            client.publish("other", "activity", 1);
+            client
+        });
+    subscriber.subscribe("t", 2);
+    let packet = wire::publish(Level::V5, 2, "t", 7, &[], "in two parts");
+    halfway.send(&packet[..5]);
+    std::thread::sleep(SILENCE);
+
+    publisher.publish("t", "after the silence", 2);
+    assert_eq!(subscriber.take().payload(), "after the silence");
+    halfway.send(&packet[5..]);
+    halfway.acknowledged(AckKind::Puback, 7);
+    assert_eq!(subscriber.take().payload(), "in two parts");
+    lost.reset();
+    assert_eq!(subscriber.take().payload(), "lost");
+    let mut successor = Client::connect(&broker, &Connect::v5("replaced"));
+    replaced.expect_refusal(&[0x8E]);
+    broker.stop();
+    successor.expect_refusal(&[0x8B]);
+}
+
+/// The broker resumes 256 connections at a time, and must not forget the rest.
+#[test]
+fn many_connections_wake_up_at_once() {
+    let broker = Broker::start();
+    let connect = |number| Client::connect(&broker, &Connect::v5(format!("device-{number}")));
+    let mut clients: Vec<Client> = (0..300).map(connect).collect();
+    broker.pause();
+    for client in &mut clients {
+        client.send(&wire::publish(Level::V5, 2, "t", 1, &[], "hello"));
+    }
+    broker.resume();
+    for client in &mut clients {
+        client.acknowledged(AckKind::Puback, 1);
+    }
+}
