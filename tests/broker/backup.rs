@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -34,10 +35,14 @@ fn sluice(arguments: &[&str]) -> Command {
 }
 
 fn back_up(broker: &Broker, file: &Path) -> Output {
+    backup_command(broker, file).output().unwrap()
+}
+
+fn backup_command(broker: &Broker, file: &Path) -> Command {
     let url = format!("http://{}", broker.http_address());
     let token = Operator::login(broker).token.expect("a token");
     let file = file.to_str().unwrap();
-    sluice(&["backup", file, "--url", &url, "--token", &token]).output().unwrap()
+    sluice(&["backup", file, "--url", &url, "--token", &token])
 }
 
 fn restore(file: &Path, folder: &Path, options: &[&str]) -> Output {
@@ -273,4 +278,19 @@ fn a_backup_needs_an_administrator() {
     let account = json!({ "username": "viewer", "password": PASSWORD, "role": "VIEWER" });
     Operator::login(&broker).post("/api/admin", &account).ok();
     Operator::login_as(&broker, "viewer", PASSWORD).get("/api/backup").refused(403);
+}
+
+#[test]
+fn a_backup_shows_its_progress_in_a_terminal() {
+    let broker = operator::start_basic().start();
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let screen = openpt(flags).unwrap();
+    unlockpt(&screen).unwrap();
+    let terminal = ioctl_tiocgptpeer(&screen, flags).unwrap();
+    let file = broker.folder().join("backup");
+    succeeds(&backup_command(&broker, &file).stderr(terminal).output().unwrap());
+    let mut shown = String::new();
+    // Reading from a closed terminal ends with an error.
+    drop(fs::File::from(screen).read_to_string(&mut shown));
+    assert!(shown.contains("MB of about"), "{shown:?}");
 }

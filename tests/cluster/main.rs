@@ -51,6 +51,7 @@ mod subscriber;
 mod table_writer;
 mod tcp_proxy;
 mod topics;
+mod upgrades;
 
 #[path = "../broker/application_clients.rs"]
 mod application_clients;
