@@ -62,17 +62,17 @@ fn wildcard_filters_do_not_reveal_denied_topics() {
         topics.dedup();
         topics
     };
-    assert_eq!(topics(reader.drain(QUIET)), ["u/1/old"]);
+    assert_eq!(topics(reader.drain_at_least(1, QUIET)), ["u/1/old"]);
     for topic in ["u/2/x", "u/1/secret/x", "u/1/x", "x"] {
         publisher.publish(topic, "m", 1);
     }
-    assert_eq!(topics(reader.drain(QUIET)), ["u/1/x"]);
+    assert_eq!(topics(reader.drain_at_least(1, QUIET)), ["u/1/x"]);
     reader.disconnect();
     for topic in ["u/1/secret/y", "u/1/y", "u/2/y"] {
         publisher.publish(topic, "m", 1);
     }
     let mut reader = Client::connect(&broker, &as_u(Level::V5, "reader").persistent());
-    assert_eq!(topics(reader.drain(QUIET)), ["u/1/y"]);
+    assert_eq!(topics(reader.drain_at_least(1, QUIET)), ["u/1/y"]);
     assert!(broker.dropped("Not authorized") > 0);
 }
 

@@ -56,14 +56,11 @@ fn publish_fast_padded(broker: &Broker, count: usize, length: usize) {
     }
 }
 
-/// Receives messages until none arrives within `time`, without acknowledging them.
-fn receive_all(client: &mut Client, time: Duration) -> Vec<Publish> {
-    let next = || match client.recv_within(time) {
-        Some(Packet::Publish(publish)) => Some(publish),
-        Some(other) => panic!("unexpected {other:?}"),
-        None => None,
-    };
-    std::iter::from_fn(next).collect()
+/// Receives `count` messages without acknowledging them, and fails if more arrive.
+fn receive_exactly(client: &mut Client, count: usize) -> Vec<Publish> {
+    let messages = (0..count).map(|_| client.expect_publish()).collect();
+    client.expect_silence(QUIET);
+    messages
 }
 
 fn payloads(got: &[Publish]) -> Vec<String> {
@@ -82,13 +79,13 @@ fn each_connection_starts_with_its_own_receive_maximum() {
     client.reset();
     publish_numbers(&mut publisher, 1..5, 1);
     let mut client = Client::connect(&broker, &session(4));
-    let got = receive_all(&mut client, QUIET);
+    let got = receive_exactly(&mut client, 4);
     assert_eq!(payloads(&got), ["0", "1", "2", "3"]);
     assert_eq!(got.iter().map(|one| one.dup).collect::<Vec<_>>(), [true, false, false, false]);
     client.reset();
     let mut client = Client::connect(&broker, &session(1));
     for number in 0..5 {
-        let got = receive_all(&mut client, QUIET);
+        let got = receive_exactly(&mut client, 1);
         assert_eq!(payloads(&got), [number.to_string()]);
         assert_eq!(got[0].dup, number < 4);
         client.send(&wire::ack(4, got[0].id));
@@ -331,7 +328,7 @@ fn dup_is_set_only_on_resends() {
     broker.await_metric("connectedSessions", 2.0);
     publisher.publish("t", "2", 1);
     let mut client = Client::connect(&broker, &session(10));
-    let got = receive_all(&mut client, QUIET);
+    let got = receive_exactly(&mut client, 3);
     let seen: Vec<_> = got.iter().map(|one| (one.payload(), one.dup)).collect();
     let expected = [("0", true), ("1", true), ("2", false)];
     assert_eq!(seen, expected.map(|(text, dup)| (text.to_owned(), dup)));
@@ -424,7 +421,7 @@ fn v3_clients_have_a_configured_receive_maximum() {
     for connect in [Connect::v311("s"), Connect::v311("s").persistent()] {
         let mut client = subscriber(&broker, &connect, 1);
         publish_numbers(&mut publisher(&broker), 0..5, 1);
-        let got = receive_all(&mut client, QUIET);
+        let got = receive_exactly(&mut client, 3);
         assert_eq!(payloads(&got), ["0", "1", "2"]);
         client.send(&wire::ack(4, got[0].id));
         assert_eq!(client.take().payload(), "3");

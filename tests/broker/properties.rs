@@ -39,13 +39,13 @@ fn messages_above_the_clients_packet_size_are_dropped() {
     let fits: Vec<usize> = vec![98, 99, 98, 99, 98, 99];
     let size = |qos: u8, payload: usize| payload + 6 + usize::from(qos > 0) * 2;
     let sizes = |client: &mut Client| -> Vec<usize> {
-        let got = client.drain(QUIET);
+        let got = client.drain_at_least(fits.len(), QUIET);
         let mut sizes: Vec<_> = got.iter().map(|one| (one.qos, one.payload.len())).collect();
         sizes.sort_by_key(|(qos, _)| *qos);
         sizes.into_iter().map(|(qos, payload)| size(qos, payload)).collect()
     };
     publish_round(&mut publisher);
-    assert_eq!(large.drain(QUIET).len(), 12);
+    assert_eq!(large.drain_at_least(12, QUIET).len(), 12);
     clients.iter_mut().for_each(|client| assert_eq!(sizes(client), fits));
     assert_eq!(broker.dropped("Packet too large"), 12);
     let [client, persistent_client] = clients;
@@ -60,7 +60,7 @@ fn messages_above_the_clients_packet_size_are_dropped() {
     }
     let mut late = Client::connect(&broker, &session);
     late.subscribe("r/#", 1);
-    let topics: Vec<String> = late.drain(QUIET).iter().map(|one| one.topic()).collect();
+    let topics: Vec<String> = late.drain_at_least(2, QUIET).iter().map(|one| one.topic()).collect();
     assert_eq!(topics, ["r/fits", "r/last"]);
     late.ping();
 }
@@ -79,7 +79,7 @@ fn the_packet_size_includes_topic_and_properties() {
         publisher.publish(&topic, "x".repeat(length), 1);
     }
     publisher.publish(&topic, "x", 1);
-    let got = client.drain(QUIET);
+    let got = client.drain_at_least(1, QUIET);
     let largest = got.iter().map(|one| one.payload.len()).max().unwrap();
     // With an alias, the packet has no topic, and 13 bytes besides the payload.
     assert!((50..60).contains(&largest), "{largest}");
@@ -197,7 +197,7 @@ fn inbound_topic_aliases_are_resolved() {
     }
     let mut late = Client::connect(&broker, &Connect::v5("late"));
     late.subscribe("#", 1);
-    let topics: Vec<String> = late.drain(QUIET).iter().map(|one| one.topic()).collect();
+    let topics: Vec<String> = late.drain_at_least(3, QUIET).iter().map(|one| one.topic()).collect();
     assert_eq!(topics, ["t", "u", "v"], "retained messages");
     client.disconnect();
     for (topic, number, code) in [

@@ -64,8 +64,11 @@ fn a_repeated_qos2_publish_is_answered_each_time_and_delivered_once() {
         assert_eq!(release(&mut publisher, 1), 0);
         publisher.publish("t", "next", 2);
         let mut sub = Client::connect(&broker, &Connect::new(level, "sub").persistent());
-        let got: Vec<String> =
-            sub.drain(Duration::from_millis(300)).iter().map(Publish::payload).collect();
+        let got: Vec<String> = sub
+            .drain_at_least(1, Duration::from_millis(300))
+            .iter()
+            .map(Publish::payload)
+            .collect();
         assert_eq!(got, ["next"], "{level:?}: a completed QoS 2 message was delivered again");
     }
 }
@@ -168,8 +171,11 @@ fn completed_deliveries_stay_completed_after_a_kill() {
         broker.kill_and_restart();
         let mut sub = Client::connect(&broker, &connect);
         assert!(sub.session_present);
-        let rest: Vec<String> =
-            sub.drain(Duration::from_millis(300)).iter().map(Publish::payload).collect();
+        let rest: Vec<String> = sub
+            .drain_at_least(MESSAGES - done.len(), Duration::from_millis(300))
+            .iter()
+            .map(Publish::payload)
+            .collect();
         let all: BTreeSet<&String> = done.iter().chain(&rest).collect();
         assert_eq!(all.len(), MESSAGES, "QoS {qos}: nothing is lost");
         let again = done.len() + rest.len() - MESSAGES;
@@ -248,7 +254,7 @@ fn every_message_is_delivered_or_counted_as_dropped() {
     probe.publish("probe", "", 1);
     probe.take();
     let mut sub = Client::connect(&broker, &connect);
-    let got = sub.drain(Duration::from_millis(300));
+    let got = sub.drain_at_least(LIMIT, Duration::from_millis(300));
     let expected: Vec<String> =
         (MESSAGES - LIMIT..MESSAGES).map(|number| number.to_string()).collect();
     let got: Vec<String> = got.iter().map(Publish::payload).collect();

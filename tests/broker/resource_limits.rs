@@ -35,7 +35,7 @@ fn the_number_of_retained_messages_is_limited() {
     assert_eq!(broker.dropped("Quota exceeded"), 5);
     let mut subscriber = Client::connect(&broker, &Connect::v5("subscriber"));
     subscriber.subscribe("#", 1);
-    let got = subscriber.drain(Duration::from_millis(150));
+    let got = subscriber.drain_at_least(3, Duration::from_millis(150));
     assert_eq!(got.iter().map(|one| one.topic()).collect::<Vec<_>>(), ["t/1", "t/3", "t/9"]);
 }
 

@@ -176,8 +176,11 @@ fn a_replay_delivers_no_message_older_than_the_subscription() {
     broker.kill_and_restart();
     for (connect, expected) in connects.iter().zip([vec!["0", "1"], vec!["1"]]) {
         let mut client = Client::connect(&broker, connect);
-        let got: Vec<String> =
-            client.drain(SECOND / 4).iter().map(|publish| publish.payload()).collect();
+        let got: Vec<String> = client
+            .drain_at_least(expected.len(), SECOND / 4)
+            .iter()
+            .map(|publish| publish.payload())
+            .collect();
         assert_eq!(got, expected);
     }
 }

@@ -56,7 +56,7 @@ fn a_stop_returns_the_messages_of_a_non_persistent_member_once() {
     publish(&mut publisher, "t", 1, 0..100);
     (0..100).for_each(|_| _ = slow.expect_publish());
     broker.restart();
-    assert_eq!(Client::connect(&broker, &persistent).drain(2 * QUIET).len(), 100);
+    assert_eq!(Client::connect(&broker, &persistent).drain_at_least(100, 2 * QUIET).len(), 100);
 }
 
 /// SHR-1: a hundred members receive even shares. Members that connect and disconnect lose no

@@ -46,8 +46,8 @@ fn members_take_turns() {
     }
     all.sort_unstable();
     assert!(all.into_iter().eq(0..120));
-    assert_eq!(other.drain(QUIET).len(), 120, "another group receives all messages");
-    assert_eq!(plain.drain(QUIET).len(), 120);
+    assert_eq!(other.drain_at_least(120, QUIET).len(), 120, "another group receives all messages");
+    assert_eq!(plain.drain_at_least(120, QUIET).len(), 120);
 }
 
 /// SHR-1: a member that unsubscribes or disconnects receives nothing more. Without members,
@@ -69,7 +69,7 @@ fn members_that_left_receive_nothing() {
     for _ in 0..10 {
         publisher.publish("t", "m", 1);
     }
-    assert_eq!(members[1].drain(QUIET).len(), 10);
+    assert_eq!(members[1].drain_at_least(10, QUIET).len(), 10);
     members[0].expect_silence(QUIET);
     members[1].unsubscribe(&[b"$share/g/t"]);
     let before = broker.dropped("No subscribers");
@@ -199,11 +199,15 @@ fn shared_and_plain_subscriptions_are_independent() {
             client.subscribe(both[first], 1);
             client.subscribe(both[1 - first], 1);
             publisher.publish("t/x", "m", 1);
-            assert_eq!(client.drain(QUIET).len(), 2, "one message for each subscription");
+            assert_eq!(
+                client.drain_at_least(2, QUIET).len(),
+                2,
+                "one message for each subscription"
+            );
             assert_eq!(client.unsubscribe(&[both[removed]]), [0]);
             assert_eq!(client.unsubscribe(&[both[removed]]), [0x11]);
             publisher.publish("t/x", "m", 1);
-            assert_eq!(client.drain(QUIET).len(), 1);
+            assert_eq!(client.drain_at_least(1, QUIET).len(), 1);
             assert_eq!(client.unsubscribe(&[both[1 - removed]]), [0]);
             publisher.publish("t/x", "m", 1);
             client.expect_silence(QUIET);

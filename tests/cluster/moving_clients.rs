@@ -199,7 +199,7 @@ fn a_disconnect_takes_effect_before_a_connect_to_another_node() {
         let disconnect = wire::frame(0xE0, &wire::concat(&[&[0], &expiry]));
         client.send(&wire::concat(&[&message, &disconnect]));
     }
-    let seen = watcher.drain(SECOND);
+    let seen = watcher.drain_at_least(ROUNDS, SECOND);
     let wills = seen.iter().filter(|one| one.topic() == "w/will").count();
     assert_eq!((seen.len() - wills, wills, resumed), (ROUNDS, 0, 0), "messages, Wills, sessions");
 }

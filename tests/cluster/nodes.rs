@@ -206,8 +206,11 @@ fn a_shared_subscription_has_members_on_every_node() {
     // Collect the messages of all members.
     let mut all = Vec::new();
     for member in &mut members {
-        let got: Vec<String> =
-            member.drain(Duration::from_secs(1)).iter().map(|one| one.payload()).collect();
+        let got: Vec<String> = member
+            .drain_at_least(1, Duration::from_secs(1))
+            .iter()
+            .map(|one| one.payload())
+            .collect();
         assert!(!got.is_empty(), "every member gets messages");
         all.extend(got);
     }

@@ -344,6 +344,14 @@ impl Client {
         std::iter::from_fn(|| self.take_within(quiet)).collect()
     }
 
+    /// Like [`Self::drain`], but waits patiently for the first `count` messages.
+    #[track_caller]
+    pub(crate) fn drain_at_least(&mut self, count: usize, quiet: Duration) -> Vec<Publish> {
+        let mut messages: Vec<Publish> = (0..count).map(|_| self.take()).collect();
+        messages.extend(self.drain(quiet));
+        messages
+    }
+
     #[track_caller]
     fn acknowledge(&mut self, publish: &Publish) {
         match publish.qos {
