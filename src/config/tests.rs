@@ -178,6 +178,15 @@ fn a_tbmq_file_is_accepted_with_one_warning() {
     assert_eq!(moved.config.listener.tcp.unwrap().bind.port(), 2883);
 }
 
+/// The operator would otherwise rely on a protection that does not exist.
+#[test]
+fn an_unknown_security_key_is_rejected() {
+    for key in ["security.require-passwords", "security.mqtt.jwt.required-scope"] {
+        assert_error(&format!("{key}: true\n"), &[], &[key, "unknown key"]);
+    }
+    assert_eq!(valid("security.mqtt.auth_strategy: BOTH\n", &[]).warnings.len(), 1);
+}
+
 #[test]
 fn an_unknown_key_is_rejected_with_a_suggestion() {
     assert_error(

@@ -225,6 +225,25 @@ fn credentials_can_be_imported() {
     assert_eq!(totals["applicationCredentialsCount"], 1);
 }
 
+#[test]
+fn an_import_can_mix_passwords_and_hashes() {
+    let broker = operator::start_basic().start();
+    let operator = Operator::login(&broker);
+    let import = |lines: &str| {
+        let body = csv(&format!("u,p,h\n{lines}"), &["USERNAME", "PASSWORD", "PASSWORD_HASH"]);
+        operator.post("/api/mqtt/client/credentials/bulk_import", &body).ok()
+    };
+    // A bcrypt hash of "s3cret".
+    let hash = "$2a$04$abcdefghijklmnopqrstuuLZYjhNQAOdpbzt4WxWlUHjv1wsyH5DG";
+    let result = import(&format!("a,plain,\nb,,{hash}"));
+    assert_eq!(result["created"], 2, "{result}");
+    assert_eq!(import("a,,")["unchanged"], 1);
+    assert_eq!(import("c,,")["errors"], 1, "a new credential needs a password");
+    assert_eq!(import(&format!("c,plain,{hash}"))["errors"], 1, "the line is ambiguous");
+    Client::connect(&broker, &Connect::v5("a").user("a").password("plain")).disconnect();
+    Client::connect(&broker, &Connect::v5("b").user("b").password("s3cret")).disconnect();
+}
+
 /// Administrators can enable, disable and reorder providers. Disabling a provider disconnects the
 /// clients that it authenticated. A restart keeps the selection, until it is reset to the settings.
 #[test]
@@ -501,6 +520,31 @@ fn challenge(client: &mut Client) -> String {
         }
         other => panic!("expected a challenge, got {other:?}"),
     }
+}
+
+/// A new salt counts as a new password, which disconnects the user's clients on all nodes.
+#[test]
+fn an_unchanged_scram_entry_keeps_its_salt_after_a_restart() {
+    let folder = tempfile::TempDir::new().unwrap();
+    let path = folder.path().join("credentials.yml");
+    let file = "credentials:\n\
+                - { userName: scram-user, password: pencil, credentialsType: SCRAM_SHA_256 }\n";
+    std::fs::write(&path, file).unwrap();
+    let start = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
+    let mut broker = start.env("SECURITY_CREDENTIALS_FILE", path.display()).start();
+    let salt = |broker: &Broker| {
+        let data = prop::text(0x16, format!("n,,{FIRST}"));
+        let mut client = Client::open(broker, Level::V5);
+        client.send(&Connect::v5("c").with(prop::text(0x15, METHOD)).with(data).bytes());
+        let server_first = challenge(&mut client);
+        server_first.split(',').find(|part| part.starts_with("s=")).unwrap().to_owned()
+    };
+    let first = salt(&broker);
+    broker.restart();
+    assert_eq!(salt(&broker), first);
+    std::fs::write(&path, file.replace("pencil", "crayon")).unwrap();
+    broker.restart();
+    assert_ne!(salt(&broker), first);
 }
 
 /// Client and server prove to each other that they know the password, at CONNECT and again while

@@ -41,11 +41,16 @@ fn authority_params(cn: &str) -> CertificateParams {
     params
 }
 
+/// If `cn` is empty, the subject has no common name.
 fn params(cn: &str, hosts: &[&str]) -> CertificateParams {
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let mut params = CertificateParams::new(hosts).unwrap();
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, cn);
+    if cn.is_empty() {
+        params.distinguished_name.push(DnType::OrganizationName, "Sluice");
+    } else {
+        params.distinguished_name.push(DnType::CommonName, cn);
+    }
     params
 }
 

@@ -182,3 +182,13 @@ fn certificates_of_tbmq_keep_their_permissions() {
     let stranger = tls.authority.device("no-dev-pump", 7);
     assert_eq!(tls.connack(Some(&stranger), &Connect::v5("x")), Some(0x87));
 }
+
+/// Such clients cannot be told apart, so they could take over each other's sessions.
+#[test]
+fn a_certificate_without_a_common_name_is_refused() {
+    let tls = TlsBroker::start("required", |start, _| start);
+    tls.credential("factory", &json!({ "certCnPattern": "factory" }));
+    let factory = tls.authority.intermediate("factory");
+    assert_eq!(tls.connack(Some(&factory.device("named", 7)), &Connect::v5("a")), Some(0));
+    assert_eq!(tls.connack(Some(&factory.device("", 8)), &Connect::v5("b")), Some(0x87));
+}

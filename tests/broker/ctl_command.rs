@@ -336,3 +336,11 @@ fn ctl_asks_for_passwords_without_showing_them() {
     let (output, shown) = log_in_at_terminal(&ctl, "\u{4}");
     assert!(output.status.code() == Some(1) && shown.contains("no password"), "{shown}");
 }
+
+#[test]
+fn the_stored_login_applies_to_a_url_with_a_trailing_slash() {
+    let broker = operator::start().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    ctl.run(&["clients", "list", "--url", &format!("{}/", ctl.url)]);
+}

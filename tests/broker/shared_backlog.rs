@@ -312,7 +312,7 @@ fn an_ended_session_returns_its_messages_except_sent_qos_2() {
         Removed,
     }
     for end in [End::Expired, End::CleanStart, End::Disconnect, End::Removed] {
-        let broker = Broker::start();
+        let broker = operator::start().start();
         let expiry = if matches!(end, End::Expired) { 1 } else { 300 };
         let short = Connect::v5("a").resume().expiry(expiry).with(prop::receive_maximum(6));
         let mut a = Client::connect(&broker, &short);
@@ -341,7 +341,8 @@ fn an_ended_session_returns_its_messages_except_sent_qos_2() {
             }
             End::Removed => {
                 a.disconnect();
-                Client::connect(&broker, &Connect::v5("a")).disconnect();
+                let operator = operator::Operator::login(&broker);
+                operator.delete("/api/client-session/remove?clientId=a").ok();
             }
         }
         let mut got = Received::default();
@@ -455,4 +456,18 @@ fn constantly_reconnecting_members_lose_nothing() {
         drop(old);
     }
     got.collect(&mut members, MESSAGES);
+}
+
+/// MET-3: the last member has left the group, so nobody can take its unacknowledged messages.
+#[test]
+fn messages_that_cannot_return_to_their_group_are_counted() {
+    let broker = Broker::start();
+    let mut a = Client::connect(&broker, &Connect::v5("a"));
+    a.subscribe("$share/g/t", 1);
+    let mut publisher = Client::connect(&broker, &Connect::v5("p"));
+    publish(&mut publisher, "t", 1, 0..3);
+    (0..3).for_each(|_| _ = a.expect_publish());
+    a.unsubscribe(&[b"$share/g/t"]);
+    a.reset();
+    broker.eventually("they are counted", |broker| broker.dropped("Session ended") == 3);
 }

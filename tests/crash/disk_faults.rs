@@ -287,3 +287,20 @@ fn nothing_is_acknowledged_while_a_sync_hangs() {
     lose_power(&mut broker, &disk);
     assert_received(&broker, &sub, &acked, &refused);
 }
+
+/// MET-3: the publisher learns that its QoS 1 message has failed, so only the others are counted.
+#[test]
+fn qos_0_messages_of_a_failed_mixed_batch_are_counted() {
+    let Some(broker) = start() else { return };
+    let disk = Disk::of(&broker);
+    subscribe(&broker);
+    let mut publisher = Client::connect(&broker, &Connect::v5("mixed"));
+    assert_eq!(publisher.publish("t", "before", 1), 0);
+    disk.fail_writes(ENOSPC);
+    let qos_0 = wire::publish(Level::V5, 0, "t", 0, &[], "m");
+    let qos_1 = wire::publish(Level::V5, 2, "t", 9, &[], "m");
+    publisher.send(&[qos_0.repeat(2), qos_1].concat());
+    broker.eventually("both are counted", |broker| broker.dropped("Internal error") == 2);
+    disk.fail_writes(0);
+    await_recovery(&broker);
+}

@@ -412,4 +412,25 @@ mod tests {
         let errors = crate::open("KAFKA", &configuration, &permissions).err();
         assert_eq!(errors.expect("it is disabled")[0].field, "type");
     }
+
+    #[test]
+    fn properties_that_read_files_or_run_code_are_refused() {
+        for name in [
+            "plugin.library.paths",
+            "sasl.kerberos.kinit.cmd",
+            "sasl.kerberos.principal",
+            "sasl.oauthbearer.assertion.file",
+            "ssl.engine.location",
+            "ssl.key.location",
+            "ssl.providers",
+        ] {
+            let mut client = json!({"bootstrapServers": "localhost:9092", "topic": "t"});
+            client["otherProperties"] = json!({ name: "/missing" });
+            let configuration = json!({ "clientConfiguration": client });
+            let errors = crate::open("KAFKA", &configuration, &Permissions::default()).err();
+            let errors = errors.expect("the property is refused");
+            assert_eq!(errors.len(), 1, "librdkafka must not get the property: {errors:?}");
+            assert_eq!(errors[0].field, format!("{OTHER}.{name}"));
+        }
+    }
 }

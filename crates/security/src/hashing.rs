@@ -435,4 +435,13 @@ mod tests {
         assert_eq!(receiver.try_iter().collect::<Vec<u8>>(), [1, 2, 3, 1]);
         assert_eq!(queue.turns.len(), 1);
     }
+
+    #[test]
+    fn an_ipv6_network_gets_one_turn() {
+        let mut queue = Queue::default();
+        for address in ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"] {
+            queue.push(Some(address.parse().expect("an address")), Box::new(|| {}));
+        }
+        assert_eq!(queue.turns.len(), 2);
+    }
 }

@@ -338,3 +338,13 @@ async fn the_preview_shows_the_request_without_secrets() {
     assert_eq!(target.preview(&skipped), json!({"skipped": true}));
     assert!(server.received().is_empty());
 }
+
+#[tokio::test]
+async fn the_check_sends_the_headers_that_need_no_message() {
+    let server = Server::start(|_| status(200)).await;
+    let client = json!({"headers": {"X-Api-Key": "k", "Idempotency-Key": "${id}"}});
+    assert_eq!(server.target(client, json!({})).check().await, Ok(()));
+    let received = server.received();
+    assert_eq!(received[0].headers["x-api-key"], "k");
+    assert!(!received[0].headers.contains_key("idempotency-key"));
+}

@@ -208,4 +208,10 @@ mod tests {
             assert!(error.contains(expected), "{line}: {error}");
         }
     }
+
+    #[test]
+    fn a_denial_restricts_anonymous_clients() {
+        let acl = parse("topic readwrite #\ntopic deny secret/#").expect("the file is valid");
+        assert!(acl.restricts_anonymous_clients());
+    }
 }

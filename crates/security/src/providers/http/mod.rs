@@ -437,4 +437,20 @@ mod tests {
             assert!(matches!(decide(200, body), Decision::Failure(_)), "{body}");
         }
     }
+
+    #[test]
+    fn an_ipv6_network_can_fill_only_half_of_the_queue() {
+        let config = HttpConfig {
+            service: HttpClientConfig { url: "http://localhost/".into(), ..Default::default() },
+            content_type: "application/json".into(),
+            ..HttpConfig::default()
+        };
+        let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
+        let wait = |address: &str| provider.wait(Some(address.parse().expect("an address")));
+        let waiting: Vec<_> = (0..limits::SERVICE_QUEUE / 2).map(|_| wait("2001:db8::1")).collect();
+        assert!(wait("2001:db8::2").is_none());
+        assert!(wait("2001:db8:0:1::1").is_some());
+        drop(waiting);
+        assert!(wait("2001:db8::2").is_some());
+    }
 }

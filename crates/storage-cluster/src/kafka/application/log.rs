@@ -439,3 +439,37 @@ pub(super) async fn blocking<T: Send + 'static>(
         StorageError::Unavailable(format!("a call to the Kafka client failed: {error}"))
     })?
 }
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::mocking::MockCluster;
+    use sluice_mqtt::ClientId;
+
+    use super::*;
+    use crate::KafkaConfig;
+    use crate::kafka::KafkaSettings;
+
+    #[tokio::test]
+    async fn a_stream_can_be_reopened_whichever_consumer_is_next() {
+        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        for topic in ["log", "other"] {
+            mock.create_topic(topic, 1, 1).expect("creates a topic");
+        }
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
+        let pool = Arc::new(pool);
+        let queue = QueueKey::of(&ClientId::new("a"), true);
+        let log = Arc::new(ApplicationLog::new(queue, 1, "log".into()));
+        for others in 0..pool.clients() {
+            let stream = pool.open_stream("log", 1).expect("opens a stream");
+            log.set_stream(Some(Arc::clone(&stream)));
+            for _ in 0..others {
+                pool.open_stream("other", 1).expect("opens a stream").close();
+            }
+            let reopened = log.reopen_stream(&pool, &stream, 1).await.map(drop);
+            log.set_stream(None);
+            assert!(reopened.is_ok(), "after {others} other streams: {reopened:?}");
+        }
+    }
+}
