@@ -190,7 +190,7 @@ fn credentials_without_their_password_hash_are_not_imported() {
 
 /// Restarts the broker with these credentials (name, type and value), and returns the report.
 /// `resources` contains the response of the REST API for each path.
-pub fn import_rows(
+pub(crate) fn import_rows(
     broker: &mut Broker,
     rows: &[(&str, &str, Value)],
     mut resources: Value,

@@ -99,7 +99,7 @@ async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
     }
     engine.route().await;
     let first = engine.embedded.checkpointer.wal.first();
-    engine.projection.fail_space(Some(Space::Kept));
+    engine.projection.fail_space(Some(Space::Relocated));
     engine.embedded.checkpoint().expect_err("the copy fails");
     engine.projection.fail_space(None);
     engine.checkpoint();
