@@ -978,7 +978,7 @@ redis:
     # `sentinel`: the master that Redis Sentinel reports. `cluster`: a Redis Cluster.
     type: "${REDIS_CONNECTION_TYPE:standalone}"
   standalone:
-    # [text, default localhost] Host of a single Redis server.
+    # [host name or IP address, default localhost] Host of a single Redis server.
     host: "${REDIS_HOST:localhost}"
     # [port, 1 to 65535, default 6379] Port of a single Redis server.
     port: "${REDIS_PORT:6379}"
