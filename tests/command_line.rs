@@ -4,8 +4,10 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -68,7 +70,8 @@ fn all_configuration_errors_are_reported_with_exit_code_2() {
     }
 }
 
-/// The account exists afterwards, so the next start does not generate another password.
+/// The failed start has already created the admin account, so this is the only chance to show its
+/// password.
 #[test]
 fn a_first_start_that_fails_shows_the_generated_password() {
     let folder = tempfile::tempdir().unwrap();
@@ -78,7 +81,7 @@ fn a_first_start_that_fails_shows_the_generated_password() {
     assert!(out.contains("\n  password "), "{out}");
 }
 
-/// Otherwise, `LISTENER_TCP_BIND_PROT=1884` would have no effect.
+/// Without this check, a typo such as `LISTENER_TCP_BIND_PROT=1884` would be silently ignored.
 #[test]
 fn a_misspelled_environment_variable_is_an_error() {
     let mut command = sluice(Path::new("/"));
@@ -158,9 +161,9 @@ fn an_invalid_log_filter_is_a_configuration_error() {
 }
 
 /// Ends the process when the test ends.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _gone = self.0.kill();
         let _reaped = self.0.wait();
@@ -172,7 +175,7 @@ fn signals_stop_the_broker_with_exit_code_0() {
     for signal in [Signal::TERM, Signal::INT] {
         let folder = tempfile::tempdir().unwrap();
         let child = sluice(folder.path()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut running = Running(child);
+        let mut running = KillOnDrop(child);
         let mut lines = BufReader::new(running.0.stderr.take().unwrap()).lines();
         lines
             .find(|line| line.as_ref().unwrap().contains("listening for HTTP requests"))
@@ -182,4 +185,37 @@ fn signals_stop_the_broker_with_exit_code_0() {
         assert!(lines.any(|line| line.unwrap().contains("shutting down")));
         assert_eq!(running.0.wait().unwrap().code(), Some(0));
     }
+}
+
+#[test]
+fn systemd_is_notified_of_readiness_liveness_and_shutdown() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("notify");
+    let socket = UnixDatagram::bind(&path).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let mut command = sluice(folder.path());
+    command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "200000");
+    let running = Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let receive = || {
+        let mut buffer = [0; 64];
+        let length = socket.recv(&mut buffer).unwrap();
+        String::from_utf8_lossy(&buffer[..length]).into_owned()
+    };
+    let mut states = std::iter::repeat_with(receive).take(1000);
+    for expected in ["READY=1", "WATCHDOG=1", "WATCHDOG=1"] {
+        assert!(states.any(|state| state == expected), "{expected}");
+    }
+    kill_process(Pid::from_child(&running.0), Signal::TERM).unwrap();
+    assert!(states.any(|state| state == "STOPPING=1"));
+}
+
+#[test]
+fn the_manual_page_lists_the_commands() {
+    let folder = tempfile::tempdir().unwrap();
+    assert_eq!(run(sluice(folder.path()).args(["manual", "."])).0, 0);
+    let page = std::fs::read_to_string(folder.path().join("sluice.1")).unwrap();
+    assert!(
+        [".TH", "backup", "restore", "import"].iter().all(|word| page.contains(word)),
+        "{page}"
+    );
 }

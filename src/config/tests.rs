@@ -72,7 +72,7 @@ fn the_defaults_apply_without_a_file_and_variables() {
     assert_eq!(session.max_subscriptions_per_client, None, "0 means no limit (QTA-3)");
 }
 
-/// Without OpenSSL, such a configuration is rejected at startup.
+/// Without OpenSSL, a configuration with TLS or SCRAM for Kafka is rejected at startup.
 #[cfg(all(feature = "cluster", not(feature = "kafka-tls")))]
 #[test]
 fn tls_to_kafka_requires_its_feature() {
@@ -134,7 +134,7 @@ fn a_variable_without_effect_is_reported() {
     assert!(loaded.warnings[0].contains("HTTP_BIND_PORT"), "{:?}", loaded.warnings);
 }
 
-/// One warning lists each key without effect once.
+/// A single warning lists all ignored keys, without duplicates.
 #[test]
 fn a_tbmq_file_is_accepted_with_one_warning() {
     let loaded = valid(TBMQ, &[]);
@@ -176,6 +176,15 @@ fn a_tbmq_file_is_accepted_with_one_warning() {
     assert_eq!(changed, differ, "everything else has TBMQ's default");
     let moved = valid(TBMQ, &[("LISTENER_TCP_BIND_PORT", "2883")]);
     assert_eq!(moved.config.listener.tcp.unwrap().bind.port(), 2883);
+}
+
+/// The operator would otherwise rely on a protection that does not exist.
+#[test]
+fn an_unknown_security_key_is_rejected() {
+    for key in ["security.require-passwords", "security.mqtt.jwt.required-scope"] {
+        assert_error(&format!("{key}: true\n"), &[], &[key, "unknown key"]);
+    }
+    assert_eq!(valid("security.mqtt.auth_strategy: BOTH\n", &[]).warnings.len(), 1);
 }
 
 #[test]

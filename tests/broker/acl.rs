@@ -11,8 +11,8 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, W
 /// How long a test waits for messages that must not arrive.
 const QUIET: Duration = Duration::from_millis(300);
 
-/// A broker, its administrator, and the ID of the credential `u`, which has the given rules. The
-/// credential `all` has no restrictions.
+/// Starts a broker in which the credential `u` has the given rules. Returns the broker, its
+/// administrator, and the ID of that credential. The credential `all` has no restrictions.
 fn with_rules(rules: &Value) -> (Broker, Operator, String) {
     let broker = operator::start_basic().start();
     let operator = Operator::login(&broker);
@@ -62,17 +62,17 @@ fn wildcard_filters_do_not_reveal_denied_topics() {
         topics.dedup();
         topics
     };
-    assert_eq!(topics(reader.drain(QUIET)), ["u/1/old"]);
+    assert_eq!(topics(reader.drain_at_least(1, QUIET)), ["u/1/old"]);
     for topic in ["u/2/x", "u/1/secret/x", "u/1/x", "x"] {
         publisher.publish(topic, "m", 1);
     }
-    assert_eq!(topics(reader.drain(QUIET)), ["u/1/x"]);
+    assert_eq!(topics(reader.drain_at_least(1, QUIET)), ["u/1/x"]);
     reader.disconnect();
     for topic in ["u/1/secret/y", "u/1/y", "u/2/y"] {
         publisher.publish(topic, "m", 1);
     }
     let mut reader = Client::connect(&broker, &as_u(Level::V5, "reader").persistent());
-    assert_eq!(topics(reader.drain(QUIET)), ["u/1/y"]);
+    assert_eq!(topics(reader.drain_at_least(1, QUIET)), ["u/1/y"]);
     assert!(broker.dropped("Not authorized") > 0);
 }
 

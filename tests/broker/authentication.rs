@@ -225,8 +225,27 @@ fn credentials_can_be_imported() {
     assert_eq!(totals["applicationCredentialsCount"], 1);
 }
 
-/// Administrators can enable, disable and reorder providers. The clients of disabled ones are
-/// disconnected. A restart keeps the selection, until it is reset to the settings.
+#[test]
+fn an_import_can_mix_passwords_and_hashes() {
+    let broker = operator::start_basic().start();
+    let operator = Operator::login(&broker);
+    let import = |lines: &str| {
+        let body = csv(&format!("u,p,h\n{lines}"), &["USERNAME", "PASSWORD", "PASSWORD_HASH"]);
+        operator.post("/api/mqtt/client/credentials/bulk_import", &body).ok()
+    };
+    // A bcrypt hash of "s3cret".
+    let hash = "$2a$04$abcdefghijklmnopqrstuuLZYjhNQAOdpbzt4WxWlUHjv1wsyH5DG";
+    let result = import(&format!("a,plain,\nb,,{hash}"));
+    assert_eq!(result["created"], 2, "{result}");
+    assert_eq!(import("a,,")["unchanged"], 1);
+    assert_eq!(import("c,,")["errors"], 1, "a new credential needs a password");
+    assert_eq!(import(&format!("c,plain,{hash}"))["errors"], 1, "the line is ambiguous");
+    Client::connect(&broker, &Connect::v5("a").user("a").password("plain")).disconnect();
+    Client::connect(&broker, &Connect::v5("b").user("b").password("s3cret")).disconnect();
+}
+
+/// Administrators can enable, disable and reorder providers. Disabling a provider disconnects the
+/// clients that it authenticated. A restart keeps the selection, until it is reset to the settings.
 #[test]
 fn providers_can_be_selected_while_the_broker_runs() {
     const PROVIDERS: &str = "/api/mqtt/auth/providers";
@@ -262,7 +281,7 @@ fn providers_can_be_selected_while_the_broker_runs() {
     };
     select(json!(["SCRAM", "JWT", "MQTT_BASIC"])).ok();
     assert_eq!(enabled(&operator), ["JWT", "MQTT_BASIC", "SCRAM"]);
-    // The HTTP service has no URL.
+    // The HTTP provider cannot be enabled, because no URL is configured for it.
     select(json!(["HTTP"])).refused(400);
     select(json!(["JWT", "JWT"])).refused(400);
     operator.post("/api/mqtt/auth/provider/HTTP/enable", &json!({})).refused(400);
@@ -274,7 +293,7 @@ fn providers_can_be_selected_while_the_broker_runs() {
 // --- anonymous clients
 
 /// An address of this machine other than loopback, if it has one.
-fn own_address() -> Option<std::net::IpAddr> {
+fn non_loopback_address() -> Option<std::net::IpAddr> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
     // This sends nothing, but selects the local address for a route to the outside.
     socket.connect("192.0.2.1:9").ok()?;
@@ -297,7 +316,7 @@ fn anonymous_access_is_limited_to_local_clients_by_default() {
     let disabled = Start::new().env("SECURITY_ALLOW_ANONYMOUS", "false");
     let disabled = disabled.allow_log("no client can connect").start();
     refused(&disabled, &Connect::v5("local"), 0x87);
-    if let Some(address) = own_address() {
+    if let Some(address) = non_loopback_address() {
         let remote = |broker: &Broker| Client::open_at(broker, address, Level::V5);
         let mut rejected = remote(&by_default);
         rejected.send(&Connect::v5("remote").bytes());
@@ -501,6 +520,31 @@ fn challenge(client: &mut Client) -> String {
         }
         other => panic!("expected a challenge, got {other:?}"),
     }
+}
+
+/// A new salt counts as a new password, which disconnects the user's clients on all nodes.
+#[test]
+fn an_unchanged_scram_entry_keeps_its_salt_after_a_restart() {
+    let folder = tempfile::TempDir::new().unwrap();
+    let path = folder.path().join("credentials.yml");
+    let file = "credentials:\n\
+                - { userName: scram-user, password: pencil, credentialsType: SCRAM_SHA_256 }\n";
+    std::fs::write(&path, file).unwrap();
+    let start = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
+    let mut broker = start.env("SECURITY_CREDENTIALS_FILE", path.display()).start();
+    let salt = |broker: &Broker| {
+        let data = prop::text(0x16, format!("n,,{FIRST}"));
+        let mut client = Client::open(broker, Level::V5);
+        client.send(&Connect::v5("c").with(prop::text(0x15, METHOD)).with(data).bytes());
+        let server_first = challenge(&mut client);
+        server_first.split(',').find(|part| part.starts_with("s=")).unwrap().to_owned()
+    };
+    let first = salt(&broker);
+    broker.restart();
+    assert_eq!(salt(&broker), first);
+    std::fs::write(&path, file.replace("pencil", "crayon")).unwrap();
+    broker.restart();
+    assert_ne!(salt(&broker), first);
 }
 
 /// Client and server prove to each other that they know the password, at CONNECT and again while

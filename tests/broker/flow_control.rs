@@ -12,7 +12,7 @@ use crate::support::{
 
 const QUIET: Duration = Duration::from_millis(150);
 /// The reason for messages that are dropped while they wait for credit.
-const WINDOW: &str = "Inflight window exceeded";
+const WINDOW_EXCEEDED: &str = "Inflight window exceeded";
 
 fn publisher(broker: &Broker) -> Client {
     Client::connect(broker, &Connect::v5("publisher"))
@@ -56,14 +56,11 @@ fn publish_fast_padded(broker: &Broker, count: usize, length: usize) {
     }
 }
 
-/// Receives messages until none arrives within `time`, without acknowledging them.
-fn receive_all(client: &mut Client, time: Duration) -> Vec<Publish> {
-    let next = || match client.recv_within(time) {
-        Some(Packet::Publish(publish)) => Some(publish),
-        Some(other) => panic!("unexpected {other:?}"),
-        None => None,
-    };
-    std::iter::from_fn(next).collect()
+/// Receives `count` messages without acknowledging them, and fails if more arrive.
+fn receive_exactly(client: &mut Client, count: usize) -> Vec<Publish> {
+    let messages = (0..count).map(|_| client.expect_publish()).collect();
+    client.expect_silence(QUIET);
+    messages
 }
 
 fn payloads(got: &[Publish]) -> Vec<String> {
@@ -82,13 +79,13 @@ fn each_connection_starts_with_its_own_receive_maximum() {
     client.reset();
     publish_numbers(&mut publisher, 1..5, 1);
     let mut client = Client::connect(&broker, &session(4));
-    let got = receive_all(&mut client, QUIET);
+    let got = receive_exactly(&mut client, 4);
     assert_eq!(payloads(&got), ["0", "1", "2", "3"]);
     assert_eq!(got.iter().map(|one| one.dup).collect::<Vec<_>>(), [true, false, false, false]);
     client.reset();
     let mut client = Client::connect(&broker, &session(1));
     for number in 0..5 {
-        let got = receive_all(&mut client, QUIET);
+        let got = receive_exactly(&mut client, 1);
         assert_eq!(payloads(&got), [number.to_string()]);
         assert_eq!(got[0].dup, number < 4);
         client.send(&wire::ack(4, got[0].id));
@@ -155,7 +152,8 @@ fn the_wrong_type_of_acknowledgement_closes_the_connection() {
     let broker = Broker::start();
     let mut publisher = publisher(&broker);
     for level in [Level::V311, Level::V5] {
-        // PUBACK, PUBREC and PUBCOMP, for a message of this QoS.
+        // Each case is the QoS of a message and a wrong packet type to answer it with (4 = PUBACK,
+        // 5 = PUBREC, 7 = PUBCOMP).
         for (qos, kind) in [(1, 5), (1, 7), (2, 4), (2, 7)] {
             let connect = Connect::new(level, "s").persistent();
             let mut client = subscriber(&broker, &connect, 2);
@@ -201,7 +199,7 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
     assert_eq!(v3_client.acknowledged(AckKind::Pubrec, 20), 0, "MQTT 3 has no such limit");
 }
 
-/// RM-3.
+/// RM-3: QoS 2 exchanges that were opened on an earlier connection still use credit.
 #[test]
 fn open_exchanges_of_a_resumed_session_count_towards_the_receive_maximum() {
     let broker = Start::new().env("MQTT_MAX_IN_FLIGHT_MSGS", 2).start();
@@ -330,7 +328,7 @@ fn dup_is_set_only_on_resends() {
     broker.await_metric("connectedSessions", 2.0);
     publisher.publish("t", "2", 1);
     let mut client = Client::connect(&broker, &session(10));
-    let got = receive_all(&mut client, QUIET);
+    let got = receive_exactly(&mut client, 3);
     let seen: Vec<_> = got.iter().map(|one| (one.payload(), one.dup)).collect();
     let expected = [("0", true), ("1", true), ("2", false)];
     assert_eq!(seen, expected.map(|(text, dup)| (text.to_owned(), dup)));
@@ -423,7 +421,7 @@ fn v3_clients_have_a_configured_receive_maximum() {
     for connect in [Connect::v311("s"), Connect::v311("s").persistent()] {
         let mut client = subscriber(&broker, &connect, 1);
         publish_numbers(&mut publisher(&broker), 0..5, 1);
-        let got = receive_all(&mut client, QUIET);
+        let got = receive_exactly(&mut client, 3);
         assert_eq!(payloads(&got), ["0", "1", "2"]);
         client.send(&wire::ack(4, got[0].id));
         assert_eq!(client.take().payload(), "3");
@@ -442,7 +440,8 @@ fn the_number_of_messages_waiting_for_credit_is_limited() {
     let mut client = subscriber(&broker, &connect, 1);
     let mut publisher = publisher(&broker);
     publish_numbers(&mut publisher, 0..20, 1);
-    broker.eventually("2 messages are sent, 10 wait", |broker| broker.dropped(WINDOW) == 8);
+    broker
+        .eventually("2 messages are sent, 10 wait", |broker| broker.dropped(WINDOW_EXCEEDED) == 8);
     let mut got = vec![client.expect_publish(), client.expect_publish()];
     assert_eq!(payloads(&got), ["0", "1"]);
     client.expect_silence(QUIET);
@@ -461,7 +460,7 @@ fn the_number_of_messages_waiting_for_credit_is_limited() {
             && broker.metric("flowControl_delayedQueueSize") == Some(0.0)
             && broker.dropped("Session ended") == 3
     });
-    assert_eq!(broker.dropped(WINDOW), 8);
+    assert_eq!(broker.dropped(WINDOW_EXCEEDED), 8);
 }
 
 /// RM-2: messages wait in memory no longer than the configured time.
@@ -477,7 +476,7 @@ fn messages_that_wait_too_long_for_credit_are_dropped() {
     broker.await_metric("flowControl_delayedQueueSize", 5.0);
     std::thread::sleep(Duration::from_millis(1100));
     got.iter().for_each(|one| client.send(&wire::ack(4, one.id)));
-    broker.eventually("five messages are dropped", |broker| broker.dropped(WINDOW) == 5);
+    broker.eventually("five messages are dropped", |broker| broker.dropped(WINDOW_EXCEEDED) == 5);
     publish_numbers(&mut publisher, 7..8, 1);
     assert_eq!(client.take().payload(), "7");
 }
@@ -535,7 +534,7 @@ fn the_size_of_messages_waiting_for_credit_is_limited() {
                 || broker.metric("flowControl_delayedQueueSize").unwrap_or_default() as usize;
             // One message is in flight.
             broker.eventually("all other messages wait or are dropped", |broker| {
-                got + 1 + waiting() + broker.dropped(WINDOW) == round * MESSAGES
+                got + 1 + waiting() + broker.dropped(WINDOW_EXCEEDED) == round * MESSAGES
             });
             let waiting = waiting();
             assert!((30..45).contains(&waiting), "{waiting} messages wait with {name}");

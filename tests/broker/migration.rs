@@ -86,7 +86,7 @@ fn everything_is_imported_from_mosquitto() {
         return skipped("mosquitto");
     };
 
-    // A client that has received messages without acknowledging them completely.
+    // This client leaves a QoS 2 exchange unfinished, and a QoS 1 message unacknowledged.
     let screen = office(Connect::v311("screen").persistent());
     let mut client = mosquitto.connect(&screen);
     client.subscribe("plant/#", 2);
@@ -102,14 +102,14 @@ fn everything_is_imported_from_mosquitto() {
     client.reset();
 
     // Messages for offline clients, with and without properties.
-    let five = office(Connect::v5("five").resume().expiry(3600));
-    let mut client = mosquitto.connect(&five);
+    let v5_connect = office(Connect::v5("five").resume().expiry(3600));
+    let mut client = mosquitto.connect(&v5_connect);
     client.subscribe_with(&[(b"plant/+", 1)], &prop::subscription_id(7));
     client.disconnect();
     for number in 0..40 {
         publisher.publish("plant/b", number.to_string(), 1);
     }
-    let properties = [prop::user("k", "v"), prop::four(2, 1000)].concat();
+    let properties = [prop::user("k", "v"), prop::u32(2, 1000)].concat();
     publisher.publish_with("plant/c", "with properties", 1 << 1, &properties);
     publisher.retain("plant/r", "retained");
     // A QoS 2 exchange that the publisher has not completed.
@@ -167,7 +167,7 @@ fn everything_is_imported_from_mosquitto() {
         assert_eq!((message.payload(), message.dup), (payload.clone(), false));
     }
 
-    let mut client = Client::connect(&broker, &five);
+    let mut client = Client::connect(&broker, &v5_connect);
     assert!(client.session_present);
     for payload in &expected {
         let message = client.take();
@@ -218,4 +218,22 @@ fn check_access(broker: &Broker) {
     assert!(pump_client.publish("plant/x", "for pump", 1) < 0x80);
     assert_eq!(pump_client.take().payload(), "retained");
     assert_eq!(pump_client.take().payload(), "for pump");
+}
+
+/// Operators have to learn about this before they stop Mosquitto.
+#[test]
+fn a_dry_run_reports_rules_that_the_import_would_refuse() {
+    let folder = TempDir::new().unwrap();
+    let write = |name: &str, content: String| {
+        let path = folder.path().join(name);
+        std::fs::write(&path, content).unwrap();
+        path.display().to_string()
+    };
+    let users = write("passwd", format!("pump:$6$c2FsdA==${}==\n", "A".repeat(86)));
+    let rules: Vec<_> = (0..129).map(|number| format!("topic write t/{number}\n")).collect();
+    let acl = write("acl", format!("user pump\n{}", rules.concat()));
+    let config = write("mosquitto.conf", format!("password_file {users}\nacl_file {acl}\n"));
+    let output = run_import(&Start::new().start(), "mosquitto", config, &["--dry-run"]);
+    let shown = text(&output);
+    assert!(!output.status.success() && shown.contains("user pump: rules has more"), "{shown}");
 }

@@ -35,7 +35,7 @@ fn the_number_of_retained_messages_is_limited() {
     assert_eq!(broker.dropped("Quota exceeded"), 5);
     let mut subscriber = Client::connect(&broker, &Connect::v5("subscriber"));
     subscriber.subscribe("#", 1);
-    let got = subscriber.drain(Duration::from_millis(150));
+    let got = subscriber.drain_at_least(3, Duration::from_millis(150));
     assert_eq!(got.iter().map(|one| one.topic()).collect::<Vec<_>>(), ["t/1", "t/3", "t/9"]);
 }
 
@@ -135,7 +135,7 @@ fn the_memory_of_sessions_and_subscriptions_is_limited() {
 }
 
 /// MET-3: a client may send a limited number of packets before CONNACK. Above the limit, it is
-/// rejected, and all of them count as `Quota exceeded`.
+/// rejected, and all its packets count as `Quota exceeded`.
 #[test]
 fn the_number_of_packets_before_connack_is_limited() {
     let broker = Start::new().env("MQTT_PRE_CONNECT_QUEUE_MAX_SIZE", 3).start();

@@ -7,7 +7,8 @@ use std::time::Duration;
 use crate::services::services;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
-/// Starts nodes `a`, `b`, … on one Kafka and one Redis. `None` without these services.
+/// Starts nodes `a`, `b`, … on one Kafka and one Redis. Returns `None` if these services are
+/// unavailable.
 pub(crate) fn nodes(count: usize, allowed: &[&str]) -> Option<Vec<Broker>> {
     nodes_with(count, &[], allowed)
 }
@@ -186,8 +187,8 @@ fn a_repeated_qos2_publish_is_delivered_once() {
     subscriber.expect_silence(Duration::from_millis(100));
 }
 
-/// SHR-1: members on two nodes, with persistent sessions and without, get each message once between
-/// them.
+/// SHR-1: each message goes to exactly one member. The members are on two nodes, and only some have
+/// persistent sessions.
 #[test]
 fn a_shared_subscription_has_members_on_every_node() {
     let Some(nodes) = nodes(2, &[]) else { return };
@@ -205,8 +206,11 @@ fn a_shared_subscription_has_members_on_every_node() {
     // Collect the messages of all members.
     let mut all = Vec::new();
     for member in &mut members {
-        let got: Vec<String> =
-            member.drain(Duration::from_secs(1)).iter().map(|one| one.payload()).collect();
+        let got: Vec<String> = member
+            .drain_at_least(1, Duration::from_secs(1))
+            .iter()
+            .map(|one| one.payload())
+            .collect();
         assert!(!got.is_empty(), "every member gets messages");
         all.extend(got);
     }
@@ -321,7 +325,7 @@ fn many_clients_can_subscribe_to_wildcards_at_once() {
     }
 }
 
-/// SES-6.
+/// SES-6: after a clean shutdown of its node, a session continues on another one.
 #[test]
 fn sessions_move_when_a_node_shuts_down() {
     let Some(mut nodes) = nodes(2, &[]) else { return };

@@ -109,7 +109,8 @@ fn is_rejection(error: &KafkaError) -> bool {
 
 #[derive(Default)]
 struct DeliveryContext {
-    /// Why connections fail. Requests only report that there is no connection.
+    /// The cause of a connection failure. A failed request only reports that there is no
+    /// connection.
     connect_error: Mutex<Option<FieldError>>,
 }
 
@@ -277,7 +278,8 @@ fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
         "clientConfiguration.compression",
         &["none", "gzip", "snappy", "lz4", "zstd"].map(|name| (name, name)),
     );
-    // Messages arrive in batches, and the next batch waits for this one.
+    // The default is short, because messages already arrive in batches, and lingering delays the
+    // next batch.
     let linger_ms = settings.number("clientConfiguration.linger", 1, 0..=60_000);
     let batch_bytes = settings.number("clientConfiguration.batchSize", 0, 0..=100_000_000);
     let acks = settings.choice(
@@ -341,7 +343,8 @@ fn security_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
     }
 }
 
-/// Dropping a producer blocks until librdkafka has stopped.
+/// Drops the producer on a separate thread, because dropping it blocks until librdkafka has
+/// stopped.
 fn close(producer: Option<Arc<DeliveryProducer>>) {
     if let Some(producer) = producer {
         std::thread::spawn(move || drop(producer));
@@ -408,5 +411,26 @@ mod tests {
         permissions.only_public_addresses = true;
         let errors = crate::open("KAFKA", &configuration, &permissions).err();
         assert_eq!(errors.expect("it is disabled")[0].field, "type");
+    }
+
+    #[test]
+    fn properties_that_read_files_or_run_code_are_refused() {
+        for name in [
+            "plugin.library.paths",
+            "sasl.kerberos.kinit.cmd",
+            "sasl.kerberos.principal",
+            "sasl.oauthbearer.assertion.file",
+            "ssl.engine.location",
+            "ssl.key.location",
+            "ssl.providers",
+        ] {
+            let mut client = json!({"bootstrapServers": "localhost:9092", "topic": "t"});
+            client["otherProperties"] = json!({ name: "/missing" });
+            let configuration = json!({ "clientConfiguration": client });
+            let errors = crate::open("KAFKA", &configuration, &Permissions::default()).err();
+            let errors = errors.expect("the property is refused");
+            assert_eq!(errors.len(), 1, "librdkafka must not get the property: {errors:?}");
+            assert_eq!(errors[0].field, format!("{OTHER}.{name}"));
+        }
     }
 }

@@ -1,5 +1,5 @@
 //! Reads queue entries that are no longer in memory. Chunks point to the messages, which are in the
-//! log or, if their segment was removed, among the kept messages. All functions block.
+//! log or, if their segment was removed, among the relocated messages. All functions block.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use sluice_storage::{Batch, MessageRef, QueuedMessage, StorageError};
 
 use super::chunks::{Entry, MessageLocation, PageSources, visit_chunk};
-use super::kept::read_kept;
 use super::projection::{Projection, Space};
 use super::records::{entry_key, entry_seq};
+use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
 /// A message is copied if its batch is this many times larger, so that it does not keep the whole
@@ -22,8 +22,8 @@ const COPY_RATIO: usize = 4;
 /// time.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
 
-/// The large frames that sessions are sending, by offset. It tracks the bytes, because connections
-/// keep the bytes and not the batch.
+/// The large frames that sessions are sending, by offset. The weak references point to a frame's
+/// bytes rather than its `Batch`, because connections hold only the bytes.
 #[derive(Debug, Default)]
 pub(super) struct SharedFrames(Mutex<HashMap<u64, WeakFrame>>);
 
@@ -109,7 +109,7 @@ impl<'a> MessageReader<'a> {
         Self { wal, projection, last: None, shared_frames: None }
     }
 
-    /// Returns `None` if the message was not kept because no queue needed it.
+    /// Returns `None` if the message was not relocated because no queue needed it.
     pub(super) fn at(
         &mut self,
         offset: u64,
@@ -118,7 +118,7 @@ impl<'a> MessageReader<'a> {
         let frame = match &self.last {
             Some((at, frame)) if *at == offset => frame.clone(),
             Some(_) | None => {
-                let frame = self.shared(offset);
+                let frame = self.shared_frame(offset);
                 self.last = Some((offset, frame.clone()));
                 frame
             }
@@ -139,7 +139,7 @@ impl<'a> MessageReader<'a> {
         Ok(Some(MessageRef::new(frame.batch, in_batch)))
     }
 
-    fn shared(&self, offset: u64) -> Result<StoredFrame, StorageError> {
+    fn shared_frame(&self, offset: u64) -> Result<StoredFrame, StorageError> {
         let Some(shared_frames) = self.shared_frames else { return self.frame(offset) };
         if let Some(known) = shared_frames.get(offset) {
             return Ok(known);
@@ -154,7 +154,7 @@ impl<'a> MessageReader<'a> {
         };
         // The segment may have been removed, even while we were reading. Any messages still needed
         // were copied out first.
-        let (indices, batch) = read_kept(self.projection, offset)?.ok_or(failed)?;
+        let (indices, batch) = read_relocated(self.projection, offset)?.ok_or(failed)?;
         Ok(StoredFrame { batch: Arc::new(batch), indices: Some(indices) })
     }
 

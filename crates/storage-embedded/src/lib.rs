@@ -20,7 +20,6 @@ mod feed;
 mod fjall_state;
 mod format;
 mod format_file;
-mod kept;
 mod projection;
 mod publish_log;
 mod queue;
@@ -29,6 +28,7 @@ mod queue_meta;
 mod queues;
 mod ranges;
 mod records;
+mod relocated;
 mod retention;
 mod settings;
 #[cfg(any(test, feature = "test-util"))]
@@ -95,7 +95,7 @@ impl Embedded {
         self.checkpointer.write(CheckpointKind::Regular)
     }
 
-    /// Makes backups. `folder` is the one that was opened.
+    /// Returns a handle for making backups. `folder` must be the data folder of this storage.
     pub fn backups(&self, folder: &Path) -> Backups {
         Backups::new(Arc::clone(&self.checkpointer), folder)
     }

@@ -234,7 +234,7 @@ impl Client {
         }
     }
 
-    /// Unsubscribes. The older protocol versions return no codes.
+    /// Unsubscribes. Returns the reason codes, of which MQTT 3 has none.
     #[track_caller]
     pub(crate) fn unsubscribe(&mut self, filters: &[&[u8]]) -> Vec<u8> {
         let id = self.fresh_id();
@@ -342,6 +342,14 @@ impl Client {
     #[track_caller]
     pub(crate) fn drain(&mut self, quiet: Duration) -> Vec<Publish> {
         std::iter::from_fn(|| self.take_within(quiet)).collect()
+    }
+
+    /// Like [`Self::drain`], but waits patiently for the first `count` messages.
+    #[track_caller]
+    pub(crate) fn drain_at_least(&mut self, count: usize, quiet: Duration) -> Vec<Publish> {
+        let mut messages: Vec<Publish> = (0..count).map(|_| self.take()).collect();
+        messages.extend(self.drain(quiet));
+        messages
     }
 
     #[track_caller]

@@ -43,9 +43,9 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
         let identity = Identity {
             client_type: credential.client_type,
             credential: Some(Arc::clone(&credential.id)),
-            rules: credential.rules(Some(cn)),
-            cn: Some(cn.clone()),
-            // Not `cn`: it can be the name of a CA, which all its clients share.
+            // Use the client's own common name. `cn` can be the name of a CA, which all clients of
+            // that CA share.
+            rules: credential.rules(attempt.cn()),
             owner: attempt.cn().map(|own| format!("cn:{own}")),
             ..Identity::of(attempt)
         };

@@ -15,10 +15,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::bind::Accepted;
+use super::hibernation::{Hibernation, TcpConnection};
 use super::limits::{AddressPermit, ConnectionLimits, ConnectionPermit, HandshakeSlot};
 use super::networks::Networks;
+use super::tcp_socket::TcpSocket;
 use super::tls::{self, ReloadableTls};
-use super::write_half::WriteHalf;
 use super::ws::Ws;
 use super::{Config, WsConfig, proxy};
 use crate::session::{IncomingConnection, Peer, Sessions};
@@ -41,6 +42,8 @@ pub(super) struct ListenerContext {
     /// Limits how many TLS handshakes use a CPU at the same time, over all listeners.
     pub(super) tls_permits: Arc<Semaphore>,
     pub(super) ws: Option<WsConfig>,
+    /// Present if clients speak MQTT directly over TCP.
+    pub(super) hibernation: Option<Arc<Hibernation>>,
 }
 
 impl ListenerContext {
@@ -63,12 +66,8 @@ impl ListenerContext {
             tls: None,
             tls_permits: Arc::clone(tls_permits),
             ws: None,
+            hibernation: None,
         }
-    }
-
-    /// Whether clients speak MQTT directly over TCP.
-    pub(super) fn is_plain_tcp(&self) -> bool {
-        self.tls.is_none() && self.ws.is_none()
     }
 
     fn set_socket_options(&self, stream: &TcpStream) -> Result<(), Rejected> {
@@ -90,7 +89,7 @@ impl ListenerContext {
     }
 }
 
-/// The connection must be closed.
+/// Why a connection is closed before its session starts.
 struct Rejected {
     reason: RejectReason,
     error: Option<io::Error>,
@@ -125,7 +124,7 @@ pub(super) struct PendingConnection {
     slot: HandshakeSlot,
 }
 
-/// Any transport except plain TCP, which is handled separately, so that idle connections over it
+/// Any transport except plain TCP. Plain TCP has its own code path, so that its idle connections
 /// need less memory.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -138,24 +137,26 @@ struct Established<S> {
     address_permit: Option<Box<AddressPermit>>,
 }
 
-/// Performs the handshakes for a plain TCP connection, then spawns its session task. Using a new
-/// task frees the memory needed for the handshakes, so idle connections do not hold it.
+/// Performs the handshakes for a plain TCP connection, then hands it over to `hibernation`. This
+/// task ends there, which frees the memory needed for the handshakes.
 pub(super) async fn serve_tcp(
     stream: TcpStream,
     pending: Box<PendingConnection>,
     permit: ConnectionPermit,
     sessions: Sessions,
+    hibernation: Arc<Hibernation>,
 ) {
     let Some(Established { stream, mut incoming, address_permit }) =
         Box::pin(pending.establish_tcp(stream)).await
     else {
         return;
     };
-    let (read, write) = stream.into_split();
-    let write = WriteHalf::new(write);
-    incoming.socket = Some(write.socket());
+    let Ok(socket) = stream.into_std().map(TcpSocket::new) else { return };
+    let (read, write) = (socket.half(), socket.half());
+    incoming.socket = Some(socket);
     if let Some(client) = Box::pin(sessions.open(read, write, incoming)).await {
-        task::spawn("session", client.serve((address_permit, permit)));
+        let permits = (address_permit, permit);
+        hibernation.hibernate_or_serve(Box::new(TcpConnection { client, permits }));
     }
 }
 
@@ -276,8 +277,8 @@ impl PendingConnection {
     }
 }
 
-/// Whether a proxy on another machine has forwarded the connection. It can claim any address, so
-/// the client does not count as local.
+/// Whether a proxy on another machine has forwarded the connection. Such a proxy can claim any
+/// address, so the client does not count as local.
 fn is_forwarded_from_remote(context: &ListenerContext, proxy: Option<SocketAddr>) -> bool {
     context.proxy && proxy.is_some_and(|proxy| !proxy.ip().is_loopback())
 }

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::consumer::{NewBatch, NodeConsumer, Unrouted};
 use super::link::Link;
 use super::pending::PendingAppends;
-use super::shared_log::{Commit, Logged, Record, SharedLog};
+use super::shared_log::{Commit, LoggedRecord, Record, SharedLog};
 use super::tables::Observers;
 use crate::memory::Rng;
 
@@ -131,7 +131,8 @@ impl NodeLog {
         self.unsent.lock().records.drain(..).collect()
     }
 
-    /// After a crash: requests that have left the node, and will arrive.
+    /// Called after a crash. Returns a random prefix of the unsent records, which simulates
+    /// requests that had already left the node and will still arrive.
     pub(super) fn take_sent_requests(&self) -> Vec<(u64, Record)> {
         self.messages.clear();
         self.rows.clear();
@@ -192,7 +193,7 @@ impl NodeLog {
 
     // === reading ===
 
-    fn read(&self, position: u64, logged: &Arc<Logged>) {
+    fn read(&self, position: u64, logged: &Arc<LoggedRecord>) {
         let is_own = logged.run == self.peers.run();
         let complete = |outcome| {
             if is_own {

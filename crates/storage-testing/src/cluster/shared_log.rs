@@ -17,13 +17,13 @@ use super::journal::{self, Journal};
 const MAX_RECORDS: u64 = 20_000;
 
 /// A record of the log. Its position is its index plus 1.
-pub(super) struct Logged {
+pub(super) struct LoggedRecord {
     /// The run of the node that wrote it.
     pub(super) run: u64,
     /// Identifies an append of this run.
     pub(super) number: u64,
     pub(super) record: Record,
-    /// The node that wrote it had already been declared dead, so it has no effect.
+    /// Set if the record has no effect because its writer had already been declared dead.
     pub(super) is_void: bool,
     /// The cluster members after this record.
     pub(super) members: Arc<Members>,
@@ -80,7 +80,7 @@ pub(super) struct SharedLog {
 
 #[derive(Default)]
 struct State {
-    log: Vec<Arc<Logged>>,
+    log: Vec<Arc<LoggedRecord>>,
     members: Arc<Members>,
     heartbeats: u64,
     commits: BTreeMap<String, Commit>,
@@ -107,7 +107,7 @@ impl SharedLog {
                 Arc::make_mut(&mut state.members).apply(position, run, membership);
             }
             let members = Arc::clone(&state.members);
-            state.log.push(Arc::new(Logged { run, number, record, is_void, members }));
+            state.log.push(Arc::new(LoggedRecord { run, number, record, is_void, members }));
         }
         drop(state);
         self.arrived.notify_waiters();
@@ -119,7 +119,7 @@ impl SharedLog {
         self.state.lock().log.len() as u64 + 1
     }
 
-    pub(super) fn get(&self, position: u64) -> Option<Arc<Logged>> {
+    pub(super) fn get(&self, position: u64) -> Option<Arc<LoggedRecord>> {
         self.state.lock().log.get(position as usize - 1).cloned()
     }
 
@@ -154,16 +154,16 @@ impl SharedLog {
         self.state.lock().commits.insert(node.to_owned(), commit);
     }
 
-    /// Until a new node has a commit of its own, other nodes must not start from a later position
-    /// than it did.
+    /// Stores a new node's starting commit, so that no other node starts from a later position
+    /// before the new node commits for the first time.
     pub(super) fn store_first_commit(&self, node: &str, commit: &Commit) {
         let mut state = self.state.lock();
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());
     }
 
-    /// The position up to which an earlier run of the node has routed the log, and the commit from
-    /// which it starts now: the oldest one of all members, because all of them have routed
-    /// everything below it.
+    /// Returns how far an earlier run of the node routed the log, and the commit to start from.
+    /// This is the oldest commit of any member, because every member has routed everything below
+    /// it.
     pub(super) fn start_commit(&self, node: &str) -> (u64, Commit) {
         let state = self.state.lock();
         let own = state.commits.get(node).map_or(0, |commit| commit.position);
@@ -214,7 +214,7 @@ impl SharedLog {
         rows
     }
 
-    /// The keys of a table, as far as a node has read the log.
+    /// The keys of a table, as of the furthest log position that any node has read.
     pub(super) fn keys(&self, table: Table) -> BTreeSet<Bytes> {
         let state = self.state.lock();
         let mut keys = BTreeSet::new();
