@@ -45,19 +45,25 @@ pub fn owner_of_user(username: &str) -> String {
 pub struct ClientCertificate {
     /// The common names of the client's certificate, then of the other certificates in the chain.
     pub common_names: Vec<String>,
+    /// The first common name of the client's own certificate, if it has one.
+    own_name: Option<String>,
 }
 
 impl ClientCertificate {
     /// Reads the common names of a verified certificate chain in DER, which begins with the
     /// client's certificate. `None`: there is no chain, or it contains no common name.
     pub fn of_chain(chain: &[Vec<u8>]) -> Option<Self> {
-        let mut common_names = Vec::new();
-        for certificate in chain {
+        let mut common_names: Vec<String> = Vec::new();
+        let mut own_name = None;
+        for (index, certificate) in chain.iter().enumerate() {
             let der = CertificateDer::from(certificate.as_slice());
             let Ok(certificate) = EndEntityCert::try_from(&der) else { continue };
             common_names.extend(read_common_names(certificate.subject()).unwrap_or_default());
+            if index == 0 {
+                own_name = common_names.first().filter(|name| !name.is_empty()).cloned();
+            }
         }
-        (!common_names.is_empty()).then_some(Self { common_names })
+        (!common_names.is_empty()).then_some(Self { common_names, own_name })
     }
 }
 
@@ -96,7 +102,7 @@ impl ConnectAttempt<'_> {
     /// Returns the common name of the client's own certificate.
     pub(super) fn cn(&self) -> Option<&str> {
         let certificate = self.peer.certificate.as_ref()?;
-        certificate.common_names.first().map(String::as_str)
+        certificate.own_name.as_deref()
     }
 }
 

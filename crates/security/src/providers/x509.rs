@@ -35,6 +35,9 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
     let Some(certificate) = &attempt.peer.certificate else {
         return AuthOutcome::Skipped("no verified client certificate".into());
     };
+    if attempt.cn().is_none() {
+        return AuthOutcome::Skipped("the client certificate has no readable common name".into());
+    }
     for cn in &certificate.common_names {
         let exact = security.credentials.find(&CredentialKey::Cn(cn.clone()));
         let Some(credential) = exact.or_else(|| security.credentials.find_expression(cn)) else {
