@@ -93,7 +93,8 @@ impl Acl {
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
         let allows_all =
             |entry: &Entry| entry.filter == "#" && entry.access == Access::Allow(Operation::All);
-        !self.anonymous.iter().any(allows_all)
+        let denies = |entry: &Entry| entry.access == Access::Deny;
+        self.anonymous.iter().any(denies) || !self.anonymous.iter().any(allows_all)
     }
 
     /// Whether a rule contains the client id.
