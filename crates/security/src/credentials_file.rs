@@ -73,19 +73,20 @@ impl Security {
     /// Whether the file's entry matches the stored credential. If so, the password is not rehashed,
     /// and clients stay connected.
     async fn is_unchanged(&self, draft: &CredentialDraft, old: &Credential) -> bool {
-        let (Proof::Basic(new), Proof::Basic(basic)) = (&draft.proof, &old.proof) else {
-            return false;
-        };
-        if old.client_type != draft.client_type
-            || old.name != draft.name
-            || basic.rules != new.rules
-        {
+        if old.client_type != draft.client_type || old.name != draft.name {
             return false;
         }
         let password = draft.password.as_deref().unwrap_or_default();
-        match &basic.password {
-            Some(hash) => self.pool.verify(None, hash, password.as_bytes()).await.unwrap_or(false),
-            None => password.is_empty(),
+        match (&draft.proof, &old.proof) {
+            (Proof::Basic(new), Proof::Basic(basic)) if new.rules == basic.rules => {
+                let Some(hash) = &basic.password else { return password.is_empty() };
+                self.pool.verify(None, hash, password.as_bytes()).await.unwrap_or(false)
+            }
+            (Proof::Scram(new), Proof::Scram(scram)) if new.rules == scram.rules => {
+                let (scram, password) = (scram.clone(), password.to_owned());
+                self.pool.run(None, move || scram.has_password(&password)).await.unwrap_or(false)
+            }
+            _ => false,
         }
     }
 }

@@ -33,6 +33,12 @@ impl Scram {
             ..self
         }
     }
+
+    /// Whether the keys were derived from this password. As slow as [`Self::with_password`].
+    pub(super) fn has_password(&self, password: &str) -> bool {
+        let salted = self.hash.pbkdf2(password.as_bytes(), &self.salt, self.iterations);
+        self.hash.hmac(&salted, b"Server Key") == self.server_key
+    }
 }
 
 /// An exchange after its first step.
