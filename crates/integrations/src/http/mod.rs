@@ -233,8 +233,16 @@ impl HttpTarget {
 
     /// Sends a HEAD request, which has no effect, to test the connection and the credentials.
     async fn test(&self) -> Result<(), FieldError> {
-        let headers = self.authorization.clone().map(|value| (AUTHORIZATION, value));
-        let headers = headers.into_iter().collect();
+        let mut headers = HeaderMap::new();
+        // Expressions cannot be evaluated without a message.
+        for (name, value) in self.headers.iter().filter(|(_, value)| !value.has_expressions()) {
+            let value = HeaderValue::from_str(value.prefix()).map_err(|_| FieldError {
+                field: format!("{HEADERS}.{name}"),
+                reason: "the value contains invalid characters".into(),
+            })?;
+            headers.insert(name, value);
+        }
+        headers.extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
         let path = self.path.prefix();
         match self.client.request(Method::HEAD, path, headers, Bytes::new()).await {
             Ok(HttpResponse { status: status @ (401 | 403 | 407), .. }) => Err(FieldError {
