@@ -62,6 +62,7 @@ impl Queue {
     /// Adds a job. If the queue is full, the newest job of the source with the most jobs is
     /// dropped, which notifies its caller.
     fn push(&mut self, source: Source, job: Job) {
+        let source = source.map(limits::source_of);
         if self.len >= limits::HASHING_QUEUE {
             let own = self.jobs.get(&source).map_or(0, VecDeque::len);
             let longest = self.jobs.iter().max_by_key(|(_, jobs)| jobs.len());

@@ -283,6 +283,7 @@ impl HttpAuthenticator {
 
     /// Adds a waiting client. `None`: too many clients are waiting, in total or from this address.
     fn wait(&self, address: Option<IpAddr>) -> Option<WaitingClient<'_>> {
+        let address = address.map(limits::source_of);
         let mut waiting = self.waiting.lock();
         let own = waiting.by_address.get(&address).copied().unwrap_or(0);
         let is_full = waiting.total >= limits::SERVICE_QUEUE;
