@@ -168,7 +168,13 @@ impl KafkaTarget {
         security_settings(settings, &mut config);
         let format = Format::read(settings);
         for (name, value) in settings.pairs(OTHER) {
-            config.set(name, value);
+            // librdkafka must not even validate these, because that already loads plugins.
+            if accesses_host(name) {
+                let reason = "properties that read files or run code are not allowed";
+                settings.error(&format!("{OTHER}.{name}"), reason);
+            } else {
+                config.set(name, value);
+            }
         }
         if let Err(error) = config.create_native_config() {
             settings.error(OTHER, error.to_string());
@@ -270,6 +276,15 @@ fn headers(settings: &mut Fields<'_>) -> Vec<(String, Template)> {
         headers.push((name.to_owned(), settings.checked(&format!("{HEADERS}.{name}"), template)));
     }
     headers
+}
+
+/// Whether a property makes librdkafka read a file, load a library or run a command. The Kerberos
+/// properties become part of a shell command.
+fn accesses_host(name: &str) -> bool {
+    let prefixes = ["plugin.", "sasl.kerberos.", "ssl.engine.", "ssl.providers"];
+    let last_part = name.rsplit('.').next();
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
+        || matches!(last_part, Some("file" | "location" | "path"))
 }
 
 fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
