@@ -72,6 +72,7 @@ pub(super) struct PendingTotals {
 pub(super) struct Append {
     pub(super) acks: Vec<AckOut>,
     pub(super) messages: usize,
+    pub(super) qos0_messages: u64,
     pub(super) bytes: usize,
     /// Number of QoS 1 and 2 messages, which count towards the broker's Receive Maximum (RM-3).
     pub(super) exchanges: usize,
@@ -251,9 +252,9 @@ impl AppendSink for AckWindow {
                 release_retained(&self.retained, &message.view());
             }
         }
-        if pending.failed.is_some() && append.acks.is_empty() && append.messages > 0 {
+        if pending.failed.is_some() && append.qos0_messages > 0 {
             // QoS 0 messages have no acknowledgement, so their loss is only counted.
-            let (why, lost) = (DropReason::InternalError, append.messages as u64);
+            let (why, lost) = (DropReason::InternalError, append.qos0_messages);
             let client = self.conn.client_id.as_str();
             sluice_telemetry::record_dropped(why, Direction::Inbound, client, "", lost);
         }

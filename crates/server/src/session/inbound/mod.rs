@@ -416,6 +416,7 @@ impl Inbound {
         let ticket = self.window.push(Append {
             acks: current.acks,
             messages,
+            qos0_messages: current.qos0_messages,
             bytes,
             exchanges: current.exchanges,
             pending_results: if rows.is_empty() { 1 } else { 2 },
