@@ -88,7 +88,12 @@ impl GroupRedelivery {
         let from = Arc::new(SourceQueue { queue, incarnation: epoch, epoch: None });
         let mut plan = MovePlan::default();
         for (number, (message, group)) in messages.iter().enumerate() {
-            let Some(backlog) = self.dispatcher.backlog_of(*group) else { continue };
+            let Some(backlog) = self.dispatcher.backlog_of(*group) else {
+                let (client, topic) = (client_id.as_str(), message.view().topic);
+                let reason = DropReason::SessionEnded;
+                sluice_telemetry::record_dropped(reason, Direction::Outbound, client, topic, 1);
+                continue;
+            };
             let seq = NOT_DELIVERED | number as u64;
             let moved_from = MovedFrom { from: Arc::clone(&from), seq, group: *group };
             let copy = self.dispatcher.backlog_copy(message, CopyOrigin::Moved(moved_from));
