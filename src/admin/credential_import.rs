@@ -163,6 +163,13 @@ impl Mapping {
                 ColumnType::ClientId => credential.client_id = given(field),
                 ColumnType::Username => credential.username = given(field),
                 ColumnType::ClientType => credential.client_type = client_type(&field)?,
+                ColumnType::Password | ColumnType::PasswordHash if field.is_empty() => {
+                    // Unlike `None`, this does not allow a new credential without a password.
+                    credential.password.get_or_insert(ImportedPassword::Plain(field));
+                }
+                ColumnType::Password | ColumnType::PasswordHash if has_password(&credential) => {
+                    return Err("expected a password or a password hash, but found both".into());
+                }
                 ColumnType::Password => credential.password = Some(ImportedPassword::Plain(field)),
                 ColumnType::PasswordHash => {
                     credential.password = Some(ImportedPassword::Hash(field));
@@ -180,6 +187,13 @@ impl Mapping {
     fn patterns(&self, field: &str) -> Vec<String> {
         let patterns = field.split(self.auth_rules_delimiter).map(str::trim);
         patterns.filter(|pattern| !pattern.is_empty()).map(str::to_owned).collect()
+    }
+}
+
+fn has_password(credential: &ImportedCredential) -> bool {
+    match &credential.password {
+        Some(ImportedPassword::Plain(text) | ImportedPassword::Hash(text)) => !text.is_empty(),
+        None => false,
     }
 }
 
