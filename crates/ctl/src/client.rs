@@ -55,15 +55,15 @@ impl Client {
     pub(crate) fn new(args: &ConnectionArgs, contexts: Contexts) -> Result<Self, CtlError> {
         let context_name = args.context.clone().unwrap_or_else(|| DEFAULT.to_owned());
         let stored = contexts.get(&context_name).cloned();
+        let url = args.url.as_deref().map(|url| url.trim_end_matches('/'));
         // Never send a stored token to a different address.
-        let stored = stored.filter(|stored| args.url.as_ref().is_none_or(|url| *url == stored.url));
+        let stored = stored.filter(|stored| url.is_none_or(|url| url == stored.url));
         let mut context = stored.unwrap_or_else(|| Context {
-            url: args.url.clone().unwrap_or_else(|| DEFAULT_URL.to_owned()),
+            url: url.unwrap_or(DEFAULT_URL).to_owned(),
             token: String::new(),
             refresh_token: String::new(),
             ca: None,
         });
-        context.url = context.url.trim_end_matches('/').to_owned();
         if let Some(token) = &args.token {
             (context.token, context.refresh_token) = (token.clone(), String::new());
         }
