@@ -174,6 +174,25 @@ impl ConsumerPool {
         from_seq: u64,
     ) -> Result<Arc<LogStream>, StorageError> {
         let index = self.next.fetch_add(1, Ordering::Relaxed) % self.consumers.len();
+        self.open_stream_on(index, topic, from_seq)
+    }
+
+    /// Opens a stream that will replace `old`. It uses another consumer, because a partition cannot
+    /// be assigned to the same consumer twice. Blocks.
+    pub(super) fn open_replacement(
+        &self,
+        old: &LogStream,
+        from_seq: u64,
+    ) -> Result<Arc<LogStream>, StorageError> {
+        self.open_stream_on((old.index + 1) % self.consumers.len(), &old.topic, from_seq)
+    }
+
+    fn open_stream_on(
+        &self,
+        index: usize,
+        topic: &str,
+        from_seq: u64,
+    ) -> Result<Arc<LogStream>, StorageError> {
         let consumer = Arc::clone(&self.consumers[index]);
         // Create the queue before the topic is assigned. Otherwise, the first records would go to
         // the consumer's common queue.
@@ -189,7 +208,13 @@ impl ConsumerPool {
             .incremental_assign(&partition_at(topic, from_seq))
             .map_err(|error| unreadable(topic, &error))?;
         let topic = topic.to_owned();
-        Ok(Arc::new(LogStream { consumer, topic, queue: Mutex::new(Some(queue)), has_records }))
+        Ok(Arc::new(LogStream {
+            consumer,
+            index,
+            topic,
+            queue: Mutex::new(Some(queue)),
+            has_records,
+        }))
     }
 }
 
@@ -205,6 +230,8 @@ fn partition_at(topic: &str, seq: u64) -> TopicPartitionList {
 /// The records of one log, for one connection.
 pub(super) struct LogStream {
     consumer: Arc<SharedConsumer>,
+    /// The position of the consumer in the pool.
+    index: usize,
     topic: String,
     /// `None`: closed.
     queue: Mutex<Option<PartitionQueue<HealthCallbacks>>>,

@@ -249,7 +249,7 @@ impl ApplicationLog {
         let consumers = Arc::clone(consumers);
         let stream = Arc::clone(stream);
         blocking(move || {
-            let new = consumers.open_stream(&log.topic, from)?;
+            let new = consumers.open_replacement(&stream, from)?;
             let mut current = log.stream.lock();
             let is_current = current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &stream));
             if is_current {
