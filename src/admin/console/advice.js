@@ -12,6 +12,7 @@ export const DROP_REASONS = {
   'Message expired': 'The message waited for its client until it expired. Find out why the client was offline, or publish with a longer expiry interval.',
   'Session ended': 'The session ended while messages waited for it: it expired, the client started a new one, or an administrator ended it.',
   'Delivery failed': 'The topic starts with `$` or has too many levels, or Kafka refused the message. The log of the node names the reason, for example a message size that Kafka does not accept.',
+  'Processing give up': 'An MQTT integration received a message for which it has no valid topic. Check the topic settings of the integration.',
   'Internal error': 'A QoS 0 message could not be stored. Check the storage on the “Cluster” page, and the log of the node.',
   'Not authorized': 'A topic rule does not allow the client to publish or receive the message. “Test access” shows which rule decides.',
   'Storage damaged': 'A stored message cannot be read. The log of the node names the damaged file. Check the disk.',

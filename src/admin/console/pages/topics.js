@@ -58,7 +58,7 @@ function follow({ topic }) {
       subscribers.total > SHOWN && h('p', `The first ${SHOWN} are shown.`)),
     h('section', h('h2', 'Dropped messages'),
       drops.length ? h('ul.findings', drops.map(drop))
-        : h('p', 'No message on this topic was dropped in the last seven days.')),
+        : h('p', 'No dropped messages are recorded for this topic. Some drops, such as those from a full queue, are recorded without a topic.')),
     h('section', h('h2', 'Retained message'),
       message
         ? h('p', `${bytes(message.payloadSize)} from `, clientLink(message.publisher), ', received ',
