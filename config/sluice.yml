@@ -176,8 +176,8 @@ queue:
       # when no node needs them any more, not by age or size.
       topic: "${TB_KAFKA_MSG_ALL_TOPIC:tbmq.msg.all}"
       # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # including `replication.factor`. By default, it has one replica per Kafka broker, but at most
+      # three. `partitions` has no effect.
       topic-properties: "${TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.

@@ -95,7 +95,7 @@ struct ImportResult {
 /// name, the last one wins. Empty fields do not change existing values, except that an empty list
 /// of regular expressions allows all topics. If a line is invalid, nothing is imported.
 ///
-/// Each password takes several milliseconds to hash, so do not send more than 100 at once.
+/// Each password takes 20 to 30 ms to hash, so do not send more than 100 at once.
 /// `sluice ctl credentials import` splits large files.
 #[utoipa::path(post, path = "/api/mqtt/client/credentials/bulk_import", tag = "credentials",
     request_body = ImportBody,
