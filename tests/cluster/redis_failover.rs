@@ -69,6 +69,7 @@ async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
     }
     append(&*queues, &records(std::slice::from_ref(&queue), sent, sent + 1)).await;
     assert_eq!(texts(&*queues, &queue).await, expected(0, 1, sent + 1));
+    wait_until("a passing health check", async || redis.problem().is_none()).await;
 }
 
 /// The queues are spread over all masters. After the failover, appends, acknowledgements and packet

@@ -164,7 +164,8 @@ impl Credential {
             password: value.password.map(ImportedPassword::Hash),
             publish: rules.publish,
             subscribe: rules.subscribe,
-            // Without this list, an empty list of expressions would allow all topics.
+            // A credential without any rules may use all topics, but in TBMQ an empty `publish` or
+            // `subscribe` list allows none. An explicit, empty `rules` list preserves that.
             rules: has_empty_list.then(Vec::new),
         }))
     }

@@ -225,6 +225,10 @@ fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Stri
     // SCRAM only applies to clients that request it.
     let allows_anonymous = providers.iter().all(|kind| kind == "SCRAM");
     set("security.allow-anonymous", allows_anonymous.to_string());
+    if allows_anonymous {
+        import.notes.push(
+            "anonymous access: TBMQ accepts clients without credentials, so the settings above do, too".into());
+    }
     for kind in providers {
         match kind.as_str() {
             "MQTT_BASIC" => set("security.mqtt.basic.enabled", "true".into()),

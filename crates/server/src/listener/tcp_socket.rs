@@ -99,7 +99,9 @@ impl TcpHalf {
         ready!(coop::poll_proceed(cx)).made_progress();
         match operation(&self.socket) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                self.registration = Some(self.socket.register()?);
+                // After an error, shut the socket down, so that the other half ends, too.
+                let shut_down = |_: &io::Error| drop(self.socket.stream.shutdown(Shutdown::Both));
+                self.registration = Some(self.socket.register().inspect_err(shut_down)?);
                 Poll::Ready(Ok(None))
             }
             result => Poll::Ready(result.map(Some)),

@@ -122,7 +122,7 @@ pub(super) struct Conn {
     last_packet_ms: AtomicU64,
     /// The broker has paused reading. Meanwhile the keep alive does not expire (IN-5).
     read_paused: AtomicBool,
-    /// The client has recently published or acknowledged a message.
+    /// The client has recently published or acknowledged a message, or has pinged rapidly.
     is_active: AtomicBool,
     /// When the oldest pending append began, in milliseconds since `started`, plus one. 0 means
     /// that no append is pending.
@@ -314,7 +314,7 @@ impl Conn {
     }
 
     /// Milliseconds since the last complete packet.
-    fn silence_ms(&self) -> u64 {
+    pub(super) fn silence_ms(&self) -> u64 {
         let now_ms = self.started.elapsed().as_millis() as u64;
         now_ms.saturating_sub(self.last_packet_ms.load(Ordering::Relaxed))
     }
@@ -324,7 +324,7 @@ impl Conn {
     }
 
     /// Lets the connection hibernate if its client has been silent for long enough.
-    pub(super) fn check_activity(&self) {
+    pub(super) fn mark_idle_if_silent(&self) {
         if self.is_active.load(Ordering::Relaxed) && self.silence_ms() >= IDLE_AFTER_MS {
             self.is_active.store(false, Ordering::Relaxed);
             self.wake_reader();

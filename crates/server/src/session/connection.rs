@@ -44,6 +44,9 @@ const EXPIRY_NOT_ALLOWED: DecodeError = DecodeError::protocol(
 const UNEXPECTED: DecodeError =
     DecodeError::protocol("client sent a packet that is not allowed in this state");
 
+/// A client that pings at shorter intervals keeps its task, which is cheaper than resuming it.
+const RAPID_PING_MS: u64 = 500;
+
 /// A client that was accepted, and the read side of its connection.
 pub(crate) struct AcceptedClient<R> {
     session: Box<SessionTask>,
@@ -175,6 +178,7 @@ impl SessionTask {
         read: &mut (impl AsyncRead + Unpin),
         until: Until,
     ) -> Result<(), EndReason> {
+        // A resumed connection must read at least once, or it would be resumed again immediately.
         let mut has_read = false;
         loop {
             if let Some(step) = self.handle_buffered() {
@@ -269,7 +273,7 @@ impl SessionTask {
     /// Decodes and handles complete packets until none is left, or until one has to wait.
     fn decode(&mut self) -> Result<Step, DecodeError> {
         let mut received = false;
-        let mut has_messages = false;
+        let mut is_active = false;
         if let Some(inbound) = &mut self.inbound {
             inbound.refresh_pending();
         }
@@ -290,7 +294,11 @@ impl SessionTask {
             let packet = codec::decode(&unread[..self.needed], version, Peer::Client)?;
             let (client, bytes) = (&self.conn.client_id, self.needed);
             tracing::trace!(step = 3, %client, packet = packet.name(), bytes, "decoded");
-            has_messages |= matches!(packet, Packet::Publish(_) | Packet::Ack(..));
+            is_active |= match packet {
+                Packet::Publish(_) | Packet::Ack(..) => true,
+                Packet::Pingreq => self.conn.silence_ms() < RAPID_PING_MS,
+                _ => false,
+            };
             let step = Self::handle_packet(
                 || Inbound::get_or_create(&mut self.inbound, &self.context, &self.conn),
                 &mut self.acks,
@@ -308,7 +316,7 @@ impl SessionTask {
         if received {
             self.conn.packet_received();
         }
-        if has_messages {
+        if is_active {
             self.conn.set_active();
         }
         Ok(step)
@@ -504,8 +512,7 @@ mod tests {
         size_of::<F>()
     }
 
-    /// Every idle connection holds the session future. With TLS or WebSocket, it also holds the
-    /// writer future.
+    /// Every idle TLS or WebSocket connection holds both futures.
     #[test]
     fn the_futures_of_a_connection_stay_small() {
         let session = size(AcceptedClient::<OwnedReadHalf>::serve::<()>);

@@ -27,7 +27,7 @@ type Claim = (ClientId, Arc<str>);
 
 /// Rows for observers that are not registered yet.
 ///
-/// It grows only during startup, and shares its keys and values with [`UnwrittenRows`]. It has no
+/// It grows only during startup, and shares most of its data with [`UnwrittenRows`]. It has no
 /// limit of its own: a node that skipped a row would route with wrong subscriptions or sessions, and
 /// a node that refused to start would find the same rows at its next start.
 type Backlog = BTreeMap<Table, VecDeque<(Position, Row)>>;
@@ -173,7 +173,7 @@ pub(super) struct Tables {
     health: Arc<KafkaHealth>,
     writer: Arc<LogWriter>,
     observers: Mutex<Observers>,
-    /// `put` has been called. Tables that have no observer by then never get one.
+    /// `put` has been called. From then on, rows are not kept for observers that register later.
     has_puts: AtomicBool,
     /// The node has loaded its tables, so rows may be written to the table topics.
     is_loaded: AtomicBool,

@@ -19,7 +19,6 @@ use sha2::{Digest, Sha256};
 use sluice_storage::{StorageError, StorageUse};
 
 use super::script::SCRIPTS;
-use super::sentinel::MasterLocation;
 use crate::redis_settings::{RedisAddress, RedisSettings, RedisTls, Secret};
 
 /// A hash of a server's run id and replication id. All bytes zero: no term.
@@ -28,9 +27,8 @@ pub(super) struct Term(pub(super) [u8; 8]);
 
 pub(super) struct MasterConnection {
     connection: MultiplexedConnection,
+    pub(super) address: RedisAddress,
     pub(super) term: Term,
-    /// The epoch of the Sentinel configuration that named this server as the master.
-    config_epoch: Option<u64>,
     replicas: AtomicU32,
 }
 
@@ -135,12 +133,16 @@ impl MasterConnection {
     /// Connects to a server, checks that it is a master, and loads the scripts.
     pub(super) async fn open(
         settings: &RedisSettings,
-        &MasterLocation { ref address, config_epoch }: &MasterLocation,
+        address: &RedisAddress,
     ) -> Result<Self, StorageError> {
         let (password, username) = (settings.password.as_ref(), settings.username.as_deref());
         let connection = connect(settings, address, password, username).await?;
-        let connection =
-            Self { connection, term: Term::default(), config_epoch, replicas: AtomicU32::new(0) };
+        let connection = Self {
+            connection,
+            address: address.clone(),
+            term: Term::default(),
+            replicas: AtomicU32::new(0),
+        };
         let role = connection.role().await?;
         if !role.is_master {
             return Err(unavailable(format!("Redis at {address} is not a master")));
@@ -151,14 +153,6 @@ impl MasterConnection {
             drop(connection.query_one::<()>(redis::cmd("CLIENT").arg("SETNAME").arg(name)).await);
         }
         Ok(Self { term: role.term, ..connection })
-    }
-
-    /// Fails if Sentinel has promoted another server since this connection was opened.
-    pub(super) fn check_config_epoch(&self, newest: Option<u64>) -> Result<(), StorageError> {
-        if newest > self.config_epoch {
-            return Err(unavailable("Sentinel has promoted another Redis server"));
-        }
-        Ok(())
     }
 
     /// Sends a pipeline of `count` commands. The returned values may contain server errors.

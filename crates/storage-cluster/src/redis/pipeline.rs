@@ -565,7 +565,7 @@ async fn wait_for_replica(
     while !connection.wait_for_replica(REPLICA_TIMEOUT).await? {
         metrics::REDIS_REPLICA_LATE.inc();
         // The replica may have become the master.
-        connection.check_config_epoch(sentinel::config_epoch(&shards.settings).await)?;
+        sentinel::poll(&shards.settings).await.confirm(&connection.address)?;
         // The replica may also have disconnected. Asking for the role also updates the number of
         // replicas.
         if !connection.role().await?.is_master {

@@ -7,57 +7,87 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use sluice_storage::StorageError;
+use sluice_telemetry::Throttle;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::connection::{connect, unavailable};
 use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, Secret};
 
 /// How long to wait for the other Sentinels once the first one has answered.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
-/// Limits the query for the configuration epoch, so that unreachable Sentinels do not delay calls
-/// to a healthy master.
-const EPOCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// This is short, so that unreachable Sentinels do not hold up the work with a healthy master.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where to find a master.
-#[derive(Debug)]
-pub(super) struct MasterLocation {
-    pub(super) address: RedisAddress,
-    /// Sentinel's configuration epoch, which grows with every failover. `None` without Sentinel.
-    pub(super) config_epoch: Option<u64>,
+static POLL_LOG: Throttle = Throttle::per_minute();
+
+/// One Sentinel's view of the master.
+struct Answer {
+    address: RedisAddress,
+    /// Grows with every failover.
+    config_epoch: Option<u64>,
 }
 
-/// Returns the newest configuration epoch, or `None` if no Sentinel is configured or responds.
-pub(super) async fn config_epoch(settings: &RedisSettings) -> Option<u64> {
-    timeout(EPOCH_TIMEOUT, find_master(settings)).await.ok()?.ok()?.config_epoch
-}
+/// The master's addresses according to the most up-to-date Sentinels. There can be several, because
+/// one Sentinel may use a host name and another an IP address.
+pub(super) struct MasterAddresses(Vec<RedisAddress>);
 
-/// Asks all Sentinels, because some may not know about the latest failover yet.
-pub(super) async fn find_master(settings: &RedisSettings) -> Result<MasterLocation, StorageError> {
-    let mut queries = JoinSet::new();
-    if let RedisKind::Sentinel { master, sentinels, password } = &settings.kind {
-        for sentinel in sentinels {
-            let settings = RedisSettings { db: 0, ..settings.clone() };
-            queries.spawn(query(settings, sentinel.clone(), password.clone(), master.clone()));
+impl MasterAddresses {
+    /// Fails if the Sentinels name another server. Succeeds if no Sentinel has answered.
+    pub(super) fn confirm(&self, address: &RedisAddress) -> Result<(), StorageError> {
+        match self.0.first() {
+            Some(master) if !self.0.contains(address) => {
+                Err(unavailable(format!("Sentinel has promoted {master}")))
+            }
+            Some(_) | None => Ok(()),
         }
     }
-    let mut last_error = unavailable("no Sentinel is configured");
-    let mut newest = loop {
-        match queries.join_next().await {
-            Some(Ok(Ok(location))) => break location,
-            Some(Ok(Err(error))) => last_error = error,
-            Some(Err(_)) | None => return Err(last_error),
-        }
+}
+
+pub(super) async fn find_master(settings: &RedisSettings) -> Result<RedisAddress, StorageError> {
+    let addresses = query_all(settings, settings.connect_timeout + settings.read_timeout).await?;
+    addresses.into_iter().next().ok_or_else(|| unavailable("no Sentinel is configured"))
+}
+
+/// Asks for the master in order to detect a failover. Without Sentinel, the result is empty.
+pub(super) async fn poll(settings: &RedisSettings) -> MasterAddresses {
+    let addresses = query_all(settings, POLL_TIMEOUT).await;
+    if let Err(error) = &addresses
+        && let Some(suppressed) = POLL_LOG.ready()
+    {
+        tracing::warn!(%error, suppressed, "cannot reach any Sentinel; a failover may go unnoticed");
+    }
+    MasterAddresses(addresses.unwrap_or_default())
+}
+
+/// Asks all Sentinels, and ignores those that do not know about the latest failover yet.
+async fn query_all(
+    settings: &RedisSettings,
+    timeout: Duration,
+) -> Result<Vec<RedisAddress>, StorageError> {
+    let RedisKind::Sentinel { master, sentinels, password } = &settings.kind else {
+        return Ok(Vec::new());
     };
-    let deadline = Instant::now() + GRACE_PERIOD;
-    while let Ok(Some(answer)) = timeout_at(deadline, queries.join_next()).await {
-        if let Ok(Ok(location)) = answer
-            && location.config_epoch > newest.config_epoch
-        {
-            newest = location;
+    let mut queries = JoinSet::new();
+    for sentinel in sentinels {
+        let settings = RedisSettings { db: 0, ..settings.clone() };
+        queries.spawn(query(settings, sentinel.clone(), password.clone(), master.clone()));
+    }
+    let mut deadline = Instant::now() + timeout;
+    let mut answers = Vec::new();
+    let mut last_error = unavailable("no Sentinel is responding");
+    while let Ok(Some(Ok(result))) = timeout_at(deadline, queries.join_next()).await {
+        match result {
+            Ok(answer) => {
+                answers.push(answer);
+                deadline = deadline.min(Instant::now() + GRACE_PERIOD);
+            }
+            Err(error) => last_error = error,
         }
     }
-    Ok(newest)
+    let newest = answers.iter().map(|answer| answer.config_epoch).max().ok_or(last_error)?;
+    answers.retain(|answer| answer.config_epoch == newest);
+    Ok(answers.into_iter().map(|answer| answer.address).collect())
 }
 
 async fn query(
@@ -65,7 +95,7 @@ async fn query(
     sentinel: RedisAddress,
     password: Option<Secret>,
     master: String,
-) -> Result<MasterLocation, StorageError> {
+) -> Result<Answer, StorageError> {
     let mut connection = connect(&settings, &sentinel, password.as_ref(), None).await?;
     // During a failover, only the second command returns the new address. It comes last, so that
     // the address is never older than the epoch.
@@ -77,5 +107,5 @@ async fn query(
         .await
         .map_err(|error| unavailable(format!("Sentinel {sentinel}, master {master:?}: {error}")))?;
     let config_epoch = state.get("config-epoch").and_then(|epoch| epoch.parse().ok());
-    Ok(MasterLocation { address: RedisAddress { host, port }, config_epoch })
+    Ok(Answer { address: RedisAddress { host, port }, config_epoch })
 }

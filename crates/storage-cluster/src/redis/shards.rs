@@ -22,7 +22,7 @@ use super::open_queues::OpenQueues;
 use super::pipeline::{CallPipeline, Reply, run_pipeline, script_call};
 use super::recent_writes::{RecentWrite, RecentWrites, first_seqs};
 use super::script::Script;
-use super::sentinel::{self, MasterLocation};
+use super::sentinel;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings};
 
 /// The minimum time between two requests for the slots of Redis Cluster.
@@ -268,10 +268,9 @@ impl Shards {
     }
 
     async fn connect(&self, shard: &Shard) -> Result<Arc<MasterConnection>, StorageError> {
-        let location = self.find_master(shard).await?;
-        let address = &location.address;
+        let address = self.master_address(shard).await?;
         let timeout = self.settings.connect_timeout + self.settings.read_timeout;
-        let open = MasterConnection::open(&self.settings, &location);
+        let open = MasterConnection::open(&self.settings, &address);
         let connection = tokio::time::timeout(timeout, open)
             .await
             .map_err(|_| unavailable(format!("Redis at {address} is not responding")))??;
@@ -280,15 +279,14 @@ impl Shards {
         Ok(Arc::new(connection))
     }
 
-    async fn find_master(&self, shard: &Shard) -> Result<MasterLocation, StorageError> {
-        let address = match &self.settings.kind {
-            RedisKind::Standalone(address) => address.clone(),
+    async fn master_address(&self, shard: &Shard) -> Result<RedisAddress, StorageError> {
+        match &self.settings.kind {
+            RedisKind::Standalone(address) => Ok(address.clone()),
             RedisKind::Cluster { .. } => {
-                shard.address.clone().ok_or_else(|| unavailable("Redis Cluster has no nodes"))?
+                shard.address.clone().ok_or_else(|| unavailable("Redis Cluster has no nodes"))
             }
-            RedisKind::Sentinel { .. } => return sentinel::find_master(&self.settings).await,
-        };
-        Ok(MasterLocation { address, config_epoch: None })
+            RedisKind::Sentinel { .. } => sentinel::find_master(&self.settings).await,
+        }
     }
 
     // === recent writes ===
@@ -378,10 +376,10 @@ impl Shards {
             }
         }
         let mut is_healthy = true;
-        let config_epoch = sentinel::config_epoch(&self.settings).await;
+        let master_addresses = sentinel::poll(&self.settings).await;
         for (purpose, connection) in connections {
             let role = async {
-                connection.check_config_epoch(config_epoch)?;
+                master_addresses.confirm(&connection.address)?;
                 connection.role().await
             };
             let error = match role.await {
@@ -396,6 +394,9 @@ impl Shards {
             is_healthy = false;
             shard.drop_connection(purpose, &connection);
             self.health.master_unavailable(&shard.name(), &error);
+        }
+        if is_healthy {
+            self.health.master_available(&shard.name());
         }
         is_healthy
     }
