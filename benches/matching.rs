@@ -126,7 +126,7 @@ fn lookup_times(what: &str, index: &Index, count: usize) {
     let mut random = Random(11);
     let topics: Vec<String> = (0..count).map(|_| topic(&mut random)).collect();
     let mut times = Histogram::new(3).expect("three digits are valid");
-    let (mut few, mut most, mut found) = (0, 0, 0);
+    let (mut small_lookups, mut most, mut found) = (0, 0, 0);
     for topic in &topics {
         let start = Instant::now();
         let matched = lookup(index, topic);
@@ -134,13 +134,13 @@ fn lookup_times(what: &str, index: &Index, count: usize) {
         most = most.max(matched);
         found += matched;
         if matched <= 20 {
-            few += 1;
+            small_lookups += 1;
             record(&mut times, took);
         }
     }
     print_times(what, &times);
     println!(
-        "    {few} of {count} lookups matched <= 20; mean {:.1}, most {most}",
+        "    {small_lookups} of {count} lookups matched <= 20; mean {:.1}, most {most}",
         found as f64 / count as f64
     );
 }

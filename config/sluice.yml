@@ -145,8 +145,8 @@ queue:
     app-persisted-msg:
       # [letters, digits, dot, _ and -, default tbmq.msg.app] Prefix for the topics of persistent
       # APPLICATION clients. Each session has its own topic, named after this prefix, the client ID
-      # and the number of the session. If the client ID contains characters other than letters and
-      # digits, the name contains its SHA-256 hash instead.
+      # and a number that identifies the session. If the client ID contains characters other than
+      # letters and digits, the name contains its SHA-256 hash instead.
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_TOPIC:tbmq.msg.app}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
       # Settings used to create these topics. They always have one partition. `retention.bytes` and
@@ -163,7 +163,7 @@ queue:
       # [letters, digits, dot, _ and -, default tbmq.msg.app.shared] Prefix for the topics in which
       # messages wait for a shared subscription of APPLICATION clients. The name of a topic also
       # contains the topic filter (with `-` for special characters), half of the filter's SHA-256
-      # hash, and the number of the group.
+      # hash, and a number that identifies the group.
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC:tbmq.msg.app.shared}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
       # Settings used to create these topics. They always have one partition. `retention.bytes` and
@@ -683,8 +683,8 @@ mqtt:
     # to use them are disconnected with 0x9E, and MQTT 3.x clients receive 0x80. Existing ones
     # remain until their session ends.
     enabled: "${MQTT_SHARED_SUBSCRIPTIONS_ENABLED:true}"
-    # [true or false, default true] Allow APPLICATION clients to use shared subscriptions for which
-    # no entity was created with `/api/app/shared/subs`. If `false`, as in TBMQ, such subscriptions
+    # [true or false, default true] Allow APPLICATION clients to use shared subscriptions that have
+    # not been registered with `/api/app/shared/subs`. If `false`, as in TBMQ, such subscriptions
     # are refused with 0x8F (MQTT 3.x: 0x80).
     app-without-entity: "${MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY:true}"
     # [true or false, default false] If `true`, an APPLICATION client receives no new messages of
@@ -696,8 +696,8 @@ mqtt:
     # member of a shared subscription receives a message. `ROUND_ROBIN`: the next one. `STICKY`:
     # always the same one, while it is connected and writable. `HASH_CLIENT` and `HASH_TOPIC`:
     # always the same one for each publisher or topic. `LEAST_INFLIGHT`: the one with the fewest
-    # unacknowledged messages, as far as this node knows. An entity (`/api/app/shared/subs`) can
-    # choose another value for a group. Lower case and dashes are also accepted.
+    # unacknowledged messages, as far as this node knows. Use `/api/app/shared/subs` to override
+    # this for a group. Lower case and dashes are also accepted.
     processing-type: "${MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE:ROUND_ROBIN}"
     # [true or false, default false] If `true`, members that are not writable are skipped. If
     # `false`, messages wait for them, except QoS 0 messages, which are dropped and counted.
@@ -1034,8 +1034,8 @@ redis:
       user_cert_file: "${REDIS_SSL_USER_CERT_FILE:}"
       # [text, default empty] PEM file with the private key of this certificate.
       user_key_file: "${REDIS_SSL_USER_KEY_FILE:}"
-  # [ms, 0 to 86400000, default 5000] How long Redis can still lose a write after it has
-  # acknowledged it. Set it higher than the replication delay and the interval at which the
+  # [ms, 0 to 86400000, default 5000] The period after a write during which a Redis failure can
+  # still lose it. Set it higher than the replication delay and the interval at which the
   # append-only file is synced. After a failover, each node replays its writes from this period.
   replica-lag-ms: "${REDIS_REPLICA_LAG_MS:5000}"
 

@@ -28,7 +28,7 @@ const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// An account with any role.
 pub(super) struct Viewer(pub(super) Arc<Account>);
 
-/// An account with any role that reads a stream of events.
+/// A logged-in user of any role who is reading an event stream.
 pub(super) struct StreamViewer {
     token: String,
 }
@@ -43,7 +43,7 @@ impl StreamViewer {
     }
 }
 
-/// An administrator who may change things.
+/// An account with the `ADMINISTRATOR` role, which has write access.
 pub(super) struct Administrator {
     account: Arc<Account>,
     address: Option<IpAddr>,

@@ -107,7 +107,7 @@ fn current(api: &Api) -> OverviewBody {
     let members = api.peers.as_ref().map(|peers| peers.members());
     let mut nodes = api.monitoring.reports();
     nodes.iter_mut().for_each(hide_response_bodies);
-    let of_integrations: Vec<_> =
+    let integration_issues: Vec<_> =
         nodes.iter().flat_map(|node| integration_problems(api, node)).collect();
     let worst = ["DOWN", "DEGRADED"]
         .into_iter()
@@ -123,8 +123,8 @@ fn current(api: &Api) -> OverviewBody {
     let load = nodes.iter().fold(Load::default(), |sum, node| sum.and(&node.load));
     let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
     OverviewBody {
-        status: worst.unwrap_or(if of_integrations.is_empty() { "UP" } else { "DEGRADED" }),
-        problems: problems.chain(of_integrations).collect(),
+        status: worst.unwrap_or(if integration_issues.is_empty() { "UP" } else { "DEGRADED" }),
+        problems: problems.chain(integration_issues).collect(),
         storage: api.storage,
         totals: TotalsBody {
             connections: load.connections,

@@ -17,8 +17,8 @@ the tables, the variable is below the key.
 
 const RULES: &str = r#"
 A file needs only the keys that you change. In a file, `"${NAME:value}"` stands for the environment
-variable `NAME`, or for `value` if it is not set. If your file contains a plain value, the
-environment does not change it.
+variable `NAME`, or for `value` if it is not set. A literal value in your file takes precedence over
+the environment variable.
 
 Unknown keys, misspelled environment variables and invalid values abort startup with exit code 2.
 All errors are reported at once. `sluice check-config --config FILE` only checks the configuration.
@@ -29,7 +29,7 @@ works as it is: one warning lists the keys that have no effect in Sluice.
 This page is generated from the comments in `config/sluice.yml`. KB means 1024 bytes.
 "#;
 
-/// A heading, and the keys below it: each key belongs to the longest of all prefixes that match it.
+/// A heading and its key prefixes. Each key goes in the section with the longest matching prefix.
 type Section = (&'static str, &'static [&'static str]);
 
 /// The sections of the page, in groups, in the order in which an operator needs them.

@@ -1,4 +1,5 @@
-//! The section `listener`. The settings below `tcp`, `ssl`, `ws` and `wss` have the same names.
+//! Reads the `listener` section. Its `tcp`, `ssl`, `ws` and `wss` subsections use the same setting
+//! names.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

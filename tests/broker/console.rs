@@ -35,7 +35,7 @@ fn an_administrator_can_use_the_console() {
     operator.get("/api/retained-msg?topicName=plant/17/state").refused(404);
     Client::connect(&broker, &Connect::v5("p").user("pump").password("s3cret")).disconnect();
     let mut locked = Client::connect(&broker, &Connect::v5("l").user("locked"));
-    assert_eq!(locked.publish("t", "m", 1), 0x87, "a new name does not change the rules");
+    assert_eq!(locked.publish("t", "m", 1), 0x87, "renaming a credential keeps its rules");
 }
 
 /// ADM-7, ADM-10: every page works for an administrator in light mode, and for a viewer on a phone in

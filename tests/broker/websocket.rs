@@ -29,9 +29,9 @@ fn socket(port: u16) -> TcpStream {
 }
 
 fn request(path: &str, lines: &[&str]) -> String {
-    let always = "Host: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+    let fixed_headers = "Host: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
                   Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13";
-    format!("GET {path} HTTP/1.1\r\n{always}\r\n{}\r\n\r\n", lines.join("\r\n"))
+    format!("GET {path} HTTP/1.1\r\n{fixed_headers}\r\n{}\r\n\r\n", lines.join("\r\n"))
 }
 
 /// The header of an HTTP response, without reading further.

@@ -146,12 +146,12 @@ fn a_session_moves_with_its_client() {
     assert_eq!(watcher.take().payload(), "cut");
     old.disconnect();
     (40..60).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
-    let mut back = Client::connect(&nodes[1], &mover);
-    assert!(back.session_present);
-    assert_eq!(payloads(&mut back, 20), numbers(40..60));
-    back.ping();
-    back.unsubscribe(&[b"q"]);
-    back.disconnect();
+    let mut reconnected = Client::connect(&nodes[1], &mover);
+    assert!(reconnected.session_present);
+    assert_eq!(payloads(&mut reconnected, 20), numbers(40..60));
+    reconnected.ping();
+    reconnected.unsubscribe(&[b"q"]);
+    reconnected.disconnect();
     let clean = Client::connect(&nodes[0], &Connect::v5("mover"));
     assert!(!clean.session_present, "a clean start ends it everywhere");
     clean.disconnect();
@@ -242,24 +242,24 @@ fn no_message_is_lost_when_a_node_is_killed() {
     (50..100).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
     assert_eq!(watcher.take().payload(), "gone");
     (100..120).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
-    let mut back = Client::connect(&nodes[2], &online);
-    assert!(back.session_present);
+    let mut reconnected = Client::connect(&nodes[2], &online);
+    assert!(reconnected.session_present);
     // The last acknowledgements may be lost with the node.
-    let mut got = vec![back.take()];
+    let mut got = vec![reconnected.take()];
     while got.last().is_some_and(|last| last.payload() != "119") {
-        got.push(back.take());
+        got.push(reconnected.take());
     }
     let acknowledged = got.iter().take_while(|one| one.payload().parse::<u32>().unwrap() < 50);
     let again = acknowledged.count();
     assert!(got[..again].iter().all(|one| one.dup));
     let got: Vec<String> = got[again..].iter().map(|one| one.payload()).collect();
     assert_eq!(got, numbers(50..120));
-    back.ping();
-    let mut back = Client::connect(&nodes[1], &offline);
-    assert!(back.session_present);
-    assert_eq!(payloads(&mut back, 120), numbers(0..120));
-    back.ping();
-    back.expect_silence(Duration::from_millis(100));
+    reconnected.ping();
+    let mut reconnected = Client::connect(&nodes[1], &offline);
+    assert!(reconnected.session_present);
+    assert_eq!(payloads(&mut reconnected, 120), numbers(0..120));
+    reconnected.ping();
+    reconnected.expect_silence(Duration::from_millis(100));
     nodes[0].start_again();
     let mut again = Client::connect(&nodes[0], &offline);
     publisher.publish("q", "after", 1);

@@ -140,7 +140,7 @@ impl ExtraClients {
         }
     }
 
-    /// Connects persistent clients that publish and receive nothing, all to the first node.
+    /// Connects persistent clients to the first node. They neither publish nor receive messages.
     pub(crate) fn connect_idle(
         self: &Arc<Self>,
         handle: &Handle,

@@ -36,7 +36,7 @@ pub(crate) struct TestBed {
     extra: Arc<ExtraClients>,
     idle_clients: usize,
     /// The last time at which an idle client was not connected.
-    idle_incomplete: Ticks,
+    idle_last_offline: Ticks,
     wildcard: Option<Arc<WildcardSubscriber>>,
     shared: Arc<Shared>,
     health: Arc<HealthWatch>,
@@ -67,7 +67,7 @@ impl TestBed {
         let test_bed = TestBed {
             extra: Arc::default(),
             idle_clients: 0,
-            idle_incomplete: 0,
+            idle_last_offline: 0,
             wildcard: None,
             shared,
             health,
@@ -248,7 +248,8 @@ impl TestBed {
         report.start_timed_out |= Instant::now() >= deadline;
     }
 
-    /// How long after the end of the fault latency was normal and all clients were served.
+    /// Returns the time from the end of the fault until latency is back to normal and all clients
+    /// are being served.
     fn await_recovery(&mut self, end: Ticks, limit: Ticks, report: &mut Report) -> Option<Ticks> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
@@ -273,7 +274,7 @@ impl TestBed {
             report.remarks.push(format!(
                 "{connected} of {} idle clients are connected, {:.1} s after the fault",
                 self.idle_clients,
-                seconds(self.idle_incomplete.saturating_sub(fault))
+                seconds(self.idle_last_offline.saturating_sub(fault))
             ));
         }
         if let Some(wildcard) = &self.wildcard {
@@ -310,7 +311,7 @@ impl TestBed {
         loop {
             report.ended_nodes.extend(self.cluster.restart_ended_nodes());
             if self.extra.idle.load(Ordering::Relaxed) < self.idle_clients {
-                self.idle_incomplete = self.shared.now();
+                self.idle_last_offline = self.shared.now();
             }
             let rest = end.saturating_duration_since(Instant::now());
             if rest.is_zero() {

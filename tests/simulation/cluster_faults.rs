@@ -79,11 +79,11 @@ async fn inject_fault(sim: &Simulation, host: &Host, running: Running, rng: &mut
     }
     let delay = Duration::from_millis(*rng.pick(&[0, 1, 20, 60]));
     let in_doubt = if faults.storage_errors { *rng.pick(&[0, 0, 10, 100]) } else { 0 };
-    let injected = LinkFaults { delay, in_doubt, is_cut: false };
+    let injected = LinkFaults { delay, in_doubt, is_partitioned: false };
     if faults.storage_errors && rng.chance(150) {
         let pause = rng.ms(100, MAX_PAUSE_MS);
         sim.trace.note(&host.name, format_args!("pauses for {pause:?}"));
-        set_faults(&running, LinkFaults { is_cut: true, ..injected });
+        set_faults(&running, LinkFaults { is_partitioned: true, ..injected });
         let until = Instant::now() + pause;
         while Instant::now() < until {
             sim.record_outage();

@@ -105,7 +105,7 @@ async fn inject_fault(sim: &Simulation, running: &Running, rng: &mut Rng) {
                     drop(timeout(duration, running.power.lost()).await);
                     disk.projection().fail(false);
                 }
-                _ => disk.cut_in(rng.below(40)),
+                _ => disk.cut_power_after(rng.below(40)),
             }
         }
         Backend::Disk(..) | Backend::Cluster(..) => {}

@@ -69,13 +69,13 @@ impl Host {
     }
 
     /// Waits until the node accepts connections, and opens one.
-    pub(crate) async fn connect(&self, pipe: usize) -> (DuplexStream, Arc<Power>) {
+    pub(crate) async fn connect(&self, buffer_bytes: usize) -> (DuplexStream, Arc<Power>) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             if let Some(endpoint) = self.endpoint.lock().as_mut() {
-                let (ours, theirs) = tokio::io::duplex(pipe);
+                let (ours, theirs) = tokio::io::duplex(buffer_bytes);
                 let link = Link { stream: theirs, power: Arc::clone(&endpoint.power) };
                 let (read, write) = tokio::io::split(link);
                 let write = SharedWriter::new(write);

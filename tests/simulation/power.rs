@@ -150,7 +150,7 @@ impl PowerDisk {
 
     /// Simulates a power failure once `changes` more changes have been made, just before the next
     /// one.
-    pub(crate) fn cut_in(&self, changes: u64) {
+    pub(crate) fn cut_power_after(&self, changes: u64) {
         self.inner.countdown.lock().left = Some(changes);
     }
 

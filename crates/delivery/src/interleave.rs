@@ -179,10 +179,10 @@ fn writers(socket: &Arc<TestSocket>) {
         maybe_switch_thread();
         let Some((outbox, owner)) = socket.to_start.lock().pop_front() else { continue };
         assert_eq!(socket.running.fetch_add(1, Ordering::SeqCst), 0, "one writer at a time");
-        let written = Arc::clone(&outbox);
+        let same_outbox = Arc::clone(&outbox);
         future::block_on(write(outbox, WriteHalf(Arc::clone(socket)), owner));
         socket.running.fetch_sub(1, Ordering::SeqCst);
-        if written.is_closed() {
+        if same_outbox.is_closed() {
             return;
         }
     }
@@ -207,8 +207,8 @@ fn run_connection(direct: bool) {
     } else {
         socket.to_start.lock().push_back((Arc::clone(&outbox), Arc::downgrade(&owner)));
     }
-    let written = Arc::clone(&socket);
-    let writer = thread::spawn(move || writers(&written));
+    let writer_socket = Arc::clone(&socket);
+    let writer = thread::spawn(move || writers(&writer_socket));
     let dispatchers: Vec<_> = (0..DISPATCHERS)
         .map(|at| {
             let outbox = Arc::clone(&outbox);

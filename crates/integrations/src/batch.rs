@@ -8,7 +8,7 @@ use crate::{Message, Outcome, TemporaryError};
 /// Why a part of a batch was not delivered.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The target will never accept at least one of the messages.
+    /// The target has permanently rejected at least one of the messages.
     Rejected(String),
     Temporary(TemporaryError),
 }

@@ -114,7 +114,7 @@ pub struct BenchArgs {
     pub strict: bool,
 }
 
-/// Each payload starts with a stamp of 24 bytes.
+/// Each payload starts with a 24-byte header that identifies the message.
 fn payload_range() -> impl clap::builder::TypedValueParser<Value = u32> {
     clap::value_parser!(u32).range(24..=16_777_216)
 }

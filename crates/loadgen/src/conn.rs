@@ -51,6 +51,7 @@ pub(super) struct Conn {
     pub(super) stage: Stage,
     pub(super) readable: bool,
     pub(super) writable: bool,
+    /// The socket has reported a hang-up or an error.
     pub(super) ended: bool,
     /// Whether the connection is in the queue of the event loop.
     pub(super) queued: bool,

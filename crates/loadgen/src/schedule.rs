@@ -35,7 +35,7 @@ pub(super) struct Pacer {
     schedule: Schedule,
     /// The numbers of this thread's publishers, in ascending order.
     publishers: Vec<u32>,
-    all: u64,
+    total_publishers: u64,
     /// The number of messages that each publisher has sent before this round.
     round: u64,
     /// Index of the next publisher.
@@ -43,14 +43,14 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    pub(super) fn new(schedule: Schedule, publishers: Vec<u32>, all: u32) -> Pacer {
-        Pacer { schedule, publishers, all: u64::from(all), round: 0, at: 0 }
+    pub(super) fn new(schedule: Schedule, publishers: Vec<u32>, total_publishers: u32) -> Pacer {
+        Pacer { schedule, publishers, total_publishers: u64::from(total_publishers), round: 0, at: 0 }
     }
 
     /// When the next message is due. `None` if this thread has no publishers.
     pub(super) fn next_due_ns(&self) -> Option<u64> {
         let publisher = *self.publishers.get(self.at)?;
-        Some(self.schedule.due_ns(self.round * self.all + u64::from(publisher)))
+        Some(self.schedule.due_ns(self.round * self.total_publishers + u64::from(publisher)))
     }
 
     /// If the next message is due, returns the index of its publisher in the list of this thread.

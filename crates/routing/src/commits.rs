@@ -1,4 +1,4 @@
-//! Delays each commit until Redis can no longer lose the messages below it.
+//! Delays each commit until Redis can no longer lose the messages that the commit covers.
 //!
 //! After a restart, the log is routed again from the last commit. A position may therefore be
 //! committed only when all messages below it are durably stored in their queues.

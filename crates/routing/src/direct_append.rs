@@ -1,6 +1,6 @@
-//! Appends direct copies to the log: copies that are addressed to one queue. Shared subscriptions
-//! use them to store which member gets a message, and to move messages between queues. The rate
-//! limit of DEVICE queues uses them to store which copies were refused.
+//! Appends direct copies to the log. A direct copy is a message addressed to a specific queue.
+//! Shared subscriptions use them to store which member gets a message, and to move messages between
+//! queues. The rate limit of DEVICE queues uses them to store which copies were refused.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ pub(super) struct DirectAppend {
 }
 
 impl DirectAppend {
-    /// `copies` are copies of the messages of `source` at `indices`.
+    /// `copies[i]` describes the copy of message `indices[i]` in `source`.
     pub(super) fn new(
         to: Destination,
         source: &Batch,

@@ -224,7 +224,8 @@ impl RetainedTable {
         decode(&value).ok()
     }
 
-    /// Returns one page of the messages that match a plain filter, and where the next page begins.
+    /// Returns one page of the messages that match a non-shared filter, and where the next page
+    /// begins.
     pub fn page(
         &self,
         filter: &str,
@@ -245,8 +246,8 @@ impl RetainedTable {
 
     /// Removes expired messages, and returns the rows that delete them from the table. They must be
     /// appended in the same call of [`Self::append_other`]. An expired message is kept while a new
-    /// message for its topic is pending. The deletion would follow the new message in the log, and
-    /// delete it as well.
+    /// message for its topic is pending. Otherwise, the deletion would follow the new message in
+    /// the log, and delete it as well.
     pub fn expire(&self) -> Vec<Row> {
         let mut inner = self.inner.write();
         let pending = self.pending.lock();
@@ -377,22 +378,22 @@ mod tests {
         let set = |client, topic, payload| {
             table.apply(Position::default(), &row(client, 1, topic, payload));
         };
-        let may = |client: &str, topic: &str| {
-            let may = table.admit(&ClientId::new(client), topic, 1);
-            if may {
+        let is_admitted = |client: &str, topic: &str| {
+            let is_admitted = table.admit(&ClientId::new(client), topic, 1);
+            if is_admitted {
                 table.abandon(topic);
             }
-            may
+            is_admitted
         };
         set("a", "1", "v");
         set("a", "2", "v");
-        assert_eq!([may("a", "3"), may("a", "2"), may("b", "3")], [false, true, true]);
+        assert_eq!([is_admitted("a", "3"), is_admitted("a", "2"), is_admitted("b", "3")], [false, true, true]);
         set("b", "2", "v");
-        assert!(may("a", "3"), "b has replaced one");
+        assert!(is_admitted("a", "3"), "b has replaced one");
         set("a", "3", "v");
-        assert!(!may("a", "4"));
+        assert!(!is_admitted("a", "4"));
         set("b", "1", "");
-        assert!(may("a", "4"), "b has deleted one");
+        assert!(is_admitted("a", "4"), "b has deleted one");
         set("a", "3", "");
         assert_eq!(table.publishers.lock().0.len(), 1);
     }

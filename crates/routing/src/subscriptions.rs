@@ -201,8 +201,8 @@ impl Subscriptions {
         is_subscription && SubscriptionRow::parse_key(&row.key).ok().and_then(current).is_some()
     }
 
-    /// Decides which rows take effect in a cluster. A row of a session that has ended may be stored
-    /// late. It must not take effect, nor replace the row of the current session.
+    /// Decides which rows take effect in a cluster. A row may reach the log after its session has
+    /// ended. It must not take effect, nor replace the row of the current session.
     pub fn resolver(this: &Arc<Self>) -> Resolver {
         let this = Arc::clone(this);
         let resolve = move |_: Position, _: Option<&[u8]>, row: Row| {

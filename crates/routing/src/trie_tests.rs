@@ -120,7 +120,7 @@ fn the_trie_behaves_like_a_map() {
 
 /// TOP-9: deep filters and topics need neither recursion nor a node per level.
 #[test]
-fn tens_of_thousands_of_levels_are_bounded() {
+fn very_deep_filters_need_few_nodes() {
     let slashes = "/".repeat(65_534);
     let deep = "a/".repeat(32_000) + "a";
     let mut trie = Trie::new();

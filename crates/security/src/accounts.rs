@@ -252,7 +252,7 @@ mod tests {
         }
     }
 
-    fn with(account: &Account) -> Accounts {
+    fn accounts_with(account: &Account) -> Accounts {
         let accounts = Accounts::default();
         for row in [signing_key_row(&[7; 64]), account.row()] {
             accounts.set(&row.key, row.value.as_deref()).expect("the row is valid");
@@ -264,7 +264,7 @@ mod tests {
     fn a_token_is_valid_until_its_account_changes() {
         let config = config();
         let account = Account::new("a", "hash".into(), Role::Viewer, 1);
-        let accounts = with(&account);
+        let accounts = accounts_with(&account);
         let tokens = accounts.tokens(&config, &account).expect("there is a signing key");
         let verify = |token: &str, refresh| accounts.verify_token(&config, token, refresh);
         assert_eq!(verify(&tokens.token, false).expect("the token is valid").role, Role::Viewer);
@@ -272,7 +272,7 @@ mod tests {
         assert!(
             verify(&tokens.token, true).is_none() && verify(&tokens.refresh_token, false).is_none()
         );
-        let forged = with(&account);
+        let forged = accounts_with(&account);
         let key = signing_key_row(&[8; 64]);
         forged.set(&key.key, key.value.as_deref()).expect("the row is valid");
         assert!(forged.verify_token(&config, &tokens.token, false).is_none());

@@ -40,7 +40,7 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// If unsaved rows exceed this size in bytes, the next checkpoint starts early.
 pub(super) const EARLY_ROW_BYTES: u64 = 32 << 20;
 
-/// The maximum number of entries that one search for expired entries reads. They use 24 MB of
+/// The maximum number of entries to read in one expiry scan. This many entries use 24 MB of
 /// memory.
 const SEARCH_MAX: usize = 1_000_000;
 

@@ -4,8 +4,8 @@
 //! anyway. Otherwise, a search must find them. It reads the whole queue, so it runs only after many
 //! new entries.
 
-/// Smaller differences between expiry times are ignored, because publishers are handled in
-/// parallel.
+/// Expiry times may be out of order by this much without causing a search. Small differences are
+/// normal, because publishers are handled in parallel.
 const TOLERANCE_MS: u64 = 1000;
 /// A full queue is searched again once new entries amount to an eighth of its limit.
 const SEARCH_DIVISOR: u64 = 8;
@@ -14,7 +14,8 @@ const SEARCH_DIVISOR: u64 = 8;
 pub(super) struct ExpiryOrder {
     /// The latest expiry time of all entries.
     latest: u64,
-    /// A lower bound on the expiry times of entries that expire before an older entry.
+    /// No out-of-order entry expires before this time. An entry is out of order if it expires
+    /// earlier than one ahead of it in the queue.
     soonest: u64,
     /// The next search may start when the queue reaches this sequence number.
     search_at: u64,

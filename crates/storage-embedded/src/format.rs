@@ -13,8 +13,8 @@ use sluice_storage::{
 
 const VERSION: u8 = 1;
 const RELAXED: u8 = 1;
-/// The origin of a direct copy: 0 = retained message, 1 = decision, 2 = moved from a queue that
-/// follows, 3 = moved from the same queue as the previous copy.
+/// The origin of a direct copy: 0 = retained message, 1 = decision, 2 = moved from the queue whose
+/// key is encoded next, 3 = moved from the same queue as the previous copy.
 const MOVED: u8 = 2;
 const MOVED_FROM_SAME_QUEUE: u8 = 3;
 

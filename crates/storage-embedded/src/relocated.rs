@@ -1,8 +1,9 @@
 //! Messages whose log segment was removed while queues still needed them.
 //!
 //! If the log exceeds its size limit, the needed messages of the oldest segment are copied into the
-//! projection. Each message is copied once, however many queues contain it. A record contains the
-//! needed messages of one frame, and its key is the frame's offset, so pointers stay valid.
+//! projection (the fjall database). Each message is copied once, however many queues contain it. A
+//! record contains the needed messages of one frame, and its key is the frame's offset, so pointers
+//! stay valid.
 
 use std::sync::Arc;
 
@@ -27,11 +28,11 @@ pub(super) fn relocated_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
     let batch = first.batch();
     let mut builder = BatchBuilder::new(Arc::clone(batch.publisher()), batch.received_at_ms());
     messages.iter().for_each(|(_, message)| builder.push(&message.view()));
-    let made = builder.finish();
-    let mut out = new_record(8 + 4 * messages.len() + made.body().len());
+    let relocated = builder.finish();
+    let mut out = new_record(8 + 4 * messages.len() + relocated.body().len());
     out.put_u32_le(messages.len() as u32);
     messages.iter().for_each(|(index, _)| out.put_u32_le(*index));
-    out.extend_from_slice(made.body());
+    out.extend_from_slice(relocated.body());
     out
 }
 

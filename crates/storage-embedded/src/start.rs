@@ -196,17 +196,17 @@ fn recover(
 ) -> Result<Recovered, StorageError> {
     startup.step("loading queues");
     let found = projection.get(Space::Meta, CHECKPOINT_KEY)?;
-    let known = found.as_deref().map(Checkpoint::decode).transpose()?;
+    let stored_checkpoint = found.as_deref().map(Checkpoint::decode).transpose()?;
     let tables = Arc::new(Tables::new());
     let queues = Arc::new(load_queues(projection, config)?);
-    let checkpoint = known.clone().unwrap_or_default();
+    let checkpoint = stored_checkpoint.clone().unwrap_or_default();
     let applied = checkpoint.applied;
     let from = applied.min(checkpoint.committed);
     let mut decided = GroupDecisions::new();
     startup.step("replaying the log");
     let wal = Wal::open(disk, config.wal.clone(), from, &mut |offset, kind, metadata, body| {
         startup.add_read_bytes((metadata.len() + body.len()) as u64);
-        if known.is_none() {
+        if stored_checkpoint.is_none() {
             // The checkpoint record is written before the first frame.
             let text =
                 format!("the log contains a record at {offset}, but there is no state folder");
@@ -226,7 +226,7 @@ fn recover(
         replay(&tables, &queues, offset, kind, &metadata, &body, is_applied)
     })?;
     tables.committed(checkpoint.committed.max(wal.first()));
-    if known.as_ref().is_some_and(|known| known.log != wal.incarnation()) {
+    if stored_checkpoint.as_ref().is_some_and(|stored_checkpoint| stored_checkpoint.log != wal.incarnation()) {
         let text = "the log and the state folder do not belong together: one of them was deleted \
                     or replaced";
         return Err(StorageError::Damaged(text.into()));

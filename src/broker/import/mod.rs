@@ -1,5 +1,5 @@
-//! Stores the data of another broker in the configured storage. The broker, and all nodes of a
-//! cluster, must not be running.
+//! Stores the data of another broker in the configured storage. Sluice must be stopped, on every
+//! node if it is a cluster.
 
 mod restore;
 mod restored_queues;
@@ -44,7 +44,7 @@ pub fn import(config: Config, import: Import, overwrite: bool) -> Result<(), Box
     with_stores(config, async |config, stores| store(config, stores, import, overwrite).await)
 }
 
-/// Opens the configured storage for `store`, and stops it afterwards.
+/// Opens the configured storage, runs the `store` callback, and then shuts the storage down.
 fn with_stores(
     mut config: Config,
     store: impl AsyncFnOnce(&Config, Stores) -> Result<(), BoxError>,

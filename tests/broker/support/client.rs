@@ -234,7 +234,7 @@ impl Client {
         }
     }
 
-    /// Unsubscribes. Returns the reason codes, of which MQTT 3 has none.
+    /// Unsubscribes. Returns the reason codes, or an empty list for MQTT 3.
     #[track_caller]
     pub(crate) fn unsubscribe(&mut self, filters: &[&[u8]]) -> Vec<u8> {
         let id = self.fresh_id();
@@ -344,7 +344,7 @@ impl Client {
         std::iter::from_fn(|| self.take_within(quiet)).collect()
     }
 
-    /// Like [`Self::drain`], but waits patiently for the first `count` messages.
+    /// Like [`Self::drain`], but waits up to [`TIMEOUT`] for each of the first `count` messages.
     #[track_caller]
     pub(crate) fn drain_at_least(&mut self, count: usize, quiet: Duration) -> Vec<Publish> {
         let mut messages: Vec<Publish> = (0..count).map(|_| self.take()).collect();

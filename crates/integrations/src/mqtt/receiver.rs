@@ -28,9 +28,9 @@ use crate::{BoxFuture, Inbox, Message, ReceivedMessage};
 pub(super) const FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const TOPIC: &str = "clientConfiguration.receiveTopicName";
 
-/// The user property that prevents loops. A bridge adds it to each message with the value
-/// [`Broker::origin_id`]; a two-way bridge also adds it to outgoing messages with its client ID. A
-/// bridge ignores messages that carry its own value.
+/// The user property that prevents loops. A bridge adds it to every message, using
+/// [`Broker::origin_id`] as the value. On outgoing messages, a two-way bridge adds a second one
+/// whose value is its client ID. A bridge ignores messages that carry its own value.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while this one is down.

@@ -1,9 +1,9 @@
 //! One node's part of the token bucket that a cluster shares. The node leases tokens in blocks, so
 //! that a PUBLISH usually costs an atomic operation instead of a round trip (QUO-1 to QUO-9).
 //!
-//! Sessions charge the quota for PUBLISHes, Wills and retained messages; routing charges it for
-//! copies. [`Quota::run`], which the broker starts, draws tokens from the [`TokenBucket`] and
-//! returns unused ones. The caller decides how to refuse a message.
+//! Sessions charge the quota for PUBLISHes, Wills and retained messages; routing charges it for the
+//! copies sent to subscribers. [`Quota::run`], which the broker starts, draws tokens from the
+//! [`TokenBucket`] and returns unused ones. The caller decides how to refuse a message.
 //!
 //! ```text
 //!          draw returned fewer tokens than asked          a block has refilled

@@ -57,7 +57,8 @@ async fn a_new_provider_is_one_file_and_its_registration() {
     }
 }
 
-/// The errors and warnings of `fixed_token` with these settings, if it is not created.
+/// Asserts that these settings create no `fixed_token` provider, and returns the errors and
+/// warnings.
 fn rejected(order: &str, enabled: &str, token: &str) -> (Vec<String>, Vec<String>) {
     let values = given(&[
         ("security.mqtt.auth-order", order),

@@ -18,7 +18,7 @@ use super::{cluster, groups, lifecycle};
 /// second.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay between retries of failed session writes.
-const STORE_AGAIN_PAUSE: Duration = Duration::from_millis(5);
+const WRITE_RETRY_DELAY: Duration = Duration::from_millis(5);
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Offline sessions are stored again only if the wall clock has jumped by at least this much.
@@ -59,7 +59,7 @@ async fn store_again(context: Arc<Context>) {
         let (client_id, row) = context.unstored_sessions.next().await;
         lifecycle::store_again(&context, &client_id, row).await;
         // Avoid a busy loop while storage is unavailable and every attempt fails.
-        tokio::time::sleep(STORE_AGAIN_PAUSE).await;
+        tokio::time::sleep(WRITE_RETRY_DELAY).await;
     }
 }
 

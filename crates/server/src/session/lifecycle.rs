@@ -1,5 +1,5 @@
-//! Sessions without a connection: their Wills are published, messages of shared groups are
-//! returned, and they expire.
+//! Manages offline sessions: publishes their Wills, returns their unacknowledged messages to shared
+//! groups, and ends the sessions when they expire.
 //!
 //! ```text
 //! connected ──disconnected──▶ offline ──Will due──▶ offline, Will pending ──expired──▶ ended
@@ -319,14 +319,14 @@ pub(super) fn store(context: &Context, client_id: &ClientId, session: &mut Sessi
     session.stored = true;
     session.count_bytes(client_id);
     let row = session.row(&context.node.0).row(client_id);
-    let about = UnstoredRow { epoch: session.epoch, is_end: false };
-    context.put_session(client_id, row, about);
+    let retry_info = UnstoredRow { epoch: session.epoch, is_end: false };
+    context.put_session(client_id, row, retry_info);
 }
 
 /// Tells all nodes of a cluster that the session has ended.
 fn store_end(context: &Context, client_id: &ClientId, epoch: u64) {
-    let about = UnstoredRow { epoch, is_end: true };
-    context.put_session(client_id, rows::ended(client_id, epoch), about);
+    let retry_info = UnstoredRow { epoch, is_end: true };
+    context.put_session(client_id, rows::ended(client_id, epoch), retry_info);
 }
 
 /// Retries a failed write of a session's row.

@@ -1,4 +1,4 @@
-//! The interface of this module: start, serve connections, shut down.
+//! The entry point of the `session` module: loads sessions, serves connections, and shuts down.
 
 use std::sync::Arc;
 use std::time::Duration;

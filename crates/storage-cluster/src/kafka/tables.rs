@@ -120,8 +120,9 @@ impl Observers {
 pub(super) struct UnwrittenRows {
     /// Rows that can be written at once.
     pub(super) immediate: VecDeque<(u64, Row)>,
-    /// Subscriptions and retained messages. They must not be written before a commit has passed
-    /// them: a restart routes messages again from the last commit, with the rows as they were then.
+    /// Subscriptions and retained messages. They must not be written until the committed position
+    /// is past them: a restart routes messages again from the last commit, with the rows as they
+    /// were then.
     pub(super) after_commit: VecDeque<(u64, Row)>,
 }
 
@@ -281,7 +282,7 @@ impl Tables {
         }
     }
 
-    /// Applies retained rows when the dispatcher has passed everything before them.
+    /// Applies retained rows once the dispatcher has routed all earlier records.
     pub(super) fn apply_retained(&self, position: Position, rows: &[Row]) {
         let observer = self.observers.lock().by_table.get(&Table::Retained).cloned();
         let Some(observer) = observer else { return };

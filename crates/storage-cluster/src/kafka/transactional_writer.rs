@@ -156,7 +156,7 @@ impl TransactionalWriter {
             }
             return Ok(());
         }
-        // After a gap, the producer must not continue (docs/decisions/020).
+        // A record may have been lost, so this producer must not be reused (docs/decisions/020).
         self.producer = None;
         Err(send_error
             .unwrap_or_else(|| StorageError::Unavailable("Kafka did not confirm records".into())))

@@ -123,12 +123,12 @@ impl Appender {
             }
         };
         let sent = appends.into_iter().zip(writes);
-        let (again, needs_scripts) =
+        let (retries, needs_scripts) =
             self.handle_replies(shard, &connection, sent.zip(values), replies)?;
         if needs_scripts {
             connection.load_scripts().await?;
         }
-        Ok(again)
+        Ok(retries)
     }
 
     /// Returns the command and its approximate size in bytes.
@@ -167,7 +167,7 @@ impl Appender {
         answered: impl Iterator<Item = ((PendingAppend<'a>, RecentWrite), Value)>,
         replies: &mut [Appended],
     ) -> Result<(Vec<PendingAppend<'a>>, bool), StorageError> {
-        let mut again = Vec::new();
+        let mut retries = Vec::new();
         let mut needs_scripts = false;
         let mut executed = Vec::new();
         let mut failed = None;
@@ -193,9 +193,9 @@ impl Appender {
                 },
                 Reply::NoScript => {
                     needs_scripts = true;
-                    again.push(append);
+                    retries.push(append);
                 }
-                Reply::Moved => again.push(append),
+                Reply::Moved => retries.push(append),
                 Reply::TryAgain { reason, is_server_lost } => {
                     if is_server_lost {
                         shard.drop_connection(Purpose::Append, connection);
@@ -213,7 +213,7 @@ impl Appender {
             shard.drop_connection(Purpose::Append, connection);
             return Err(error);
         }
-        failed.map_or(Ok((again, needs_scripts)), Err)
+        failed.map_or(Ok((retries, needs_scripts)), Err)
     }
 
     fn parse_reply(

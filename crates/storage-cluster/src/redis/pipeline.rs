@@ -55,7 +55,7 @@ pub(super) enum Waiter {
     Sink(Arc<dyn AppendSink>, u64),
 }
 
-/// What an acknowledgement says about the connection's send position.
+/// How to interpret the send position (`sent_below`) in an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cursor {
     /// The connection is still open and may already have sent more.

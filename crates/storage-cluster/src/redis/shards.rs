@@ -44,7 +44,7 @@ pub(super) enum Purpose {
     Append,
     /// Calls from sessions.
     Session,
-    /// Calls from sessions that must have reached a replica.
+    /// Session calls that complete only once a replica has the write.
     Durable,
 }
 
@@ -474,8 +474,8 @@ async fn replay(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> Result<(), StorageError> {
     let mut first_seqs = first_seqs(writes);
-    // A node that takes over a session repeats the appends of entries that it has already removed.
-    // So the removals run a second time, at the end.
+    // A node that takes over a session may append entries again that it has already removed. Run
+    // the removals once more at the end, so that those entries stay removed.
     let removals = writes.iter().filter(|(_, write)| write.removes_entries);
     let writes: Vec<_> = writes.iter().chain(removals).collect();
     for batch in writes.chunks(REPLAY_BATCH) {

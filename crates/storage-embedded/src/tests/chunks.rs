@@ -40,7 +40,7 @@ proptest! {
     ) {
         let (mut chunks, mut live) = (Chunks::default(), Ranges::default());
         let (mut stored, mut next) = (BTreeMap::<u64, Vec<u8>>::new(), 1_u64);
-        for (step, count, works) in steps {
+        for (step, count, succeeds) in steps {
             match step {
                 0..3 => {
                     // Entries that were already acknowledged leave a gap.
@@ -61,11 +61,11 @@ proptest! {
                     let mut batch = Vec::new();
                     let mut put = |first, record| batch.push((first, record));
                     let deletes = chunks.unstored(&live, &mut put);
-                    if works {
+                    if succeeds {
                         deletes.iter().for_each(|chunk| drop(stored.remove(&chunk.first)));
                         stored.extend(batch);
                     }
-                    chunks.finish_batch(works, deletes);
+                    chunks.finish_batch(succeeds, deletes);
                 }
             }
             let (Some(first), Some(last)) = (live.first(), live.above(0).last()) else {

@@ -27,7 +27,7 @@ impl SimBackend {
         self.open = Some(opened.expect("stored data can be opened"));
     }
 
-    fn below(&mut self, bound: usize) -> usize {
+    fn random_below(&mut self, bound: usize) -> usize {
         self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(99);
         (self.rng >> 33) as usize % bound
     }
@@ -43,7 +43,7 @@ impl Backend for SimBackend {
             // Take the crash image before dropping the engine, because the engine writes when it is
             // dropped.
             self.disk = self.disk.crash();
-            let keep = self.below(self.projection.unsynced() + 1);
+            let keep = self.random_below(self.projection.unsynced() + 1);
             let frozen = Arc::new(self.projection.crash(keep));
             drop(self.open.take());
             self.projection = frozen;

@@ -30,7 +30,7 @@ pub(super) enum FrameRead {
         body: Bytes,
         end: u64,
     },
-    /// The mark that ends a segment or the log.
+    /// The marker that ends a segment or the log.
     Mark(u8),
     UnknownKind(u8),
     /// No complete frame, for this reason.

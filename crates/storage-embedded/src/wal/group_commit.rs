@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The maximum number of syncs that skip the wait after a useless wait.
+/// After an unproductive wait, the log backs off: it skips waiting for up to this many syncs.
 const BACK_OFF_MAX: u32 = 1024;
-/// A wait that collects fewer durable frames is useless.
+/// A wait counts as unproductive if it collects fewer durable frames than this.
 const FRAMES_MIN: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct GroupCommit {
     interval: Duration,
-    /// How many syncs will skip the wait after the next useless wait.
+    /// How many syncs will skip the wait after the next unproductive one.
     back_off: u32,
     /// How many more syncs skip the wait.
     skip: u32,

@@ -44,9 +44,9 @@ impl Link {
         self.state.lock().is_closed
     }
 
-    fn is_cut(&self) -> bool {
+    fn is_partitioned(&self) -> bool {
         let state = self.state.lock();
-        state.faults.is_cut || state.is_closed
+        state.faults.is_partitioned || state.is_closed
     }
 
     /// Waits until a request or an answer has arrived.
@@ -60,7 +60,7 @@ impl Link {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if !self.is_cut() {
+            if !self.is_partitioned() {
                 return;
             }
             changed.await;

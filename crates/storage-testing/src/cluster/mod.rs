@@ -53,7 +53,7 @@ pub struct LinkFaults {
     /// How many log appends per thousand fail without an answer. Half of these are stored.
     pub in_doubt: u32,
     /// The node reaches neither the log nor the queues, as if it were suspended.
-    pub is_cut: bool,
+    pub is_partitioned: bool,
 }
 
 /// The simulated log and queues. Clones share the same state.
@@ -79,8 +79,7 @@ impl Cluster {
         Self { log, queues: Arc::default(), journal, rng }
     }
 
-    /// From now on, passes the observer the name of a node and a description of each change that it
-    /// stores.
+    /// Calls `observer` for each change stored from now on, with the node's name and a description.
     pub fn observe(&self, observer: impl Fn(&str, String) + Send + Sync + 'static) {
         self.journal.observe(Box::new(observer));
     }

@@ -105,7 +105,8 @@ impl QueueServer {
             }
             Change::Ack { seqs, sent_below, used_term } => {
                 queue.ack(&seqs, sent_below);
-                // A later connection may have sent more, and a new master may not know of it.
+                // After a failover, the new master may not know that a later connection sent more
+                // messages.
                 if used_term != term {
                     queue.mark_in_use();
                 }

@@ -20,7 +20,7 @@ const MAX_RECORDS: u64 = 20_000;
 pub(super) struct LoggedRecord {
     /// The run of the node that wrote it.
     pub(super) run: u64,
-    /// Identifies an append of this run.
+    /// Identifies the append within that run.
     pub(super) number: u64,
     pub(super) record: Record,
     /// Set if the record has no effect because its writer had already been declared dead.

@@ -80,7 +80,7 @@ impl NodeLog {
         claims
     }
 
-    /// Applies retained rows when the dispatcher has passed everything before them.
+    /// Applies retained rows once the dispatcher has routed all earlier records.
     pub(super) fn apply_retained(&self, position: u64, rows: &[Row]) {
         let observer = self.observers.lock().by_table.get(&Table::Retained).cloned();
         for row in rows {

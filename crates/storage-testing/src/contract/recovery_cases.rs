@@ -5,7 +5,8 @@ use sluice_storage::Durability;
 use super::harness::{client, id_range, text};
 use super::{Factory, Harness};
 
-/// After a crash, commit and state are from the same commit, which may be an older one.
+/// After a crash, the recovered position and state come from the same commit, though not
+/// necessarily the latest one.
 pub async fn commit_and_state_match_after_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut pairs = vec![(harness.committed.position, String::new())];
@@ -33,8 +34,8 @@ pub async fn commit_and_state_match_after_a_crash(factory: &dyn Factory) {
     }
 }
 
-/// DEV-8: if a crash removes the end of a queue, the commit is older, too. The replay adds the
-/// missing messages with the same sequence numbers.
+/// DEV-8: if a crash loses the end of a queue, the committed position rolls back with it. The
+/// replay adds the missing messages with the same sequence numbers.
 pub async fn the_replay_restores_a_queue_lost_in_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");

@@ -1,5 +1,4 @@
-//! Proptest strategies for all packets that a peer may send in a version, with all values of their
-//! fields.
+//! Proptest strategies that generate every valid packet for a given sender and MQTT version.
 
 use std::borrow::Cow;
 
@@ -65,7 +64,7 @@ pub(super) fn exchange() -> impl Strategy<Value = (ProtocolVersion, Peer, Sample
 
 pub(super) fn packet(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sample> {
     let other = |strategy: BoxedStrategy<Packet<'static>>| strategy.prop_map(Sample::Other).boxed();
-    let mut all = vec![publish(version, from), other(ack(version)), after_connect(version, from)];
+    let mut all = vec![publish(version, from), other(ack(version)), ping_disconnect_or_auth(version, from)];
     match from {
         Peer::Client => {
             all.push(other(connect(version)));
@@ -82,7 +81,7 @@ pub(super) fn packet(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Samp
 }
 
 /// Like [`packet`], but only PINGREQ, PINGRESP, DISCONNECT and AUTH.
-fn after_connect(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sample> {
+fn ping_disconnect_or_auth(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sample> {
     let v5 = version.is_v5();
     let mut all = vec![match from {
         Peer::Client => Just(Packet::Pingreq).boxed(),

@@ -267,8 +267,7 @@ impl HttpAuthenticator {
         result
     }
 
-    /// Whether a request may be sent. It may not while the service is paused after repeated
-    /// failures.
+    /// Whether the circuit breaker allows a request.
     fn may_send(&self) -> bool {
         let mut circuit_breaker = self.circuit_breaker.lock();
         match *circuit_breaker {

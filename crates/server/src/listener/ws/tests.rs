@@ -45,7 +45,7 @@ async fn bytes_arrive_in_order_in_both_directions() {
                 other => panic!("{other:?}"),
             }
         }
-        assert!(got == expected, "the client received other bytes");
+        assert!(got == expected, "the client received the wrong bytes");
         for piece in got.chunks(997) {
             client.send(Message::binary(piece.to_vec())).unwrap();
         }
@@ -54,7 +54,7 @@ async fn bytes_arrive_in_order_in_both_directions() {
     ws.write_all(&sent).await.unwrap();
     let mut got = vec![0; sent.len()];
     ws.read_exact(&mut got).await.unwrap();
-    assert!(got == sent, "the broker received other bytes");
+    assert!(got == sent, "the broker received the wrong bytes");
     client.await.unwrap();
 }
 

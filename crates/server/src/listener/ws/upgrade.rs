@@ -416,7 +416,8 @@ mod tests {
         assert_eq!(upgraded.unwrap().address, Some("192.0.2.1:1".parse().unwrap()));
     }
 
-    /// PAR-5: a client that does not speak HTTP gets no response.
+    /// PAR-5: an oversized request gets status 431. A client that does not speak HTTP gets no
+    /// response.
     #[tokio::test]
     async fn the_size_of_a_request_is_limited() {
         let long = [b"GET /mqtt HTTP/1.1\r\nX: ".to_vec(), vec![b'x'; UPGRADE_HEAD_BYTES]].concat();

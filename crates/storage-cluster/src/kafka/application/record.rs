@@ -9,7 +9,7 @@ use sluice_storage::{Batch, MessageRef, QueueEntry, QueuedMessage, SourceId, Sto
 
 use crate::kafka::format::{damaged, decode_state, encode_state};
 
-/// A flag in the QoS byte: the number of a shared group follows the other fields.
+/// A flag in the QoS byte: the ID of a shared group follows the other fields.
 const HAS_GROUP: u8 = 0x80;
 
 #[derive(Serialize, Deserialize)]

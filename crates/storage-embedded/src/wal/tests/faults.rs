@@ -121,8 +121,8 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
             }
             other => panic!("ticket {ticket}: {:?}", other.map(|opened| tickets(&opened.1))),
         }
-        let behind = sink.offset(29);
-        let opened = open_at(&image.disk(), small(), behind);
+        let after_damage = sink.offset(29);
+        let opened = open_at(&image.disk(), small(), after_damage);
         assert_eq!(opened.is_ok(), segment.base < segments[segments.len() - 1].base);
     }
     // Nothing shows that the last frame was durable, so it counts as torn.
