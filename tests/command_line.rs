@@ -195,7 +195,7 @@ fn systemd_is_notified_of_readiness_liveness_and_shutdown() {
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let mut command = sluice(folder.path());
     command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "200000");
-    let running = Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    let running = KillOnDrop(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     let receive = || {
         let mut buffer = [0; 64];
         let length = socket.recv(&mut buffer).unwrap();

@@ -62,8 +62,8 @@ struct SessionBody {
     subscriptions_count: usize,
     /// The number of waiting and unacknowledged messages. For a persistent APPLICATION client, this
     /// is how far it is behind the end of its log; in a cluster, it is counted only since this node
-    /// started. Null: the client is offline or connected to another node of the cluster. Then
-    /// `/api/client-session/details` may know the number.
+    /// started. Null: the client is offline or connected to another node of the cluster. In that
+    /// case, try `/api/client-session/details`.
     lag: Option<u64>,
     username: Option<String>,
     /// The authentication provider that accepted the client: `MQTT_BASIC`, `X_509`, `JWT`, `HTTP`

@@ -82,8 +82,8 @@ impl Connections {
         let (_displace, displaced) = oneshot::channel();
         let activity = Arc::new(Activity::default());
         let mut open = all.open.lock();
-        let of_source = open.iter().filter(|one| one.source == source).count();
-        let source_is_full = of_source >= limits::ADMIN_CONNECTIONS_PER_ADDRESS;
+        let source_connections = open.iter().filter(|one| one.source == source).count();
+        let source_is_full = source_connections >= limits::ADMIN_CONNECTIONS_PER_ADDRESS;
         if source_is_full || open.len() >= limits::ADMIN_CONNECTIONS {
             let candidates =
                 open.iter().enumerate().filter(|(_, o)| !source_is_full || o.source == source);

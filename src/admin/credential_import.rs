@@ -164,7 +164,8 @@ impl Mapping {
                 ColumnType::Username => credential.username = given(field),
                 ColumnType::ClientType => credential.client_type = client_type(&field)?,
                 ColumnType::Password | ColumnType::PasswordHash if field.is_empty() => {
-                    // Unlike `None`, this does not allow a new credential without a password.
+                    // Keep the empty value: with `None`, a new credential would be accepted without
+                    // a password.
                     credential.password.get_or_insert(ImportedPassword::Plain(field));
                 }
                 ColumnType::Password | ColumnType::PasswordHash if has_password(&credential) => {

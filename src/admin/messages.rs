@@ -15,7 +15,7 @@ use futures_util::stream::{Stream, StreamExt, unfold};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
-use sluice_mqtt::{QoS, TopicFilter, topic_str};
+use sluice_mqtt::{QoS, TopicFilter, check_topic_name};
 use sluice_routing::LiveSubscription;
 use sluice_server::session::{PublishError, ServerMessage};
 use sluice_storage::MessageRef;
@@ -150,7 +150,7 @@ fn decode_base64(name: &str, text: &str) -> Result<Vec<u8>, ApiError> {
 impl PropertiesBody {
     fn encode(&self) -> Result<Vec<u8>, ApiError> {
         if let Some(topic) = &self.response_topic
-            && let Err(error) = topic_str(topic)
+            && let Err(error) = check_topic_name(topic)
         {
             return Err(ApiError::invalid(format!("responseTopic {error}")));
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use sluice_mqtt::topic_str;
+use sluice_mqtt::check_topic_name;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -44,8 +44,8 @@ struct SubscriberBody {
     qos: u8,
     /// Whether each message goes to one member of the group only.
     shared: bool,
-    /// Whether the client is connected. For offline clients with persistent sessions, messages at
-    /// QoS 1 and 2 wait.
+    /// Whether the client is connected. QoS 1 and 2 messages are queued for offline clients with
+    /// persistent sessions.
     connected: bool,
 }
 
@@ -57,7 +57,7 @@ async fn subscribers(
     _: Viewer,
     QueryParams(query): QueryParams<TopicParams>,
 ) -> Result<Json<SubscribersBody>, ApiError> {
-    if let Err(error) = topic_str(&query.topic) {
+    if let Err(error) = check_topic_name(&query.topic) {
         return Err(ApiError::invalid(format!("topic {error}")));
     }
     let limit = query.limit.unwrap_or(100).clamp(1, LIMIT_MAX);

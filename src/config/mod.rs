@@ -39,7 +39,7 @@ pub struct Config {
     pub admin: crate::admin::Config,
     pub telemetry: sluice_telemetry::Config,
     pub history: sluice_server::history::Config,
-    /// What integrations may use.
+    /// The resources that integrations are allowed to access.
     pub integrations: sluice_integrations::Permissions,
     /// How often the state of the broker is published below `$SYS`; `None`: never.
     pub system_topics_interval: Option<Duration>,

@@ -319,8 +319,11 @@ fn the_retention_of_application_queues_is_read_from_topic_properties() {
     assert_error("", &[(name, "retention.ms:week")], &["retention.ms", "tbmq.msg.app", "week"]);
     let name = "TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC_PROPERTIES";
     let both = valid("", &[(name, "retention.ms:5000;retention.bytes:6")]).config.storage;
-    let of_groups = both.application_shared;
-    assert_eq!((of_groups.bytes, of_groups.ttl), (Some(6), Some(Duration::from_secs(5))));
+    let group_retention = both.application_shared;
+    assert_eq!(
+        (group_retention.bytes, group_retention.ttl),
+        (Some(6), Some(Duration::from_secs(5)))
+    );
     assert_eq!(both.application, default, "clients have their own retention");
     assert_error("", &[(name, "retention.bytes:x")], &["retention.bytes", "tbmq.msg.app.shared"]);
 }

@@ -524,7 +524,7 @@ fn bridges_to_their_own_broker_do_not_loop() {
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.subscribe("#", 1);
     client.publish("sent", "1", 1);
-    // Each bridge sends the message, and the copy that the other bridge made.
+    // Each bridge sends two messages: the original and the other bridge's copy.
     broker.eventually("the copies are skipped", |_| {
         senders.iter().all(|path| {
             let status = operator.get(path).ok()["status"].clone();

@@ -130,7 +130,7 @@ fn banned(client_id: &str, until: Encoded) -> Encoded {
 }
 
 /// Creates an archive with the users `pump`, whose password is `s3cret`, and `root`. `replaced`
-/// contains files that differ, by their path from the folder of the tables.
+/// overrides individual files; its paths are relative to the `mnesia` folder.
 fn export(folder: &Path, replaced: &[(&str, &[u8])]) -> PathBuf {
     const SALT: &str = "5f2ab4c69d0e1837a6b5c4d3e2f10987";
     const HASH: &str = "ac62795fa7cbef5a5ab8b77dd16c4cd067b2fd153f1023380c186e87bfcf60c4";

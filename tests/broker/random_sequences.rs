@@ -11,7 +11,7 @@ const TOPICS: [&str; 5] = ["r", "r/a", "r/b", "r/a/x", "r/b/x"];
 const FILTERS: [&str; 8] = ["r", "r/#", "r/+", "r/a", "r/+/x", "r/a/#", "#", "+/a/x"];
 /// Filters of shared subscriptions.
 const SHARED: [&str; 3] = ["$share/g1/r/#", "$share/g1/r/a", "$share/g2/r/+"];
-/// Packets that end any connection.
+/// Packets that always make the broker close the connection.
 const INVALID_PACKETS: [&str; 5] =
     ["20020000", "c00100", "360600016100016d", "80030001 00", "0000"];
 

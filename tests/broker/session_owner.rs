@@ -106,13 +106,16 @@ fn a_renewed_token_keeps_its_session() {
         .env("SECURITY_MQTT_JWT_ENABLED", true)
         .env("SECURITY_MQTT_JWT_SECRET", SECRET)
         .start();
-    let with = |claims: &Value| {
+    let connect_with_token = |claims: &Value| {
         let key = EncodingKey::from_secret(SECRET.as_bytes()).unwrap();
         let token = jsonwebtoken::encode(&Header::default(), claims, &key).unwrap();
         Connect::v5("c").user("any").password(token).persistent()
     };
-    Client::connect(&broker, &with(&json!({ "sub": "a", "jti": "1" }))).disconnect();
-    refused(&broker, &with(&json!({ "sub": "b" })));
-    refused(&broker, &with(&json!({})));
-    assert!(Client::connect(&broker, &with(&json!({ "sub": "a", "jti": "2" }))).session_present);
+    Client::connect(&broker, &connect_with_token(&json!({ "sub": "a", "jti": "1" }))).disconnect();
+    refused(&broker, &connect_with_token(&json!({ "sub": "b" })));
+    refused(&broker, &connect_with_token(&json!({})));
+    assert!(
+        Client::connect(&broker, &connect_with_token(&json!({ "sub": "a", "jti": "2" })))
+            .session_present
+    );
 }

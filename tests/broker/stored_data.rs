@@ -158,8 +158,9 @@ fn the_data_of_every_release_can_be_read() {
     if std::env::var_os("SLUICE_TESTS_WRITE_DATA").is_some() {
         fs::create_dir_all(folder()).unwrap();
         write("stopped", settings(), Broker::stop);
-        let late = settings().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
-        write("killed", late, Broker::kill);
+        let without_checkpoints =
+            settings().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
+        write("killed", without_checkpoints, Broker::kill);
     }
     let archives: Vec<PathBuf> =
         fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path()).collect();

@@ -89,9 +89,9 @@ fn any_node_can_end_a_session() {
     let mut client = Client::connect(&nodes[1], &connect);
     client.subscribe("t", 1);
     let path_for = |what: &str| format!("/api/client-session/{what}?clientId=client");
-    let known =
+    let lookup_status =
         |name: &str| operators[0].get(&format!("/api/client-session?clientId={name}")).status;
-    nodes[0].eventually("the other node's session is known", |_| known("client") == 200);
+    nodes[0].eventually("the other node's session is known", |_| lookup_status("client") == 200);
     assert_eq!(operators[0].delete(&format!("{}&sessionId=1", path_for("disconnect"))).status, 404);
     assert_eq!(operators[0].delete(&path_for("disconnect")).status, 200);
     client.expect_refusal(&[0x98]);
@@ -102,24 +102,24 @@ fn any_node_can_end_a_session() {
     assert_eq!(operators[0].delete(&path_for("remove")).status, 200);
     client.expect_refusal(&[0x98]);
     assert_eq!(payloads(&mut watcher, 1), ["cut"]);
-    assert_eq!(known("client"), 404);
+    assert_eq!(lookup_status("client"), 404);
     let client = Client::connect(&nodes[1], &connect);
     assert!(!client.session_present);
     client.disconnect();
-    nodes[0].eventually("the other node's session is known", |_| known("client") == 200);
+    nodes[0].eventually("the other node's session is known", |_| lookup_status("client") == 200);
     assert_eq!(
         operators[0].delete(&path_for("remove")).status,
         200,
         "an offline session of the other node"
     );
-    assert_eq!(known("client"), 404);
+    assert_eq!(lookup_status("client"), 404);
     drop(Client::connect(&nodes[1], &Connect::v5("orphan").persistent()));
-    nodes[0].eventually("the other node's session is known", |_| known("orphan") == 200);
+    nodes[0].eventually("the other node's session is known", |_| lookup_status("orphan") == 200);
     nodes[1].kill();
     nodes[0].eventually("the session of a dead node can be removed", |_| {
         operators[0].delete("/api/client-session/remove?clientId=orphan").status == 200
     });
-    assert_eq!(known("orphan"), 404);
+    assert_eq!(lookup_status("orphan"), 404);
 }
 
 /// SEC-10: no node gives a session to another user, until an administrator has removed it.

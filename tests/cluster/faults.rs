@@ -236,7 +236,8 @@ impl Run {
         self.set_addresses_without(None);
     }
 
-    /// The clients keep the drained node's address, so it has to refuse some of them.
+    /// Clients keep trying the drained node's address, so this also tests that the node refuses
+    /// them.
     fn drain_node(&mut self) {
         let at = self.random.below(NODES);
         eprintln!("DrainNode: node {at}");

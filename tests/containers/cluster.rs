@@ -82,7 +82,7 @@ fn nodes_wait_for_kafka_and_redis() {
 
 /// The generated password is in the log once, and the REST API is available through the balancer.
 fn administrator_can_log_in() {
-    let output = run(&documented("The first start generates"));
+    let output = run(&documented("On first startup, Sluice generates"));
     let passwords: Vec<&str> = output.lines().filter(|line| line.contains("  password ")).collect();
     assert_eq!(passwords.len(), 1, "{output}");
     let token = log_in(passwords[0].rsplit(' ').next().unwrap());

@@ -94,27 +94,27 @@ pub(crate) fn read_journal(path: &Path) -> Vec<Entry> {
 fn entry(header: &[u8], one: &[u8], two: &[u8]) -> Entry {
     let u64_at = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().unwrap());
     let kind = u32::from_le_bytes(header[4..8].try_into().unwrap());
-    let (sequence, inode, a) = (u64_at(8), u64_at(16), u64_at(24));
+    let (sequence, inode, position) = (u64_at(8), u64_at(16), u64_at(24));
     let path = |bytes: &[u8]| PathBuf::from(String::from_utf8(bytes.to_vec()).unwrap());
     let change = match kind {
         1 => Change::Written(Written {
             inode,
-            at: a,
+            at: position,
             length: u64_at(32),
             old_size: u64_at(40),
             new_size: u64_at(48),
             old: one.to_vec(),
             new: two.to_vec(),
         }),
-        2 => Change::Synced { inode, through: a },
+        2 => Change::Synced { inode, through: position },
         3 => Change::Created { path: path(one), inode },
         4 => Change::FolderCreated { path: path(one) },
         5 => Change::Renamed { from: path(one), to: path(two) },
         6 => Change::Removed { path: path(one) },
         7 => Change::FolderRemoved { path: path(one) },
-        8 => Change::FolderSynced { path: path(one), through: a },
+        8 => Change::FolderSynced { path: path(one), through: position },
         9 => Change::Sent { bytes: one.to_vec() },
-        10 => Change::SyncFailed { inode, through: a },
+        10 => Change::SyncFailed { inode, through: position },
         other => panic!("record of kind {other} in the shim's journal"),
     };
     Entry { sequence, change }

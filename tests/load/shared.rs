@@ -213,7 +213,8 @@ impl Shared {
         self.sessions_lost.load(Ordering::Relaxed)
     }
 
-    /// The subscribers that lost messages: how many, and when the first and the last was sent.
+    /// For each subscriber that lost messages: its index, the number lost, and when the first and
+    /// last of them were sent.
     pub(crate) fn losses(&self) -> Vec<(usize, usize, Ticks, Ticks)> {
         let streams = self.streams.iter().enumerate();
         let lost = streams.map(|(pair, stream)| (pair, stream.lock().losses()));

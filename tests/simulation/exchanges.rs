@@ -33,7 +33,7 @@ pub(crate) enum Arrival {
 }
 
 impl Exchanges {
-    pub(crate) fn connection(&mut self) {
+    pub(crate) fn start_connection(&mut self) {
         self.in_flight.clear();
         self.connections += 1;
     }

@@ -196,7 +196,7 @@ impl Subscriber {
             self.exchanges.connections = u32::from(present);
         }
         self.had_session = true;
-        self.exchanges.connection();
+        self.exchanges.start_connection();
         self.acks.clear();
         self.request = None;
     }

@@ -122,8 +122,8 @@ pub(crate) fn both_profiles(text: &str, cluster: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for (index, row) in text.lines().enumerate().filter(|(_, line)| is_row(line)) {
         let ids = row.split('|').nth(1).unwrap_or("").trim();
-        let concerned = BOTH_PROFILES.iter().any(|family| ids.starts_with(family));
-        if !concerned || WITHOUT_STORAGE.contains(&ids) {
+        let needs_both = BOTH_PROFILES.iter().any(|family| ids.starts_with(family));
+        if !needs_both || WITHOUT_STORAGE.contains(&ids) {
             continue;
         }
         let paths = || in_backticks(row).filter(|name| name.ends_with(".rs"));

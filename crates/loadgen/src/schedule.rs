@@ -44,7 +44,13 @@ pub(super) struct Pacer {
 
 impl Pacer {
     pub(super) fn new(schedule: Schedule, publishers: Vec<u32>, total_publishers: u32) -> Pacer {
-        Pacer { schedule, publishers, total_publishers: u64::from(total_publishers), round: 0, at: 0 }
+        Pacer {
+            schedule,
+            publishers,
+            total_publishers: u64::from(total_publishers),
+            round: 0,
+            at: 0,
+        }
     }
 
     /// When the next message is due. `None` if this thread has no publishers.

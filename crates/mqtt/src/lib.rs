@@ -18,6 +18,6 @@ pub use packet_id::PacketId;
 pub use qos::QoS;
 pub use reason::ReasonCode;
 pub use topic::{
-    TopicError, TopicFilter, TopicName, is_client_event, is_reserved, matches, topic_str,
+    TopicError, TopicFilter, TopicName, check_topic_name, is_client_event, is_reserved, matches,
 };
 pub use version::ProtocolVersion;

@@ -34,7 +34,7 @@ fn check_text(text: &str) -> Result<(), TopicError> {
 }
 
 /// Checks a topic name without creating a [`TopicName`].
-pub fn topic_str(text: &str) -> Result<&str, TopicError> {
+pub fn check_topic_name(text: &str) -> Result<&str, TopicError> {
     check_text(text)?;
     if text.bytes().any(|b| b == b'+' || b == b'#') {
         return Err(TopicError::Wildcard);
@@ -49,7 +49,7 @@ pub fn is_reserved(topic: &str) -> bool {
     topic.starts_with('$') && !is_bridge_state(topic)
 }
 
-/// Whether a topic, or all topics of a filter, are client events under `$SYS`. These topics contain
+/// Whether a topic or filter refers only to client events under `$SYS`. These topics contain
 /// the ids of clients, so only explicit rules allow them.
 pub fn is_client_event(topic_or_filter: &str) -> bool {
     topic_or_filter.starts_with("$SYS/brokers/")
@@ -93,7 +93,7 @@ text_newtype!(TopicName);
 
 impl TopicName {
     pub fn new(text: &str) -> Result<Self, TopicError> {
-        Ok(Self(Arc::from(topic_str(text)?)))
+        Ok(Self(Arc::from(check_topic_name(text)?)))
     }
 }
 

@@ -180,7 +180,7 @@ impl ClusterRouting {
         });
     }
 
-    /// Applies changes of the cluster that precede the messages of this batch.
+    /// Applies the membership changes and session claims that precede this batch's messages.
     pub(super) fn apply_changes(&self, batch: &LogBatch, slots: &Slots) -> TakenOver {
         let mut taken_over = TakenOver::default();
         for (position, change) in &batch.changes {

@@ -43,8 +43,9 @@ pub(super) struct DirectCopies {
 }
 
 impl Dispatcher {
-    /// Processes the direct copies in a range of the batch. A retained message is skipped if a
-    /// newer one was stored before it: the subscriber has received that one live (OUT-2).
+    /// Processes the direct copies in a range of the batch. The copy of a retained message is
+    /// skipped if the message has since been replaced: the subscriber has received the newer one
+    /// live (OUT-2).
     pub(super) fn direct_copies(
         &self,
         batch: &LogBatch,

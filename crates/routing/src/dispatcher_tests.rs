@@ -210,8 +210,8 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     assert_eq!(sink.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
 }
 
-/// Each case lists the topics of a batch. A shared group subscribes to `shared`, and all messages
-/// to `once` are the same QoS 2 message.
+/// Each case lists the topics of a batch. A shared group subscribes to `shared`, and every message
+/// on the topic `once` is a retransmission of the same QoS 2 message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn several_threads_find_the_same_copies_as_one() {
     let cases: [&[&str]; 3] = [

@@ -1,5 +1,5 @@
-//! Members of shared groups that were connected to this node without a queue, until a new
-//! connection with the same client ID ended their session. This is needed only in a cluster.
+//! Tracks this node's shared group members that had no durable queue and were replaced by a new
+//! connection with the same client ID. This is needed only in a cluster.
 //!
 //! The log may still contain copies for these members. Only this node knows which copies it has not
 //! sent, so it is responsible for returning them to their groups.

@@ -387,7 +387,10 @@ mod tests {
         };
         set("a", "1", "v");
         set("a", "2", "v");
-        assert_eq!([is_admitted("a", "3"), is_admitted("a", "2"), is_admitted("b", "3")], [false, true, true]);
+        assert_eq!(
+            [is_admitted("a", "3"), is_admitted("a", "2"), is_admitted("b", "3")],
+            [false, true, true]
+        );
         set("b", "2", "v");
         assert!(is_admitted("a", "3"), "b has replaced one");
         set("a", "3", "v");

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sluice_mqtt::{TopicFilter, is_client_event, topic_str};
+use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event};
 
 use super::Security;
 use super::config::Anonymous;
@@ -37,7 +37,7 @@ impl Security {
     pub fn explain_access(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         let invalid = |error| format!("topic {error}");
         if query.operation == Operation::Publish {
-            topic_str(query.topic).map_err(invalid)?;
+            check_topic_name(query.topic).map_err(invalid)?;
         }
         let filter = TopicFilter::new(query.topic).map_err(invalid)?;
         let query = &AccessQuery { topic: filter.plain(), ..*query };

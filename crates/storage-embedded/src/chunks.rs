@@ -1,6 +1,6 @@
-//! The entries of one queue in packed form. A chunk is one record of the projection with hundreds
-//! of entries. Most entries are a pointer into the log and take a few bytes, so a long queue needs
-//! little memory, and storing or trimming it is cheap.
+//! The entries of one queue in packed form. A chunk holds hundreds of entries, and is stored as one
+//! record in the projection. Most entries are a pointer into the log and take a few bytes, so a
+//! long queue needs little memory, and storing or trimming it is cheap.
 //!
 //! The last chunk of a queue is *open*: it receives further entries, and each checkpoint rewrites
 //! it. All others are *closed*. A chunk is deleted when all its entries are acknowledged.

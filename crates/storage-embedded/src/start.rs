@@ -226,7 +226,7 @@ fn recover(
         replay(&tables, &queues, offset, kind, &metadata, &body, is_applied)
     })?;
     tables.committed(checkpoint.committed.max(wal.first()));
-    if stored_checkpoint.as_ref().is_some_and(|stored_checkpoint| stored_checkpoint.log != wal.incarnation()) {
+    if stored_checkpoint.as_ref().is_some_and(|stored| stored.log != wal.incarnation()) {
         let text = "the log and the state folder do not belong together: one of them was deleted \
                     or replaced";
         return Err(StorageError::Damaged(text.into()));

@@ -97,7 +97,8 @@ impl RestoredQueues {
                 queue.in_flight.push(InFlight { packet_id, received: queued.received });
             }
             queue.length += 1;
-            // No log has the incarnation 0, so later messages do not look like duplicates.
+            // Incarnation 0 is never used by a log, so messages that are routed after the restore
+            // are not mistaken for duplicates of these.
             let position = Position { partition: 0, offset: queue.length };
             let source = SourceId { incarnation: 0, position, index: 0 };
             let QueuedMessage { message, delivery, subscription_ids, expires_at_ms, group, .. } =

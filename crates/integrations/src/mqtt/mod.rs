@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use sluice_mqtt::codec::{Connect, ConnectProperties, ForwardedProperty, put_forwarded_property};
-use sluice_mqtt::{ProtocolVersion, QoS, topic_str};
+use sluice_mqtt::{ProtocolVersion, QoS, check_topic_name};
 use sluice_outbound::Endpoint;
 use sluice_telemetry::{clock, task};
 use tokio::sync::Mutex;
@@ -106,7 +106,7 @@ impl MqttTarget {
             Some(template) => template.fill(view, Escape::No)?,
             None => message.topic.clone(),
         };
-        topic_str(&topic).map_err(|error| format!("the topic {topic:?} {error}"))?;
+        check_topic_name(&topic).map_err(|error| format!("the topic {topic:?} {error}"))?;
         let qos = self.qos.or(QoS::from_bits(message.qos)).unwrap_or(QoS::AtLeastOnce);
         Ok(Some(Publication {
             topic,

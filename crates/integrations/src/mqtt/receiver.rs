@@ -13,7 +13,8 @@ use sluice_mqtt::codec::{
     SubscribeFilter, forwarded_properties, put_forwarded_property,
 };
 use sluice_mqtt::{
-    PacketId, QoS, ReasonCode, RetainHandling, SubscriptionOptions, TopicFilter, matches, topic_str,
+    PacketId, QoS, ReasonCode, RetainHandling, SubscriptionOptions, TopicFilter, check_topic_name,
+    matches,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::sync::Mutex;
@@ -185,7 +186,7 @@ impl Receiver {
             return None;
         }
         let topic = self.local_topic(publish);
-        let Some(topic) = topic.filter(|topic| topic_str(topic).is_ok()) else {
+        let Some(topic) = topic.filter(|topic| check_topic_name(topic).is_ok()) else {
             let (reason, direction) = (DropReason::ProcessingGiveUp, Direction::Inbound);
             record_dropped(reason, direction, client_id, publish.topic, 1);
             return None;

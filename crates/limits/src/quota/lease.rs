@@ -53,7 +53,7 @@ impl Lease {
         unpack(self.0.load(Ordering::Relaxed)).0
     }
 
-    /// Returns the previous values, or `None` if `change` does.
+    /// Returns the previous values, or `None` if `change` returns `None`.
     fn update(&self, change: impl Fn(u64, u64) -> Option<(u64, u64)>) -> Option<(u64, u64)> {
         let change = |value| {
             let (tokens, lowest) = unpack(value);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use sluice_mqtt::{ClientId, QoS, TopicFilter, is_reserved, topic_str};
+use sluice_mqtt::{ClientId, QoS, TopicFilter, check_topic_name, is_reserved};
 use sluice_routing::{LiveSubscription, RetainedTable};
 use sluice_storage::{
     AppendOutcome, AppendSink, BatchBuilder, Kind, MessageRef, MessageView, Publisher, retained_row,
@@ -81,7 +81,10 @@ impl Sessions {
         let context = &self.context;
         let ServerMessage { topic, payload, qos, retain, expiry_s, properties } = message;
         let levels = context.config.max_topic_segments.map_or(usize::MAX, usize::from);
-        if topic_str(topic).is_err() || is_reserved(topic) || topic.split('/').count() > levels {
+        if check_topic_name(topic).is_err()
+            || is_reserved(topic)
+            || topic.split('/').count() > levels
+        {
             return Err(PublishError::InvalidTopic);
         }
         let client_id = publisher.client_id.clone();

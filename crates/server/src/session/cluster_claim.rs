@@ -153,7 +153,8 @@ async fn store_claim(
     }
 }
 
-/// Whether this node has the session of this row, and has returned its messages to its groups.
+/// Whether this node holds the session that `row` describes, and has already returned the session's
+/// messages to their groups.
 fn has_returned_messages(locked: &mut Locked<'_>, row: Option<&SessionRow>) -> bool {
     let both = locked.session().as_ref().zip(row);
     both.is_some_and(|(session, row)| session.epoch == row.epoch && session.group_messages_returned)
@@ -198,9 +199,9 @@ async fn wait_for_disconnect(
     }
 }
 
-/// After the claim `now` has ended a session, returns that session's messages to its shared groups.
-/// This must happen before the new session uses the queue. Messages that are not returned in time
-/// are counted as lost.
+/// Returns the messages of the `ended` session to their shared groups. `now` is the claim that
+/// ended it. This must happen before the new session uses the queue. Messages that are not returned
+/// in time are counted as lost.
 async fn return_group_messages(
     context: &Arc<Context>,
     client_id: &ClientId,

@@ -1,5 +1,5 @@
-//! The state of received messages that all connections of a session share: which connection may
-//! store them, and the QoS 2 exchanges that are not completed yet (MQTT 5 section 4.3.3).
+//! Inbound state shared by all connections of a session: which connection may store messages, and
+//! the QoS 2 exchanges that are not completed yet (MQTT 5 section 4.3.3).
 
 use std::collections::HashMap;
 

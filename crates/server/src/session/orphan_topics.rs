@@ -1,5 +1,5 @@
-//! Deletes Kafka topics of APPLICATION clients and shared groups that no longer exist. They remain
-//! if Kafka was unavailable, or if the node stopped, when the session ended.
+//! Deletes Kafka topics of APPLICATION clients and shared groups that no longer exist. A topic is
+//! left behind if its session ends while Kafka is unavailable, or just as the node stops.
 
 use std::collections::HashMap;
 use std::sync::Arc;

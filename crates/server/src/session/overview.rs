@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter, topic_str};
+use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter, check_topic_name};
 use sluice_routing::RetainedCursor;
 use sluice_security::{ClientType, Grant};
 use sluice_storage::{
@@ -386,7 +386,7 @@ impl Sessions {
 
     /// Deletes the retained message of a topic. Returns `false` if that could not be stored.
     pub async fn delete_retained(&self, topic: &str) -> bool {
-        if topic_str(topic).is_err() {
+        if check_topic_name(topic).is_err() {
             return false;
         }
         let key = bytes::Bytes::copy_from_slice(topic.as_bytes());

@@ -255,7 +255,7 @@ mod tests {
         assert!(index.remove(&id("d")).is_some() && index.is_full(ExceededLimit::Sessions));
     }
 
-    /// A session that becomes an APPLICATION client's counts under both limits.
+    /// When a session changes to the APPLICATION type, it counts towards both limits.
     #[test]
     fn applications_are_counted_among_the_sessions() {
         let mut index = limited(3, 1);

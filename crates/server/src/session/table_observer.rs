@@ -31,11 +31,11 @@ impl TableObserver for SessionsObserver {
         let client_id = ClientId::new(&String::from_utf8_lossy(&row.key));
         let Some(value) = &row.value else { return session_ended(&context, directory, &client_id) };
         match SessionRow::decode(value) {
-            Ok(now) if directory.epoch(&client_id) == Some(now.epoch) => {
+            Ok(new_row) if directory.epoch(&client_id) == Some(new_row.epoch) => {
                 let stored = (position.offset, value.clone());
-                row_updated(&context, directory, &client_id, &now, stored);
+                row_updated(&context, directory, &client_id, &new_row, stored);
             }
-            Ok(now) => session_claimed(&context, directory, &client_id, now, value.clone()),
+            Ok(new_row) => session_claimed(&context, directory, &client_id, new_row, value.clone()),
             Err(error) => {
                 tracing::error!(
                     %client_id,
@@ -73,14 +73,15 @@ fn session_claimed(
     context: &Context,
     directory: &Directory,
     client_id: &ClientId,
-    now: SessionRow,
+    new_row: SessionRow,
     row: Bytes,
 ) {
-    let (before, exceeded_limit) = directory.index.lock().claim(client_id, &now, (now.epoch, row));
-    let is_local = *now.node == **directory.peers.node();
+    let (before, exceeded_limit) =
+        directory.index.lock().claim(client_id, &new_row, (new_row.epoch, row));
+    let is_local = *new_row.node == **directory.peers.node();
     let is_new = context.slots.by_client(client_id.as_str()).is_none();
     let slot = context.slots.ensure(client_id);
-    let resumed = before.as_ref().is_some_and(|old| old.incarnation == now.incarnation);
+    let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
     let mut was_member = false;
     if let Some(old) = before.as_ref().filter(|_| !resumed) {
         was_member = context.subscriptions.count_shared(slot.id()) > 0;
@@ -92,23 +93,23 @@ fn session_claimed(
             false => context.subscriptions.remove_all(slot.id()),
         }
     }
-    let persistent = now.expiry_s > 0 || resumed;
+    let persistent = new_row.expiry_s > 0 || resumed;
     if slot.is_persistent() != persistent {
         context.subscriptions.increase_version();
     }
     slot.set(SlotView {
-        incarnation: now.incarnation,
+        incarnation: new_row.incarnation,
         persistent,
-        application: now.is_application(),
+        application: new_row.is_application(),
         outbox: slot.view().outbox.filter(|_| is_local),
     });
     if is_new {
-        slot.set_claim(&directory.node_name(&now.node), now.epoch);
+        slot.set_claim(&directory.node_name(&new_row.node), new_row.epoch);
         slot.set_remote(!is_local);
     }
-    slot.set_connected_remotely(!is_local && now.offline_since_ms.is_none());
+    slot.set_connected_remotely(!is_local && new_row.offline_since_ms.is_none());
     if is_local {
-        let result = ClaimResult { before, now, was_member, exceeded_limit };
+        let result = ClaimResult { before, now: new_row, was_member, exceeded_limit };
         directory.add_claim_result(client_id, result);
         return;
     }
@@ -125,16 +126,17 @@ fn row_updated(
     context: &Context,
     directory: &Directory,
     client_id: &ClientId,
-    now: &SessionRow,
+    new_row: &SessionRow,
     stored: (u64, Bytes),
 ) {
     if let Some(slot) = context.slots.by_client(client_id.as_str()) {
-        slot.set_connected_remotely(directory.is_connected_elsewhere(now));
+        slot.set_connected_remotely(directory.is_connected_elsewhere(new_row));
     }
-    if let Some(command) = now.command.filter(|_| directory.owns(client_id, now)) {
-        directory.add_work(|work| work.commands.insert(client_id.clone(), (now.epoch, command)));
+    if let Some(command) = new_row.command.filter(|_| directory.owns(client_id, new_row)) {
+        directory
+            .add_work(|work| work.commands.insert(client_id.clone(), (new_row.epoch, command)));
     }
-    directory.index.lock().update(client_id, now, stored);
+    directory.index.lock().update(client_id, new_row, stored);
 }
 
 fn session_ended(context: &Context, directory: &Directory, client_id: &ClientId) {

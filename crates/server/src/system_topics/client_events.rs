@@ -1,7 +1,7 @@
 //! Messages about clients that connect or disconnect, with the topics and field names of EMQX.
 
 use serde_json::json;
-use sluice_mqtt::topic_str;
+use sluice_mqtt::check_topic_name;
 
 use crate::history::{ClientEvent, ClientEventKind};
 
@@ -17,7 +17,7 @@ pub(super) fn topic(event: &ClientEvent) -> Option<String> {
     let (node, client) = (level(&event.node_id), level(&event.client_id));
     let topic = format!("$SYS/brokers/{node}/clients/{client}/{kind}");
     // A client id can be too long to fit in a topic.
-    topic_str(&topic).is_ok().then_some(topic)
+    check_topic_name(&topic).is_ok().then_some(topic)
 }
 
 /// Percent-encodes the characters that are special in topics, so that the text is one topic level.

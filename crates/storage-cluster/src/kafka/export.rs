@@ -29,7 +29,7 @@ impl ClusterExport for Export {
     }
 
     fn redis_terms(&self) -> usize {
-        self.devices.terms()
+        self.devices.term_count()
     }
 
     fn read_queues(

@@ -161,7 +161,7 @@ pub(super) struct LogWriter {
 }
 
 impl LogWriter {
-    /// The accumulator uses `linger.ms` and `batch.size` of the configuration.
+    /// The `linger.ms` and `batch.size` values in `config` configure the accumulator.
     pub(super) fn new(
         mut config: ClientConfig,
         topic: String,

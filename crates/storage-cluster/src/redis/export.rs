@@ -13,15 +13,15 @@ use super::queues::{parse_page, parse_ranges, unexpected};
 use super::script::Script;
 use super::shards::{Purpose, Shards};
 
-/// Pages are small, because the calls of sessions wait while Redis reads a page.
+/// Pages are small, because reading one blocks Redis and delays the requests of live sessions.
 const PAGE_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 pub(crate) struct RedisExport(pub(super) Arc<Shards>);
 
 impl RedisExport {
-    pub(crate) fn terms(&self) -> usize {
-        self.0.health.terms()
+    pub(crate) fn term_count(&self) -> usize {
+        self.0.health.term_count()
     }
 
     /// Visits the unacknowledged messages of each queue. Blocks.

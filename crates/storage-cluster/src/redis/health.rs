@@ -101,7 +101,7 @@ impl RedisHealth {
     }
 
     /// The number of terms that this node has seen.
-    pub(super) fn terms(&self) -> usize {
+    pub(super) fn term_count(&self) -> usize {
         self.inner.lock().terms.len()
     }
 

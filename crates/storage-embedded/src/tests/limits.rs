@@ -234,8 +234,8 @@ async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
     assert_eq!(engine.read().await, numbers(3..5));
 }
 
-/// IN-8: segments with messages that were not dispatched stay, even above the size limit.
-/// Afterwards, needed messages are copied and the segments are removed.
+/// IN-8: a segment is kept until its messages are dispatched, even above the size limit. Then the
+/// remaining queued messages are copied and the segments are removed.
 #[tokio::test]
 async fn segments_are_removed_when_they_are_no_longer_needed() {
     let mut settings = settings();

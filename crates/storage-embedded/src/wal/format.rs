@@ -13,8 +13,8 @@
 //! incarnation, so frames that were copied from elsewhere are not accepted.
 //!
 //! `synced` distinguishes a torn tail from damage. It records the offset up to which the log was
-//! durable when the frame was written. An unreadable frame is damage if a later frame says that it
-//! was durable. Otherwise, it is a torn tail.
+//! durable when the frame was written. An unreadable frame counts as damaged if a later frame says
+//! that it was durable. Otherwise, it is a torn tail.
 
 /// Size of the header block. Frames are never written to this page.
 pub(super) const HEADER_BLOCK: u64 = 4096;

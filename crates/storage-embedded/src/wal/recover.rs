@@ -189,9 +189,9 @@ fn replay_segments(
     replay_from: u64,
     replay: Replay<'_>,
 ) -> Result<Option<u64>, StorageError> {
-    let behind = valid.partition_point(|segment| segment.header.base <= replay_from);
+    let first_after = valid.partition_point(|segment| segment.header.base <= replay_from);
     let mut tail = None;
-    for index in behind.saturating_sub(1)..valid.len() {
+    for index in first_after.saturating_sub(1)..valid.len() {
         let segment = &valid[index];
         let next = valid.get(index + 1).map(|next| next.header);
         let limit = match next {

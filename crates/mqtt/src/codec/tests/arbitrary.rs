@@ -64,7 +64,8 @@ pub(super) fn exchange() -> impl Strategy<Value = (ProtocolVersion, Peer, Sample
 
 pub(super) fn packet(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sample> {
     let other = |strategy: BoxedStrategy<Packet<'static>>| strategy.prop_map(Sample::Other).boxed();
-    let mut all = vec![publish(version, from), other(ack(version)), ping_disconnect_or_auth(version, from)];
+    let mut all =
+        vec![publish(version, from), other(ack(version)), ping_disconnect_or_auth(version, from)];
     match from {
         Peer::Client => {
             all.push(other(connect(version)));

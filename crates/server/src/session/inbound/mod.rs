@@ -13,7 +13,7 @@ use sluice_delivery::AckOut;
 use sluice_limits as limits;
 use sluice_limits::quota::Charge;
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
-use sluice_mqtt::{PacketId, QoS, ReasonCode, is_reserved, topic_str};
+use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
 use sluice_storage::{
     AppendSink, BatchBuilder, Durability, Kind, MessageRef, MessageView, Publisher, Row,
     retained_row,
@@ -212,7 +212,7 @@ impl Inbound {
     fn is_invalid_topic(&self, topic: &str) -> bool {
         let levels = self.context.config.max_topic_segments.map_or(usize::MAX, usize::from);
         let has_too_many_levels = levels != usize::MAX && topic.split('/').count() > levels;
-        is_reserved(topic) || has_too_many_levels || topic_str(topic).is_err()
+        is_reserved(topic) || has_too_many_levels || check_topic_name(topic).is_err()
     }
 
     fn check_limits(
