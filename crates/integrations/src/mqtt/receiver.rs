@@ -13,7 +13,8 @@ use sluice_mqtt::codec::{
     SubscribeFilter, forwarded_properties, put_forwarded_property,
 };
 use sluice_mqtt::{
-    PacketId, QoS, ReasonCode, RetainHandling, SubscriptionOptions, TopicFilter, matches, topic_str,
+    PacketId, QoS, ReasonCode, RetainHandling, SubscriptionOptions, TopicFilter, check_topic_name,
+    matches,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::sync::Mutex;
@@ -28,9 +29,9 @@ use crate::{BoxFuture, Inbox, Message, ReceivedMessage};
 pub(super) const FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const TOPIC: &str = "clientConfiguration.receiveTopicName";
 
-/// The user property that prevents loops. A bridge adds it to each message with the value
-/// [`Broker::origin_id`]; a two-way bridge also adds it to outgoing messages with its client ID. A
-/// bridge ignores messages that carry its own value.
+/// The user property that prevents loops. A bridge adds it to every message, using
+/// [`Broker::origin_id`] as the value. On outgoing messages, a two-way bridge adds a second one
+/// whose value is its client ID. A bridge ignores messages that carry its own value.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while this one is down.
@@ -185,7 +186,7 @@ impl Receiver {
             return None;
         }
         let topic = self.local_topic(publish);
-        let Some(topic) = topic.filter(|topic| topic_str(topic).is_ok()) else {
+        let Some(topic) = topic.filter(|topic| check_topic_name(topic).is_ok()) else {
             let (reason, direction) = (DropReason::ProcessingGiveUp, Direction::Inbound);
             record_dropped(reason, direction, client_id, publish.topic, 1);
             return None;
