@@ -9,7 +9,7 @@ use sluice_delivery::{SendLimits, Slot, SlotView};
 use sluice_limits::quota::TokenReservation;
 use sluice_storage::{
     Appended, CopyOrigin, DirectCopy, GroupDecision, LogBatch, MessageRef, QueueAppend, QueueEntry,
-    QueueKey, SourceId, StorageError,
+    QueueKey, QueuePointer, SourceId, StorageError, is_integration,
 };
 use sluice_telemetry::{Direction, DropReason, Throttle, fail_point, metrics};
 use tokio::time::Instant;
@@ -89,6 +89,9 @@ impl Dispatcher {
                 undelivered.extend(recipient.copies.iter().filter(|copy| copy.needs_recipient()));
                 continue;
             }
+            if self.try_append_pointers(batch, &slot, &view, &copies) {
+                continue;
+            }
             if view.persistent && !view.application && !self.is_remote(&slot) {
                 copies = admission.filter(batch, &slot, &recipient.copies, decisions);
             }
@@ -160,6 +163,27 @@ impl Dispatcher {
         }
         let slot = Some(Arc::clone(slot));
         vec![QueueWrite { append, slot, live: true, removals: Removals::new() }]
+    }
+
+    /// Stores the copies for an integration that lags behind, and returns whether it has done so.
+    /// No connection needs these messages, so their positions in the log are enough.
+    fn try_append_pointers(
+        &self,
+        batch: &LogBatch,
+        slot: &Slot,
+        view: &SlotView,
+        copies: &[MessageCopy],
+    ) -> bool {
+        if self.cluster.is_some() || !is_integration(slot.client_id().as_str()) {
+            return false;
+        }
+        let pointer = |&MessageCopy { item, index, delivery, .. }: &MessageCopy| QueuePointer {
+            item,
+            index,
+            delivery,
+        };
+        let pointers: Vec<_> = copies.iter().map(pointer).collect();
+        self.queues.try_append_pointers(&queue_of(slot, view), view.incarnation, batch, &pointers)
     }
 
     /// Sends unqueued copies to a connection. Returns the copies of shared groups that another

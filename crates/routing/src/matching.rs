@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use sluice_delivery::{Outbox, SlotId};
 use sluice_mqtt::ClientId;
-use sluice_storage::{Batch, GroupDecision, LogBatch, LogItem, MessageView, Position, QueueKey};
+use sluice_storage::{
+    Batch, GroupDecision, LogBatch, LogItem, MessageView, Position, QueueKey, is_integration,
+};
 use sluice_telemetry::{Direction, DropReason};
 
 use super::cluster::PendingPick;
@@ -76,7 +78,8 @@ impl Dispatcher {
         );
         for (slot, entry) in plain.drain(..) {
             // MQTT-3.8.3-3. No Local applies to the client id, not to the connection (SUB-5).
-            if entry.options.no_local && self.is_client(slot, &batch.publisher().client_id) {
+            if entry.options.no_local && self.is_client(slot, &entry, &batch.publisher().client_id)
+            {
                 continue;
             }
             let copy = MessageCopy::new(at, &view, &entry.options);
@@ -222,7 +225,11 @@ impl Dispatcher {
         self.cluster.as_ref().is_none_or(|cluster| cluster.counts_unmatched())
     }
 
-    fn is_client(&self, slot: SlotId, client_id: &ClientId) -> bool {
+    fn is_client(&self, slot: SlotId, entry: &SubscriptionEntry, client_id: &ClientId) -> bool {
+        // All integrations use No Local, and looking up a slot takes a lock.
+        if entry.queues_all && !is_integration(client_id.as_str()) {
+            return false;
+        }
         self.slots.by_id(slot).is_some_and(|slot| slot.client_id() == client_id)
     }
 

@@ -361,7 +361,7 @@ impl OpenChunk {
         self.next = seq + 1;
         self.count += 1;
         let ids = &entry.subscription_ids;
-        let same_ids = Arc::ptr_eq(ids, &previous.ids) || *ids == previous.ids;
+        let same_ids = Arc::ptr_eq(ids, &previous.ids) || ids.iter().eq(previous.ids.iter());
         let mut flags = entry.delivery.qos.bits();
         flags |= if entry.delivery.retain { RETAIN } else { 0 };
         flags |= if entry.expires_at_ms.is_some() { EXPIRES } else { 0 };

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, Durability, DurableQueues,
-    PacketIdRange, Page, QueueAppend, QueueHistory, QueueKey, QueueState, QueuedMessage,
-    RetentionLimits, StorageError, pending_append,
+    AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, Durability, DurableQueues, LogBatch,
+    PacketIdRange, Page, QueueAppend, QueueHistory, QueueKey, QueuePointer, QueueState,
+    QueuedMessage, RetentionLimits, StorageError, pending_append,
 };
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
@@ -226,6 +226,21 @@ impl DurableQueues for EmbeddedQueues {
             }
             Ok(results)
         })
+    }
+
+    fn try_append_pointers(
+        &self,
+        queue: &QueueKey,
+        incarnation: u64,
+        batch: &LogBatch,
+        pointers: &[QueuePointer],
+    ) -> bool {
+        let log_range = log_range(&self.wal);
+        let added = self.queues.append_pointers(queue, incarnation, batch, pointers, &log_range);
+        if self.queues.has_too_many_unstored_chunks() {
+            self.trigger.now();
+        }
+        added.is_some()
     }
 
     fn read(

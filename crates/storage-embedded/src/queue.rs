@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Appended, PacketIdRange, QueueEntry, QueueHistory, QueueState, QueuedMessage, SourceId,
+    Appended, LogBatch, PacketIdRange, QueueEntry, QueueHistory, QueuePointer, QueueState,
+    QueuedMessage, SourceId,
 };
 
 use super::chunks::{Chunk, Chunks, Entry, MessageLocation, PageSources};
@@ -240,8 +241,13 @@ impl Queue {
     /// How many of these entries are already in the queue.
     fn count_known(&self, entries: &[QueueEntry]) -> usize {
         let Some(first) = entries.first() else { return 0 };
-        let last = self.meta.last_sources.iter().find(|last| same_partition(last, &first.source));
+        let last = self.last_source(&first.source);
         last.map_or(0, |last| entries.partition_point(|entry| entry.source <= *last))
+    }
+
+    /// The source of the newest entry from the same partition.
+    fn last_source(&self, source: &SourceId) -> Option<&SourceId> {
+        self.meta.last_sources.iter().find(|last| same_partition(last, source))
     }
 
     fn set_last_source(&mut self, source: SourceId) {
@@ -318,6 +324,61 @@ impl Queue {
     fn is_lagging_integration(&self) -> bool {
         self.history_bytes.is_some()
             && self.meta.next_seq.saturating_sub(self.meta.sent_below) > HOT_INTEGRATION_LAG
+    }
+
+    /// Adds new messages directly to the chunks of a lagging integration, with the same result as
+    /// [`Self::append`]. In all other cases, it changes nothing and returns `None`.
+    pub(super) fn append_pointers(
+        &mut self,
+        batch: &LogBatch,
+        pointers: &[QueuePointer],
+        ttl_ms: Option<u64>,
+        log_range: &LogRange,
+    ) -> Option<CounterDelta> {
+        let max_bytes = self.history_bytes.filter(|bytes| *bytes != u64::MAX)?;
+        let item = |pointer: &QueuePointer| &batch.items[pointer.item as usize];
+        let source = |pointer: &QueuePointer| SourceId {
+            incarnation: batch.incarnation,
+            position: item(pointer).0,
+            index: pointer.index,
+        };
+        let (first, last) = (source(pointers.first()?), source(pointers.last()?));
+        let are_new = self.last_source(&first).is_none_or(|known| *known < first);
+        let is_cold = self.is_lagging_integration() && self.hot.is_empty();
+        if !(is_cold && are_new && is_in_log(&first, log_range)) {
+            return None;
+        }
+        let (first_seq, before) = (self.meta.next_seq, self.chunks.unstored_bytes());
+        // One entry is reused, to avoid changing a reference count for each message.
+        let mut entry = Entry {
+            stored: MessageLocation::Pointer { offset: 0, index: 0 },
+            delivery: pointers[0].delivery,
+            subscription_ids: Arc::default(),
+            expires_at_ms: None,
+            group: None,
+        };
+        for (seq, pointer) in (first_seq..).zip(pointers) {
+            let (position, item) = item(pointer);
+            let messages = item.batch();
+            let default = ttl_ms.map(|ttl_ms| messages.received_at_ms().saturating_add(ttl_ms));
+            entry.stored =
+                MessageLocation::Pointer { offset: position.offset, index: pointer.index };
+            entry.delivery = pointer.delivery;
+            entry.expires_at_ms = messages.expires_at_ms(pointer.index as usize).or(default);
+            self.chunks.push(seq, &entry);
+        }
+        let packed = self.chunks.unstored_bytes() as isize - before as isize;
+        self.set_last_source(last);
+        self.meta.unacked.extend(first_seq, pointers.len() as u64);
+        self.meta.next_seq += pointers.len() as u64;
+        self.hot_first = self.meta.next_seq;
+        let sizes = pointers.iter().map(|pointer| {
+            item(pointer).1.batch().message_bytes(pointer.index as usize) as u64 + RECORD_BYTES
+        });
+        self.meta.extents.add(first_seq, sizes, max_bytes);
+        let mut effect = self.limit_history(max_bytes);
+        effect.packed += packed;
+        Some(effect)
     }
 
     pub(super) fn history(&self) -> QueueHistory {
@@ -607,6 +668,12 @@ impl Queue {
     }
 }
 
+fn is_in_log(source: &SourceId, log_range: &LogRange) -> bool {
+    source.incarnation == log_range.log
+        && source.position.partition == 0
+        && log_range.offsets.contains(&source.position.offset)
+}
+
 fn same_partition(one: &SourceId, other: &SourceId) -> bool {
     let of = |source: &SourceId| (source.incarnation, source.position.partition);
     of(one) == of(other)
@@ -614,9 +681,8 @@ fn same_partition(one: &SourceId, other: &SourceId) -> bool {
 
 /// A pointer to the message, or the message itself if the log no longer contains it or never did.
 fn location_of(entry: &QueueEntry, log_range: &LogRange) -> MessageLocation {
-    let SourceId { incarnation, position, index } = entry.source;
-    let is_in_log = incarnation == log_range.log && position.partition == 0;
-    match is_in_log && log_range.offsets.contains(&position.offset) {
+    let SourceId { position, index, .. } = entry.source;
+    match is_in_log(&entry.source, log_range) {
         true => MessageLocation::Pointer { offset: position.offset, index },
         false => MessageLocation::Inline(entry.message.detached().batch().body().clone()),
     }

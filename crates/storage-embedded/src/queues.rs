@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use ahash::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use sluice_storage::{
-    Appended, QueueAppend, QueueHistory, QueueKey, QueueState, QueuedMessage, StorageError,
+    Appended, LogBatch, QueueAppend, QueueHistory, QueueKey, QueuePointer, QueueState,
+    QueuedMessage, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
@@ -313,6 +314,28 @@ impl Queues {
             self.to_search.lock().push((key, queue_number));
         }
         appended
+    }
+
+    /// `None`: nothing was added, because these messages need [`Self::append`].
+    pub(super) fn append_pointers(
+        &self,
+        key: &QueueKey,
+        incarnation: u64,
+        batch: &LogBatch,
+        pointers: &[QueuePointer],
+        log_range: &LogRange,
+    ) -> Option<()> {
+        let (first, _) = batch.items.first()?;
+        if first.offset < self.replay_end.load(Ordering::Relaxed) {
+            return None;
+        }
+        let (_, ttl_ms) = self.settings.limits_of(key);
+        let mut shard = self.shard(key);
+        let queue = shard.change(key, incarnation)?;
+        let effect = queue.append_pointers(batch, pointers, ttl_ms, log_range)?;
+        drop(shard);
+        self.count(key, effect);
+        Some(())
     }
 
     /// Finds the messages above `after`. The connection has sent nothing above `sent_to`.

@@ -88,6 +88,7 @@ impl<'a> FieldReader<'a> {
 }
 
 /// Writes a number with seven bits per byte, least significant first.
+#[inline]
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);

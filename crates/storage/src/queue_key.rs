@@ -9,6 +9,7 @@ use sluice_mqtt::ClientId;
 pub const INTEGRATION_PREFIX: &str = "$integration/";
 
 /// Whether a client id belongs to an integration.
+#[inline]
 pub fn is_integration(client_id: &str) -> bool {
     client_id.starts_with(INTEGRATION_PREFIX)
 }

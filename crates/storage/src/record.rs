@@ -152,6 +152,7 @@ impl Batch {
     }
 
     /// The size of topic, properties and payload.
+    #[inline]
     pub fn message_bytes(&self, index: usize) -> usize {
         let entry = &self.entries[index];
         usize::from(entry.topic_len) + entry.properties_len as usize + entry.payload_len as usize
@@ -185,6 +186,7 @@ impl Batch {
     }
 
     /// When the message expires (MQTT-3.3.2-5), in milliseconds since the epoch.
+    #[inline]
     pub fn expires_at_ms(&self, index: usize) -> Option<u64> {
         let entry = &self.entries[index];
         let expires = entry.flags & EXPIRES != 0;

@@ -389,6 +389,16 @@ pub struct QueueAppend {
     pub entries: Vec<QueueEntry>,
 }
 
+/// A message of a [`LogBatch`], to be added to a queue.
+#[derive(Clone, Copy, Debug)]
+pub struct QueuePointer {
+    /// The index of the item in the log batch.
+    pub item: u32,
+    /// The index of the message in the item.
+    pub index: u32,
+    pub delivery: Delivery,
+}
+
 /// The result of an append. The first `skipped` entries were already in the queue, because of a
 /// replay. The others have the sequence numbers `first_seq`, `first_seq + 1`, …
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -532,6 +542,18 @@ pub trait DurableQueues: Send + Sync {
         &self,
         appends: Vec<QueueAppend>,
     ) -> BoxFuture<'_, Result<Vec<Appended>, StorageError>>;
+
+    /// A faster [`Self::append`] for an integration whose queue keeps no messages in memory. If it
+    /// returns `false`, nothing was added, and the caller must use `append`.
+    fn try_append_pointers(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: u64,
+        _batch: &LogBatch,
+        _pointers: &[QueuePointer],
+    ) -> bool {
+        false
+    }
 
     /// Recreates the queue of an existing session after the store has lost it. Its sequence numbers
     /// continue where this node's connection expects them. Without a connection, they start above

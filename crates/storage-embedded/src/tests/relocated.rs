@@ -1,7 +1,9 @@
 //! Tests messages whose log segment is removed while queues need them.
 
-use sluice_mqtt::ClientId;
-use sluice_storage::{QueueAppend, QueueKey};
+use std::time::Duration;
+
+use sluice_mqtt::{ClientId, Delivery, QoS};
+use sluice_storage::{QueueAppend, QueueKey, QueuePointer, RetentionLimits};
 use sluice_storage_testing::contract::{client, text};
 
 use super::harness::{Harness, entries, numbers, settings};
@@ -144,4 +146,42 @@ async fn a_lagging_integration_keeps_no_messages_in_memory() {
     route_to(&mut engine, &queues).await;
     assert_eq!(engine.embedded.checkpointer.queues.hot_bytes(), 0);
     assert_eq!(texts(&engine, &queues[0]).await, messages);
+}
+
+/// INT-1, INT-4: pointers make the same queue as entries, even above the limit and after a crash.
+#[tokio::test]
+async fn appending_pointers_has_the_same_result_as_appending_entries() {
+    let mut engine = Harness::new(settings());
+    let keys = ["$integration/1", "$integration/2"].map(ClientId::new).map(QueueKey::Application);
+    let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::MAX };
+    for key in &keys {
+        engine.stores.queues.open(key, 1).await.expect("opens");
+        engine.stores.queues.apply_retention(key, 1, limits).await.expect("applies");
+    }
+    route_to(&mut engine, &[]).await;
+    let delivery = Delivery { qos: QoS::AtLeastOnce, retain: false };
+    let pointers: Vec<_> =
+        (0..100).map(|index| QueuePointer { item: 0, index, delivery }).collect();
+    let messages = numbers(1..30_001);
+    for part in messages.chunks(100) {
+        engine.publish(&part.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>()).await;
+        let batch = engine.next().await;
+        let queues = &engine.stores.queues;
+        let is_added = queues.try_append_pointers(&keys[1], 1, &batch, &pointers);
+        assert_eq!(is_added, part[0].0 > 20_000, "only if the integration lags behind");
+        for key in if is_added { &keys[..1] } else { &keys[..] } {
+            let append =
+                QueueAppend { queue: key.clone(), incarnation: 1, entries: entries(&batch) };
+            queues.append(vec![append]).await.expect("appends");
+        }
+        assert!(!queues.try_append_pointers(&keys[1], 1, &batch, &pointers), "a repetition");
+        engine.consumer.commit(batch.end, &mut Vec::new);
+    }
+    let history = |key| engine.embedded.checkpointer.queues.history(key, 1).expect("exists");
+    assert_eq!(history(&keys[0]), history(&keys[1]));
+    let lost = history(&keys[1]).lost as usize;
+    assert!(lost > 0);
+    assert_eq!(texts(&engine, &keys[1]).await, messages[lost..]);
+    engine.checkpoint();
+    assert_eq!(texts(&engine.crash(), &keys[1]).await, messages[lost..]);
 }
