@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use crate::certificate_authority::Authority;
 use crate::mosquitto::Mosquitto;
 use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, free_port, hex, prop};
+use crate::support::{AckKind, Broker, Client, Connect, Level, free_port, hex, prop, wire};
 
 /// Starts Mosquitto with one bridge, `site.sluice`.
 fn start_bridge(broker: &Broker, settings: &str) -> Option<Mosquitto> {
@@ -135,6 +135,27 @@ fn an_integration_sends_and_receives_without_loops() {
     let mut local = Client::connect(&broker, &Connect::v5("local").persistent());
     // The last messages may arrive again.
     while local.take().payload() != "while Sluice was down" {}
+}
+
+/// INT-6: a sender has crashed during a QoS 2 exchange. If the next one continued this session, the
+/// other broker would take its first message for a repetition, and discard it.
+#[test]
+fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
+    let other = Broker::start();
+    let mut crashed = Client::connect(&other, &Connect::v5("bridge").persistent());
+    crashed.send(&wire::publish(Level::V5, 4, "old", 1, &[], "old"));
+    crashed.acknowledged(AckKind::Pubrec, 1);
+    drop(crashed);
+    let mut remote = Client::connect(&other, &Connect::v5("remote"));
+    remote.subscribe("new", 2);
+    let broker = operator::start().start();
+    let client =
+        json!({ "host": "127.0.0.1", "port": other.address().port(), "clientId": "bridge" });
+    let configuration = json!({ "topicFilters": ["#"], "clientConfiguration": client });
+    let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    Operator::login(&broker).post("/api/integration", &integration).ok();
+    Client::connect(&broker, &Connect::v5("local")).publish("new", "new", 2);
+    assert_eq!(remote.take().payload(), "new");
 }
 
 /// While clients move from one broker to another, a Mosquitto with two bridges exchanges all
