@@ -12,6 +12,7 @@ use rustix::termios::{LocalModes, tcgetattr};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::http_service::HttpService;
 use crate::operator::{self, Operator, PASSWORD};
 use crate::support::{Broker, Client, Connect, TIMEOUT};
 use crate::third_party_clients::text;
@@ -335,4 +336,46 @@ fn ctl_asks_for_passwords_without_showing_them() {
     assert!(!shown.contains("begun"), "{shown}");
     let (output, shown) = log_in_at_terminal(&ctl, "\u{4}");
     assert!(output.status.code() == Some(1) && shown.contains("no password"), "{shown}");
+}
+
+/// INT-8
+#[test]
+fn integrations_are_managed_on_the_command_line() {
+    let service = HttpService::start(|request| match request.body.contains("invalid") {
+        true => (400, "no such product".to_owned()),
+        false => (200, String::new()),
+    });
+    let count = |text| service.requests().iter().filter(|one| one.body.contains(text)).count();
+    let broker = operator::start().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let run = |arguments: &[&str]| ctl.run(&[&["integrations"], arguments].concat());
+    let show = || ctl.json(&["integrations", "show", "shop"]);
+    let url = format!("http://127.0.0.1:{}/", service.port());
+    run(&["create", "shop", "--topic", "#", "--target-url", &url]);
+    assert!(run(&["test", "shop", "--send"]).contains("0-0"));
+    assert_eq!(count("\"0-0\""), 1);
+
+    run(&["pause", "shop"]);
+    broker.eventually("it is paused", |_| show()["status"]["state"] == "PAUSED");
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    publisher.publish("t", "apple", 1);
+    publisher.publish("t", "invalid", 1);
+    broker.eventually("the messages wait", |_| show()["status"]["lagMessages"] == 2);
+    let list = run(&["list"]);
+    let row: Vec<&str> = list.lines().nth(1).unwrap().split_whitespace().take(6).collect();
+    assert_eq!(row, ["shop", "HTTP", "PAUSED", "0", "0", "2"], "{list}");
+
+    run(&["resume", "shop"]);
+    broker.eventually("one is rejected", |_| {
+        run(&["dead-letters", "shop"]).contains("no such product")
+    });
+    run(&["dead-letters", "shop", "--send"]);
+    assert_eq!(count("invalid"), 2);
+    run(&["dead-letters", "shop", "--delete"]);
+    assert_eq!(show()["deadLetters"], 0);
+    run(&["rewind", "shop", "1h"]);
+    broker.eventually("the other one arrives again", |_| count("apple") == 2);
+    run(&["delete", "shop"]);
+    assert_eq!(ctl.json(&["integrations", "list"])["totalElements"], 0);
 }

@@ -552,3 +552,105 @@ fn bridges_to_their_own_broker_do_not_loop() {
     client.publish("no copies follow", "1", 1);
     assert_eq!(client.take().topic(), "no copies follow");
 }
+
+/// INT-1: a backlog that is too long to stay in memory survives a crash, and arrives in order.
+#[test]
+fn a_long_backlog_arrives_after_a_crash() {
+    let received = Received::default();
+    let service = accepting(&received);
+    let mut broker = operator::start().start();
+    let mut draft = integration(&service, "a");
+    draft["enabled"] = json!(false);
+    let path = create(&Operator::login(&broker), &draft);
+    let mut expected = Vec::new();
+    for round in 0..30 {
+        if round == 27 {
+            broker.kill_and_restart();
+        }
+        let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+        let (mut packets, mut ids) = (Vec::new(), Vec::new());
+        for number in round * 1000..(round + 1) * 1000 {
+            let (id, topic) = (publisher.fresh_id(), if number % 10 == 0 { "b" } else { "a" });
+            packets.extend(wire::publish(Level::V5, 2, topic, id, &[], number.to_string()));
+            ids.push(id);
+            expected.extend((topic == "a").then(|| number.to_string()));
+        }
+        publisher.send(&packets);
+        publisher.acknowledged_all(AckKind::Puback, ids);
+    }
+    Operator::login(&broker).post(&format!("{path}/resume"), &json!({})).ok();
+    broker.eventually("all messages have arrived", |_| received.0.lock().len() >= expected.len());
+    assert_eq!(received.payloads(), expected);
+}
+
+/// INT-4
+#[test]
+fn messages_above_the_maximum_age_are_dropped() {
+    let service = accepting(&Received::default());
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["enabled"] = json!(false);
+    draft["configuration"]["retention"] = json!({ "maxAgeMs": 1000 });
+    let path = create(&operator, &draft);
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "old", 1);
+    broker.eventually("it is counted as lost", |_| status(&operator, &path, "lost") == 1);
+    broker.eventually("nothing waits", |_| status(&operator, &path, "lagMessages") == 0);
+}
+
+#[test]
+fn a_batch_is_sent_when_it_is_full_or_has_waited() {
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for (name, wait_ms, messages, expected) in
+        [("full", 60_000, 6, &[3, 3][..]), ("late", 50, 1, &[1])]
+    {
+        let received = Received::default();
+        let service = accepting(&received);
+        let mut draft = integration(&service, name);
+        draft["name"] = json!(name);
+        draft["configuration"]["batch"] = json!({ "maxMessages": 3, "maxWaitMs": wait_ms });
+        let path = create(&operator, &draft);
+        for _ in 0..messages {
+            publisher.publish(name, "1", 1);
+        }
+        broker.eventually("they were sent", |_| status(&operator, &path, "sent") == messages);
+        let sizes = service.requests().into_iter().map(|request| request.body.lines().count());
+        assert_eq!(sizes.filter(|size| *size > 0).collect::<Vec<_>>(), expected);
+    }
+}
+
+/// INT-8
+#[test]
+fn metrics_show_the_results_and_the_lag() {
+    let is_available = Arc::new(AtomicBool::new(true));
+    let service = HttpService::start({
+        let is_available = Arc::clone(&is_available);
+        move |request| match is_available.load(Ordering::SeqCst) {
+            true if request.body.contains("invalid") => (400, String::new()),
+            true => (200, String::new()),
+            false => (503, String::new()),
+        }
+    });
+    let broker = operator::start().start();
+    create(&Operator::login(&broker), &integration(&service, "#"));
+    is_available.store(false, Ordering::SeqCst);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for payload in ["1", "invalid", "3"] {
+        publisher.publish("t", payload, 1);
+    }
+    let metric =
+        |name, labels| broker.metric(&format!(r#"{name}{{integration="warehouse"{labels}}}"#));
+    broker.eventually("the messages wait", |_| {
+        metric("integrationLagMsgs", "") == Some(3.0)
+            && metric("integrationLagSeconds", "") > Some(0.0)
+            && metric("integrationRetries_total", "") > Some(0.0)
+    });
+    is_available.store(true, Ordering::SeqCst);
+    broker.eventually("they are done", |_| {
+        metric("integrationMsgs_total", r#",result="sent""#) == Some(2.0)
+            && metric("integrationMsgs_total", r#",result="rejected""#) == Some(1.0)
+            && metric("integrationLagMsgs", "") == Some(0.0)
+    });
+}
