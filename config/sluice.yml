@@ -176,8 +176,8 @@ queue:
       # when no node needs them any more, not by age or size.
       topic: "${TB_KAFKA_MSG_ALL_TOPIC:tbmq.msg.all}"
       # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # including `replication.factor`. By default, it has one replica per Kafka broker, but at most
+      # three. `partitions` has no effect.
       topic-properties: "${TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -987,7 +987,7 @@ redis:
     # `sentinel`: the master that Redis Sentinel reports. `cluster`: a Redis Cluster.
     type: "${REDIS_CONNECTION_TYPE:standalone}"
   standalone:
-    # [text, default localhost] Host of a single Redis server.
+    # [host name or IP address, default localhost] Host of a single Redis server.
     host: "${REDIS_HOST:localhost}"
     # [port, 1 to 65535, default 6379] Port of a single Redis server.
     port: "${REDIS_PORT:6379}"

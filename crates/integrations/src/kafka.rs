@@ -168,7 +168,13 @@ impl KafkaTarget {
         security_settings(settings, &mut config);
         let format = Format::read(settings);
         for (name, value) in settings.pairs(OTHER) {
-            config.set(name, value);
+            // librdkafka must not even validate these, because that already loads plugins.
+            if accesses_host(name) {
+                let reason = "properties that read files or run code are not allowed";
+                settings.error(&format!("{OTHER}.{name}"), reason);
+            } else {
+                config.set(name, value);
+            }
         }
         if let Err(error) = config.create_native_config() {
             settings.error(OTHER, error.to_string());
@@ -270,6 +276,15 @@ fn headers(settings: &mut Fields<'_>) -> Vec<(String, Template)> {
         headers.push((name.to_owned(), settings.checked(&format!("{HEADERS}.{name}"), template)));
     }
     headers
+}
+
+/// Whether a property makes librdkafka read a file, load a library or run a command. The Kerberos
+/// properties become part of a shell command.
+fn accesses_host(name: &str) -> bool {
+    let prefixes = ["plugin.", "sasl.kerberos.", "ssl.engine.", "ssl.providers"];
+    let last_part = name.rsplit('.').next();
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
+        || matches!(last_part, Some("file" | "location" | "path"))
 }
 
 fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
@@ -411,5 +426,26 @@ mod tests {
         permissions.only_public_addresses = true;
         let errors = crate::open("KAFKA", &configuration, &permissions).err();
         assert_eq!(errors.expect("it is disabled")[0].field, "type");
+    }
+
+    #[test]
+    fn properties_that_read_files_or_run_code_are_refused() {
+        for name in [
+            "plugin.library.paths",
+            "sasl.kerberos.kinit.cmd",
+            "sasl.kerberos.principal",
+            "sasl.oauthbearer.assertion.file",
+            "ssl.engine.location",
+            "ssl.key.location",
+            "ssl.providers",
+        ] {
+            let mut client = json!({"bootstrapServers": "localhost:9092", "topic": "t"});
+            client["otherProperties"] = json!({ name: "/missing" });
+            let configuration = json!({ "clientConfiguration": client });
+            let errors = crate::open("KAFKA", &configuration, &Permissions::default()).err();
+            let errors = errors.expect("the property is refused");
+            assert_eq!(errors.len(), 1, "librdkafka must not get the property: {errors:?}");
+            assert_eq!(errors[0].field, format!("{OTHER}.{name}"));
+        }
     }
 }

@@ -62,6 +62,7 @@ impl Queue {
     /// Adds a job. If the queue is full, the newest job of the source with the most jobs is
     /// dropped, which notifies its caller.
     fn push(&mut self, source: Source, job: Job) {
+        let source = source.map(limits::source_of);
         if self.len >= limits::HASHING_QUEUE {
             let own = self.jobs.get(&source).map_or(0, VecDeque::len);
             let longest = self.jobs.iter().max_by_key(|(_, jobs)| jobs.len());
@@ -434,5 +435,14 @@ mod tests {
         }
         assert_eq!(receiver.try_iter().collect::<Vec<u8>>(), [1, 2, 3, 1]);
         assert_eq!(queue.turns.len(), 1);
+    }
+
+    #[test]
+    fn an_ipv6_network_gets_one_turn() {
+        let mut queue = Queue::default();
+        for address in ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"] {
+            queue.push(Some(address.parse().expect("an address")), Box::new(|| {}));
+        }
+        assert_eq!(queue.turns.len(), 2);
     }
 }

@@ -93,7 +93,8 @@ impl Acl {
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
         let allows_all =
             |entry: &Entry| entry.filter == "#" && entry.access == Access::Allow(Operation::All);
-        !self.anonymous.iter().any(allows_all)
+        let denies = |entry: &Entry| entry.access == Access::Deny;
+        self.anonymous.iter().any(denies) || !self.anonymous.iter().any(allows_all)
     }
 
     /// Whether a rule contains the client id.
@@ -207,5 +208,11 @@ mod tests {
             let error = parse(line).expect_err("the line is invalid");
             assert!(error.contains(expected), "{line}: {error}");
         }
+    }
+
+    #[test]
+    fn a_denial_restricts_anonymous_clients() {
+        let acl = parse("topic readwrite #\ntopic deny secret/#").expect("the file is valid");
+        assert!(acl.restricts_anonymous_clients());
     }
 }

@@ -35,6 +35,9 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
     let Some(certificate) = &attempt.peer.certificate else {
         return AuthOutcome::Skipped("no verified client certificate".into());
     };
+    if attempt.cn().is_none() {
+        return AuthOutcome::Skipped("the client certificate has no readable common name".into());
+    }
     for cn in &certificate.common_names {
         let exact = security.credentials.find(&CredentialKey::Cn(cn.clone()));
         let Some(credential) = exact.or_else(|| security.credentials.find_expression(cn)) else {
@@ -43,10 +46,9 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
         let identity = Identity {
             client_type: credential.client_type,
             credential: Some(Arc::clone(&credential.id)),
-            rules: credential.rules(Some(cn)),
-            cn: Some(cn.clone()),
             // Use the client's own common name. `cn` can be the name of a CA, which all clients of
             // that CA share.
+            rules: credential.rules(attempt.cn()),
             owner: attempt.cn().map(|own| format!("cn:{own}")),
             ..Identity::of(attempt)
         };

@@ -54,10 +54,15 @@ impl SystemTopics {
     }
 
     /// Publishes the state of the broker until the task is aborted.
-    pub async fn publish_state(self: Arc<Self>, monitoring: Arc<Monitoring>, interval: Duration) {
+    pub async fn publish_state(
+        self: Arc<Self>,
+        monitoring: Arc<Monitoring>,
+        total_sessions: impl Fn() -> u64,
+        interval: Duration,
+    ) {
         let mut state = BrokerState::new(monitoring, Arc::clone(&self.dispatcher.subscriptions));
         loop {
-            let batch = self.batch(&state.messages(), true);
+            let batch = self.batch(&state.messages(total_sessions()), true);
             // Store the state before sending it, so that a new subscriber gets either the stored
             // messages or the live ones.
             *self.state.write() = Some(Arc::clone(&batch));

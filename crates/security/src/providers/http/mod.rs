@@ -283,6 +283,7 @@ impl HttpAuthenticator {
 
     /// Adds a waiting client. `None`: too many clients are waiting, in total or from this address.
     fn wait(&self, address: Option<IpAddr>) -> Option<WaitingClient<'_>> {
+        let address = address.map(limits::source_of);
         let mut waiting = self.waiting.lock();
         let own = waiting.by_address.get(&address).copied().unwrap_or(0);
         let is_full = waiting.total >= limits::SERVICE_QUEUE;
@@ -436,5 +437,21 @@ mod tests {
         for body in bad {
             assert!(matches!(decide(200, body), Decision::Failure(_)), "{body}");
         }
+    }
+
+    #[test]
+    fn an_ipv6_network_can_fill_only_half_of_the_queue() {
+        let config = HttpConfig {
+            service: HttpClientConfig { url: "http://localhost/".into(), ..Default::default() },
+            content_type: "application/json".into(),
+            ..HttpConfig::default()
+        };
+        let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
+        let wait = |address: &str| provider.wait(Some(address.parse().expect("an address")));
+        let waiting: Vec<_> = (0..limits::SERVICE_QUEUE / 2).map(|_| wait("2001:db8::1")).collect();
+        assert!(wait("2001:db8::2").is_none());
+        assert!(wait("2001:db8:0:1::1").is_some());
+        drop(waiting);
+        assert!(wait("2001:db8::2").is_some());
     }
 }
