@@ -38,22 +38,22 @@ fn messages_above_the_clients_packet_size_are_dropped() {
     };
     let fits: Vec<usize> = vec![98, 99, 98, 99, 98, 99];
     let size = |qos: u8, payload: usize| payload + 6 + usize::from(qos > 0) * 2;
-    let sizes = |client: &mut Client| -> Vec<usize> {
-        let got = client.drain_at_least(fits.len(), QUIET);
+    let sizes = |client: &mut Client, count: usize| -> Vec<usize> {
+        let got = client.drain_at_least(count, QUIET);
         let mut sizes: Vec<_> = got.iter().map(|one| (one.qos, one.payload.len())).collect();
         sizes.sort_by_key(|(qos, _)| *qos);
         sizes.into_iter().map(|(qos, payload)| size(qos, payload)).collect()
     };
     publish_round(&mut publisher);
     assert_eq!(large.drain_at_least(12, QUIET).len(), 12);
-    clients.iter_mut().for_each(|client| assert_eq!(sizes(client), fits));
+    clients.iter_mut().for_each(|client| assert_eq!(sizes(client, 6), fits));
     assert_eq!(broker.dropped("Packet too large"), 12);
     let [client, persistent_client] = clients;
     persistent_client.disconnect();
     client.disconnect();
     publish_round(&mut publisher);
     let mut persistent_client = Client::connect(&broker, &queued);
-    assert_eq!(sizes(&mut persistent_client), fits[2..], "QoS 0 is not queued");
+    assert_eq!(sizes(&mut persistent_client, 4), fits[2..], "QoS 0 is not queued");
     assert_eq!(broker.dropped("Packet too large"), 12 + 4);
     for (total, topic) in [(90, "r/fits"), (200, "r/large"), (90, "r/last")] {
         publisher.retain(topic, "x".repeat(total - 20));

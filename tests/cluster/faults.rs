@@ -23,7 +23,7 @@ use crate::support::{Broker, Level, Random};
 const NODES: usize = 3;
 const PUBLISHERS: usize = 3;
 const SUBSCRIBERS: [(Level, u8); 3] = [(Level::V311, 1), (Level::V5, 2), (Level::V5, 1)];
-/// The clients must finish within this time after the last fault.
+/// After the last fault, deliveries must not stall for longer than this.
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Restarted Kafka brokers and Redis servers must be in sync within this time.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(120);

@@ -1,6 +1,7 @@
 //! Starts all clients of a run, and collects their results at the end.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -51,14 +52,22 @@ impl Clients {
     }
 
     /// Lets all clients finish. Returns the errors and the number of received messages.
+    ///
+    /// Gives up when no new message has arrived for `timeout`. The total time has no limit, because
+    /// the subscribers fall far behind on a busy machine.
     pub(crate) fn finish(self, timeout: Duration) -> (Vec<String>, usize) {
-        let deadline = Instant::now() + timeout;
+        let (mut deadline, mut progress) = (Instant::now() + timeout, 0);
         let state = &self.state;
         if state.phase() == Phase::Load {
             state.set_phase(Phase::Finish);
         }
-        let keep_waiting =
-            |done: bool| !done && state.phase() != Phase::End && Instant::now() < deadline;
+        let mut keep_waiting = |done: bool| {
+            let received = state.received.load(Ordering::Relaxed);
+            if received > progress {
+                (deadline, progress) = (Instant::now() + timeout, received);
+            }
+            !done && state.phase() != Phase::End && Instant::now() < deadline
+        };
         while keep_waiting(self.publishers.iter().all(JoinHandle::is_finished)) {
             std::thread::sleep(POLL_INTERVAL);
         }

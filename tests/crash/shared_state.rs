@@ -53,6 +53,8 @@ pub(crate) enum Phase {
 
 #[derive(Default)]
 pub(crate) struct SharedState {
+    /// How many messages the subscribers have received, not counting duplicates.
+    pub(crate) received: AtomicUsize,
     /// The address of the broker, or of the nodes of a cluster.
     addresses: Mutex<Vec<SocketAddrV4>>,
     next: AtomicUsize,

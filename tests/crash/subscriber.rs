@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::connection::{Connection, ConnectionEnd};
@@ -172,6 +173,7 @@ impl Subscriber {
         }
         if number == counts.len() {
             counts.push((0, 0));
+            self.state.received.fetch_add(1, Ordering::Relaxed);
         } else if publish.qos == 2 {
             return Err("delivered twice at QoS 2".to_owned());
         }
