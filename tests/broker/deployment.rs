@@ -100,7 +100,7 @@ fn the_dockerfile_can_build_the_program() {
 }
 
 /// Functions, labels and other words in the expressions of the dashboard that are not metrics.
-const NOT_METRICS: [&str; 14] = [
+const NOT_METRICS: &[&str] = &[
     "sum",
     "rate",
     "max",
@@ -110,6 +110,8 @@ const NOT_METRICS: [&str; 14] = [
     "histogram_quantile",
     "reason",
     "qos",
+    "statsName",
+    "totalMsgs",
     "up",
     "job",
     "sluice",
