@@ -914,8 +914,8 @@ security:
     # [threads, 0 to 64, default 0] Threads that check passwords and signatures. 0 means one fewer
     # than there are processors, but at least one.
     threads: "${SECURITY_PASSWORD_HASHING_THREADS:0}"
-    # [KiB, 8 to 1048576, default 19456] Memory that one check uses. Applies to passwords that are
-    # set from now on.
+    # [KiB, 8 to 1048576, default 19456] Memory used to hash one password. Applies to passwords that
+    # are set from now on.
     memory-kib: "${SECURITY_PASSWORD_HASHING_MEMORY_KIB:19456}"
     # [passes, 1 to 100, default 2] Number of passes that Argon2id makes over its memory. Applies to
     # passwords that are set from now on.

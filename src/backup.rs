@@ -15,7 +15,7 @@ use sluice_storage_embedded::{BackupInfo, BackupReader, Contents};
 use tokio::time::Instant;
 
 use crate::broker;
-use crate::config::{Config, Profile};
+use crate::config::{Config, EngineKind};
 
 const READ_BYTES: usize = 1 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -57,9 +57,9 @@ pub fn create_or_verify(args: &BackupArgs) -> ExitCode {
 
 /// Writes a backup into the storage.
 pub fn restore(args: &RestoreArgs, config: Config) -> ExitCode {
-    let restored = match config.storage.profile {
-        Profile::Embedded => restore_into_folder(args, &config),
-        Profile::Cluster => restore_into_cluster(args, config),
+    let restored = match config.storage.engine {
+        EngineKind::Embedded => restore_into_folder(args, &config),
+        EngineKind::Cluster => restore_into_cluster(args, config),
     };
     finish(
         restored

@@ -88,10 +88,10 @@ fn every_requirement_has_a_test() {
 }
 
 #[test]
-fn flow_control_is_tested_on_both_storage_profiles() {
+fn flow_control_is_tested_on_both_storage_engines() {
     let text = source::read("docs/requirements.md").unwrap();
     let cluster = source::read("tests/cluster/main.rs").unwrap();
-    assert_none(documents::both_profiles(&text, &cluster));
+    assert_none(documents::both_engines(&text, &cluster));
 }
 
 #[test]

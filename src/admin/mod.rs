@@ -77,7 +77,7 @@ pub use storage::MeasuredStorage;
 #[derive(Clone, Debug)]
 pub struct Info {
     pub node_id: Arc<str>,
-    /// The storage profile's name.
+    /// The storage engine's name.
     pub storage: &'static str,
 }
 
@@ -90,10 +90,10 @@ pub struct Api {
     pub plan: Option<Plan>,
     /// Dropped messages of other nodes. `None`: there is only one node.
     pub drop_stats: Option<Arc<dyn DropStats>>,
-    /// Kafka topics of APPLICATION sessions. `None`: the storage profile has none.
+    /// Kafka topics of APPLICATION sessions. `None`: the storage engine has none.
     pub topics: Option<Arc<dyn ApplicationTopics>>,
     pub backups: BackupSource,
-    /// The storage profile's name.
+    /// The storage engine's name.
     pub storage: &'static str,
     pub measured_storage: MeasuredStorage,
     /// `None`: there is only one node.

@@ -1,4 +1,4 @@
-//! Who receives the messages of a topic.
+//! Lists the subscriptions that match a topic.
 
 use std::sync::Arc;
 

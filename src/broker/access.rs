@@ -40,7 +40,7 @@ fn log_anonymous_access(config: &Config, authenticates: bool) {
     ];
     let mut uses_default = false;
     for (kind, is_enabled) in enabled {
-        match security.anonymous_at.get(&kind) {
+        match security.anonymous_by_listener.get(&kind) {
             _ if !is_enabled => {}
             Some(Anonymous::Allowed) => tracing::warn!(
                 setting = %format_args!("listener.{}.allow_anonymous", kind.text()),

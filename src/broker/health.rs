@@ -10,7 +10,7 @@ use sluice_storage::PublishLog;
 
 use super::storage::HealthCheck;
 use crate::admin::{Component, HealthSource, Status, disk};
-use crate::config::{Config, Profile};
+use crate::config::{Config, EngineKind};
 
 /// Checks all components for each request.
 #[derive(Clone)]
@@ -37,10 +37,10 @@ impl Health {
             queues,
             sessions,
             folder: embedded.path.clone(),
-            // With the cluster profile, this node has no data on its disk.
-            min_free_bytes: match config.storage.profile {
-                Profile::Embedded => embedded.min_free_bytes,
-                Profile::Cluster => 0,
+            // With the cluster engine, this node has no data on its disk.
+            min_free_bytes: match config.storage.engine {
+                EngineKind::Embedded => embedded.min_free_bytes,
+                EngineKind::Cluster => 0,
             },
         }
     }

@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::admin::{Admin, Api, HttpSocket, Info, MeasuredStorage};
-use crate::config::{Config, Profile};
+use crate::config::{Config, EngineKind};
 use startup::Startup;
 use storage::StorageEngine;
 
@@ -73,9 +73,9 @@ async fn run_until_signal(config: Config) -> Result<(), BoxError> {
 
 fn log_startup(config: &Config) {
     let folder = &config.storage.embedded.path;
-    let data = match config.storage.profile {
-        Profile::Embedded => std::path::absolute(folder).unwrap_or_else(|_| folder.clone()),
-        Profile::Cluster => "Kafka and Redis".into(),
+    let data = match config.storage.engine {
+        EngineKind::Embedded => std::path::absolute(folder).unwrap_or_else(|_| folder.clone()),
+        EngineKind::Cluster => "Kafka and Redis".into(),
     };
     let (version, node) = (env!("CARGO_PKG_VERSION"), &config.service.id);
     tracing::info!(version, %node, data = %data.display(), "starting sluice");
@@ -117,7 +117,7 @@ impl Broker {
         let http = HttpSocket::bind(&config.admin)?;
         let info = Info {
             node_id: Arc::clone(&config.service.id),
-            storage: storage::name(config.storage.profile),
+            storage: storage::name(config.storage.engine),
         };
         let startup = Startup::begin(&http, &config.admin, info.clone())?;
         let (engine, stores) = StorageEngine::open(&config, startup.waiting_for()).await?;
@@ -178,7 +178,7 @@ impl Broker {
             drop_stats: shared_drop_stats,
             topics,
             backups: engine.backups(&config, &node),
-            storage: storage::name(config.storage.profile),
+            storage: storage::name(config.storage.engine),
             measured_storage: match engine.node_reports() {
                 Some(redis) => MeasuredStorage::Redis(redis),
                 None => MeasuredStorage::Folder(config.storage.embedded.path.clone()),
@@ -233,9 +233,9 @@ impl Broker {
             admin,
             stop_admin: stop_admin.drop_guard(),
             health,
-            disconnects_per_second: match config.storage.profile {
-                Profile::Embedded => 0,
-                Profile::Cluster => config.service.disconnects_per_second,
+            disconnects_per_second: match config.storage.engine {
+                EngineKind::Embedded => 0,
+                EngineKind::Cluster => config.service.disconnects_per_second,
             },
             drain_timeout: config.service.drain_timeout,
         })

@@ -1,4 +1,4 @@
-//! While a node starts, reports in its health and in the log which service it is waiting for.
+//! While a node starts, its health endpoint and its log report which service it is waiting for.
 #![cfg_attr(
     not(feature = "cluster"),
     allow(dead_code, reason = "only a cluster waits for services")

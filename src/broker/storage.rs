@@ -18,7 +18,7 @@ use super::cluster::Cluster;
 use super::startup::WaitingFor;
 use super::{BoxError, Node};
 use crate::admin::BackupSource;
-use crate::config::{Config, Profile};
+use crate::config::{Config, EngineKind};
 
 /// The usual size of an event on disk.
 const EVENT_BYTES: u64 = 250;
@@ -30,10 +30,10 @@ const _: () = assert!(STATE_FILES + ADMIN_CONNECTIONS + 180 <= RESERVED_FILES);
 /// Returns the problem, if there is one.
 pub(super) type HealthCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
-pub(super) fn name(profile: Profile) -> &'static str {
-    match profile {
-        Profile::Embedded => "embedded",
-        Profile::Cluster => "cluster",
+pub(super) fn name(engine: EngineKind) -> &'static str {
+    match engine {
+        EngineKind::Embedded => "embedded",
+        EngineKind::Cluster => "cluster",
     }
 }
 
@@ -50,15 +50,17 @@ impl StorageEngine {
         config: &Config,
         waiting_for: &WaitingFor,
     ) -> Result<(Self, Stores), BoxError> {
-        match config.storage.profile {
-            Profile::Embedded => open_embedded(config).await,
+        match config.storage.engine {
+            EngineKind::Embedded => open_embedded(config).await,
             #[cfg(feature = "cluster")]
-            Profile::Cluster => {
+            EngineKind::Cluster => {
                 let (cluster, stores) = Cluster::open(config, waiting_for).await?;
                 Ok((StorageEngine::Cluster(cluster), stores))
             }
             #[cfg(not(feature = "cluster"))]
-            Profile::Cluster => unreachable!("the configuration is invalid without this feature"),
+            EngineKind::Cluster => {
+                unreachable!("the configuration is invalid without this feature")
+            }
         }
     }
 

@@ -31,7 +31,7 @@ fn send(path: &[u8], state: &str) -> io::Result<()> {
 pub(super) fn watchdog_interval() -> Option<Duration> {
     let number = |name| env::var(name).ok()?.parse::<u64>().ok();
     let is_other = number("WATCHDOG_PID").is_some_and(|pid| pid != u64::from(std::process::id()));
-    // systemd recommends half of the time after which it restarts the service.
+    // systemd recommends half the watchdog timeout.
     number("WATCHDOG_USEC").filter(|_| !is_other).map(|us| Duration::from_micros(us / 2))
 }
 

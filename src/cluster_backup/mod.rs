@@ -216,8 +216,8 @@ fn group_number(filter: &str) -> u64 {
     xxh3_64(filter.as_bytes())
 }
 
-/// Writes the messages that members have returned during the backup as part of their groups'
-/// backlogs.
+/// Members can return messages to their groups during the backup. Writes these messages as part of
+/// the groups' backlogs.
 fn write_returned(
     out: &mut ClusterBackupWriter<'_>,
     returned: &ReturnedMessages,

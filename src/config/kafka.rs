@@ -26,7 +26,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
             integrations: topic(r, "integrations"),
             state: topic(r, "state"),
             application: topic(r, "app-persisted-msg"),
-            // These topics are used by the Kafka clients of `application`.
+            // These topics share the producer and consumer settings of `application`.
             application_shared: TopicConfig {
                 name: name(r, "queue.kafka.app-persisted-msg-shared.topic"),
                 properties: r.pairs("queue.kafka.app-persisted-msg-shared.topic-properties"),

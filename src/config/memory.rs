@@ -32,7 +32,7 @@ fn cgroups(root: &Path) -> Vec<u64> {
         } else {
             continue;
         };
-        // In a container, the file may be missing, because its own cgroup is the root. "max" means
+        // A container sees its own cgroup as the root, so the file may be missing. "max" means
         // no limit.
         let limit = |cgroup: &Path| {
             let text = read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
@@ -50,7 +50,7 @@ mod tests {
 
     const MACHINE: u64 = 4096 * 1024;
 
-    fn found(cgroup: &str, limits: &[(&str, &str)]) -> Option<u64> {
+    fn detected_bytes(cgroup: &str, limits: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
         let meminfo = "MemTotal:           4096 kB\nMemFree:            1024 kB\n";
         let files = [("proc/meminfo", meminfo), ("proc/self/cgroup", cgroup)];
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn without_a_cgroup_it_is_the_machines_memory() {
-        assert_eq!(found("", &[]), Some(MACHINE));
+        assert_eq!(detected_bytes("", &[]), Some(MACHINE));
         assert_eq!(bytes(Path::new("nowhere")), None);
     }
 
@@ -73,11 +73,14 @@ mod tests {
         let own = "sys/fs/cgroup/a/b.service/memory.max";
         let parent = "sys/fs/cgroup/a/memory.max";
         let line = "0::/a/b.service\n";
-        assert_eq!(found(line, &[(own, "1000000\n")]), Some(1_000_000));
-        assert_eq!(found(line, &[(own, "max\n")]), Some(MACHINE));
-        assert_eq!(found(line, &[(own, "max\n"), (parent, "2000000\n")]), Some(2_000_000));
-        assert_eq!(found(line, &[(own, "1000000\n"), (parent, "2000000\n")]), Some(1_000_000));
-        assert_eq!(found("0::/\n", &[("sys/fs/cgroup/memory.max", "7000\n")]), Some(7000));
+        assert_eq!(detected_bytes(line, &[(own, "1000000\n")]), Some(1_000_000));
+        assert_eq!(detected_bytes(line, &[(own, "max\n")]), Some(MACHINE));
+        assert_eq!(detected_bytes(line, &[(own, "max\n"), (parent, "2000000\n")]), Some(2_000_000));
+        assert_eq!(
+            detected_bytes(line, &[(own, "1000000\n"), (parent, "2000000\n")]),
+            Some(1_000_000)
+        );
+        assert_eq!(detected_bytes("0::/\n", &[("sys/fs/cgroup/memory.max", "7000\n")]), Some(7000));
     }
 
     #[test]
@@ -85,8 +88,12 @@ mod tests {
         let lines = "5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n0::/system.slice\n";
         let own = "sys/fs/cgroup/memory/docker/1f/memory.limit_in_bytes";
         let root = "sys/fs/cgroup/memory/memory.limit_in_bytes";
-        assert_eq!(found(lines, &[(own, "1000000\n")]), Some(1_000_000));
-        assert_eq!(found(lines, &[(root, "1000000\n")]), Some(1_000_000));
-        assert_eq!(found(lines, &[(root, "9223372036854771712\n")]), Some(MACHINE), "no limit");
+        assert_eq!(detected_bytes(lines, &[(own, "1000000\n")]), Some(1_000_000));
+        assert_eq!(detected_bytes(lines, &[(root, "1000000\n")]), Some(1_000_000));
+        assert_eq!(
+            detected_bytes(lines, &[(root, "9223372036854771712\n")]),
+            Some(MACHINE),
+            "no limit"
+        );
     }
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use sluice_settings::{self as settings, Reader, Setting, redact};
 
 pub use sluice_settings::{ConfigErrors, EffectiveSetting, Env, Origin};
-pub use storage::{EmbeddedConfig, Profile, Retention, StorageConfig};
+pub use storage::{EmbeddedConfig, EngineKind, Retention, StorageConfig};
 
 /// The configuration of each module.
 #[derive(Clone, Debug, PartialEq, Eq)]

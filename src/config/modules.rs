@@ -11,7 +11,7 @@ use sluice_settings::{Reader, number};
 use sluice_telemetry::LogFormat;
 
 use super::storage::PIB;
-use super::{Config, Profile, ServiceConfig, listeners, memory, security, storage};
+use super::{Config, EngineKind, ServiceConfig, listeners, memory, security, storage};
 use crate::admin;
 
 /// A larger watermark was probably meant in bytes, not in KB (OUT-1).
@@ -270,14 +270,14 @@ fn check(r: &mut Reader<'_>, config: &Config) {
             "the limit of the node must not be lower than that of one connection",
         );
     }
-    if config.storage.profile == Profile::Cluster && !cfg!(feature = "cluster") {
+    if config.storage.engine == EngineKind::Cluster && !cfg!(feature = "cluster") {
         r.errors.push(
             "storage.type is cluster, but this program was built without the cluster backend: \
              build it with `cargo build --release --features cluster`, or use the Docker image"
                 .to_owned(),
         );
     }
-    if config.storage.profile == Profile::Cluster
+    if config.storage.engine == EngineKind::Cluster
         && let Some((name, value)) = config.storage.kafka.setting_needing_openssl()
     {
         r.errors.push(format!(

@@ -25,15 +25,15 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
     let mut for_listener = ANONYMOUS.map(|(name, value)| (name, Some(value))).to_vec();
     // If the setting is empty, `security.allow-anonymous` applies to the listener.
     for_listener.push(("", None));
-    let anonymous_at = ListenerKind::ALL.into_iter().filter_map(|listener| {
+    let anonymous_by_listener = ListenerKind::ALL.into_iter().filter_map(|listener| {
         let key = format!("listener.{}.allow_anonymous", listener.text());
         Some((listener, r.choice(&key, &for_listener)?))
     });
-    let anonymous_at = anonymous_at.collect();
+    let anonymous_by_listener = anonymous_by_listener.collect();
     let expired_blocks_min: u64 = r.number("mqtt.blocked-client.cleanup.ttl", "min", 0..=5_256_000);
     Config {
         anonymous: r.choice("security.allow-anonymous", &ANONYMOUS),
-        anonymous_at,
+        anonymous_by_listener,
         providers: read_providers(r),
         scram: r.flag("security.mqtt.scram.enabled"),
         credentials_file: r.text("security.credentials-file").map(PathBuf::from),

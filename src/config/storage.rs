@@ -15,7 +15,7 @@ pub(super) const PIB: u64 = 1 << 50;
 
 /// The storage engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Profile {
+pub enum EngineKind {
     /// Everything in one folder.
     Embedded,
     /// Kafka and Redis.
@@ -24,10 +24,10 @@ pub enum Profile {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StorageConfig {
-    pub profile: Profile,
+    pub engine: EngineKind,
     pub kafka: KafkaConfig,
     pub embedded: EmbeddedConfig,
-    /// Only for the cluster profile. Other settings contain the limits of queues and token buckets.
+    /// Only for the cluster engine. Other settings contain the limits of queues and token buckets.
     pub redis: RedisSettings,
     /// Maximum number of messages in the queue of a DEVICE client (DEV-5). Above it, the oldest are
     /// dropped.
@@ -64,13 +64,13 @@ pub struct EmbeddedConfig {
 }
 
 pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
-    let profiles = [("embedded", Profile::Embedded), ("cluster", Profile::Cluster)];
+    let engines = [("embedded", EngineKind::Embedded), ("cluster", EngineKind::Cluster)];
     let sync = [("always", SyncMode::Always), ("never", SyncMode::Never)];
     let kafka = kafka::read(r);
     let min_free_bytes = r.number("storage.embedded.min-free-bytes", "bytes", 0..=PIB);
     let checks_free_space = r.flag("management.health.diskspace.enabled");
     StorageConfig {
-        profile: r.choice("storage.type", &profiles),
+        engine: r.choice("storage.type", &engines),
         application: retention(r, &kafka.topics.application),
         application_shared: retention(r, &kafka.topics.application_shared),
         kafka,

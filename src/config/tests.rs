@@ -310,11 +310,11 @@ fn short_and_long_rate_limit_keys_are_read() {
 #[test]
 fn the_retention_of_application_queues_is_read_from_topic_properties() {
     let name = "TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES";
-    let kept = |text: &str| valid("", &[(name, text)]).config.storage.application;
+    let retention = |text: &str| valid("", &[(name, text)]).config.storage.application;
     let default = valid("", &[]).config.storage.application;
     assert_eq!(default.bytes, Some(1_048_576_000));
     assert_eq!(default.ttl, Some(Duration::from_secs(604_800)));
-    let given = kept("retention.ms:-1;retention.bytes:5;segment.bytes:7");
+    let given = retention("retention.ms:-1;retention.bytes:5;segment.bytes:7");
     assert_eq!((given.bytes, given.ttl), (Some(5), None));
     assert_error("", &[(name, "retention.ms:week")], &["retention.ms", "tbmq.msg.app", "week"]);
     let name = "TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC_PROPERTIES";
@@ -411,7 +411,7 @@ fn kafka_settings_of_tbmq_are_supported() {
         ("TB_KAFKA_CLIENT_SESSION_TOPIC_PROPERTIES", "partitions:3;replication.factor:2"),
     ];
     let storage = valid("", &env).config.storage;
-    assert_eq!(storage.profile, Profile::Cluster);
+    assert_eq!(storage.engine, EngineKind::Cluster);
     let kafka = storage.kafka;
     assert_eq!((&*kafka.servers, &*kafka.prefix), ("k1:9092,k2:9093", "prod."));
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());

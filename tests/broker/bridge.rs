@@ -138,7 +138,7 @@ fn an_integration_sends_and_receives_without_loops() {
 }
 
 /// INT-6: a sender has crashed during a QoS 2 exchange. If the next one continued this session, the
-/// other broker would take its first message for a repetition, and discard it.
+/// other broker would mistake its first message for a duplicate, and discard it.
 #[test]
 fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     let other = Broker::start();

@@ -165,7 +165,8 @@ fn rules_use_the_common_name_of_the_client() {
     assert_eq!(client.publish("d/factory", "m", 1), 0x87);
 }
 
-/// TBMQ searches common names for its expressions, and combines the rules of all that it finds.
+/// In TBMQ, a pattern can match any part of the common name, and the rules of all matching patterns
+/// are combined.
 #[test]
 fn certificates_of_tbmq_keep_their_permissions() {
     let mut tls = TlsBroker::start("required", |start, _| start);

@@ -18,8 +18,8 @@ fn column<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
     entries.iter().map(|entry| entry[field].as_str().unwrap_or_default()).collect()
 }
 
-/// ADM-1: the history of a client shows why it was refused or disconnected. Events that were shown
-/// are still there after a crash.
+/// ADM-1: the history of a client shows why it was refused or disconnected. Once the REST API has
+/// returned an event, that event survives a crash.
 #[test]
 fn the_history_of_clients_survives_a_crash() {
     let mut broker = operator::start_basic().start();

@@ -1,5 +1,5 @@
-//! The throughput quota, and the rate limit for copies in persistent queues. The windows are so
-//! long that no tokens are added during a test.
+//! The throughput quota, and the rate limit for copies in persistent queues. The refill periods are
+//! so long that no tokens are added during a test.
 
 use std::time::Duration;
 

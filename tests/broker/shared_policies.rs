@@ -181,8 +181,8 @@ fn shared_subscriptions_can_be_disabled() {
 /// to the next message.
 #[test]
 fn a_group_uses_its_processing_type() {
-    let all = "MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE";
-    let (broker, operator) = start_with_users(operator::start_basic().env(all, "sticky"));
+    let setting = "MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE";
+    let (broker, operator) = start_with_users(operator::start_basic().env(setting, "sticky"));
     let mut members: Vec<Client> = (0..3).map(|n| dev(&broker, &format!("m{n}"))).collect();
     for member in &mut members {
         member.subscribe("$share/g/t/+", 1);
@@ -238,8 +238,8 @@ fn a_group_uses_its_processing_type() {
 /// while another member has fewer in flight.
 #[test]
 fn the_least_loaded_member_gets_the_next_message() {
-    let all = "MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE";
-    let broker = Start::new().env(all, "LEAST_INFLIGHT").start();
+    let setting = "MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE";
+    let broker = Start::new().env(setting, "LEAST_INFLIGHT").start();
     let connect = |id: &str| Client::connect(&broker, &Connect::v5(id));
     let (mut idle, mut busy) = (connect("idle"), connect("busy"));
     idle.subscribe("$share/g/t", 1);

@@ -1,4 +1,4 @@
-//! Tests of the cluster profile, with a real Kafka and a real Redis.
+//! Tests of the cluster engine, with a real Kafka and a real Redis.
 //!
 //! `tests/services` starts both once for this binary. If it cannot, the tests print a notice and
 //! pass, or fail if `SLUICE_TESTS_REQUIRE_ALL=1` is set. Tests that need only Redis start their own

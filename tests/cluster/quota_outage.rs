@@ -41,7 +41,7 @@ fn admits(client: &mut Client) -> bool {
     }
 }
 
-/// Publishes until a message is admitted or rejected, as `expected`. Returns when that happened.
+/// Publishes until [`admits`] returns `expected`, and returns the time of that result.
 fn publish_until(what: &str, client: &mut Client, expected: bool) -> Instant {
     let started = Instant::now();
     while admits(client) != expected {

@@ -244,7 +244,7 @@ async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     let before = late_count();
     queues.mark_received(&queue, 1, &[2], Arc::clone(&outcomes) as _, 2);
     wait_until("a WAIT that times out", async || late_count() > before).await;
-    assert_eq!(outcomes.all().len(), 1, "no PUBREL before a replica has the mark");
+    assert_eq!(outcomes.all().len(), 1, "no PUBREL before a replica has the PUBREC");
     replica.signal("CONT");
     outcomes.stored(2).await;
     master.kill();

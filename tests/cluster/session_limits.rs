@@ -81,7 +81,7 @@ fn the_session_limit_applies_to_the_whole_cluster() {
         session.client = Client::connect(&nodes[session.node], &connect);
         assert!(session.client.session_present);
     }
-    fill(&nodes, "none still", 0);
+    fill(&nodes, "after reconnects", 0);
     let ending: Vec<Session> = sessions.extract_if(.., |session| !session.is_persistent).collect();
     let limit = ending.len();
     ending.into_iter().for_each(|session| session.client.disconnect());
@@ -122,7 +122,7 @@ fn the_application_client_limit_applies_to_the_whole_cluster() {
     let mut sessions = accepted((0..20).map(connect_app).collect());
     assert_eq!(sessions.len(), 3);
     // Clients without a persistent session do not count.
-    Client::connect(&nodes[1], &Connect::v5("passing").user("app")).disconnect();
+    Client::connect(&nodes[1], &Connect::v5("not persistent").user("app")).disconnect();
     let first = sessions.remove(0);
     drop(first.client);
     assert!(

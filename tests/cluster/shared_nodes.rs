@@ -105,7 +105,7 @@ fn no_message_is_lost_when_the_node_that_distributes_a_group_fails() {
     }
     let mut p = Client::connect(&nodes[1], &Connect::v5("p"));
     publish(&mut p, "p/x", 2, 0..BEFORE);
-    // Create enough groups that every node distributes at least one of them.
+    // Create enough groups that every node distributes the messages of at least one of them.
     let groups: Vec<String> = (0..8).map(|n| format!("$share/live{n}/p/x")).collect();
     let mut plain = Client::connect(&nodes[2], &Connect::v5("plain"));
     for group in &groups {

@@ -86,7 +86,7 @@ fn administrator_can_log_in() {
     let passwords: Vec<&str> = output.lines().filter(|line| line.contains("  password ")).collect();
     assert_eq!(passwords.len(), 1, "{output}");
     let token = log_in(passwords[0].rsplit(' ').next().unwrap());
-    single_nodes_can_be_reached(&token);
+    each_node_can_be_reached(&token);
 }
 
 /// Returns a token. The balancer needs a moment to find new nodes.
@@ -105,7 +105,7 @@ fn documented(heading: &str) -> String {
     documented_commands("docs/cluster.md", heading).join("\n")
 }
 
-fn single_nodes_can_be_reached(token: &str) {
+fn each_node_can_be_reached(token: &str) {
     run_until_it_succeeds("mosquitto_sub -i sensor-17 -c -t commands -E", TIMEOUT);
     let nodes = run(&documented("### Reach a single node"));
     assert_eq!(nodes.lines().count(), 3, "{nodes}");

@@ -33,7 +33,7 @@ pub(crate) struct NodeHealth {
 }
 
 impl NodeHealth {
-    /// `health` is empty if the node reports UP, and `None` if it does not answer.
+    /// `health` is an empty string if the node reports UP, and `None` if it does not answer.
     fn reported(&mut self, health: Option<String>, now: Ticks) {
         self.down += self.down_since.take().map_or(0, |since| now - since);
         match health {
@@ -53,7 +53,7 @@ impl NodeHealth {
         }
     }
 
-    fn lags(&mut self, lag: Ticks, now: Ticks) {
+    fn record_lag(&mut self, lag: Ticks, now: Ticks) {
         self.lagging_since = (lag > MAX_HEALTHY_LAG).then(|| self.lagging_since.unwrap_or(now));
         let unhealthy_since = [self.refusing_since, self.lagging_since].into_iter().flatten().min();
         if let (Some(up), Some(unhealthy)) = (self.up_since, unhealthy_since) {
@@ -94,8 +94,8 @@ impl HealthWatch {
     }
 
     /// Records the lag of each node's subscribers.
-    pub(crate) fn lags(&self, lags: [Ticks; NODES], now: Ticks) {
-        self.nodes.lock().iter_mut().zip(lags).for_each(|(node, lag)| node.lags(lag, now));
+    pub(crate) fn record_lags(&self, lags: [Ticks; NODES], now: Ticks) {
+        self.nodes.lock().iter_mut().zip(lags).for_each(|(node, lag)| node.record_lag(lag, now));
     }
 
     /// The time since which all nodes have been accepting resumed sessions.

@@ -18,7 +18,7 @@ struct Message {
 /// The messages from one publisher to one subscriber, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Stream {
-    /// The number of the first message of this case.
+    /// The number of the first message of the current test case.
     first: u32,
     messages: Vec<Message>,
     /// The index after the latest message that was received.

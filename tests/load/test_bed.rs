@@ -121,9 +121,9 @@ impl TestBed {
         let (mut received, mut progress) = (0, Instant::now());
         while !self.shared.all_received() && progress.elapsed() < Duration::from_secs(15) {
             std::thread::sleep(Duration::from_millis(200));
-            let now = self.shared.received();
-            if now > received {
-                (received, progress) = (now, Instant::now());
+            let total = self.shared.received();
+            if total > received {
+                (received, progress) = (total, Instant::now());
             }
         }
     }
@@ -349,7 +349,7 @@ async fn sample(health: Arc<HealthWatch>, shared: Arc<Shared>) {
     let (mut printed, mut refused) = (shared.now(), 0);
     while !shared.is_over() {
         let now = shared.now();
-        health.lags(shared.sample(), now);
+        health.record_lags(shared.sample(), now);
         if trace && now - printed >= TICKS_PER_SECOND {
             let latency = shared.with_windows(|windows| Latency::of(windows, printed, now));
             let refusals = shared.refusals_since(0).len();

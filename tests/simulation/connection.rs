@@ -61,7 +61,7 @@ impl Connection {
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    sim.trace.violate(name, format_args!("malformed packet: {error}"));
+                    sim.trace.report_violation(name, format_args!("malformed packet: {error}"));
                     return Err(ConnectionEnd::Closed);
                 }
             }
@@ -102,7 +102,7 @@ impl Connection {
         match timeout(TIMEOUT, end).await {
             Ok(read) => read,
             Err(_) => {
-                sim.trace.violate(name, "the connection stays open after DISCONNECT");
+                sim.trace.report_violation(name, "the connection stays open after DISCONNECT");
                 false
             }
         }
@@ -154,19 +154,21 @@ pub(crate) async fn try_open(
             // 0x88 and 3: the outcome of the session's claim is unknown. 0x8B: the node is
             // shutting down.
             if !matches!(code, 0x88 | 3 | 0x8B) || !sim.may_fail() {
-                sim.trace.violate(name, format_args!("CONNECT was rejected with {code:#x}"));
+                sim.trace
+                    .report_violation(name, format_args!("CONNECT was rejected with {code:#x}"));
             }
         }
         Ok(Ok(packet)) => {
-            sim.trace.violate(name, format_args!("the response to CONNECT was {packet:?}"));
+            sim.trace
+                .report_violation(name, format_args!("the response to CONNECT was {packet:?}"));
         }
         Ok(Err(end)) => {
             sim.trace.note(name, format_args!("no CONNACK: {end:?}"));
             if end == ConnectionEnd::Closed && !sim.may_fail() {
-                sim.trace.violate(name, "the connection was closed before CONNACK");
+                sim.trace.report_violation(name, "the connection was closed before CONNACK");
             }
         }
-        Err(_) => sim.trace.violate(name, "no response to CONNECT"),
+        Err(_) => sim.trace.report_violation(name, "no response to CONNECT"),
     }
     None
 }

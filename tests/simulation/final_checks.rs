@@ -53,7 +53,7 @@ async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
             "{written} records were written while idle; backlogs: {backlogs:?}; sessions that did \
              not end: {left:?}"
         );
-        sim.trace.violate(NAME, text);
+        sim.trace.report_violation(NAME, text);
     }
 }
 
@@ -67,11 +67,11 @@ fn check_received(sim: &Simulation) {
             let expected = !session.ended && session.persistent && expects(session, message);
             if expected && message.outcome == Outcome::Acknowledged && count == 0 {
                 let text = format!("{} did not receive {key:?}: {message:?}", session.name);
-                sim.trace.violate(NAME, text);
+                sim.trace.report_violation(NAME, text);
             }
             if message.outcome == Outcome::Refused && count > 0 {
                 let text = format!("{} received {key:?}, which was rejected", session.name);
-                sim.trace.violate(NAME, text);
+                sim.trace.report_violation(NAME, text);
             }
         }
     }
@@ -90,8 +90,8 @@ fn expects(session: &Session, message: &Message) -> bool {
 
 /// INV-2, SHR-2, SHR-5: each message of the shared subscription has reached a member, and a QoS 2
 /// message has reached only one. Messages sent with QoS 2 can be lost if the session of their
-/// member ends. Members without a persistent session can lose messages above their limits, so the
-/// check is skipped if the run has any.
+/// member ends. Members without a persistent session can lose messages when their buffers are full,
+/// so the check is skipped if the run has any.
 fn check_shared(sim: &Simulation) {
     if sim.plan.temporary_members > 0 {
         return;
@@ -113,7 +113,7 @@ fn check_shared(sim: &Simulation) {
         let twice = exact && message.qos == 2 && copies > 1;
         if lost || twice {
             let text = format!("{copies} copies of {key:?} were sent to members: {message:?}");
-            sim.trace.violate(NAME, text);
+            sim.trace.report_violation(NAME, text);
         }
     }
 }
@@ -141,7 +141,7 @@ fn check_wills(sim: &Simulation) {
             let text = format!(
                 "Will {key:?}, {expected:?} at {at_ms} ms, was received {received_count} times"
             );
-            sim.trace.violate(NAME, text);
+            sim.trace.report_violation(NAME, text);
         }
     }
 }
@@ -165,7 +165,7 @@ fn check_drop_counters(sim: &Simulation, dropped: u64) {
         format!("{expected_copies} copies expected, {received_count} received, {dropped} dropped");
     sim.trace.note(NAME, &text);
     if expected_copies != received_count + dropped {
-        sim.trace.violate(NAME, text);
+        sim.trace.report_violation(NAME, text);
     }
 }
 
@@ -182,7 +182,7 @@ async fn check_retained(sim: &Simulation, mut rng: Rng) {
             connection.send(&wire::ack(4, publish.id));
         }
         if found.insert(publish.topic(), key).is_some() || !publish.retain {
-            sim.trace.violate(
+            sim.trace.report_violation(
                 NAME,
                 format_args!(
                     "{} was received twice, or not as a retained message",
@@ -198,7 +198,7 @@ async fn check_retained(sim: &Simulation, mut rng: Rng) {
         sim.trace.note(NAME, format_args!("{topic} is {value:?}"));
         if !allowed.contains(&value) {
             let text = format!("{topic} is {value:?}, expected one of {allowed:?}");
-            sim.trace.violate(NAME, text);
+            sim.trace.report_violation(NAME, text);
         }
     }
 }

@@ -75,8 +75,8 @@ impl Publisher {
         }
     }
 
-    fn violate(&self, what: impl std::fmt::Display) {
-        self.sim.trace.violate(&self.name, what);
+    fn report_violation(&self, what: impl std::fmt::Display) {
+        self.sim.trace.report_violation(&self.name, what);
     }
 
     pub(crate) async fn run(mut self) {
@@ -100,7 +100,7 @@ impl Publisher {
                 Leave::KeepOpen => sim.keep_open(connection, self.rng.ms(10, 3000)),
                 Leave::Lost(end) => {
                     if !sim.may_fail() {
-                        self.violate(format_args!(
+                        self.report_violation(format_args!(
                             "unexpected end {end:?}: {:?}",
                             connection.disconnect_code
                         ));
@@ -119,7 +119,7 @@ impl Publisher {
         if present != (self.had_session && self.persistent) {
             // An attempt to connect may have created the session although its CONNACK was lost.
             if !(present && self.persistent) {
-                self.violate(format_args!("session present {present}"));
+                self.report_violation(format_args!("session present {present}"));
             }
         }
         self.had_session = true;
@@ -247,19 +247,19 @@ impl Publisher {
                 self.sim.trace.note(&self.name, format_args!("DISCONNECT {code:#x}"));
                 return;
             }
-            other => return self.violate(format_args!("a publisher was sent {other:?}")),
+            other => return self.report_violation(format_args!("a publisher was sent {other:?}")),
         };
         self.sim.trace.note(&self.name, format_args!("{kind:?} {id} {code:#x}"));
         self.sim.record_activity();
         // INV-3: acknowledgements are in order.
         if self.expected_acks.pop_front() != Some((kind, id)) {
-            return self.violate(format_args!(
+            return self.report_violation(format_args!(
                 "{kind:?} {id} out of order; expected: {:?}",
                 self.expected_acks
             ));
         }
         let Some(at) = self.pending.iter().position(|pending| pending.id == id) else {
-            return self.violate(format_args!("{kind:?} for {id}, which is not pending"));
+            return self.report_violation(format_args!("{kind:?} for {id}, which is not pending"));
         };
         let key = (self.number, self.pending[at].number);
         match (kind, code) {
@@ -280,7 +280,7 @@ impl Publisher {
             (AckKind::Pubcomp, 0x92) if self.pending[at].releases > 1 => {
                 self.pending.remove(at);
             }
-            _ => self.violate(format_args!("{kind:?} {id} with code {code:#x}")),
+            _ => self.report_violation(format_args!("{kind:?} {id} with code {code:#x}")),
         }
     }
 }

@@ -223,7 +223,7 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         sleep(Duration::from_secs(2)).await;
     }
     if metrics::TASK_PANICS.get() > panics {
-        sim.trace.violate("sim", "a task panicked");
+        sim.trace.report_violation("sim", "a task panicked");
     }
     match sim.trace.violation() {
         None => Ok(sim.trace.fingerprint()),
@@ -304,7 +304,7 @@ async fn run_phases(sim: &Simulation) -> bool {
             Phase::Setup | Phase::Run | Phase::Drain | Phase::End => {}
         }
         if now_ms > END_MAX_MS {
-            sim.trace.violate(
+            sim.trace.report_violation(
                 "sim",
                 format_args!("the run does not end: it is still in {:?}", sim.phase()),
             );
@@ -332,7 +332,7 @@ async fn probe(sim: Arc<Simulation>) {
             let outbox = slots.by_client(name).and_then(|slot| slot.view().outbox);
             let buffered = outbox.map_or(0, |outbox| outbox.buffered());
             if buffered > bound {
-                sim.trace.violate(
+                sim.trace.report_violation(
                     name,
                     format_args!("{buffered} bytes are buffered, more than {bound}"),
                 );

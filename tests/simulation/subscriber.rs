@@ -12,7 +12,7 @@ use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
 use crate::wire::{AckKind, Connect, Level, Packet, Publish, prop, wire};
 
-/// The shared subscription of the members.
+/// The filter that all members of the shared group subscribe to.
 pub(crate) const SHARED: &str = "$share/g/s/+";
 
 /// The client subscribes to this filter and unsubscribes again. No other filter matches its topics.
@@ -118,7 +118,7 @@ impl Subscriber {
         member
     }
 
-    /// Whether this is a member with a persistent session that can start a new session. In a cluster,
+    /// Whether this group member may replace its persistent session with a new one. In a cluster,
     /// the first member keeps its session: without members, the group and its messages would be
     /// deleted.
     fn may_restart_session(&self) -> bool {
@@ -128,8 +128,8 @@ impl Subscriber {
             && self.filters.iter().any(|(f, _)| *f == SHARED)
     }
 
-    fn violate(&self, what: impl std::fmt::Display) {
-        self.sim.trace.violate(&self.name, what);
+    fn report_violation(&self, what: impl std::fmt::Display) {
+        self.sim.trace.report_violation(&self.name, what);
     }
 
     pub(crate) async fn run(mut self) {
@@ -155,7 +155,7 @@ impl Subscriber {
                 Leave::KeepOpen => sim.keep_open(connection, self.rng.ms(10, 5000)),
                 Leave::Lost(end) => {
                     if !sim.may_fail() {
-                        self.violate(format_args!(
+                        self.report_violation(format_args!(
                             "unexpected end {end:?}: {:?}",
                             connection.disconnect_code
                         ));
@@ -163,7 +163,7 @@ impl Subscriber {
                 }
                 Leave::End => {
                     if self.persistent && !self.exchanges.is_idle() {
-                        self.violate(format_args!("never finished: {:?}", self.exchanges));
+                        self.report_violation(format_args!("never finished: {:?}", self.exchanges));
                     }
                     return;
                 }
@@ -182,10 +182,10 @@ impl Subscriber {
         let cleaned = std::mem::take(&mut self.clean_start);
         let expected = self.had_session && self.persistent && !cleaned;
         if cleaned && present {
-            self.violate("a session outlives a clean start");
+            self.report_violation("a session outlives a clean start");
         }
         if present != expected && !(present && self.persistent) {
-            self.violate(format_args!("session present {present}"));
+            self.report_violation(format_args!("session present {present}"));
         }
         if !present || !self.had_session {
             self.session = self.sim.history.lock().open_session(&self.name, self.persistent);
@@ -305,10 +305,10 @@ impl Subscriber {
             Packet::Disconnect { code, .. } => {
                 self.sim.trace.note(&self.name, format_args!("DISCONNECT {code:#x}"));
                 if code == 0x8E && self.persistent {
-                    self.violate("an earlier CONNECT has displaced the newest connection");
+                    self.report_violation("an earlier CONNECT has displaced the newest connection");
                 }
             }
-            other => self.violate(format_args!("a subscriber was sent {other:?}")),
+            other => self.report_violation(format_args!("a subscriber was sent {other:?}")),
         }
     }
 
@@ -318,12 +318,13 @@ impl Subscriber {
             .take()
             .filter(|request| request.id == id && request.unsubscribes == unsubscribes);
         let Some(request) = request else {
-            return self.violate(format_args!("an acknowledgement {id} without a request"));
+            return self
+                .report_violation(format_args!("an acknowledgement {id} without a request"));
         };
         self.sim.trace.note(&self.name, format_args!("acknowledged: {codes:02x?}"));
         if codes.iter().any(|code| *code >= 0x80) {
             if !self.sim.plan.faults.storage_errors {
-                self.violate("a subscription was refused");
+                self.report_violation("a subscription was refused");
             }
             self.retry_at = Instant::now() + self.rng.ms(10, 500);
             return;
@@ -340,7 +341,8 @@ impl Subscriber {
 
     fn receive(&mut self, publish: &Publish) {
         let Some(key) = key_of(&publish.payload) else {
-            return self.violate(format_args!("an unknown payload on {}", publish.topic()));
+            return self
+                .report_violation(format_args!("an unknown payload on {}", publish.topic()));
         };
         let Publish { id, qos, dup, retain, .. } = *publish;
         self.sim.record_activity();
@@ -353,13 +355,13 @@ impl Subscriber {
             match self.exchanges.publish(key, publish, self.receive_maximum) {
                 Ok(Arrival::New) => {}
                 Ok(Arrival::Resent) => return,
-                Err(error) => return self.violate(error),
+                Err(error) => return self.report_violation(error),
             }
         }
         let receipt = Receipt { key, topic: publish.topic(), qos, dup, retain };
         let result = self.sim.history.lock().received(self.session, &receipt);
         if let Err(error) = result {
-            self.violate(error);
+            self.report_violation(error);
         }
     }
 

@@ -56,7 +56,7 @@ impl Trace {
     }
 
     /// Reports a failed check. The first one ends the run.
-    pub(crate) fn violate(&self, who: &str, what: impl Display) {
+    pub(crate) fn report_violation(&self, who: &str, what: impl Display) {
         let what = what.to_string();
         self.note(who, format_args!("VIOLATION: {what}"));
         let mut inner = self.inner.lock();

@@ -69,7 +69,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
             let lost = matches!(end, Err(ConnectionEnd::PowerLost | ConnectionEnd::Closed));
             sim.trace.note(&name, format_args!("connection lost: {lost}"));
             if !sim.may_fail() {
-                sim.trace.violate(&name, format_args!("unexpected end {end:?}"));
+                sim.trace.report_violation(&name, format_args!("unexpected end {end:?}"));
             }
             sim.expect_will(key, ExpectedWill::Either);
             continue;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::source::{Source, words};
 
 /// Checks the table under the heading "Life of a PUBLISH" (or CONNECT), which must have at least
-/// this number of steps. In each row, every `file.rs` (from the repository or from the crate
-/// `server`) must exist, and contain the functions that follow it in the row.
+/// `minimum` steps. In each row, every `file.rs` (relative to the repository root or to
+/// `crates/server/src`) must exist, and contain the functions that follow it in the row.
 pub(crate) fn packet_steps(
     packet: &str,
     minimum: usize,
@@ -112,17 +112,17 @@ pub(crate) fn requirements(text: &str, files: &[Source]) -> Vec<String> {
 }
 
 /// Ids whose behaviour must be tested with embedded storage and with Kafka and Redis.
-const BOTH_PROFILES: [&str; 7] = ["IN-", "OUT-", "DEV-", "RM-", "MET-", "MEM-", "FLO-"];
+const BOTH_ENGINES: [&str; 7] = ["IN-", "OUT-", "DEV-", "RM-", "MET-", "MEM-", "FLO-"];
 /// These do not depend on storage: a socket option, and the names of metrics.
 const WITHOUT_STORAGE: [&str; 2] = ["IN-3", "MEM-5"];
 
-/// Checks that each row for an id in `BOTH_PROFILES` names tests with both kinds of storage.
+/// Checks that each row for an id in `BOTH_ENGINES` names tests with both kinds of storage.
 /// `cluster` is the text of `tests/cluster/main.rs`, which includes modules of the black-box tests.
-pub(crate) fn both_profiles(text: &str, cluster: &str) -> Vec<String> {
+pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for (index, row) in text.lines().enumerate().filter(|(_, line)| is_row(line)) {
         let ids = row.split('|').nth(1).unwrap_or("").trim();
-        let needs_both = BOTH_PROFILES.iter().any(|family| ids.starts_with(family));
+        let needs_both = BOTH_ENGINES.iter().any(|family| ids.starts_with(family));
         if !needs_both || WITHOUT_STORAGE.contains(&ids) {
             continue;
         }

@@ -299,7 +299,7 @@ pub(crate) enum CredentialsCommand {
     List(LimitArgs),
     /// Create a credential with a user name, a client ID, or both.
     Create(CreateCredentialArgs),
-    /// Create or change the credentials in a CSV file.
+    /// Create or update credentials from a CSV file.
     Import(ImportCredentialsArgs),
     /// Delete a credential. Its clients are disconnected.
     Delete { name: String },

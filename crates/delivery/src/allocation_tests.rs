@@ -33,7 +33,7 @@ fn watermark_and_credit_allocate_nothing() {
             let _crossed = watermark.add(round % 700);
             let _crossed = watermark.remove(round % 650);
             assert!(credit.take());
-            credit.give();
+            credit.release();
         }
     });
     assert_eq!(bytes, 0);

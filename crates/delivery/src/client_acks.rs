@@ -161,7 +161,7 @@ impl Outbox {
         let Some(entry) = state.ids.remove(id) else { return };
         state.unacked_group_messages.acknowledged(id);
         if entry.credited {
-            state.credit.give();
+            state.credit.release();
         }
         if entry.seq > 0 {
             acked.finished.push(entry.seq);

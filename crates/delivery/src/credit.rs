@@ -30,7 +30,7 @@ impl Credit {
     }
 
     /// Returns the credit of a finished exchange. Never exceeds the initial quota (RM-5, FLO-2).
-    pub(super) fn give(&mut self) {
+    pub(super) fn release(&mut self) {
         self.left = self.left.saturating_add(1).min(self.initial);
     }
 }
@@ -56,7 +56,7 @@ mod tests {
                     prop_assert_eq!(taken, open < initial);
                     open += u16::from(taken);
                 } else {
-                    credit.give();
+                    credit.release();
                     open = open.saturating_sub(1);
                 }
                 prop_assert_eq!(credit.in_flight(), open);

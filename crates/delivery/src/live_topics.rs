@@ -38,8 +38,8 @@ impl WriteState {
     }
 
     /// Whether there is buffer space for a retained message, and credit if it has QoS 1 or 2.
-    pub(super) fn accepts_retained(&self, acknowledged: bool) -> bool {
-        !self.closing && self.watermark.is_writable() && (!acknowledged || self.has_capacity())
+    pub(super) fn accepts_retained(&self, needs_ack: bool) -> bool {
+        !self.closing && self.watermark.is_writable() && (!needs_ack || self.has_capacity())
     }
 
     /// Remembers the topic of a live message if the message has replaced the retained one.

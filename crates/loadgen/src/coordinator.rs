@@ -1,4 +1,5 @@
-//! Runs the threads through the phases of a run: connect, warm up, measure, drain, stop.
+//! Coordinates the worker threads through the phases of a benchmark: connect, warm up, measure,
+//! drain, stop.
 
 use std::io::{self, IsTerminal, Write as _};
 use std::thread;

@@ -1,7 +1,7 @@
 //! Quality of service (MQTT 5 section 4.3).
 
-/// The levels are ordered, because messages are delivered with the lower of two values
-/// (MQTT-3.8.4-8).
+/// The levels are ordered, because messages are delivered with the lower of the publisher's and the
+/// subscription's QoS (MQTT-3.8.4-8).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum QoS {

@@ -125,7 +125,7 @@ impl TopicFilter {
     }
 
     /// Returns the text without copying it, because a filter can be 64 KiB long.
-    pub fn to_shared(&self) -> Arc<str> {
+    pub fn to_arc_str(&self) -> Arc<str> {
         Arc::clone(&self.0)
     }
 

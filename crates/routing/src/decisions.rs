@@ -144,8 +144,9 @@ impl Decisions {
         !self.possible_duplicates.is_empty()
     }
 
-    /// Whether this is the first record that moves this entry out of its queue. The time of receipt
-    /// tells entries apart if Redis has lost a queue, whose sequence numbers then begin again.
+    /// Whether this is the first record that moves this entry out of its queue. If Redis loses a
+    /// queue, its sequence numbers start again; `received_at_ms` then tells old and new entries
+    /// apart.
     pub(super) fn is_first_move(&mut self, moved_from: &MovedFrom, received_at_ms: u64) -> bool {
         let SourceQueue { queue, incarnation, .. } = &*moved_from.from;
         let kind = match queue {

@@ -505,7 +505,7 @@ impl Dispatcher {
                 source: SourceId { incarnation: batch.incarnation, position, index: copy.index },
                 message: MessageRef::new(Arc::clone(publishes), index),
                 delivery: copy.delivery,
-                subscription_ids: copy.shared_subscription_ids(&self.no_subscription_ids),
+                subscription_ids: copy.subscription_ids_arc(&self.no_subscription_ids),
                 expires_at_ms: publishes.expires_at_ms(index),
                 group: None,
             }
@@ -565,7 +565,7 @@ impl Dispatcher {
                         GroupDecision { position, index: copy.index, group: copy.group? };
                     Some(DirectCopy {
                         delivery: copy.delivery,
-                        subscription_ids: copy.shared_subscription_ids(&self.no_subscription_ids),
+                        subscription_ids: copy.subscription_ids_arc(&self.no_subscription_ids),
                         origin: CopyOrigin::Decided(decision),
                     })
                 });

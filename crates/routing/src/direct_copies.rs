@@ -119,7 +119,7 @@ impl Dispatcher {
             let slot = self.slot_of(to);
             let view = slot.as_ref().map(|slot| slot.view()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no
-            // owner any more. Only the first of these returns to reach the log takes effect.
+            // owner any more. Only the return that reaches the log first takes effect.
             if has_ended
                 || live && (self.is_closed(&queue, incarnation) || self.is_replaced(incarnation))
             {

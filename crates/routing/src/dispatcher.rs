@@ -31,9 +31,9 @@ use super::subscriptions::Subscriptions;
 
 /// Delay before a failed operation is retried.
 pub(super) const RETRY: Duration = Duration::from_millis(500);
-/// An idle dispatcher commits this often while members without a queue have unacknowledged
-/// messages, because these messages are part of the committed state. After a crash, messages
-/// acknowledged since the last checkpoint are redelivered to other members.
+/// An idle dispatcher commits at this interval while shared group members without a queue have
+/// unacknowledged messages, because these messages are part of the committed state. After a crash,
+/// messages acknowledged since the last checkpoint are redelivered to other members.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The components that routing uses. Clones share the same state.
@@ -116,7 +116,8 @@ impl Dispatcher {
             };
             let started = Instant::now();
             let mut messages = 0;
-            // In a cluster, other nodes may have left sessions or decisions to this one.
+            // In a cluster, this node may have taken over sessions or pending shared group
+            // decisions from other nodes.
             if let Some(cluster) = &self.cluster {
                 let taken_over = cluster.apply_changes(&batch, &self.slots);
                 decisions.final_below(taken_over.decided_below);

@@ -1,7 +1,7 @@
 //! A hash table of slab ids. The keys are in the slab; an entry of the table has only eight bytes:
 //! the id and 32 bits of the key's hash. Storing the hash lets the table grow without reading the
-//! keys. It consists of shards that grow separately, so that no insert has to move all entries of a
-//! large table.
+//! keys. The table consists of shards that grow separately, so that no insert has to move all
+//! entries of a large table.
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;

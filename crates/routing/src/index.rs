@@ -50,7 +50,7 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
     /// Adds or replaces a subscription. Returns the old entry (MQTT-3.8.4-3).
     pub fn subscribe(&mut self, filter: &TopicFilter, key: K, entry: E) -> Option<E> {
         if !filter.is_shared() {
-            return self.plain.insert(filter.to_shared(), key, entry);
+            return self.plain.insert(filter.to_arc_str(), key, entry);
         }
         let joined = self.groups.join(filter, key, entry);
         if joined.created {

@@ -111,7 +111,7 @@ impl MessageCopy {
     }
 
     /// `none` is returned if there are no Subscription Identifiers, to avoid an allocation.
-    pub(super) fn shared_subscription_ids(&self, none: &Arc<[u32]>) -> Arc<[u32]> {
+    pub(super) fn subscription_ids_arc(&self, none: &Arc<[u32]>) -> Arc<[u32]> {
         let ids = self.subscription_ids();
         if ids.is_empty() { Arc::clone(none) } else { Arc::from(ids) }
     }

@@ -41,7 +41,7 @@ struct Value<V> {
     expires_at_ms: Option<u64>,
 }
 
-/// One value per topic, with its size and expiry. The memory depends on the number of topics, not
+/// One value per topic, with its size and expiry. Memory use depends on the number of topics, not
 /// on the number of updates (RET-14).
 #[derive(Debug)]
 pub struct Retained<V> {

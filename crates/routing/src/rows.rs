@@ -6,7 +6,7 @@ use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
 use sluice_storage::{Row, StorageError, Table};
 
 const VERSION: u8 = 1;
-/// Replaces the version byte in a row that deletes a subscription.
+/// First byte of a row that deletes a subscription, in place of the version byte.
 const DELETED: u8 = 0xFF;
 
 /// A subscription. The key consists of client id and filter.

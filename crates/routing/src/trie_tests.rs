@@ -7,7 +7,7 @@ use sluice_mqtt::TopicFilter;
 
 use super::trie::Trie;
 
-/// With few different levels, many filters overlap and have common prefixes.
+/// The set of levels is small, so that many generated filters overlap and have common prefixes.
 const LEVELS: [&str; 7] = ["", "a", "b", "ab", "$x", "é", "a!"];
 
 pub(super) fn topic() -> impl Strategy<Value = String> {

@@ -60,7 +60,7 @@ impl UnqueuedMembers {
         encoded.collect()
     }
 
-    /// Reads the messages in the state of the last run.
+    /// Restores the messages that the previous run stored in the dispatcher's state.
     pub(super) fn decode(&self, encoded: Vec<(u64, &[u8])>) -> Result<(), StorageError> {
         let decode = |(group, body): (u64, &[u8])| {
             let batch = Batch::parse(Bytes::copy_from_slice(body))?;

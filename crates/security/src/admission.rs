@@ -1,5 +1,5 @@
-//! Authenticates the client of a CONNECT: checks blocks, then tries the authentication providers in
-//! order. If none is enabled, the rules for anonymous clients apply.
+//! Authenticates a connecting client: checks whether it is blocked, then tries the authentication
+//! providers in order. If none is enabled, the rules for anonymous clients apply.
 
 use std::net::IpAddr;
 use std::sync::Arc;

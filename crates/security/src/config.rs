@@ -19,7 +19,7 @@ pub struct Config {
     pub scram: bool,
     pub anonymous: Anonymous,
     /// Per-listener overrides of `anonymous`.
-    pub anonymous_at: BTreeMap<ListenerKind, Anonymous>,
+    pub anonymous_by_listener: BTreeMap<ListenerKind, Anonymous>,
     /// A file with credentials that are stored at each start.
     pub credentials_file: Option<PathBuf>,
     pub hashing: HashingConfig,
@@ -33,7 +33,7 @@ pub struct Config {
 impl Config {
     /// Returns who may connect to this listener without authentication.
     pub(super) fn anonymous_access(&self, listener: ListenerKind) -> Anonymous {
-        self.anonymous_at.get(&listener).copied().unwrap_or(self.anonymous)
+        self.anonymous_by_listener.get(&listener).copied().unwrap_or(self.anonymous)
     }
 }
 
@@ -83,7 +83,7 @@ impl Default for Config {
             providers: Vec::new(),
             scram: false,
             anonymous: Anonymous::Loopback,
-            anonymous_at: BTreeMap::new(),
+            anonymous_by_listener: BTreeMap::new(),
             credentials_file: None,
             hashing: HashingConfig { threads: 1, memory_kib: 64, iterations: 1 },
             accounts: AccountsConfig {

@@ -69,8 +69,8 @@ pub use rules::{Action, AuthRules, Operation, Permissions, Rule};
 pub use scram::ScramExchange;
 pub use unauthorized::UnauthorizedClient;
 
-/// How often expired blocks and old rejected clients are removed (TBMQ removes blocks every 5
-/// minutes).
+/// How often expired blocks and old entries in the list of rejected clients are removed (TBMQ
+/// removes blocks every 5 minutes).
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Authentication and access control. Shared by sessions and administration.

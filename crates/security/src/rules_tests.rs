@@ -1,4 +1,4 @@
-//! Compares the rules with the MQTT matcher, and tests special cases.
+//! Checks that topic rules match the same topics as MQTT filters do, and tests special cases.
 
 use std::future::poll_fn;
 use std::pin::pin;

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// The values of keys with these endings are never shown. HTTP services accept secrets in every part
-/// of a request.
+/// The values of keys with these endings are never shown. The URL, headers and body of an HTTP
+/// request can all contain secrets.
 const SECRET_SUFFIXES: [&str; 7] =
     ["password", "secret", "signing-key", "SigningKey", "url", "headers", "body"];
 

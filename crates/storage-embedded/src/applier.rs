@@ -9,7 +9,7 @@ use sluice_storage::{Batch, LogItem, Row, StorageError, Table};
 
 use super::checkpoint::{CheckpointTrigger, EARLY_ROW_BYTES};
 use super::feed::{Feed, Item, PendingItem, item_bytes};
-use super::format::{read_direct_frame, read_rows, rows_relaxed};
+use super::format::{read_direct_frame, read_relaxed_flag, read_rows};
 use super::queues::Queues;
 use super::tables::{ROUTING_TABLES, Tables};
 use super::wal::{Applier, Decoded, Frame, FrameKind};
@@ -71,7 +71,7 @@ impl FrameApplier {
                         read_rows(&frame.body)?.into()
                     }
                 };
-                self.apply_rows(offset, &rows, rows_relaxed(&frame.metadata)?);
+                self.apply_rows(offset, &rows, read_relaxed_flag(&frame.metadata)?);
             }
             FrameKind::Received
             | FrameKind::PacketIdRange
@@ -138,7 +138,7 @@ pub(super) fn replay(
     match kind {
         FrameKind::Publishes | FrameKind::Direct => Ok(()),
         FrameKind::Rows => {
-            if !rows_relaxed(metadata)? {
+            if !read_relaxed_flag(metadata)? {
                 let rows = read_rows(body)?;
                 let missing = |row: &&Row| !applied || ROUTING_TABLES.contains(&row.table);
                 rows.iter().filter(missing).for_each(|row| tables.record_row(offset, row));

@@ -262,7 +262,7 @@ impl Checkpointer {
     /// Removes expired entries from full queues, so that the limit does not drop entries that are
     /// still valid.
     fn remove_expired(&self) -> Result<(), StorageError> {
-        for (key, queue_number) in self.queues.take_queues_to_search() {
+        for (key, queue_number) in self.queues.take_pending_expiry_scans() {
             let (mut cold, mut after) = (Vec::new(), 0);
             while cold.len() < SEARCH_MAX
                 && let Some((seqs, sources)) = self.queues.cold_after(&key, queue_number, after)

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::applier::log_item;
 use super::driver::Driver;
 use super::feed::{Feed, FeedRead, Item, item_bytes};
-use super::format::{read_rows, rows_relaxed};
+use super::format::{read_relaxed_flag, read_rows};
 use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::{FrameKind, Wal};
@@ -94,7 +94,7 @@ impl ReadBack {
                 self.items.push((Position { partition: 0, offset }, item));
             }
             FrameKind::Rows => {
-                rows_relaxed(metadata)?;
+                read_relaxed_flag(metadata)?;
                 let mut rows = read_rows(&body)?;
                 rows.retain(|row| row.table == Table::Retained);
                 if !rows.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-/// The maximum number of cases that are logged.
+/// The maximum number of damaged records that are logged.
 const RECORDS_MAX: usize = 1000;
 
 #[derive(Debug, Default)]

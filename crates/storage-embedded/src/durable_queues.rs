@@ -221,7 +221,7 @@ impl DurableQueues for EmbeddedQueues {
             let results = appends.into_iter().map(append).collect();
             if self.queues.has_too_many_unstored_chunks() {
                 self.trigger.now();
-            } else if self.queues.has_queues_to_search() {
+            } else if self.queues.has_pending_expiry_scans() {
                 self.trigger.soon();
             }
             Ok(results)

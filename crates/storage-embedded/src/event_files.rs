@@ -1,7 +1,7 @@
-//! Events for operators, as lines of JSON in a few files. When the files reach their size limit,
-//! the oldest one is deleted.
+//! Stores the client history and the audit log as lines of JSON in a few files. When the files
+//! reach their size limit, the oldest one is deleted.
 //!
-//! A position consists of the number of a file and the end of a line in it.
+//! A position consists of a file number and the byte offset at which a line ends.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};

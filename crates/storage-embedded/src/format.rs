@@ -1,4 +1,4 @@
-//! The encoding of the metadata of frames in the log. It starts with a version, and an unknown
+//! Encodes and decodes log frame metadata. The metadata starts with a version, and an unknown
 //! version is an error. All numbers are little endian.
 
 use std::sync::Arc;
@@ -279,7 +279,7 @@ pub(super) fn rows_frame(rows: &[Row], relaxed: bool) -> (Bytes, Bytes) {
 }
 
 /// Whether the rows were written with `Durability::Relaxed`. Recovery ignores such rows.
-pub(super) fn rows_relaxed(metadata: &[u8]) -> Result<bool, StorageError> {
+pub(super) fn read_relaxed_flag(metadata: &[u8]) -> Result<bool, StorageError> {
     let mut reader = open_record("rows frame", metadata)?;
     match reader.u8()? {
         0 => Ok(false),
@@ -354,7 +354,7 @@ mod tests {
             Row { table: Table::Retained, key: Bytes::new(), value: None },
         ];
         let (metadata, body) = rows_frame(&rows, true);
-        assert!(rows_relaxed(&metadata).expect("reads"));
+        assert!(read_relaxed_flag(&metadata).expect("reads"));
         assert_eq!(read_rows(&body).expect("reads"), rows);
     }
 

@@ -2,7 +2,8 @@
 //!
 //! An entry is *hot* while its message is in memory. It is *cold* when only a chunk contains it,
 //! usually as a pointer into the log. `unacked` contains the sequence numbers of both. Checkpoints
-//! write chunks; an entry that is acknowledged before the next checkpoint is never written.
+//! write chunks; an entry that is acknowledged before the next checkpoint is never written. The
+//! *projection* is the fjall database that checkpoints write to.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -629,7 +630,7 @@ impl Queue {
 
     // === checkpoints ===
 
-    /// What the next batch must write and delete.
+    /// The chunks that the next write to the projection must store and delete.
     pub(super) fn unstored(&mut self, log_range: &LogRange) -> (Unstored, CounterDelta) {
         let mut effect = CounterDelta::default();
         self.pack(log_range, &mut effect);
@@ -642,8 +643,8 @@ impl Queue {
         (Unstored { chunks, list_changed: self.chunks.take_changed(), deleted }, effect)
     }
 
-    /// Finishes a batch. `stored` is `None` if it failed; then the next batch must repeat the
-    /// deletions.
+    /// Finishes a write to the projection. `stored` is `None` if it failed; then the next write
+    /// must repeat the deletions.
     pub(super) fn finish_batch(
         &mut self,
         stored: Option<u64>,

@@ -482,11 +482,11 @@ impl Queues {
 
     // === expired entries in full queues ===
 
-    pub(super) fn has_queues_to_search(&self) -> bool {
+    pub(super) fn has_pending_expiry_scans(&self) -> bool {
         !self.to_search.lock().is_empty()
     }
 
-    pub(super) fn take_queues_to_search(&self) -> Vec<(QueueKey, u64)> {
+    pub(super) fn take_pending_expiry_scans(&self) -> Vec<(QueueKey, u64)> {
         let mut to_search = std::mem::take(&mut *self.to_search.lock());
         to_search.sort_unstable_by_key(|(_, queue_number)| *queue_number);
         to_search.dedup_by_key(|(_, queue_number)| *queue_number);

@@ -159,9 +159,9 @@ mod tests {
     /// STO-3: whichever sector is lost, the database opens with exactly the batches before it.
     #[test]
     fn a_journal_with_a_lost_sector_opens_with_the_batches_before_it() {
-        let made = tempfile::tempdir().expect("a folder");
-        write(made.path());
-        let journal = newest(made.path()).expect("lists").expect("a journal");
+        let folder = tempfile::tempdir().expect("a folder");
+        write(folder.path());
+        let journal = newest(folder.path()).expect("lists").expect("a journal");
         let name = journal.file_name().expect("a name").to_owned();
         let valid = valid_len(&journal);
         assert!(valid > 20 * SECTOR, "the journal is too short: {valid}");
@@ -169,8 +169,8 @@ mod tests {
         // Starts at the end, because each round truncates the journal.
         let sectors: Vec<u64> = (0..=valid / SECTOR).rev().step_by(3).chain([0]).collect();
         for sector in sectors {
-            truncate(made.path()).expect("truncates");
-            let torn = made.path().join(&name);
+            truncate(folder.path()).expect("truncates");
+            let torn = folder.path().join(&name);
             let length = valid_len(&torn);
             if sector * SECTOR >= length {
                 continue;
@@ -178,9 +178,9 @@ mod tests {
             let file = OpenOptions::new().write(true).open(&torn).expect("opens");
             let hole = SECTOR.min(length - sector * SECTOR) as usize;
             file.write_all_at(&vec![0; hole], sector * SECTOR).expect("tears");
-            truncate(made.path()).expect("truncates");
+            truncate(folder.path()).expect("truncates");
             assert!(valid_len(&torn) <= sector * SECTOR, "sector {sector}");
-            let found = last_batch(made.path());
+            let found = last_batch(folder.path());
             assert!(found < BATCHES && (newest_found == 0 || found <= newest_found));
             newest_found = found;
         }

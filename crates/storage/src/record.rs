@@ -280,8 +280,8 @@ impl fmt::Debug for MessageRef {
 
 // === impl BatchBuilder ===
 
-/// Encodes messages directly into the bytes that are written to the log. This is the only copy of a
-/// payload.
+/// Encodes messages directly into the bytes that are written to the log. This is the only time that
+/// a payload is copied on its way to the log.
 pub struct BatchBuilder {
     publisher: Arc<Publisher>,
     received_at_ms: u64,

@@ -672,7 +672,7 @@ pub trait DurableQueues: Send + Sync {
 }
 
 fn unsupported() -> StorageError {
-    StorageError::Rejected("this storage profile does not support integrations".into())
+    StorageError::Rejected("this storage engine does not support integrations".into())
 }
 
 impl fmt::Debug for dyn DurableQueues {

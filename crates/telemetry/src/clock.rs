@@ -42,23 +42,24 @@ pub fn steady_ms() -> u64 {
 
 /// How far the wall clock was set forward since the process started, or back if this is negative.
 /// Differences of less than a second are ignored.
-pub fn set_forward_ms() -> i64 {
+pub fn wall_offset_ms() -> i64 {
     let ahead_ms = wall_ms() as i64 - steady_ms() as i64;
     if ahead_ms.abs() < 1000 { 0 } else { ahead_ms }
 }
 
 /// Converts a [`steady_ms`] timestamp to wall-clock time.
 pub fn to_wall(steady_ms: u64) -> u64 {
-    steady_ms.saturating_add_signed(set_forward_ms())
+    steady_ms.saturating_add_signed(wall_offset_ms())
 }
 
 /// Converts a wall-clock timestamp to [`steady_ms`].
 pub fn to_steady(wall_ms: u64) -> u64 {
-    wall_ms.saturating_add_signed(-set_forward_ms())
+    wall_ms.saturating_add_signed(-wall_offset_ms())
 }
 
-/// The current time for the expiry of queued messages. It does not follow a wall clock that was set
-/// forward until [`follow_for_expiry`] is called, so that a wrong time cannot empty a queue.
+/// The current time for the expiry of queued messages. If the wall clock jumps forward, this clock
+/// ignores the jump until [`follow_for_expiry`] is called, so that a wrong time cannot empty a
+/// queue.
 pub fn expiry_ms() -> u64 {
     let forward_ms = EXPIRY_FORWARD_MS.load(Ordering::Relaxed);
     wall_ms().min(steady_ms().saturating_add_signed(forward_ms))

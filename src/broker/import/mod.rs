@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::startup::WaitingFor;
 use super::storage::StorageEngine;
 use super::{BoxError, Node};
-use crate::config::{Config, Profile};
+use crate::config::{Config, EngineKind};
 use writer::Writer;
 
 pub use restore::restore_cluster;
@@ -49,13 +49,13 @@ fn with_stores(
     mut config: Config,
     store: impl AsyncFnOnce(&Config, Stores) -> Result<(), BoxError>,
 ) -> Result<(), BoxError> {
-    if config.storage.profile == Profile::Cluster {
+    if config.storage.engine == EngineKind::Cluster {
         // A running node with the same name would be excluded from the cluster.
         config.service.id = Arc::from(NODE_NAME);
     }
     let folder = &config.storage.embedded.path;
     let needs_chown =
-        config.storage.profile == Profile::Embedded && rustix::process::geteuid().is_root();
+        config.storage.engine == EngineKind::Embedded && rustix::process::geteuid().is_root();
     let owner = std::fs::metadata(folder).ok().filter(|_| needs_chown);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let stored = runtime.block_on(async {

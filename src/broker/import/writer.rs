@@ -349,9 +349,9 @@ pub(super) fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
     let message = retained_message(value)?;
     let batch = message.batch();
     let publisher = publisher(&batch.publisher().client_id, 0);
-    let mut alone = BatchBuilder::new(publisher, batch.received_at_ms());
-    alone.push(&message.view());
-    Ok(retained_row(&MessageRef::new(alone.finish(), 0)))
+    let mut builder = BatchBuilder::new(publisher, batch.received_at_ms());
+    builder.push(&message.view());
+    Ok(retained_row(&MessageRef::new(builder.finish(), 0)))
 }
 
 fn publisher(client_id: &ClientId, incarnation: u64) -> Arc<Publisher> {

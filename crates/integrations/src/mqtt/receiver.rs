@@ -31,7 +31,8 @@ const TOPIC: &str = "clientConfiguration.receiveTopicName";
 
 /// The user property that prevents loops. A bridge adds it to every message, using
 /// [`Broker::origin_id`] as the value. On outgoing messages, a two-way bridge adds a second one
-/// whose value is its client ID. A bridge ignores messages that carry its own value.
+/// whose value is its client ID. A bridge ignores messages that carry its own origin ID or client
+/// ID.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while this one is down.

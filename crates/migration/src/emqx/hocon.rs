@@ -115,8 +115,8 @@ impl<'a> Parser<'a> {
         let Some(text) = text.strip_prefix("~\n") else { return Ok(text.to_owned()) };
         let text = text.strip_suffix('~').unwrap_or(text);
         let indent = |line: &str| line.len() - line.trim_start_matches(' ').len();
-        let filled = text.lines().filter(|line| !line.trim().is_empty());
-        let common = filled.map(indent).min().unwrap_or(0);
+        let non_blank = text.lines().filter(|line| !line.trim().is_empty());
+        let common = non_blank.map(indent).min().unwrap_or(0);
         let lines = text.lines().map(|line| line.get(common..).unwrap_or_default());
         Ok(lines.collect::<Vec<_>>().join("\n"))
     }

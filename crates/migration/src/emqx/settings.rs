@@ -92,7 +92,7 @@ fn names(fields: Option<&Map<String, Value>>) -> Vec<&str> {
     fields.into_iter().flat_map(Map::keys).map(String::as_str).collect()
 }
 
-/// Reads a number, or a duration such as `2h` in seconds.
+/// Parses a number. A duration such as `2h` is converted to seconds.
 fn number(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let unit = match &text[digits.len()..] {

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use super::*;
 use crate::{Config, PeerIdentity};
 
-fn given(settings: &[(&str, &str)]) -> BTreeMap<String, Setting> {
+fn settings_map(settings: &[(&str, &str)]) -> BTreeMap<String, Setting> {
     let one = |(key, text): &(&str, &str)| {
         let (text, default) = ((*text).to_owned(), (*text).to_owned());
         ((*key).to_owned(), Setting { text, origin: Origin::Default, default })
@@ -24,7 +24,7 @@ fn given(settings: &[(&str, &str)]) -> BTreeMap<String, Setting> {
 #[tokio::test]
 async fn a_new_provider_is_one_file_and_its_registration() {
     let registered = &[basic::PROVIDER, fixed_token::PROVIDER];
-    let values = given(&[
+    let values = settings_map(&[
         ("security.mqtt.auth-order", "token,basic"),
         ("security.mqtt.basic.enabled", "true"),
         ("security.mqtt.token.enabled", "true"),
@@ -60,7 +60,7 @@ async fn a_new_provider_is_one_file_and_its_registration() {
 /// Asserts that these settings create no `fixed_token` provider, and returns the errors and
 /// warnings.
 fn rejected(order: &str, enabled: &str, token: &str) -> (Vec<String>, Vec<String>) {
-    let values = given(&[
+    let values = settings_map(&[
         ("security.mqtt.auth-order", order),
         ("security.mqtt.token.enabled", enabled),
         ("security.mqtt.token.secret", token),

@@ -123,7 +123,7 @@ impl Running {
 }
 
 impl Integrations {
-    /// Loads the stored integrations. Call this before anything is stored.
+    /// Loads the stored integrations. Call this at startup, before any row is written.
     pub fn load(
         sessions: Sessions,
         permissions: Permissions,
@@ -311,7 +311,7 @@ impl Integrations {
         // Never move the position forward, which would skip unsent messages.
         queues.set_position(key, incarnation, found.min(queue.state.sent_below.max(1)));
         let _change = self.changes.lock().await;
-        let is_current = |now: &Arc<StoredIntegration>| now.revision == stored.revision;
+        let is_current = |latest: &Arc<StoredIntegration>| latest.revision == stored.revision;
         if self.store.get(&stored.integration.id).as_ref().is_some_and(is_current) {
             let integration = Integration { rewind_to_ms: None, ..stored.integration.clone() };
             self.store.save(&integration).await?;

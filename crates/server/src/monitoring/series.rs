@@ -91,7 +91,7 @@ pub(super) struct Recorder {
     coarse: Samples,
 }
 
-/// For each step, its number counted from the Unix epoch, the number of samples, and their average.
+/// One entry per step: its index since the Unix epoch, the sample count, and the average.
 #[derive(Debug, Default)]
 struct Samples(VecDeque<(u64, u32, Values)>);
 

@@ -70,7 +70,7 @@ async fn check_clock(context: Arc<Context>) {
     let (mut stored_forward_ms, mut changed) = (0, Instant::now());
     loop {
         tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
-        let forward_ms = clock::set_forward_ms();
+        let forward_ms = clock::wall_offset_ms();
         if forward_ms.abs_diff(stored_forward_ms) < MIN_CLOCK_CHANGE_MS {
             if changed.elapsed() > context.max_message_ttl {
                 clock::follow_for_expiry(forward_ms);

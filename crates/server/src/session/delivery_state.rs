@@ -8,7 +8,7 @@ use sluice_storage::{Backlog, QueueKey};
 use super::conn::Conn;
 use super::sessions::Sessions;
 
-/// A snapshot of the messages to and from a client.
+/// A snapshot of a client's backlog and flow control state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryState {
     /// The messages that the client has not acknowledged. `None` if only the client's node knows

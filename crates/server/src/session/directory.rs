@@ -144,7 +144,7 @@ impl Directory {
         ClaimInProgress { directory: self, client_id }
     }
 
-    /// Adds the result of a claim of this node.
+    /// Records the result of one of this node's claims.
     pub(super) fn add_claim_result(&self, client_id: &ClientId, result: ClaimResult) {
         self.claim_results.lock().insert(client_id.clone(), result);
         if !self.claiming.lock().contains(client_id) {

@@ -1,4 +1,4 @@
-//! Shared subscriptions in sessions (docs/decisions/010). When a session ends or its client
+//! The session side of shared subscriptions (docs/decisions/010). When a session ends or its client
 //! disconnects, its unacknowledged messages go back to their groups. A task delivers waiting
 //! messages to members that can take them.
 

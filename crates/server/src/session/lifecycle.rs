@@ -160,7 +160,7 @@ async fn will_stored(context: &Arc<Context>, client_id: &ClientId, epoch: u64) {
     }
 }
 
-/// Returns messages of shared groups before an expired session ends.
+/// Returns an expired session's messages to their shared groups, and then ends the session.
 fn return_messages_and_end(context: &Arc<Context>, client_id: &ClientId) {
     let (context, client_id) = (Arc::clone(context), client_id.clone());
     task::spawn("session end", async move {

@@ -269,19 +269,19 @@ impl Replay {
                     && message.batch().received_at_ms() == first.batch().received_at_ms()
             };
             let run = rest.iter().take(space.copies).take_while(is_same_batch).count();
-            let (now, later) = rest.split_at(run);
+            let (chunk, later) = rest.split_at(run);
             rest = later;
             let is_newest = |(message, _): &&RetainedCopy| {
                 !self.conn.outbox.was_sent_live(message.view().topic)
             };
-            let now: Vec<&RetainedCopy> = now.iter().filter(is_newest).collect();
-            if now.is_empty() {
+            let chunk: Vec<&RetainedCopy> = chunk.iter().filter(is_newest).collect();
+            if chunk.is_empty() {
                 continue;
             }
-            let batch = batch_of(first, &now);
-            space.copies -= now.len();
+            let batch = batch_of(first, &chunk);
+            space.copies -= chunk.len();
             space.bytes = space.bytes.saturating_sub(batch.body().len());
-            space.appends.push(self.append_batch(batch, &now, ids));
+            space.appends.push(self.append_batch(batch, &chunk, ids));
         }
         copies.len() - rest.len()
     }
@@ -300,8 +300,9 @@ impl Replay {
             origin: CopyOrigin::Retained,
         };
         let deliveries = copies.iter().map(direct).collect();
-        // The dispatcher compares the message with the current value at that position. The copy
-        // must therefore not be written between a newer message and its retained row.
+        // The dispatcher checks that the copy is still the topic's retained message at its position
+        // in the log. The copy must therefore not be written between a newer message and its
+        // retained row.
         self.context.retained.append_other(|| {
             self.context.log.append_direct(to, self.conn.incarnation, batch, deliveries, sink, 0);
         });

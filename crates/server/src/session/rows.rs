@@ -263,7 +263,7 @@ pub(super) fn tombstone(client_id: &ClientId) -> Row {
     Row { table: Table::Sessions, key: key(client_id), value: None }
 }
 
-/// Replaces the version byte in a row that ends a session.
+/// First byte of a row that ends a session, in place of the version byte.
 const ENDED: u8 = 0xFF;
 /// First byte of a row that contains a command.
 const COMMAND: u8 = 0xFE;
@@ -312,29 +312,29 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         let value = encode_row(&with_command(known, command)?);
         return Some(ResolvedRow { row: Row { value: Some(value), ..row }, claimed: None });
     }
-    let mut now = SessionRow::decode(value).ok()?;
-    let Some(claim) = now.claim.take() else {
-        let known = known.filter(|known| known.epoch == now.epoch)?;
+    let mut new_row = SessionRow::decode(value).ok()?;
+    let Some(claim) = new_row.claim.take() else {
+        let known = known.filter(|known| known.epoch == new_row.epoch)?;
         // Another node may write this row for a node that has left the cluster. The claim still
         // belongs to that node.
-        now.node = known.node;
-        now.client = known.client;
-        now.owner = known.owner;
-        let row = Row { value: Some(encode_row(&now)), ..row };
+        new_row.node = known.node;
+        new_row.client = known.client;
+        new_row.owner = known.owner;
+        let row = Row { value: Some(encode_row(&new_row)), ..row };
         return Some(ResolvedRow { row, claimed: None });
     };
     if let Some(known) = &known
-        && (known.belongs_to_another(now.owner.as_ref()) || now.is_overtaken(known))
+        && (known.belongs_to_another(new_row.owner.as_ref()) || new_row.is_overtaken(known))
     {
         return None;
     }
     // A session that is about to end can still move to another node, but gets no new connection.
-    let is_transfer = now.offline_since_ms.is_some() && now.expiry_s == 0;
+    let is_transfer = new_row.offline_since_ms.is_some() && new_row.expiry_s == 0;
     let resumes =
         !claim.clean_start && known.as_ref().is_some_and(|known| known.expiry_s > 0 || is_transfer);
-    let now = now.replacing(known, resumes, position.offset, claim.at_ms);
-    let claimed = Some(Arc::from(&*now.node));
-    Some(ResolvedRow { row: Row { value: Some(encode_row(&now)), ..row }, claimed })
+    let new_row = new_row.replacing(known, resumes, position.offset, claim.at_ms);
+    let claimed = Some(Arc::from(&*new_row.node));
+    Some(ResolvedRow { row: Row { value: Some(encode_row(&new_row)), ..row }, claimed })
 }
 
 fn key(client_id: &ClientId) -> Bytes {
@@ -562,8 +562,8 @@ mod tests {
             SessionRow::new(10, 10, "a", version, NEVER, since_ms, will).row(&ClientId::new("c"))
         };
         let pending_wills = |before: Row, clean_start| {
-            let now = resolved(Some(&before), 20, claim(clean_start, "b", NEVER));
-            let wills = read(&now.expect("the claim is valid")).pending_wills;
+            let new_row = resolved(Some(&before), 20, claim(clean_start, "b", NEVER));
+            let wills = read(&new_row.expect("the claim is valid")).pending_wills;
             assert!(wills.iter().all(|one| (one.incarnation, one.epoch) == (10, 10)));
             wills.len()
         };

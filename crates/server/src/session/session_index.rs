@@ -34,7 +34,7 @@ impl ExceededLimit {
 }
 
 /// A session. Its row stays encoded, because most sessions are offline and on other nodes, and the
-/// table shares this memory.
+/// sessions table shares the encoded bytes.
 #[derive(Debug)]
 struct IndexEntry {
     client_id: ClientId,
@@ -141,12 +141,12 @@ impl SessionIndex {
     pub(super) fn claim(
         &mut self,
         client_id: &ClientId,
-        now: &SessionRow,
+        session: &SessionRow,
         (position, row): (u64, Bytes),
     ) -> (Option<SessionRow>, Option<ExceededLimit>) {
         let before = self.take(client_id);
         let counted = before.as_ref().filter(|before| before.is_counted);
-        let application = now.is_application();
+        let application = session.is_application();
         let exceeded_limit = if counted.is_none() && self.sessions.is_full() {
             Some(ExceededLimit::Sessions)
         } else if application
@@ -157,20 +157,20 @@ impl SessionIndex {
         } else {
             None
         };
-        self.put(client_id, now, (position, row), exceeded_limit.is_none());
+        self.put(client_id, session, (position, row), exceeded_limit.is_none());
         (before.and_then(|before| before.read()), exceeded_limit)
     }
 
     /// Adds a stored session, even if a limit was lowered since.
-    pub(super) fn load(&mut self, client_id: &ClientId, now: &SessionRow, row: (u64, Bytes)) {
+    pub(super) fn load(&mut self, client_id: &ClientId, session: &SessionRow, row: (u64, Bytes)) {
         self.take(client_id);
-        self.put(client_id, now, row, true);
+        self.put(client_id, session, row, true);
     }
 
     /// Applies an update to a session's row that is not a new claim.
-    pub(super) fn update(&mut self, client_id: &ClientId, now: &SessionRow, row: (u64, Bytes)) {
+    pub(super) fn update(&mut self, client_id: &ClientId, session: &SessionRow, row: (u64, Bytes)) {
         let is_counted = self.take(client_id).is_none_or(|before| before.is_counted);
-        self.put(client_id, now, row, is_counted);
+        self.put(client_id, session, row, is_counted);
     }
 
     pub(super) fn remove(&mut self, client_id: &ClientId) -> Option<SessionRow> {
@@ -189,11 +189,11 @@ impl SessionIndex {
     fn put(
         &mut self,
         client_id: &ClientId,
-        now: &SessionRow,
+        session: &SessionRow,
         (position, row): (u64, Bytes),
         is_counted: bool,
     ) {
-        let (epoch, application) = (now.epoch, now.is_application());
+        let (epoch, application) = (session.epoch, session.is_application());
         let counted = u64::from(is_counted);
         self.sessions.current += counted;
         self.applications.current += if application { counted } else { 0 };
@@ -248,9 +248,12 @@ mod tests {
         let again = row(3, false);
         index.update(&id("c"), &again, (3, again.row(&id("c")).value.expect("not a tombstone")));
         assert!(index.remove(&id("b")).is_some() && !index.is_full(ExceededLimit::Sessions));
-        let now = row(6, false);
-        let found =
-            index.claim(&id("c"), &now, (6, now.row(&id("c")).value.expect("not a tombstone")));
+        let session = row(6, false);
+        let found = index.claim(
+            &id("c"),
+            &session,
+            (6, session.row(&id("c")).value.expect("not a tombstone")),
+        );
         assert_eq!(found, (Some(row(3, false)), None), "another session has ended");
         assert!(index.remove(&id("d")).is_some() && index.is_full(ExceededLimit::Sessions));
     }

@@ -1,5 +1,5 @@
-//! Shared groups for administration, and the shared subscriptions that administrators create with
-//! the REST API.
+//! Lists shared groups for administrators, and manages the shared subscriptions that administrators
+//! create with the REST API.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::sessions::Sessions;
 
 /// Maximum length of a name in bytes.
 const MAX_NAME_BYTES: usize = 255;
-/// The maximum partition count. It is already more than a Kafka topic should have.
+/// The maximum partition count. It is generous: no Kafka topic should need this many.
 const MAX_PARTITIONS: u64 = 1000;
 
 /// A request to create or change a shared subscription.

@@ -10,7 +10,7 @@ use crate::{KafkaConfig, TopicConfig};
 /// The largest record of the state topic.
 pub(super) const STATE_BYTES: usize = 16 << 20;
 
-/// Milliseconds between two small requests to the log. At 5 000 messages a second, Kafka and the
+/// The log producer's `linger.ms`. At 5 000 messages a second, Kafka and the
 /// node use half as much CPU time as with 1 ms.
 const LOG_LINGER_MS: &str = "3";
 const LINGER_MS: &str = "1";
@@ -57,8 +57,8 @@ pub struct KafkaSettings {
     pub config: KafkaConfig,
     /// This node's name. If two processes use the same name, the later one fences the other.
     pub node: String,
-    /// The name of the consumer, part of its client id, its consumer group and the keys of its
-    /// commits.
+    /// The name of the consumer. It appears in its client id, its consumer group and the keys of
+    /// its commits.
     pub consumer_name: String,
     /// The largest payload that is appended: the batch of one read, or one packet, and its metadata.
     pub max_record_bytes: usize,

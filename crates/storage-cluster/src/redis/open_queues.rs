@@ -7,7 +7,7 @@ use sluice_storage::QueueKey;
 
 const PARTS: usize = 16;
 
-/// Open queues by their tag. They are divided into parts to reduce lock contention.
+/// Open queues by their Redis hash tag. They are divided into parts to reduce lock contention.
 #[derive(Debug, Default)]
 pub(super) struct OpenQueues {
     parts: [Mutex<HashMap<u128, OpenQueue>>; PARTS],

@@ -109,7 +109,7 @@ impl RecentWrites {
 }
 
 /// For each queue and incarnation, the sequence number at which the replay starts. A new master may
-/// not have the queue, or may have lost its end.
+/// not have the queue, or may have lost its newest entries.
 pub(super) fn first_seqs(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> HashMap<(u128, u64), ReplayStart> {

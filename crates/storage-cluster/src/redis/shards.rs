@@ -338,7 +338,7 @@ impl Shards {
             // From here on, `record_writes` rejects writes that another server has executed.
             *master = None;
         }
-        // Also take the writes that were sent to the master that this one replaces.
+        // Include the writes that were sent to the previous owner of these slots.
         let shards = self.table.read().shards.clone();
         let is_ours = |slot| std::ptr::eq(&*self.of_slot(slot), shard);
         let mut writes: Vec<_> =

@@ -169,7 +169,8 @@ async fn a_lagging_integration_keeps_no_messages_in_memory() {
     assert_eq!(texts(&engine, &queues[0]).await, messages);
 }
 
-/// INT-1, INT-4: pointers make the same queue as entries, even above the limit and after a crash.
+/// INT-1, INT-4: appending pointers and appending entries produce identical queues, even above the
+/// limit and after a crash.
 #[tokio::test]
 async fn appending_pointers_has_the_same_result_as_appending_entries() {
     let mut engine = Harness::new(settings());

@@ -75,7 +75,7 @@ impl FolderLock {
     /// The contents of `LOCK` while the folder is in use, or `None` if the file system does not
     /// record creation times.
     fn in_use_text(&self) -> Option<String> {
-        let created = self.file.metadata().and_then(|about| about.created()).ok()?;
+        let created = self.file.metadata().and_then(|metadata| metadata.created()).ok()?;
         let since_1970 = created.duration_since(UNIX_EPOCH).ok()?;
         Some(format!("in use, created at {}\n", since_1970.as_nanos()))
     }

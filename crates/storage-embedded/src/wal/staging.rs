@@ -10,12 +10,12 @@ use super::disk::DiskFile;
 use super::format::{FRAME_HEADER, FrameHeader, padded};
 use super::types::Frame;
 
-/// Larger bodies are not copied. For smaller ones, an extra `iovec` costs about as much as the
-/// copy.
+/// Bodies above this size are not copied. For smaller ones, an extra `iovec` costs about as much as
+/// the copy.
 const COPY_MAX: usize = 4096;
 /// The kernel's limit for one call (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
-/// The maximum size of one call. It keeps the file from being locked for long.
+/// The maximum number of bytes per write system call, so that the file is never locked for long.
 const CALL_BYTES_MAX: usize = 4 << 20;
 /// The buffer keeps this capacity between writes.
 const KEEP_BYTES: usize = 1 << 20;

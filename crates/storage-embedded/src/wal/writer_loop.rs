@@ -15,7 +15,7 @@ use super::group_commit::GroupCommit;
 use super::types::{Applier, FrameKind};
 use super::writer::{Submission, Writer};
 
-/// The group's buffer keeps this capacity. A larger one is freed after the group.
+/// The group's buffer keeps this capacity. Any excess is freed after the group is written.
 const KEPT_CAPACITY: usize = 4096;
 /// A group of this size is written without waiting for more messages.
 const FULL_GROUP_BYTES: usize = 16 << 10;

@@ -62,7 +62,7 @@ struct Unsent {
 }
 
 impl NodeLog {
-    /// Reads the commits, and joins the cluster.
+    /// Reads the committed log positions of all nodes, and joins the cluster.
     pub(super) async fn join(shared: Arc<SharedLog>, name: &str, mut rng: Rng) -> Arc<Self> {
         let run = 1 + rng.below(1 << 30);
         let link = Arc::new(Link::new(rng));

@@ -95,7 +95,7 @@ impl QueueServer {
             _ => {}
         }
         let Some(queue) = state.queue(&key, incarnation) else { return Reply::Fenced };
-        if queue.fences(epoch) {
+        if queue.check_fenced(epoch) {
             return Reply::Fenced;
         }
         match change {
@@ -127,7 +127,7 @@ impl QueueServer {
         let mut state = self.state.lock();
         let Some(queue) = state.queue(key, incarnation) else { return Reply::Fenced };
         match *read {
-            Read::Page { epoch, .. } if queue.fences(epoch) => Reply::Fenced,
+            Read::Page { epoch, .. } if queue.check_fenced(epoch) => Reply::Fenced,
             Read::Page { after, max_messages, max_bytes, .. } => {
                 Reply::Page(queue.page(after, max_messages, max_bytes))
             }
@@ -194,13 +194,13 @@ impl State {
         let queue =
             self.queues.entry(key).or_insert_with(|| Arc::new(MemoryQueue::new(incarnation)));
         let queue = Arc::make_mut(queue);
-        if queue.fences(epoch) {
+        if queue.check_fenced(epoch) {
             return Reply::Fenced;
         }
         if queue.incarnation != incarnation {
             queue.count_discarded();
             *queue = MemoryQueue::new(incarnation);
-            queue.fences(epoch);
+            queue.check_fenced(epoch);
         }
         let reported = queue.sent_below;
         let opened = queue.attach();

@@ -92,7 +92,7 @@ impl SharedLog {
         Self { state: Mutex::default(), arrived: Notify::new(), journal }
     }
 
-    /// Appends the records of a request of this node. Returns the position of the first one.
+    /// Appends the records that `node` sent in one request. Returns the position of the first one.
     pub(super) fn append(&self, run: u64, node: &str, records: Vec<(u64, Record)>) -> u64 {
         let mut state = self.state.lock();
         let first = state.log.len() as u64 + 1;

@@ -65,7 +65,8 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     assert_eq!(depths, [3, 1, 0]);
 }
 
-/// DEV-8: each source is added only once, even if only some of the entries are new.
+/// DEV-8: each message, identified by its `SourceId`, is added only once, even if only some of the
+/// entries are new.
 pub async fn each_source_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");

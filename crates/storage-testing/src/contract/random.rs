@@ -53,7 +53,7 @@ impl Model {
             assert_eq!(self.texts.get(seq), Some(text), "{what}: sequence {seq}");
             assert!(!self.gone.contains(seq), "{what}: {seq} returned without a crash");
             if self.received.contains(seq) {
-                assert!(received, "{what}: the mark of {seq} is lost");
+                assert!(received, "{what}: the PUBREC of {seq} is lost");
             }
             // If a crash has restored the message, it must be acknowledged again.
             self.acked.remove(seq);

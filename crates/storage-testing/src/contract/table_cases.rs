@@ -112,7 +112,8 @@ pub async fn subscriptions_are_loaded_as_of_the_last_commit(factory: &dyn Factor
     }
 }
 
-/// The positions of a key increase, even across restarts. They are used as fencing epochs.
+/// Successive rows with the same key have increasing log positions, even across restarts. They are
+/// used as fencing epochs.
 pub async fn row_positions_increase_across_restarts(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut last = Position::default();

@@ -22,6 +22,7 @@ pub(crate) struct MemoryQueue {
     trimmed: BTreeSet<u64>,
     pub(crate) sent_below: u64,
     sent_below_exact: bool,
+    /// After a crash, all entries below this sequence number count as sent.
     sent_floor: u64,
     pub(crate) closing: bool,
 }
@@ -50,7 +51,7 @@ impl MemoryQueue {
 
     /// Returns whether a newer connection has replaced the one with this epoch, and records the
     /// highest epoch seen. Epoch 0 means that the caller is not a connection, and is never fenced.
-    pub(crate) fn fences(&mut self, epoch: u64) -> bool {
+    pub(crate) fn check_fenced(&mut self, epoch: u64) -> bool {
         let is_fenced = epoch != 0 && epoch < self.epoch;
         self.epoch = self.epoch.max(epoch);
         is_fenced

@@ -1,8 +1,8 @@
 //! Compares the codec with `mqttbytes` 0.6, for packets that it handles correctly. In v4, these are
 //! all valid packets except those with binary passwords or empty user names. In v5, these are
 //! CONNECT without Will properties, PUBLISH with at most one Subscription Identifier, PUBACK,
-//! PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK, UNSUBACK and pings, and CONNACK and DISCONNECT with
-//! properties that `mqttbytes` has encoded.
+//! PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK, UNSUBACK and pings. CONNACK and DISCONNECT are
+//! tested in one direction: `mqttbytes` encodes them with properties, and our codec decodes them.
 
 use bytes::{Bytes, BytesMut};
 use mqttbytes::{v4, v5};

@@ -1,6 +1,5 @@
 //! TLS for the admin HTTP server. The first read or write performs the handshake.
-//! Accepting a connection therefore does not wait for it, and the server's read timeouts apply to
-//! it.
+//! The handshake therefore does not block the accept loop, and is covered by the read timeouts.
 
 use std::future::Future;
 use std::io::{self, IoSlice};

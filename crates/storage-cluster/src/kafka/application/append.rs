@@ -17,7 +17,8 @@ const ATTEMPTS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Inner {
-    /// Returns the log of a session. `None` if its topic does not exist: the session has ended.
+    /// Returns the log of a session, or `None` if its topic does not exist because the session has
+    /// ended.
     pub(super) async fn log_to_append(
         self: &Arc<Self>,
         queue: &QueueKey,

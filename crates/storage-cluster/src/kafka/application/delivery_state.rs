@@ -263,7 +263,8 @@ mod tests {
         assert_eq!(last.read(10, source(7)), Some(false));
     }
 
-    /// INT-2: an integration can send messages again. Duplicates are recognized in both directions.
+    /// INT-2: an integration can send messages again. Duplicates are recognized whether its
+    /// position moves forward or back.
     #[test]
     fn the_position_of_an_integration_can_move_back() {
         let mut state = DeliveryState::new();

@@ -188,7 +188,7 @@ impl Inner {
         TopicConfig { name, ..base.clone() }
     }
 
-    /// Returns a log that this node has in use.
+    /// Returns the log if this node is already using it.
     fn log(&self, queue: &QueueKey, incarnation: u64) -> Option<Arc<ApplicationLog>> {
         let logs = self.logs.lock();
         logs.get(queue).filter(|log| log.incarnation == incarnation).cloned()

@@ -21,7 +21,7 @@ fn frame(first: u8, mask: [u8; 4], payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes `bytes` in pieces. Returns the payload, the pings and the end.
+/// Decodes `bytes` in pieces. Returns the payload, the pings, and why the stream ended, if it did.
 fn decode(
     decoder: &mut Decoder,
     bytes: &[u8],
