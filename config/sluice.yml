@@ -867,7 +867,8 @@ security:
       enabled: "${SECURITY_MQTT_HTTP_ENABLED:false}"
       # [text, default empty] URL of the service, `http://` or `https://`. The part after the host
       # can contain `$${clientId}`, `$${username}`, `$${password}`, `$${commonName}` and
-      # `$${ipAddress}`. With a single `$`, they would be environment variables.
+      # `$${ipAddress}`. With a single `$`, they would be environment variables. The service is
+      # not asked about a client whose value in the path would be empty, `.` or `..`.
       url: "${SECURITY_MQTT_HTTP_URL:}"
       # [POST or GET, default POST] HTTP method. `GET` requests have no body.
       method: "${SECURITY_MQTT_HTTP_METHOD:POST}"

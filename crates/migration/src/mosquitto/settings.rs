@@ -53,8 +53,7 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
                 is_bridge = true;
                 import.notes.push(format!(
                     "{} {}: to send messages to this broker, create an integration of type \
-                     MQTT; to receive messages from it, keep Mosquitto for this bridge, and add \
-                     Sluice to it as a second connection",
+                     MQTT; to receive messages from it, set receiveTopicFilters in that integration",
                     setting.location(),
                     setting.value
                 ));

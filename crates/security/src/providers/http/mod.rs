@@ -209,8 +209,9 @@ impl HttpAuthenticator {
         if let Some(decision) = self.cached(&key) {
             return Ok(outcome(decision, attempt));
         }
-        let Some((method, path, body)) = self.template.fill(attempt) else {
-            return Ok(AuthOutcome::Skipped("the password is not valid UTF-8".into()));
+        let (method, path, body) = match self.template.fill(attempt) {
+            Ok(request) => request,
+            Err(reason) => return Ok(AuthOutcome::Skipped(reason)),
         };
         let waiting_client = self.wait(attempt.peer.address).ok_or(Busy)?;
         let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);

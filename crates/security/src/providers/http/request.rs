@@ -15,6 +15,8 @@ use crate::template::Template;
 pub(super) struct RequestTemplate {
     method: Method,
     path: Template,
+    /// Begins with `?`, or is empty.
+    query: Template,
     /// `None`: a JSON object with all values.
     body: Option<Template>,
     content_type: HeaderValue,
@@ -38,6 +40,7 @@ impl RequestTemplate {
     pub(super) fn new(config: &HttpConfig) -> Result<Self, String> {
         let url = &config.service.url;
         let (host, path) = split_url(url);
+        let (path, query) = path.split_at(path.find('?').unwrap_or(path.len()));
         if Template::parse(host, &PLACEHOLDERS)?.has_placeholders() {
             return Err("the URL may only contain placeholders after the host".into());
         }
@@ -56,7 +59,8 @@ impl RequestTemplate {
         }
         Ok(Self {
             method: if config.is_post { Method::POST } else { Method::GET },
-            path: Template::parse(&path, &PLACEHOLDERS)?,
+            path: Template::parse(path, &PLACEHOLDERS)?,
+            query: Template::parse(query, &PLACEHOLDERS)?,
             body,
             content_type: HeaderValue::from_str(&config.content_type)
                 .map_err(|_| "invalid content type")?,
@@ -64,9 +68,10 @@ impl RequestTemplate {
         })
     }
 
-    /// Fills in the values of a client. `None`: the password is not valid UTF-8.
-    pub(super) fn fill(&self, attempt: &ConnectAttempt<'_>) -> Option<FilledRequest> {
-        let password = attempt.password.map(std::str::from_utf8).transpose().ok()?;
+    /// Fills in the values of a client, or returns the reason why they cannot be sent.
+    pub(super) fn fill(&self, attempt: &ConnectAttempt<'_>) -> Result<FilledRequest, String> {
+        let password = attempt.password.map(std::str::from_utf8).transpose();
+        let password = password.map_err(|_| "the password is not valid UTF-8")?;
         let address = attempt.peer.address.map(|address| address.to_string());
         let value = |name: &str| match name {
             "username" => attempt.username,
@@ -92,7 +97,12 @@ impl RequestTemplate {
         };
         let body =
             (self.method == Method::POST).then(|| (self.content_type.clone(), body().into_bytes()));
-        Some((self.method.clone(), fill(&self.path, Encoding::PercentEncoded), body))
+        let path = self.path.fill(|name| match value(name).unwrap_or_default() {
+            // Even if they are escaped, these would select another resource, which may answer 200.
+            "" | "." | ".." => Err(format!("{name} is not a valid segment of a URL path")),
+            text => Ok(percent_encode(text)),
+        })?;
+        Ok((self.method.clone(), path + &fill(&self.query, Encoding::PercentEncoded), body))
     }
 }
 
@@ -169,6 +179,22 @@ mod tests {
             filled("http://h?q", Some("${username}"), "text/plain"),
             ("/?q".into(), "u".into())
         );
+    }
+
+    #[test]
+    fn a_client_cannot_select_another_path() {
+        let is_sent = |url: &str, username| {
+            let mut config = HttpConfig::default();
+            config.service.url = url.into();
+            let peer = PeerIdentity::default();
+            let attempt = ConnectAttempt { client_id: "c", username, password: None, peer: &peer };
+            RequestTemplate::new(&config).unwrap().fill(&attempt).is_ok()
+        };
+        for username in [None, Some(""), Some("."), Some("..")] {
+            assert!(!is_sent("http://h/users/${username}", username), "{username:?}");
+            assert!(is_sent("http://h/users?name=${username}", username), "{username:?}");
+        }
+        assert!(is_sent("http://h/users/${username}", Some("a.b")));
     }
 
     #[test]
