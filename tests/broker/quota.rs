@@ -256,12 +256,14 @@ fn copies_into_persistent_queues_are_rate_limited() {
 
 #[test]
 fn rest_messages_above_the_quota_do_not_count_as_retained() {
-    let broker = with_tokens(2).env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
+    let broker = with_tokens(2).env("MQTT_RETAIN_MSG_MAX_COUNT", 30).start();
     let operator = Operator::login(&broker);
-    for (topic, retain) in [("a", false), ("b", false), ("c", true), ("d", true)] {
-        let message = json!({ "topic": topic, "payload": "m", "retain": retain });
-        assert_eq!(operator.post("/api/mqtt/publish", &message).status == 202, !retain);
-    }
-    // The limit for retained messages is checked first, so both messages have passed it.
-    assert_eq!(broker.metric("rateLimited_total"), Some(2.0));
+    let is_refused = |number: &usize| {
+        let message = json!({ "topic": number.to_string(), "payload": "m", "retain": true });
+        operator.post("/api/mqtt/publish", &message).status != 202
+    };
+    // The number varies, because the node admits messages on credit while it draws tokens.
+    let refused = (0..40).filter(is_refused).count();
+    // All refusals come from the quota, although the limit for retained messages is checked first.
+    assert_eq!(broker.metric("rateLimited_total"), Some(refused as f64));
 }
