@@ -146,7 +146,8 @@ impl FaultyServices {
     }
 
     fn inject(&self, fault: Fault, random: &mut Random) {
-        let pause = Duration::from_millis(1000 + random.below(6000) as u64);
+        let min_ms = if fault == Fault::KillKafka { 1000 } else { 3000 };
+        let pause = Duration::from_millis(min_ms + random.below(6000) as u64);
         let name = if fault == Fault::KillKafka {
             format!("kafka{}", 1 + random.below(3))
         } else {

@@ -13,6 +13,24 @@ use crate::redis_helpers::{
 };
 use crate::redis_server::{RedisCluster, RedisServer, Sentinel, send_command};
 
+/// A Sentinel that fails over only on request, even on a busy machine.
+fn manual_sentinel(master: &RedisServer) -> Sentinel {
+    let sentinel = Sentinel::of(master);
+    let command = ["SENTINEL", "SET", "queues", "down-after-milliseconds", "60000"];
+    send_command(sentinel.port(), &command).expect("the Sentinel responds");
+    sentinel
+}
+
+async fn fail_over(sentinel: &Sentinel) {
+    let request = || send_command(sentinel.port(), &["SENTINEL", "FAILOVER", "queues"]);
+    wait_until("a failover", async || request().is_some_and(|reply| reply.contains("OK"))).await;
+}
+
+fn has_role(server: &RedisServer, role: &str) -> bool {
+    let info = server.try_command(&["INFO", "replication"]);
+    info.is_some_and(|info| info.contains(&format!("role:{role}")))
+}
+
 fn with_short_timeout(settings: RedisSettings) -> RedisSettings {
     RedisSettings { read_timeout: Duration::from_secs(1), ..settings }
 }
@@ -51,17 +69,15 @@ async fn sentinel_promotes_a_lagging_replica() {
 async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
     let master = RedisServer::start();
     let replica = RedisServer::replica_of(&master);
-    let sentinel = Sentinel::of(&master);
+    let sentinel = manual_sentinel(&master);
     let redis = Redis::connect(sentinel.settings()).await.unwrap();
     let queues = redis.queues();
     let queue = client("c");
     queues.open(&queue, 1).await.unwrap();
     replica.wait_until_in_sync_with(&master);
-    let fail_over = || send_command(sentinel.port(), &["SENTINEL", "FAILOVER", "queues"]);
-    wait_until("a failover", async || fail_over().is_some_and(|reply| reply.contains("OK"))).await;
-    let role = || master.try_command(&["INFO", "replication"]).unwrap_or_default();
+    fail_over(&sentinel).await;
     let mut sent = 0;
-    while !role().contains("role:slave") {
+    while !has_role(&master, "slave") {
         assert!(sent < 1000, "the old master never became a replica");
         append(&*queues, &records(std::slice::from_ref(&queue), sent, sent + 1)).await;
         sent += 1;
@@ -125,4 +141,25 @@ async fn queues_move_with_their_slots() {
         let found = retry("a queue", async || Ok(texts(&*queues, queue).await)).await;
         assert_eq!(found, expected(number, 30, 600), "queue {number}");
     }
+}
+
+/// A master that has just lost its only replica must not confirm packet IDs on its own, because
+/// that replica may be the new master.
+#[tokio::test]
+async fn a_replaced_master_does_not_confirm_durable_writes() {
+    let master = RedisServer::start();
+    let replica = RedisServer::replica_of(&master);
+    let sentinel = manual_sentinel(&master);
+    let redis = Redis::connect(sentinel.settings()).await.unwrap();
+    let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
+    let queue = client("c");
+    queues.open(&queue, 1).await.unwrap();
+    queues.reserve_ids(&queue, 1, id_range(1, 1, 16), Arc::clone(&outcomes) as _, 0);
+    outcomes.stored(0).await;
+    fail_over(&sentinel).await;
+    wait_until("the promotion", async || has_role(&replica, "master")).await;
+    queues.reserve_ids(&queue, 1, id_range(17, 17, 16), Arc::clone(&outcomes) as _, 1);
+    outcomes.stored(1).await;
+    let commands = replica.command(&["INFO", "commandstats"]);
+    assert!(commands.contains("cmdstat_evalsha"), "the node has not written to the new master");
 }

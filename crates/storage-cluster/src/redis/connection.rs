@@ -6,9 +6,9 @@
 
 use std::fmt;
 use std::path::Path;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Client, ClientTlsConfig, Cmd, ConnectionAddr, ConnectionInfo, ErrorKind,
@@ -17,9 +17,13 @@ use redis::{
 };
 use sha2::{Digest, Sha256};
 use sluice_storage::{StorageError, StorageUse};
+use tokio::time::Instant;
 
 use super::script::SCRIPTS;
-use crate::redis_settings::{RedisAddress, RedisSettings, RedisTls, Secret};
+use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, RedisTls, Secret};
+
+/// A replica that disappears may have been promoted. Sentinel announces that within this time.
+const PROMOTION_DELAY: Duration = Duration::from_secs(4);
 
 /// A hash of a server's run id and replication id. All bytes zero: no term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -29,7 +33,9 @@ pub(super) struct MasterConnection {
     connection: MultiplexedConnection,
     pub(super) address: RedisAddress,
     pub(super) term: Term,
-    replicas: AtomicU32,
+    /// When the server last reported a replica. `None` means that writes need not wait for one.
+    replica_seen: Mutex<Option<Instant>>,
+    uses_sentinel: bool,
 }
 
 /// The replication state of a server.
@@ -141,7 +147,8 @@ impl MasterConnection {
             connection,
             address: address.clone(),
             term: Term::default(),
-            replicas: AtomicU32::new(0),
+            replica_seen: Mutex::default(),
+            uses_sentinel: matches!(settings.kind, RedisKind::Sentinel { .. }),
         };
         let role = connection.role().await?;
         if !role.is_master {
@@ -184,12 +191,16 @@ impl MasterConnection {
         self.query(&pipeline).await.map_err(|error| failed(&error))
     }
 
-    /// Asks the server for its current role, and remembers the number of replicas.
+    /// Asks the server for its current role, and remembers whether it has replicas.
     pub(super) async fn role(&self) -> Result<ServerRole, StorageError> {
         let server: String = self.query_one(redis::cmd("INFO").arg("server")).await?;
         let replication: String = self.query_one(redis::cmd("INFO").arg("replication")).await?;
         let role = parse_role(&(server + &replication));
-        self.replicas.store(role.replicas, Ordering::Relaxed);
+        let mut replica_seen = self.replica_seen.lock();
+        *replica_seen = match role.replicas {
+            0 => replica_seen.filter(|at| self.uses_sentinel && at.elapsed() < PROMOTION_DELAY),
+            _ => Some(Instant::now()),
+        };
         Ok(role)
     }
 
@@ -210,7 +221,7 @@ impl MasterConnection {
     /// Waits until a replica has all writes of this connection. Returns `false` after the timeout.
     /// Without replicas, returns `true` at once.
     pub(super) async fn wait_for_replica(&self, timeout: Duration) -> Result<bool, StorageError> {
-        if self.replicas.load(Ordering::Relaxed) == 0 {
+        if self.replica_seen.lock().is_none() {
             return Ok(true);
         }
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
