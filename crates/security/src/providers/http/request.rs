@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn a_client_cannot_select_another_path() {
         let is_sent = |url: &str, username| {
-            let mut config = HttpConfig::default();
+            let mut config = HttpConfig { body: Some(String::new()), ..HttpConfig::default() };
             config.service.url = url.into();
             let peer = PeerIdentity::default();
             let attempt = ConnectAttempt { client_id: "c", username, password: None, peer: &peer };
