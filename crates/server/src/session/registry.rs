@@ -35,6 +35,9 @@ pub(super) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
 /// previous connection. Only a client that keeps sending, or an overloaded node, needs that long.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
+/// A CONNECT that has spent [`CATCH_UP_WAIT`] queuing behind earlier ones still waits this long.
+const MIN_CATCH_UP_WAIT: Duration = Duration::from_millis(250);
+
 /// The maximum time that a CONNECT waits for the end of a previous connection to another node. The
 /// full time passes if the client has lost that connection without the other node noticing.
 const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
@@ -56,6 +59,13 @@ impl Deadlines {
         let catch_up = now + CATCH_UP_WAIT.min(claim_timeout / 2);
         let disconnect = now + DISCONNECT_WAIT.min(claim_timeout / 2);
         Self { catch_up, disconnect, claim: now + claim_timeout }
+    }
+
+    /// The deadline for the previous connection, if the wait for it begins now.
+    pub(super) fn catch_up_from_now(self) -> Instant {
+        let now = Instant::now();
+        let remaining = self.claim.saturating_duration_since(now);
+        self.catch_up.max(now + MIN_CATCH_UP_WAIT.min(remaining / 2))
     }
 }
 
