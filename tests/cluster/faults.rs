@@ -26,7 +26,7 @@ const SUBSCRIBERS: [(Level, u8); 3] = [(Level::V311, 1), (Level::V5, 2), (Level:
 /// After the last fault, deliveries must not stall for longer than this.
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Restarted Kafka brokers and Redis servers must be in sync within this time.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {

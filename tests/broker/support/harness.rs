@@ -15,8 +15,10 @@ use tempfile::TempDir;
 use super::ports::free_port;
 use super::transport::Transport;
 
-/// Timeout for a start or stop on a loaded machine.
+/// Timeout for a request or a shutdown on a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// A node may have to wait for a starting Kafka, which takes minutes on a loaded machine.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Options of a broker process. It inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
@@ -158,7 +160,7 @@ impl Broker {
     /// Returns `None` when the MQTT port accepts connections, or the exit status if the process
     /// ends.
     fn await_listening(&mut self) -> Option<ExitStatus> {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return Some(status);
@@ -166,7 +168,11 @@ impl Broker {
             if TcpStream::connect(self.address()).is_ok() {
                 return None;
             }
-            assert!(Instant::now() < deadline, "not listening after {TIMEOUT:?}:\n{}", self.log());
+            assert!(
+                Instant::now() < deadline,
+                "not listening after {START_TIMEOUT:?}:\n{}",
+                self.log()
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
