@@ -75,10 +75,14 @@ fn queues_of_offline_clients_are_limited() {
         b.dropped("Queue limit exceeded") as f64 == expected(500)
     });
     let before = broker.rss_kib();
-    publish_many(&mut publisher, "t", 500, 3000, 1000);
-    broker.eventually("all dropped messages are counted", |b| {
-        b.dropped("Queue limit exceeded") as f64 == expected(3500)
-    });
+    // Publish in steps. Otherwise, the dispatcher may route all messages as one batch, and its
+    // temporary memory would be mistaken for growing queues.
+    for from in (500..3500).step_by(500) {
+        publish_many(&mut publisher, "t", from, 500, 1000);
+        broker.eventually("all dropped messages are counted", |b| {
+            b.dropped("Queue limit exceeded") as f64 == expected(from + 500)
+        });
+    }
     let grown = broker.rss_kib().saturating_sub(before);
     // 180 000 copies of 1 KB were queued and dropped. The log keeps 32 MiB in memory, and the Kafka
     // client (16 MiB) and the Redis client have their own buffers.
