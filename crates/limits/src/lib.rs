@@ -19,7 +19,7 @@
 //!
 //! TLS adds up to 64 KiB of outbound and 34 KiB of inbound records.
 //!
-//! An idle connection releases its buffers and needs about 3.4 KB. All connections together hold
+//! An idle connection releases its buffers and needs about 1.9 KB. All connections together hold
 //! at most `listener.inbound_budget_bytes` of inbound messages, plus the same amount for incomplete
 //! packets that are larger than one read.
 //!
