@@ -9,6 +9,9 @@ use std::time::UNIX_EPOCH;
 use rustix::fs::{FlockOperation, flock};
 use sluice_storage::StorageError;
 
+/// How the contents of `LOCK` begin while the folder is in use. The creation time follows.
+const IN_USE: &str = "in use, created at ";
+
 /// An exclusive lock on the file `LOCK` in a folder. It is released on drop or when the process
 /// ends.
 #[derive(Debug)]
@@ -52,10 +55,15 @@ impl FolderLock {
         let refused = |error: io::Error| {
             StorageError::Unavailable(format!("cannot write to {}: {error}", folder.display()))
         };
-        let mut found = String::new();
-        (&self.file).read_to_string(&mut found).map_err(refused)?;
+        let mut found = Vec::new();
+        (&self.file).read_to_end(&mut found).map_err(refused)?;
         let Some(in_use) = self.in_use_text() else { return Ok(()) };
-        if !found.is_empty() && found != in_use {
+        if found == in_use.as_bytes() {
+            return Ok(());
+        }
+        // A power failure during a write can leave other contents, such as zeros. Only a complete
+        // mark identifies a copy.
+        if found.starts_with(IN_USE.as_bytes()) && found.ends_with(b"\n") {
             return Err(StorageError::Damaged(format!(
                 "{0} was copied while it was in use, or after a crash. If the broker was \
                  running, messages may be missing: restore a backup made with `sluice backup`. \
@@ -77,12 +85,13 @@ impl FolderLock {
     fn in_use_text(&self) -> Option<String> {
         let created = self.file.metadata().and_then(|metadata| metadata.created()).ok()?;
         let since_1970 = created.duration_since(UNIX_EPOCH).ok()?;
-        Some(format!("in use, created at {}\n", since_1970.as_nanos()))
+        Some(format!("{IN_USE}{}\n", since_1970.as_nanos()))
     }
 
     fn write(&self, text: &str) -> io::Result<()> {
         self.file.set_len(0)?;
-        self.file.write_all_at(text.as_bytes(), 0)
+        self.file.write_all_at(text.as_bytes(), 0)?;
+        self.file.sync_data()
     }
 }
 

@@ -75,6 +75,17 @@ fn the_error_names_a_locked_folder() {
     open_real(folder.path()).expect("the lock is released");
 }
 
+/// STO-3: a power failure can keep the length of `LOCK`, but lose some or all of its contents.
+#[test]
+fn an_incomplete_lock_file_is_not_mistaken_for_a_copy() {
+    let folder = tempfile::tempdir().expect("a folder");
+    for contents in [&[0; 39][..], &[0xff; 39], b"in use, created at 17"] {
+        std::fs::write(folder.path().join("LOCK"), contents).expect("writes");
+        let lock = FolderLock::take(folder.path()).expect("is not locked");
+        lock.begin_use(folder.path()).expect("is not a copy");
+    }
+}
+
 #[test]
 fn the_error_names_a_folder_that_cannot_be_created() {
     let folder = tempfile::tempdir().expect("a folder");
