@@ -44,10 +44,26 @@ fn decode(value: &Encoded) -> Result<MessageRef, StorageError> {
 #[derive(Debug, Default)]
 struct Publishers(HashMap<u64, Usage, ahash::RandomState>);
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Usage {
     count: u64,
     bytes: u64,
+}
+
+impl Usage {
+    fn of(message: &MessageRef) -> Self {
+        let view = message.view();
+        let bytes = view.topic.len() + view.properties.len() + view.payload.len();
+        Self { count: 1, bytes: bytes as u64 }
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self { count: self.count + other.count, bytes: self.bytes + other.bytes }
+    }
+
+    fn minus(self, other: Self) -> Self {
+        Self { count: self.count - other.count, bytes: self.bytes - other.bytes }
+    }
 }
 
 impl Publishers {
@@ -61,27 +77,23 @@ impl Publishers {
 
     fn add(&mut self, message: &MessageRef) {
         let publisher = self.hash(&message.batch().publisher().client_id);
-        let usage = self.0.entry(publisher).or_default();
-        usage.count += 1;
-        usage.bytes += bytes_of(message);
+        self.replace(publisher, Usage::default(), Usage::of(message));
     }
 
     fn remove(&mut self, value: &Encoded) {
         let Ok(message) = decode(value) else { return };
         let publisher = self.hash(&message.batch().publisher().client_id);
-        let Some(usage) = self.0.get_mut(&publisher) else { return };
-        usage.count -= 1;
-        usage.bytes -= bytes_of(&message);
-        if usage.count == 0 {
+        self.replace(publisher, Usage::of(&message), Usage::default());
+    }
+
+    /// Replaces the part `old` of a publisher's usage with `new`.
+    fn replace(&mut self, publisher: u64, old: Usage, new: Usage) {
+        let usage = self.0.entry(publisher).or_default();
+        *usage = usage.plus(new).minus(old);
+        if *usage == Usage::default() {
             self.0.remove(&publisher);
         }
     }
-}
-
-/// The number of bytes of a message that count towards the limit.
-fn bytes_of(message: &MessageRef) -> u64 {
-    let view = message.view();
-    (view.topic.len() + view.properties.len() + view.payload.len()) as u64
 }
 
 /// Messages that were admitted, but are not in the table yet. They already count towards the
@@ -89,9 +101,9 @@ fn bytes_of(message: &MessageRef) -> u64 {
 #[derive(Debug, Default)]
 struct PendingMessages {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
-    /// How many topics and bytes the table will gain when these messages are stored.
-    new_topics: u64,
-    new_bytes: u64,
+    /// How much the table will grow when these messages are stored, in total and by publisher.
+    growth: Usage,
+    publishers: Publishers,
 }
 
 #[derive(Debug, Default)]
@@ -100,15 +112,17 @@ struct PendingTopic {
     /// The size of the largest pending message. Sizes are not added up, because each message
     /// replaces the previous one.
     max_bytes: u64,
-    is_new: bool,
-    new_bytes: u64,
+    growth: Usage,
+    /// The hash of the publisher of the first pending message. The growth counts towards its limits.
+    publisher: u64,
 }
 
 impl PendingMessages {
     /// `stored` is the size of the topic's message in the table.
-    fn add(&mut self, topic: &str, bytes: u64, stored: Option<u64>) {
+    fn add(&mut self, publisher: &ClientId, topic: &str, bytes: u64, stored: Option<u64>) {
         if !self.topics.contains_key(topic) {
-            self.topics.insert(topic.into(), PendingTopic::default());
+            let publisher = self.publishers.hash(publisher);
+            self.topics.insert(topic.into(), PendingTopic { publisher, ..PendingTopic::default() });
         }
         let Some(pending) = self.topics.get_mut(topic) else { return };
         pending.messages += 1;
@@ -123,18 +137,20 @@ impl PendingMessages {
         if pending.messages > 0 {
             return self.table_changed(topic, stored);
         }
-        self.new_topics -= u64::from(pending.is_new);
-        self.new_bytes -= pending.new_bytes;
+        self.growth = self.growth.minus(pending.growth);
+        self.publishers.replace(pending.publisher, pending.growth, Usage::default());
         self.topics.remove(topic);
     }
 
     fn table_changed(&mut self, topic: &str, stored: Option<u64>) {
         let Some(pending) = self.topics.get_mut(topic) else { return };
-        let is_new = stored.is_none();
-        let new_bytes = pending.max_bytes.saturating_sub(stored.unwrap_or(0));
-        self.new_topics = self.new_topics + u64::from(is_new) - u64::from(pending.is_new);
-        self.new_bytes = self.new_bytes + new_bytes - pending.new_bytes;
-        (pending.is_new, pending.new_bytes) = (is_new, new_bytes);
+        let growth = Usage {
+            count: stored.is_none().into(),
+            bytes: pending.max_bytes.saturating_sub(stored.unwrap_or(0)),
+        };
+        self.growth = self.growth.plus(growth).minus(pending.growth);
+        self.publishers.replace(pending.publisher, pending.growth, growth);
+        pending.growth = growth;
     }
 
     fn max_bytes(&self, topic: &str) -> Option<u64> {
@@ -162,20 +178,20 @@ impl RetainedTable {
         let stored = inner.bytes_of(topic);
         // The size already counted for this topic. A message that is not larger is always accepted.
         let counted = stored.max(pending.max_bytes(topic));
-        let own = self.publishers.lock().usage(publisher);
-        let count = inner.len() as u64 + pending.new_topics;
+        let own = self.publishers.lock().usage(publisher).plus(pending.publishers.usage(publisher));
+        let count = inner.len() as u64 + pending.growth.count;
         let is_full = |max: DataLimit| count >= max.total || own.count >= max.per_client;
         if counted.is_none() && self.max_count.is_some_and(is_full) {
             return false;
         }
         let bytes = (topic.len() + bytes) as u64;
         let added = bytes.saturating_sub(counted.unwrap_or(0));
-        let total = inner.bytes() + pending.new_bytes + added;
+        let total = inner.bytes() + pending.growth.bytes + added;
         let exceeds = |max: DataLimit| total > max.total || own.bytes + added > max.per_client;
         if added > 0 && self.max_bytes.is_some_and(exceeds) {
             return false;
         }
-        pending.add(topic, bytes, stored);
+        pending.add(publisher, topic, bytes, stored);
         true
     }
 
@@ -193,8 +209,8 @@ impl RetainedTable {
     }
 
     /// Runs `append`, which writes records that must not come between a retained PUBLISH and its
-    /// row: subscriptions, copies of retained messages, and deletions. So a PUBLISH that precedes
-    /// such a record has already changed the table at that position.
+    /// row: subscriptions, copies of retained messages, and deletions. If a retained PUBLISH
+    /// precedes such a record in the log, its row therefore does, too.
     pub fn append_other<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.write();
         append()
@@ -369,6 +385,21 @@ mod tests {
         set("a", "");
         table.abandon("c");
         assert!(admit("d", 5));
+    }
+
+    /// MEM-8: a publisher cannot exceed its limits by sending many messages at once.
+    #[test]
+    fn pending_messages_count_towards_the_limits_of_their_publisher() {
+        let limit = |per_client| Some(DataLimit { total: 100, per_client });
+        for table in [RetainedTable::new(limit(2), None), RetainedTable::new(None, limit(4))] {
+            let admit = |client: &str, topic: &str| table.admit(&ClientId::new(client), topic, 1);
+            assert_eq!([admit("a", "1"), admit("a", "2"), admit("a", "3")], [true, true, false]);
+            assert!(admit("b", "3"));
+            table.apply(Position::default(), &row("a", 1, "1", "v"));
+            assert!(!admit("a", "4"));
+            table.abandon("2");
+            assert!(admit("a", "4"));
+        }
     }
 
     /// MEM-8: messages that were replaced or deleted do not count.
