@@ -45,7 +45,7 @@ struct ShareBody {
     /// this filter. It cannot be changed.
     topic_filter: String,
     /// 1 to 1000. Default: 1. It cannot be changed. The value has no effect, because any number of
-    /// members can share the log of a group. It exists for compatibility.
+    /// members can share the backlog of a group. It exists for compatibility.
     partitions: Option<u64>,
     /// `ROUND_ROBIN`, `STICKY`, `HASH_CLIENT`, `HASH_TOPIC` or `LEAST_INFLIGHT`. Default: the value
     /// of `mqtt.shared-subscriptions.processing-type`.
@@ -230,8 +230,8 @@ fn page(all: &[Arc<SharedSubscription>], link: &PageLink) -> Result<PageData<Sha
     Ok(pager.finish().map(|share| (&**share).into()))
 }
 
-/// Has no effect, and exists for compatibility. The log of a group is created when a message has to
-/// wait for its members, and deleted when the last member leaves.
+/// Has no effect, and exists for compatibility. The backlog of a group is created when a message
+/// has to wait for its members, and deleted when the last member leaves.
 #[utoipa::path(post, path = "/api/app/shared/subs/createTopics", tag = "shared subscriptions",
     responses((status = 200)))]
 async fn create_topics(_: Administrator) -> StatusCode {
@@ -277,7 +277,8 @@ async fn remove_topics(
     by: Administrator,
 ) -> Result<Json<Vec<String>>, ApiError> {
     let Some(topics) = &api.topics else { return Ok(Json(Vec::new())) };
-    by.log_change("Kafka topics of ended sessions deleted", "");
+    // Record the request first, because it can fail after it has deleted some topics.
+    by.log_change("deletion of unused Kafka topics requested", "");
     let removed = api.sessions.remove_orphan_topics(&**topics).await;
     let failed =
         |error: StorageError| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string());

@@ -16,9 +16,9 @@ pub(super) async fn share(store: Arc<dyn DropStats>) {
         let changes = drop_stats::changes(cursor);
         let rows: Vec<_> = changes.rows.iter().map(DroppedRow::to_pair).collect();
         match store.put(changes.is_complete, &rows).await {
-            Ok(all_deleted) => {
+            Ok(cleared_by_another_node) => {
                 cursor = changes.cursor;
-                if all_deleted {
+                if cleared_by_another_node {
                     drop_stats::clear();
                 }
             }

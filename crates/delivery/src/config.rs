@@ -15,9 +15,9 @@ pub struct Config {
     pub write_buffer_low_bytes: usize,
     /// Receive Maximum of MQTT 3 clients, which cannot send one (RM-1).
     pub v3_receive_maximum: u16,
-    /// How many QoS 1 and 2 messages of one session without a queue may wait in memory until the
-    /// client acknowledges or reads (RM-2). Further messages are dropped as `Inflight window
-    /// exceeded`, or as `Channel not writable` if the client does not read.
+    /// How many QoS 1 and 2 messages of one session without a durable queue may wait in memory
+    /// while the client has no credit or is not writable (RM-2). Further messages are dropped as
+    /// `Inflight window exceeded`, or as `Channel not writable` if the client does not read.
     pub delayed_messages: usize,
     /// The same limit in bytes.
     pub delayed_bytes: usize,

@@ -57,7 +57,7 @@ pub struct TemporaryError {
     pub message: String,
     /// The retry delay that the target requested.
     pub retry_after: Option<Duration>,
-    /// The outcomes of the messages up to the first one whose outcome is unknown.
+    /// The outcomes of the messages before the first one whose outcome is unknown.
     pub outcomes: Vec<Outcome>,
 }
 

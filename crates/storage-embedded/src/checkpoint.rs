@@ -313,7 +313,7 @@ impl Checkpointer {
         let Some(queue) = shard.queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
         queue.dirty = false;
         let (number, below) = (queue.meta.number, queue.meta.next_seq);
-        let (Unstored { chunks, list_changed, deleted }, effect) = queue.unstored(&log_range);
+        let (Unstored { chunks, list_changed, deleted }, effect) = queue.begin_batch(&log_range);
         let list = queue.chunks().list();
         let list_record = (list_changed && !has_short_list(list)).then(|| chunk_list_record(list));
         let record = queue_record(&queue.meta, list);

@@ -78,7 +78,9 @@ impl EmbeddedQueues {
         }
     }
 
-    /// Reads a page above `after`. The connection has sent nothing above `sent_to`.
+    /// Reads a page of messages with sequence numbers above `after`. The connection has sent
+    /// nothing above `sent_to`, so entries above it that the queue limit has trimmed are counted as
+    /// dropped.
     async fn page(
         &self,
         key: QueueKey,
@@ -122,7 +124,7 @@ impl EmbeddedQueues {
                     rereads += 1;
                     continue;
                 }
-                self.mark_unreadable(&key, queue_number, &lost, &damage);
+                self.remove_unreadable(&key, queue_number, &lost, &damage);
                 rereads = 0;
             }
             // All entries of the page may have been removed in the meantime. An empty page would
@@ -167,13 +169,13 @@ impl EmbeddedQueues {
     }
 
     /// Removes entries that cannot be read, so that the client receives all others.
-    fn mark_unreadable(&self, key: &QueueKey, queue_number: u64, seqs: &[u64], damage: &[String]) {
+    fn remove_unreadable(&self, key: &QueueKey, queue_number: u64, seqs: &[u64], damage: &[String]) {
         damage.iter().for_each(|what| self.damage.report(what));
         if damage.is_empty() {
             let first = seqs.first().copied().unwrap_or_default();
             self.damage.report(&format!("queue of {key}: message {first} is missing"));
         }
-        self.queues.mark_unreadable(key, queue_number, seqs);
+        self.queues.remove_unreadable(key, queue_number, seqs);
     }
 }
 
@@ -316,7 +318,8 @@ impl DurableQueues for EmbeddedQueues {
         let queue = queue.clone();
         Box::pin(async move {
             let messages = self.queues.depth(&queue);
-            // With `u64::MAX`, all entries count as sent, so reading drops none of them.
+            // With `sent_to` at `u64::MAX`, this read does not count trimmed entries in flight as
+            // dropped.
             let first = self.page(queue, incarnation, 0, u64::MAX, 1, 1).await?.messages.pop();
             let oldest_ms = first.map(|first| first.message.batch().received_at_ms());
             Ok(Backlog { messages, oldest_ms })

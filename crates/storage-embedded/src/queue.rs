@@ -1,8 +1,9 @@
 //! One queue as a state machine without locks, clocks or I/O.
 //!
-//! An entry is *hot* while its message is in memory. It is *cold* when only a chunk contains it,
-//! usually as a pointer into the log. `unacked` contains the sequence numbers of both. Checkpoints
-//! write chunks; an entry that is acknowledged before the next checkpoint is never written. The
+//! An entry is *hot* while its message is in memory. It is *cold* when only a *chunk* (a packed
+//! block of entries, see `chunks`) contains it, usually as a pointer into the log. `meta.unacked`
+//! contains the sequence numbers of both kinds. Checkpoints write chunks; an entry that is
+//! acknowledged before the next checkpoint is never written. The
 //! *projection* is the fjall database that checkpoints write to.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -56,8 +57,9 @@ pub(super) struct Queue {
     pub(super) dirty: bool,
     /// The log contains a request to remove this queue, which is not applied yet.
     pub(super) closing: bool,
-    /// The size limit, if this queue belongs to an integration. Entries stay in such a queue after
-    /// they were sent, and `meta.sent_below` is the integration's position.
+    /// The size limit, if this queue belongs to an integration. Such a queue keeps entries after
+    /// they were sent, so that the integration can rewind; all its entries are its *history*.
+    /// `meta.sent_below` is the integration's position.
     history_bytes: Option<u64>,
     /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
@@ -117,7 +119,8 @@ impl Queue {
         }
     }
 
-    /// Makes this the queue of an integration. Nothing is removed before its limit is known.
+    /// Makes this the queue of an integration. Until [`Self::limit_history`] sets the real size
+    /// limit, the limit is `u64::MAX`, and nothing is removed.
     pub(super) fn with_history(self) -> Self {
         Self { history_bytes: Some(u64::MAX), ..self }
     }
@@ -125,7 +128,7 @@ impl Queue {
     /// Called after a crash. It is unknown which of the reserved packet ids were used, so all of
     /// them count as used. Returns `true` if this invalidates the stored `sent_below_exact`, so
     /// that the queue must be written again.
-    pub(super) fn recovered(&mut self) -> bool {
+    pub(super) fn recover(&mut self) -> bool {
         self.sent_floor = self.meta.id_ranges.back().map_or(0, range_end);
         std::mem::replace(&mut self.meta.sent_below_exact, false)
     }
@@ -142,8 +145,8 @@ impl Queue {
         &self.chunks
     }
 
-    /// The memory that is freed when the queue is removed.
-    pub(super) fn released(&self) -> CounterDelta {
+    /// How the memory counters change when the queue is removed.
+    pub(super) fn removal_delta(&self) -> CounterDelta {
         let packed = -(self.chunks.unstored_bytes() as isize);
         CounterDelta { hot: -(self.hot_bytes as isize), packed, ..CounterDelta::default() }
     }
@@ -270,19 +273,21 @@ impl Queue {
     }
 
     /// DEV-5: removes the oldest entry below `end` that may be removed. Returns `false` if there is
-    /// none. Entries that were sent stay, because the client knows their packet ids and continues
-    /// the exchange when it reconnects. Entries whose PUBREC has arrived also stay.
+    /// none. Entries that are known to have been sent stay, because the client knows their packet
+    /// ids and continues the exchange when it reconnects. Entries whose PUBREC has arrived also
+    /// stay. An entry that only has a reserved packet id may or may not have been sent: it is
+    /// removed, and recorded in `trimmed`.
     fn trim(&mut self, end: u64, effect: &mut CounterDelta) -> bool {
         let received = &self.meta.received;
         let unsent = self.meta.unacked.above(self.meta.sent_below.saturating_sub(1));
         let oldest = unsent.take_while(|seq| *seq < end).find(|seq| !received.contains(seq));
         let Some(seq) = oldest else { return false };
-        let in_flight = self
+        let may_be_in_flight = self
             .meta
             .id_ranges
             .iter()
             .any(|range| (range.first_seq..range_end(range)).contains(&seq));
-        if in_flight {
+        if may_be_in_flight {
             self.trimmed.insert(seq);
             if self.trimmed.len() > TRIMMED_MAX {
                 self.trimmed.pop_first();
@@ -424,6 +429,8 @@ impl Queue {
 
     // === reading and acknowledging ===
 
+    /// Removes acknowledged entries. A call with empty `seqs` is the connection's last one, so its
+    /// `sent_below` is exact.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) -> CounterDelta {
         let mut effect = CounterDelta::default();
         for &seq in seqs {
@@ -441,7 +448,7 @@ impl Queue {
     }
 
     /// Removes entries that cannot be read.
-    pub(super) fn mark_unreadable(&mut self, seqs: &[u64]) -> CounterDelta {
+    pub(super) fn remove_unreadable(&mut self, seqs: &[u64]) -> CounterDelta {
         let mut effect = CounterDelta::default();
         for &seq in seqs {
             effect.damaged += u64::from(self.forget(seq, &mut effect));
@@ -451,7 +458,7 @@ impl Queue {
         effect
     }
 
-    /// Removes entries without an acknowledgement. The sender's position does not change.
+    /// Removes entries without an acknowledgement. `sent_below` does not change.
     pub(super) fn remove_entries(&mut self, seqs: &[u64]) -> CounterDelta {
         let mut effect = CounterDelta::default();
         for &seq in seqs {
@@ -506,15 +513,15 @@ impl Queue {
     pub(super) fn attach(&mut self) -> (QueueState, u64) {
         let lost = std::mem::take(&mut self.trimmed).len() as u64;
         let sent_below = self.sent_below();
-        let covers = |range: &&PacketIdRange| {
-            let open = self.meta.unacked.above(range.first_seq.saturating_sub(1)).next();
-            open.unwrap_or(self.meta.next_seq) < range_end(range)
+        let is_in_use = |range: &&PacketIdRange| {
+            let unacked = self.meta.unacked.above(range.first_seq.saturating_sub(1)).next();
+            unacked.unwrap_or(self.meta.next_seq) < range_end(range)
         };
         let state = QueueState {
             incarnation: self.meta.incarnation,
             next_seq: self.meta.next_seq,
             sent_below,
-            id_ranges: self.meta.id_ranges.iter().filter(covers).copied().collect(),
+            id_ranges: self.meta.id_ranges.iter().filter(is_in_use).copied().collect(),
         };
         (state, lost)
     }
@@ -630,8 +637,9 @@ impl Queue {
 
     // === checkpoints ===
 
-    /// The chunks that the next write to the projection must store and delete.
-    pub(super) fn unstored(&mut self, log_range: &LogRange) -> (Unstored, CounterDelta) {
+    /// Begins a write to the projection, which [`Self::finish_batch`] ends. Packs the hot entries,
+    /// and returns the chunks to store and to delete.
+    pub(super) fn begin_batch(&mut self, log_range: &LogRange) -> (Unstored, CounterDelta) {
         let mut effect = CounterDelta::default();
         self.pack(log_range, &mut effect);
         let (before, mut chunks) = (self.chunks.unstored_bytes(), Vec::new());
@@ -643,8 +651,9 @@ impl Queue {
         (Unstored { chunks, list_changed: self.chunks.take_changed(), deleted }, effect)
     }
 
-    /// Finishes a write to the projection. `stored` is `None` if it failed; then the next write
-    /// must repeat the deletions.
+    /// Finishes a write to the projection. All entries below the sequence number `stored` are now
+    /// in it. `stored` is `None` if the write failed; then the next write must repeat the
+    /// deletions.
     pub(super) fn finish_batch(
         &mut self,
         stored: Option<u64>,

@@ -179,7 +179,7 @@ impl Queues {
             let mut shard = shard.lock();
             let Shard { queues, dirty } = &mut *shard;
             for (key, queue) in queues {
-                if queue.recovered() && !queue.dirty {
+                if queue.recover() && !queue.dirty {
                     queue.dirty = true;
                     dirty.push(key.clone());
                 }
@@ -263,7 +263,7 @@ impl Queues {
     fn discard(&self, key: &QueueKey, old: &Queue) {
         let lost = old.discarded_at_end();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, key.name(), "", lost);
-        self.count(key, old.released());
+        self.count(key, old.removal_delta());
         self.removed.lock().push((key.clone(), old.meta.number));
     }
 
@@ -458,8 +458,8 @@ impl Queues {
     }
 
     /// Removes entries that cannot be read.
-    pub(super) fn mark_unreadable(&self, key: &QueueKey, queue_number: u64, seqs: &[u64]) {
-        self.update(key, queue_number, |queue| (queue.mark_unreadable(seqs), true));
+    pub(super) fn remove_unreadable(&self, key: &QueueKey, queue_number: u64, seqs: &[u64]) {
+        self.update(key, queue_number, |queue| (queue.remove_unreadable(seqs), true));
     }
 
     pub(super) fn remove_entries(&self, key: &QueueKey, incarnation: u64, seqs: &[u64]) {

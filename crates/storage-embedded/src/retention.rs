@@ -2,7 +2,8 @@
 //!
 //! A segment is removed when a synced checkpoint covers it and no queue points into it. If the log
 //! exceeds its size limit, the messages that queues still need from the oldest segment are first
-//! copied into the projection (see `relocated`). Messages that have not been dispatched yet are
+//! *relocated*: copied into the projection, the fjall database (see `relocated`). A *sweep* later
+//! deletes the copies that are no longer needed. Messages that have not been dispatched yet are
 //! never removed (IN-8).
 //!
 //! Each checkpoint does only a small part of this work, so that it does not slow down writes to the
@@ -43,7 +44,7 @@ pub(super) struct Retention {
     pub(super) floor: u64,
     copying: Option<SegmentCopy>,
     relocated: RelocatedSweep,
-    /// A running backup needs some of the segments.
+    /// While a backup is running, this protects the segments that it needs.
     pub(super) hold: Weak<LogHold>,
 }
 
@@ -51,14 +52,16 @@ pub(super) struct Retention {
 #[derive(Debug)]
 struct SegmentCopy {
     end: u64,
-    /// Positions that queues point to, in descending order.
+    /// The messages that remain to be copied, as log offset and index in the batch, in descending
+    /// order.
     left: Vec<(u64, u32)>,
 }
 
 #[derive(Debug, Default)]
 struct RelocatedSweep {
-    /// Bytes added since the last sweep, and bytes that were needed then.
+    /// Bytes relocated since the last sweep began.
     added: u64,
+    /// Bytes that the last sweep kept, because queues still pointed to them.
     needed: u64,
     /// The offset at which the current sweep continues.
     at: Option<u64>,

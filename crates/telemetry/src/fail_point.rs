@@ -2,8 +2,8 @@
 //! none of this.
 //!
 //! With `SLUICE_FAIL_POINT=queue.appended:200:FILE`, the process aborts when it reaches the fail
-//! point `queue.appended` for the 200th time, if the file exists. If the file contains `stop`, the
-//! process stops (SIGSTOP) instead, and continues after SIGCONT.
+//! point `queue.appended` for the 200th time or later, if the file exists. If the file contains
+//! exactly `stop`, the process stops (SIGSTOP) instead, and continues after SIGCONT.
 
 #[cfg(debug_assertions)]
 mod armed {

@@ -94,7 +94,7 @@ impl Receiver {
             ..broker.connect.clone()
         };
         let mut session = broker.connect_as(&connect).await?;
-        if !session.is_present {
+        if !session.session_present {
             unreleased.clear();
         }
         session.write(&[self.subscribe()]).await?;

@@ -64,7 +64,7 @@ pub(super) struct Publication {
 
 pub(super) struct Session {
     /// Whether the broker resumed an existing session.
-    pub(super) is_present: bool,
+    pub(super) session_present: bool,
     stream: Box<dyn Connection>,
     version: ProtocolVersion,
     received: BytesMut,
@@ -86,7 +86,7 @@ impl Session {
         connect: &Connect,
     ) -> Result<Self, SessionError> {
         let mut session = Self {
-            is_present: false,
+            session_present: false,
             stream,
             version: connect.version,
             received: BytesMut::new(),
@@ -118,7 +118,7 @@ impl Session {
                 _ => refusal(connack.code).to_owned(),
             }));
         }
-        self.is_present = connack.session_present;
+        self.session_present = connack.session_present;
         let properties = &connack.properties;
         let receive_maximum = properties.receive_maximum.map_or(usize::MAX, usize::from);
         let limit = if self.version.is_v5() { MAX_IN_FLIGHT } else { MAX_IN_FLIGHT_V3 };
@@ -193,8 +193,8 @@ impl Session {
         Ok(())
     }
 
-    /// Appends the packet. Returns its identifier, or `None` at QoS 0. Fails if the broker has
-    /// announced that it does not accept such a message.
+    /// Appends the packet. Returns its identifier, or `None` at QoS 0. Fails if the message cannot
+    /// be encoded, or exceeds the broker's Maximum Packet Size.
     fn encode(
         &mut self,
         message: &Publication,

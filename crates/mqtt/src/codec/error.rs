@@ -58,7 +58,7 @@ pub enum EncodeError {
     FieldTooLong,
     #[error("a server does not send this packet in this MQTT version")]
     NotInVersion,
-    /// The filter was decoded as an error, and its text is not known.
+    /// The packet contains a `TopicError` instead of a filter, so there is no text to encode.
     #[cfg(any(test, feature = "client"))]
     #[error("a topic filter is invalid")]
     InvalidFilter,

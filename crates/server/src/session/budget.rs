@@ -49,7 +49,7 @@ impl Budget {
         self.units.add_permits(self.permits(bytes) as usize);
     }
 
-    /// Updates the metric.
+    /// Reports the bytes in use as the metric `INBOUND_BUDGET_USED`.
     pub(super) fn update_metric(&self) {
         let used = self.total.saturating_sub(self.units.available_permits());
         metrics::INBOUND_BUDGET_USED.set((used * PERMIT_BYTES) as i64);

@@ -149,8 +149,12 @@ pub(super) fn is_member(context: &Context, client_id: &ClientId) -> bool {
         || context.group_members.left.lock().contains(client_id)
 }
 
-/// Returns the unacknowledged group messages of a connection whose session has no queue.
-pub(super) fn unacknowledged(context: &Context, conn: &Conn) -> Option<ReturnedCopies> {
+/// Closes the outbox of a connection whose session has no queue, and collects the unacknowledged
+/// messages that must go back to their groups.
+pub(super) fn close_and_collect_unacknowledged(
+    context: &Context,
+    conn: &Conn,
+) -> Option<ReturnedCopies> {
     let left = conn.outbox.close_group_messages();
     (!left.is_empty()).then(|| context.groups.prepare_return(&conn.client_id, conn.epoch, &left))
 }

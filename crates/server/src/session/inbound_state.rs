@@ -23,8 +23,9 @@ pub(super) enum ExchangeState {
 
 /// The *owner* is the connection that may append to the log. A claim changes it before its own row
 /// is appended. No record from an earlier connection can therefore follow the claim in the log, so
-/// a message cannot arrive late and an old retained value cannot overwrite a newer one. For the
-/// same reason, the new connection acknowledges no QoS 2 id before its record is durable.
+/// a message cannot arrive late and an old retained value cannot overwrite a newer one. The earlier
+/// connection's records also settle before the claim, so the new connection never acknowledges a
+/// repeated QoS 2 packet before the original is durable.
 #[derive(Debug, Default)]
 pub(super) struct InboundState {
     owner: Mutex<u64>,
@@ -38,8 +39,7 @@ impl InboundState {
     }
 
     /// Prevents a change of the owner during one append. Returns `None` if the connection with this
-    /// epoch is not the owner. A caller may take any other lock while it holds this one, but never
-    /// the reverse.
+    /// epoch is not the owner. Lock order: take this lock before any other.
     pub(super) fn lock_for_append(&self, epoch: u64) -> Option<MutexGuard<'_, u64>> {
         let owner = self.owner.lock();
         (*owner == epoch).then_some(owner)

@@ -27,7 +27,7 @@ use crate::history::ClientEventKind;
 /// does not change (TKO-2).
 pub(super) async fn disconnected(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
     // This has to happen while the client is still a member of its groups.
-    let returned = groups::unacknowledged(context, conn);
+    let returned = groups::close_and_collect_unacknowledged(context, conn);
     go_offline(context, conn, end).await;
     conn.complete_all_catch_ups();
     if let Some(returned) = returned {

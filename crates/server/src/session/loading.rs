@@ -85,15 +85,16 @@ fn subscription_resolver(context: &Arc<Context>) -> Resolver {
         context.upgrade()?.directory.as_ref()?.epoch(&client_id).filter(|newest| *newest > epoch)
     };
     let resolve = move |position: Position, before: Option<&[u8]>, row: Row| {
-        // At startup, the directory also contains claims that follow the row.
+        // In a cluster, an epoch is the log offset of its claim. Compare the offsets, because at
+        // startup the directory also contains claims that follow the row.
         let is_late = newer_claim(&row).is_some_and(|claimed_at| claimed_at < position.offset);
         if is_late { None } else { resolve(position, before, row) }
     };
     Resolver { resolve: Arc::new(resolve), needs_previous }
 }
 
-/// Loads one session. If its client was connected when the process ended, it is offline from now
-/// on, and its new row is returned.
+/// Loads one session. If its client was connected when the process ended, it counts as offline
+/// after `will_grace`, and its new row is returned.
 fn load_session(
     context: &Context,
     client_id: &ClientId,
@@ -119,8 +120,8 @@ fn load_session(
     if was_connected {
         context.record_lost_connection(client_id, &row, clock::wall_ms());
     }
-    // If the clock is behind, the stored time is in the future. Cap it so that the session does not
-    // expire late.
+    // A client that was connected counts as offline only after `will_grace`. A stored time is
+    // capped at the same value, so that the session does not expire late if the clock was set back.
     let latest_ms = clock::wall_ms() + will_grace.as_millis() as u64;
     row.offline_since_ms = Some(row.offline_since_ms.unwrap_or(latest_ms).min(latest_ms));
     if row.will.is_some() {

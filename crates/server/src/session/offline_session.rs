@@ -1,5 +1,5 @@
-//! Creates the stored rows of sessions that have never been connected to this broker. A node that
-//! starts with these rows resumes the sessions.
+//! Creates the stored rows of sessions that are imported from another broker or restored from a
+//! backup. A node that starts with these rows resumes the sessions.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub struct OfflineSession {
     pub incarnation: u64,
     /// The Session Expiry Interval in seconds, or `None` if the session never expires.
     pub expiry_s: Option<u32>,
-    /// When the client disconnected, in milliseconds since the epoch.
+    /// When the client disconnected, in milliseconds since the Unix epoch.
     pub offline_since_ms: u64,
     /// The only identity that may resume the session, or `None` if any client may.
     pub owner: Option<Arc<str>>,

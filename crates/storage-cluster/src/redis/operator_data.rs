@@ -9,7 +9,8 @@ use super::shards::{Purpose, Shards};
 use super::shared_keys::SharedKeys;
 
 const PAGE: usize = 2000;
-/// The ID of a stream entry is a time in milliseconds and a sequence number of this many bits.
+/// A position packs the ID of a stream entry (`<ms>-<sequence>`) into a `u64`, with this many bits
+/// for the sequence number.
 const SEQUENCE_BITS: u32 = 22;
 /// The reports of all nodes expire if no node renews them.
 const REPORT_EXPIRY_S: i64 = 3600;

@@ -1,7 +1,7 @@
 //! Asks the Sentinels which server is the master.
 //!
-//! Asking the server is not enough. If a master is still running when it is replaced, it keeps
-//! accepting writes for about ten seconds, and then discards them.
+//! Asking a Redis server for its own role is not enough. If a master is still running when it is
+//! replaced, it keeps accepting writes for about ten seconds, and then discards them.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -128,7 +128,8 @@ impl Inode {
 
     /// Keeps any subset of the pending changes, and of each write any subset of its sectors.
     fn lose(&mut self, random: &mut Random) {
-        // Keeps all, nothing, or some, so that each case is frequent.
+        // Each sector or length change survives with probability `keep` / 4. Choosing among none,
+        // all and half makes the extreme cases frequent.
         let keep = [0, 4, 2][random.below(3) as usize];
         for change in std::mem::take(&mut self.pending) {
             match change {

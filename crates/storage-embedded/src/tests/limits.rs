@@ -204,8 +204,8 @@ async fn acknowledgements_do_not_wait_for_the_regular_checkpoint() {
     assert_eq!(engine.read().await, numbers(51..61));
 }
 
-/// DEV-5: a dropped message that is in flight is counted only when it can no longer be
-/// acknowledged.
+/// DEV-5: if the queue limit trims a message that is in flight, the message counts as dropped only
+/// when it can no longer be acknowledged.
 #[tokio::test]
 async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
     let count = || dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound);
@@ -288,7 +288,7 @@ async fn a_log_of_table_rows_is_truncated() {
     assert_eq!(rows, 200);
 }
 
-/// Messages from another log are stored in the queue itself.
+/// A queue cannot point into another incarnation of the log, so it stores a copy of such a message.
 #[tokio::test]
 async fn messages_of_another_log_are_stored_in_the_queue() {
     let mut engine = Harness::new(settings());

@@ -117,7 +117,7 @@ impl Inner {
                     log.drop_rejected(entry);
                     break;
                 }
-                // Allow time for the producer to be replaced.
+                // A rejection makes the producer fail. Allow time for it to be replaced.
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
