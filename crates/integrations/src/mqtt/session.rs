@@ -81,20 +81,24 @@ enum Response {
 }
 
 impl Session {
-    pub(super) async fn open(
-        stream: Box<dyn Connection>,
-        connect: &Connect,
-    ) -> Result<Self, SessionError> {
-        let mut session = Self {
+    fn new(stream: Box<dyn Connection>, version: ProtocolVersion) -> Self {
+        Self {
             session_present: false,
             stream,
-            version: connect.version,
+            version,
             received: BytesMut::new(),
             max_in_flight: MAX_IN_FLIGHT,
             max_packet_bytes: usize::MAX,
             max_qos: QoS::ExactlyOnce,
             next_id: PacketId::MIN,
-        };
+        }
+    }
+
+    pub(super) async fn open(
+        stream: Box<dyn Connection>,
+        connect: &Connect,
+    ) -> Result<Self, SessionError> {
+        let mut session = Self::new(stream, connect.version);
         session.write(&[Packet::Connect(Box::new(connect.clone()))]).await?;
         let connack = loop {
             if let Some(connack) = session.next(|packet| match packet {
@@ -149,7 +153,7 @@ impl Session {
                 next += 1;
             }
             let Some(response) = self.next_response()? else {
-                self.stream.write_all(&packets).await?;
+                self.write_bytes(&packets).await?;
                 packets.clear();
                 if in_flight.is_empty() {
                     break;
@@ -257,7 +261,18 @@ impl Session {
         for packet in packets {
             self.append(packet, &mut bytes)?;
         }
-        Ok(self.stream.write_all(&bytes).await?)
+        self.write_bytes(&bytes).await
+    }
+
+    /// The timeout starts again after each write, so a large batch can cross a slow network.
+    async fn write_bytes(&mut self, mut bytes: &[u8]) -> Result<(), SessionError> {
+        while !bytes.is_empty() {
+            if in_time(self.stream.write_buf(&mut bytes)).await?? == 0 {
+                return Err(SessionError::Io(std::io::ErrorKind::WriteZero.into()));
+            }
+        }
+        // TLS can hold back the last bytes.
+        Ok(in_time(self.stream.flush()).await??)
     }
 
     fn append(&self, packet: &Packet<'_>, bytes: &mut Vec<u8>) -> Result<(), SessionError> {
@@ -266,7 +281,7 @@ impl Session {
     }
 
     async fn read(&mut self) -> Result<(), SessionError> {
-        timeout(RESPONSE_TIMEOUT, self.read_next()).await.unwrap_or(Err(SessionError::Timeout))
+        in_time(self.read_next()).await?
     }
 
     /// Waits for data. If none arrives within `interval`, sends a PINGREQ to test the connection.
@@ -304,6 +319,10 @@ impl Session {
     }
 }
 
+async fn in_time<T>(operation: impl Future<Output = T>) -> Result<T, SessionError> {
+    timeout(RESPONSE_TIMEOUT, operation).await.map_err(|_| SessionError::Timeout)
+}
+
 pub(super) fn is_error(reason: ReasonCode) -> bool {
     reason as u8 >= 0x80
 }
@@ -329,5 +348,56 @@ fn refusal(code: u8) -> &'static str {
         4 => "bad user name or password",
         5 => "not authorized",
         _ => "unknown return code",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{BufWriter, DuplexStream, duplex};
+
+    use super::*;
+
+    /// A session on a stream that buffers writes as TLS does, and the broker's end of that stream.
+    fn session() -> (Session, DuplexStream) {
+        let (client, broker) = duplex(1024);
+        (Session::new(Box::new(BufWriter::new(client)), ProtocolVersion::V311), broker)
+    }
+
+    async fn publish(session: &mut Session, bytes: usize) -> Result<(), SessionError> {
+        let message = Publication {
+            topic: "t".into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            expiry_s: None,
+            properties: Vec::new(),
+            payload: vec![0; bytes].into(),
+        };
+        session.publish(&[&message], &mut [None]).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_broker_receives_the_whole_message() {
+        const PUBACK: [u8; 4] = [0x40, 2, 0, 1];
+        let (mut session, mut broker) = session();
+        let acknowledge = async {
+            // The packet has 9 bytes in addition to its payload.
+            for _ in 0..100 {
+                tokio::time::sleep(RESPONSE_TIMEOUT / 20).await;
+                broker.read_exact(&mut [0; 1000]).await.expect("the connection is open");
+            }
+            broker.write_all(&PUBACK).await.expect("the connection is open");
+            std::future::pending().await
+        };
+        tokio::select! {
+            published = publish(&mut session, 100_000 - 9) => published.expect("is acknowledged"),
+            () = acknowledge => {}
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_broker_that_stops_reading_causes_a_timeout() {
+        let (mut session, _broker) = session();
+        let published = timeout(2 * RESPONSE_TIMEOUT, publish(&mut session, 100_000)).await;
+        assert!(matches!(published, Ok(Err(SessionError::Timeout))), "{published:?}");
     }
 }
