@@ -31,6 +31,10 @@ fn a_congested_session_recovers_on_another_node() {
         let broker: &Broker = &nodes[at];
         Client::connect(broker, &Connect::v5(format!("p{at}")))
     });
+    // Once packet IDs are reserved, new messages go straight into the outbox. Otherwise, they would
+    // wait in the queue while the socket is full, and the outbox might never reach its watermark.
+    publishers[0].publish("t", "first", 1);
+    assert_eq!(slow.take().payload(), "first");
     let mut next = 0;
     for round in 0..2 {
         let (old_node, new_node) = (&nodes[round % 2], &nodes[(round + 1) % 2]);

@@ -111,7 +111,7 @@ impl Basic {
 }
 
 impl Scram {
-    /// A credential without a password.
+    /// A credential whose password is not set yet: its salt and keys are empty.
     pub fn new(username: String, hash: ScramHash, rules: AuthRules) -> Self {
         let (salt, stored_key, server_key) = Default::default();
         Self { username, hash, salt, iterations: 0, stored_key, server_key, rules }

@@ -169,7 +169,13 @@ impl EmbeddedQueues {
     }
 
     /// Removes entries that cannot be read, so that the client receives all others.
-    fn remove_unreadable(&self, key: &QueueKey, queue_number: u64, seqs: &[u64], damage: &[String]) {
+    fn remove_unreadable(
+        &self,
+        key: &QueueKey,
+        queue_number: u64,
+        seqs: &[u64],
+        damage: &[String],
+    ) {
         damage.iter().for_each(|what| self.damage.report(what));
         if damage.is_empty() {
             let first = seqs.first().copied().unwrap_or_default();
