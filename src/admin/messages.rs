@@ -53,7 +53,7 @@ enum Encoding {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct PublishBody {
     topic: String,
-    /// A string, or any JSON value with the encoding `JSON`.
+    /// A string. If `encoding` is `JSON`, any JSON value.
     #[schema(value_type = Object)]
     #[serde(default)]
     payload: Value,
@@ -139,7 +139,7 @@ fn payload(value: Value, encoding: Encoding) -> Result<Vec<u8>, ApiError> {
         (Encoding::Text | Encoding::Base64, Value::Null) => Ok(Vec::new()),
         (Encoding::Text, Value::String(text)) => Ok(text.into_bytes()),
         (Encoding::Base64, Value::String(text)) => decode_base64("payload", &text),
-        _ => Err(ApiError::invalid("payload must be a string, or use the encoding JSON")),
+        _ => Err(ApiError::invalid("payload must be a string unless encoding is JSON")),
     }
 }
 

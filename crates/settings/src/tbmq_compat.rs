@@ -1,8 +1,9 @@
 //! TBMQ keys that have no effect in Sluice. A TBMQ file is accepted, and one warning lists them.
 //!
-//! Each entry stands for a key and everything below it; `*` stands for any one name.
+//! Each entry stands for a key and everything below it, except the keys that Sluice itself defines
+//! (for example, below `redis`). `*` stands for any one name.
 
-/// Features that Sluice does not have yet.
+/// Options that Sluice does not support yet, although it may have the feature itself.
 const NOT_YET: &[&str] = &[
     "analysis",
     "device.connectivity",

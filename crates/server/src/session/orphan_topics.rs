@@ -64,7 +64,8 @@ impl Sessions {
         Ok(topics.orphans(listed, &owned))
     }
 
-    /// Deletes all topics without an owner at once, and returns their names.
+    /// Deletes all topics that have no owner, without waiting for the grace period, and returns
+    /// their names.
     pub async fn remove_orphan_topics(
         &self,
         topics: &dyn ApplicationTopics,

@@ -10,8 +10,9 @@ use tokio::time::Instant;
 const MAX_DELIVERY_DELAY: Duration = Duration::from_secs(10);
 /// The node is not ready after this many consecutive rejected clients.
 const MAX_REJECTED_CLIENTS: u32 = 3;
-/// Rejections older than this are ignored. Otherwise a node that receives no clients would never
-/// become ready again.
+/// The node is ready again this long after the latest rejection. Otherwise a node that receives no
+/// clients would never become ready again. The count is kept, so one more rejection makes the node
+/// unready again.
 const REJECTIONS_EXPIRE: Duration = Duration::from_secs(10);
 
 /// Clients rejected since the last successful connection because their sessions could not be
@@ -52,7 +53,7 @@ impl Rejections {
 }
 
 /// Returns the reason if the node is not ready. `delivery_delay` is the age of the oldest message
-/// awaiting delivery.
+/// that waits to be routed or to be stored in its queues.
 pub(super) fn problem(delivery_delay: Duration, rejections: &Rejections) -> Option<String> {
     if delivery_delay > MAX_DELIVERY_DELAY {
         return Some(format!("deliveries are {} s late", delivery_delay.as_secs()));

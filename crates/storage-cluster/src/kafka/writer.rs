@@ -21,12 +21,12 @@ use super::health::{KafkaHealth, log_line, unavailable};
 use super::pending_appends::PendingAppends;
 use super::position;
 
-/// How often the thread checks whether it must stop, and whether the producer has had a fatal
+/// How often `serve_reports` checks whether it must stop, and whether the producer has had a fatal
 /// error. The timeout is just over a whole number of milliseconds, because librdkafka sleeps only
 /// in whole milliseconds and busy-polls for the remainder.
 const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
-/// A reader that keeps up never has more unrouted bytes than this: a few tens of milliseconds'
-/// worth.
+/// With more unrouted bytes than this, the node is behind on the log, and the accumulator lingers
+/// longer. This is a few tens of milliseconds of traffic at full load.
 const READ_BACKLOG_BYTES: u64 = 2 << 20;
 /// The `linger.ms` of librdkafka: long enough to hand over all records of a request.
 const HANDOVER_TIME: Duration = Duration::from_micros(50);
@@ -121,7 +121,8 @@ impl ProducerContext for DeliveryReports {
         match result {
             Ok(message) => {
                 self.health.clear_problem();
-                // Without an offset, the reader completes the append.
+                // If the report has no offset, the append completes when the reader sees the
+                // record.
                 if !is_rows && let Ok(offset) = u64::try_from(message.offset()) {
                     appends.complete(number, AppendOutcome::Stored(position(offset)));
                 }

@@ -57,7 +57,7 @@ pub(super) fn peer() -> impl Strategy<Value = Peer> {
 }
 
 /// A version, a sender, and a packet that this peer may send in this version.
-pub(super) fn exchange() -> impl Strategy<Value = (ProtocolVersion, Peer, Sample)> {
+pub(super) fn any_packet() -> impl Strategy<Value = (ProtocolVersion, Peer, Sample)> {
     (version(), peer())
         .prop_flat_map(|(version, from)| (Just(version), Just(from), packet(version, from)))
 }

@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, proptest};
 use proptest::sample::Index;
 
-use super::arbitrary::{exchange, peer, version};
+use super::arbitrary::{any_packet, peer, version};
 use crate::codec::{
     AckProperties, Connack, Connect, DecodeError, DecodeErrorKind, FrameLength, MAX_PACKET_SIZE,
     Packet, Peer, UserProperty, decode, encode, frame_length, peek_protocol_level,
@@ -158,7 +158,7 @@ proptest! {
 
     #[test]
     fn mutated_packets_are_handled(
-        (version, from, sample) in exchange(),
+        (version, from, sample) in any_packet(),
         changes in vec((any::<Index>(), any::<u8>()), 1..4),
     ) {
         let mut frame = Vec::new();

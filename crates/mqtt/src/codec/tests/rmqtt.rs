@@ -5,7 +5,7 @@ use proptest::prelude::{ProptestConfig, proptest};
 use rmqtt_codec::{v3, v5};
 use tokio_util::codec::{Decoder, Encoder};
 
-use super::arbitrary::exchange;
+use super::arbitrary::any_packet;
 use super::differential::check;
 use crate::codec::Packet;
 use crate::{ProtocolVersion, QoS};
@@ -109,7 +109,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1024))]
 
     #[test]
-    fn packets_survive_rmqtt_codec((version, from, sample) in exchange()) {
+    fn packets_survive_rmqtt_codec((version, from, sample) in any_packet()) {
         if is_unsupported(&sample.packet()) {
             return Ok(());
         }

@@ -3,7 +3,7 @@
 
 use proptest::prelude::{Just, Strategy, any, prop, prop_assert, prop_assert_eq, proptest};
 
-use super::arbitrary::{Sample, exchange, packet, publish, version};
+use super::arbitrary::{Sample, any_packet, packet, publish, version};
 use crate::codec::{
     DecodeError, EncodeError, EncodeLimits, ForwardedProperty, MAX_PACKET_SIZE, Packet, Peer,
     PublishHeader, decode, encode, encode_ack, encode_within, forwarded_properties, frame_length,
@@ -53,7 +53,7 @@ fn decode_stream(
 proptest! {
     /// MQTT 5 chapter 3, v3.1.1 chapter 3.
     #[test]
-    fn a_decoded_packet_is_equal_to_the_encoded_one((version, from, sample) in exchange()) {
+    fn a_decoded_packet_is_equal_to_the_encoded_one((version, from, sample) in any_packet()) {
         let packet = sample.packet();
         let frame = encoded(&packet, version);
         let length = frame_length(&frame, sample.known_version(version), from, MAX_PACKET_SIZE);
@@ -64,7 +64,7 @@ proptest! {
 
     #[test]
     fn truncated_and_extended_packets_are_rejected(
-        (version, from, sample) in exchange(),
+        (version, from, sample) in any_packet(),
         cut in any::<u16>(),
     ) {
         let mut frame = encoded(&sample.packet(), version);
@@ -158,7 +158,7 @@ proptest! {
     /// are left out.
     #[test]
     fn responses_respect_the_limits_of_the_receiver(
-        (version, from, sample) in exchange(),
+        (version, from, sample) in any_packet(),
         maximum_packet_size in 2..120u32,
         problem_information in any::<bool>(),
     ) {

@@ -65,7 +65,7 @@ async fn after_a_failed_sync_the_segment_is_abandoned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_writes_are_retried_without_traffic() {
+async fn the_log_recovers_from_failed_syncs_without_traffic() {
     let disk = SimDisk::new(1);
     let (wal, sink) = started(&disk).await;
     disk.fail_syncs(5);
