@@ -119,7 +119,7 @@ async fn publish(
         let status = match error {
             PublishError::InvalidTopic => StatusCode::BAD_REQUEST,
             PublishError::QuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
-            PublishError::NotStored => StatusCode::SERVICE_UNAVAILABLE,
+            PublishError::NotConfirmed => StatusCode::SERVICE_UNAVAILABLE,
         };
         ApiError::new(status, error.to_string())
     })?;
@@ -158,6 +158,10 @@ impl PropertiesBody {
         if self.content_type.iter().chain(user_texts).any(|text| text.contains('\0')) {
             // Clients would close their connection (MQTT-1.5.4-2).
             return Err(ApiError::invalid("a property must not contain U+0000"));
+        }
+        if let Some(format @ 2..) = self.payload_format_indicator {
+            let text = format!("payloadFormatIndicator is {format}; expected 0 or 1");
+            return Err(ApiError::invalid(text));
         }
         let correlation = self.correlation_data.as_deref();
         let correlation =

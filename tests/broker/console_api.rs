@@ -210,6 +210,7 @@ fn messages_can_be_published_through_the_rest_api() {
         json!({ "topic": "a", "payload": 1 }),
         json!({ "topic": "a", "payload": "%", "encoding": "BASE64" }),
         json!({ "topic": "a", "properties": { "responseTopic": "a/+" } }),
+        json!({ "topic": "a", "properties": { "payloadFormatIndicator": 2 } }),
         json!({ "topic": "a", "properties": { "contentType": "a\0" } }),
         json!({ "topic": "a", "properties": { "userProperties": [{ "name": "a", "value": "\0" }] } }),
     ] {

@@ -38,8 +38,8 @@ pub enum PublishError {
     InvalidTopic,
     #[error("the limit for retained messages or the throughput quota is reached")]
     QuotaExceeded,
-    #[error("the message could not be stored")]
-    NotStored,
+    #[error("storage did not confirm the message; it may or may not be delivered")]
+    NotConfirmed,
 }
 
 /// Releases the reservation for a retained message that was not stored, even if the caller has
@@ -123,7 +123,7 @@ impl Sessions {
         Ok(async move {
             match tokio::time::timeout(timeout, wills::all_stored(&mut appends)).await {
                 Ok(true) => Ok(()),
-                Ok(false) | Err(_) => Err(PublishError::NotStored),
+                Ok(false) | Err(_) => Err(PublishError::NotConfirmed),
             }
         })
     }

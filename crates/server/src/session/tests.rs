@@ -537,7 +537,7 @@ async fn server_messages_that_were_not_stored_do_not_count_as_retained() {
     };
     node.reject_appends();
     for number in 0..MAX_RETAINED {
-        assert_eq!(publish(number).await, Err(PublishError::NotStored));
+        assert_eq!(publish(number).await, Err(PublishError::NotConfirmed));
     }
     node.recover();
     for number in MAX_RETAINED..2 * MAX_RETAINED {
