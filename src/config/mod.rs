@@ -60,6 +60,7 @@ pub struct ServiceConfig {
     pub worker_threads: Option<usize>,
     /// At shutdown, connections that are not finished after this time are closed.
     pub drain_timeout: Duration,
+    /// How fast a cluster node disconnects its clients when it is drained or shuts down.
     pub disconnects_per_second: usize,
 }
 
@@ -77,12 +78,13 @@ impl Loaded {
     }
 }
 
-/// Loads `file`, or only the defaults, with the environment of this process.
+/// Like [`load`], with the environment of this process.
 pub fn load_for_process(file: Option<&Path>) -> Result<Loaded, ConfigErrors> {
-    load(file, &settings::of_process())
+    load(file, &settings::process_env())
 }
 
-/// Loads `file`, or only the defaults. Returns all errors at once.
+/// Loads the configuration from the defaults, `env` and the optional `file`. Returns all errors at
+/// once.
 pub fn load(file: Option<&Path>, env: &Env) -> Result<Loaded, ConfigErrors> {
     let settings = settings::load(file, env)?;
     let mut reader = Reader::new(&settings.by_key);

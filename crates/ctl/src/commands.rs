@@ -211,7 +211,7 @@ fn list_clients(client: &mut Client, args: &ClientListArgs, output: &Output) -> 
         let total = page["totalElements"].as_u64().unwrap_or(0);
         let shown = page["data"].as_array().map_or(0, Vec::len) as u64;
         match total > shown {
-            true => output.line(&format!("{shown} of {total} clients; use --limit for more")),
+            true => output.line(&format!("{shown} of {total} clients; use --all to see all")),
             false => Ok(()),
         }
     })
@@ -422,8 +422,8 @@ fn publish(client: &mut Client, args: PublishArgs, output: &Output) -> Result<()
     })
 }
 
-/// Shows messages until the connection ends.
-/// The broker ends the stream when the token expires. The next request renews the token.
+/// Shows messages until an error occurs. The broker ends the stream when the token expires; then
+/// this subscribes again, which renews the token.
 fn subscribe(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Result<()> {
     loop {
         show_stream(client, args, output)?;
@@ -477,7 +477,7 @@ fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output
             let columns: [Column<'_>; 4] = [
                 ("NAME", &field("name")),
                 ("TYPE", &field("credentialsType")),
-                ("CLIENT", &field("credentialsId")),
+                ("KEY", &field("credentialsId")),
                 ("CREATED", &time),
             ];
             output.table(&page, &columns)
@@ -505,7 +505,8 @@ fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
         Some(password) => password,
         None => read_password(&format!("Password for {}", args.name))?,
     };
-    // As soon as there is a rule, everything that no rule allows is denied.
+    // As soon as there is a rule, everything that no rule allows is denied. An operation without
+    // filters therefore needs an explicit `#`.
     let all =
         |filters: Vec<String>| if filters.is_empty() { vec!["#".to_owned()] } else { filters };
     let restricted = !args.publish.is_empty() || !args.subscribe.is_empty();

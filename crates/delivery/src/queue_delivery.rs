@@ -163,7 +163,9 @@ impl Outbox {
                     // Temporary error: the writer task reads the page again.
                     StorageError::Unavailable(_) | StorageError::Rejected(_) => return,
                     // Expected: a newer connection has taken over the session.
-                    StorageError::Fenced => tracing::debug!(queue = %queue.queue, %error),
+                    StorageError::Fenced => {
+                        tracing::debug!(queue = %queue.queue, %error, "stopped reading the queue");
+                    }
                     StorageError::Damaged(_) => {
                         tracing::warn!(queue = %queue.queue, %error, "queue cannot be read");
                     }

@@ -1,11 +1,12 @@
-//! Writes messages to durable queues that are stored by another process (Redis).
+//! Writes messages to durable queues that are stored by another process: Redis, or Kafka for
+//! APPLICATION clients.
 //!
 //! The dispatcher hands its messages to the writer and continues. Each shard of the store has one
 //! task. While a request is in progress, new messages collect for the next one, so requests grow
 //! with the round-trip time, and no shard waits for another.
 //!
 //! Messages of one queue are written in log order. A resuming session waits only for its own
-//! queue. A commit waits for the oldest message that is not stored.
+//! queue. The dispatcher's committed log position never passes a message that is not stored yet.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use super::progress::Progress;
 /// Size limits, so that one request occupies the server for only a few milliseconds.
 const MAX_QUEUES_PER_REQUEST: usize = 512;
 const MAX_COPIES_PER_REQUEST: usize = 4096;
-/// The maximum number of copies per append. The server runs nothing else during an append.
+/// Writes to one queue are merged up to this many copies, because the server runs nothing else
+/// during an append. A single larger write is not split.
 const MAX_COPIES_PER_QUEUE: usize = 512;
 /// The buffer limit while the store is available. It is enough to keep the store busy, and more
 /// would only add latency.
@@ -275,7 +277,7 @@ impl State {
             if pending.writes.is_empty() {
                 self.queues.remove(queue);
             } else {
-                // The calling task writes this queue next.
+                // The caller is the shard's task, so no new task is needed.
                 self.shards.entry(shard).or_default().push_back(queue.clone());
             }
         }

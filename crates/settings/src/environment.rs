@@ -27,7 +27,7 @@ const TYPO_MIN_LEN: usize = 16;
 
 /// The environment of this process. Bytes that are not UTF-8 are replaced: no setting accepts them,
 /// and the error can show the value.
-pub fn of_process() -> Env {
+pub fn process_env() -> Env {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
     all.filter(|(name, value)| !is_address(name, value)).collect()

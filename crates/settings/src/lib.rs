@@ -14,7 +14,7 @@ mod tbmq_compat;
 mod yaml;
 
 pub use comments::{SettingComment, comments};
-pub use environment::{Env, of_process};
+pub use environment::{Env, process_env};
 pub use load::{ConfigErrors, EffectiveSetting, load};
 pub use reader::{Reader, host_and_port, items, number};
 pub use setting::{Origin, Setting, redact};

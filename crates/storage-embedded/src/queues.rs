@@ -1,5 +1,6 @@
 //! All queues of this node, in shards with one lock each. Queues are opened and removed by frames
-//! of the log. Their entries come from the dispatcher, and checkpoints write them.
+//! of the log. Their entries come from the dispatcher, and checkpoints write them to the projection
+//! (the fjall database). A queue's *number* is the log offset of the frame that opened it.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -26,8 +27,9 @@ const SHARDS: usize = 64;
 /// last one.
 ///
 /// A crash puts the messages acknowledged since the last checkpoint back into the queue, and the
-/// subscriber must read them before it receives new ones. If the node crashed again and again, the
-/// limit would drop messages that the subscriber has never received.
+/// subscriber must read them before it receives new ones. Without early checkpoints, repeated
+/// crashes could fill the queue with such messages, and its limit would drop messages that the
+/// subscriber has never received.
 const ACKED_DIVISOR: u64 = 32;
 /// For queues that are limited by size, a checkpoint starts early after this many acknowledgements.
 const ACKED_MAX: u64 = 300;

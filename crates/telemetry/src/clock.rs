@@ -1,6 +1,7 @@
-//! Two clocks, in milliseconds since the epoch. [`wall_ms`] is for times that are stored or shown.
-//! [`steady_ms`] is for timeouts: it does not jump when an administrator or NTP sets the wall
-//! clock. In tests and the simulation, both can follow Tokio's clock, which can be paused.
+//! Three clocks, in milliseconds since the Unix epoch. [`wall_ms`] is for times that are stored or
+//! shown. [`steady_ms`] is for timeouts: it does not jump when an administrator or NTP sets the
+//! wall clock. [`expiry_ms`] is for the expiry of queued messages. In tests and the simulation, all
+//! can follow Tokio's clock, which can be paused.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -15,7 +16,7 @@ static START: RwLock<Option<Instant>> = RwLock::new(None);
 static FOLLOWS_TOKIO: AtomicBool = AtomicBool::new(false);
 /// The time that [`wall_ms`] returns right after a call of [`follow_tokio`].
 const START_MS: u64 = 1_700_000_000_000;
-/// See [`follow_for_expiry`].
+/// See [`accept_forward_jump`].
 static EXPIRY_FORWARD_MS: AtomicI64 = AtomicI64::new(0);
 
 /// Milliseconds since 1970-01-01 UTC.
@@ -58,7 +59,7 @@ pub fn to_steady(wall_ms: u64) -> u64 {
 }
 
 /// The current time for the expiry of queued messages. If the wall clock jumps forward, this clock
-/// ignores the jump until [`follow_for_expiry`] is called, so that a wrong time cannot empty a
+/// ignores the jump until [`accept_forward_jump`] is called, so that a wrong time cannot empty a
 /// queue.
 pub fn expiry_ms() -> u64 {
     let forward_ms = EXPIRY_FORWARD_MS.load(Ordering::Relaxed);
@@ -67,8 +68,8 @@ pub fn expiry_ms() -> u64 {
 
 /// From now on, [`expiry_ms`] follows a wall clock that was set forward by `forward_ms`. Call this
 /// when all messages that were queued before the change have expired. Without this call, messages
-/// queued after the change would stay until the process ends.
-pub fn follow_for_expiry(forward_ms: i64) {
+/// queued after the change would expire `forward_ms` too late.
+pub fn accept_forward_jump(forward_ms: i64) {
     EXPIRY_FORWARD_MS.store(forward_ms, Ordering::Relaxed);
 }
 

@@ -73,7 +73,7 @@ async fn check_clock(context: Arc<Context>) {
         let forward_ms = clock::wall_offset_ms();
         if forward_ms.abs_diff(stored_forward_ms) < MIN_CLOCK_CHANGE_MS {
             if changed.elapsed() > context.max_message_ttl {
-                clock::follow_for_expiry(forward_ms);
+                clock::accept_forward_jump(forward_ms);
             }
             continue;
         }

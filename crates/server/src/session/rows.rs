@@ -42,7 +42,8 @@ pub(super) struct PendingWill {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionRow {
     pub(super) incarnation: u64,
-    /// The fencing epoch of the newest connection.
+    /// The fencing epoch of the newest connection. In a claim that is not resolved yet: the epoch
+    /// that it expects to replace, [`NO_CONNECTION`], or 0 if the claim is unconditional.
     pub(super) epoch: u64,
     /// The node that the client is or was connected to.
     pub(super) node: String,
@@ -157,10 +158,10 @@ impl SessionRow {
 
     /// Returns the Wills that are to be published when another connection claims the session.
     ///
-    /// A Will is published if its connection is cut and it has no delay, if its delay is over, or
-    /// if the session ends. It is cancelled if the client reconnects before that (MQTT-3.1.3-9).
-    /// This also applies to clients that reconnect after a restart of their node: until their grace
-    /// period is over, `offline_since_ms` is in the future.
+    /// A Will is published if it has no delay and the claim displaces its connection, if its delay
+    /// is over, or if the session ends. It is cancelled if the client reconnects before that
+    /// (MQTT-3.1.3-9). This also applies to clients that reconnect after a restart of their node:
+    /// until their grace period is over, `offline_since_ms` is in the future.
     pub(super) fn wills_after_claim(self, resumes: bool, now_ms: u64) -> Vec<PendingWill> {
         let expires_at_ms = self.expires_at_ms();
         let Self { incarnation, epoch, offline_since_ms, will, mut pending_wills, .. } = self;
@@ -315,8 +316,8 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
     let mut new_row = SessionRow::decode(value).ok()?;
     let Some(claim) = new_row.claim.take() else {
         let known = known.filter(|known| known.epoch == new_row.epoch)?;
-        // Another node may write this row for a node that has left the cluster. The claim still
-        // belongs to that node.
+        // A node may write this row on behalf of one that has left the cluster. Keep the node, the
+        // client details and the owner that the claim recorded.
         new_row.node = known.node;
         new_row.client = known.client;
         new_row.owner = known.owner;
@@ -329,9 +330,9 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         return None;
     }
     // A session that is about to end can still move to another node, but gets no new connection.
-    let is_transfer = new_row.offline_since_ms.is_some() && new_row.expiry_s == 0;
-    let resumes =
-        !claim.clean_start && known.as_ref().is_some_and(|known| known.expiry_s > 0 || is_transfer);
+    let moves_ending_session = new_row.offline_since_ms.is_some() && new_row.expiry_s == 0;
+    let resumes = !claim.clean_start
+        && known.as_ref().is_some_and(|known| known.expiry_s > 0 || moves_ending_session);
     let new_row = new_row.replacing(known, resumes, position.offset, claim.at_ms);
     let claimed = Some(Arc::from(&*new_row.node));
     Some(ResolvedRow { row: Row { value: Some(encode_row(&new_row)), ..row }, claimed })
@@ -447,7 +448,8 @@ mod tests {
     }
 
     /// CLU-1, SES-5: only the node that owns a session ends it. The clock of another node may be
-    /// wrong, so its claim resumes the session, and cannot take it from its owner.
+    /// wrong, so a claim treats even a session that seems expired as existing: the same identity
+    /// resumes it, and another identity is refused.
     #[test]
     fn a_claim_does_not_end_a_session_because_of_its_clock() {
         let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");

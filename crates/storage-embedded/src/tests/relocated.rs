@@ -110,7 +110,7 @@ async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
     assert_eq!(texts(&engine, &engine.queue).await, numbers(1..MESSAGES + 1));
 }
 
-/// A copied message is deleted after the last queue has sent it, and not earlier.
+/// A relocated message is deleted once it has been acknowledged in every queue, and not earlier.
 #[tokio::test]
 async fn relocated_messages_are_deleted_with_the_last_queue_that_needs_them() {
     let mut settings = settings();
@@ -196,7 +196,7 @@ async fn appending_pointers_has_the_same_result_as_appending_entries() {
                 QueueAppend { queue: key.clone(), incarnation: 1, entries: entries(&batch) };
             queues.append(vec![append]).await.expect("appends");
         }
-        assert!(!queues.try_append_pointers(&keys[1], 1, &batch, &pointers), "a repetition");
+        assert!(!queues.try_append_pointers(&keys[1], 1, &batch, &pointers), "already added");
         engine.consumer.commit(batch.end, &mut Vec::new);
     }
     let history = |key| engine.embedded.checkpointer.queues.history(key, 1).expect("exists");

@@ -31,7 +31,7 @@ pub(super) enum Change {
     Ack {
         seqs: Vec<u64>,
         sent_below: u64,
-        /// The term of the master that the connection has used.
+        /// The master's term, as the node knew it when it sent this acknowledgement.
         used_term: u64,
     },
     RemoveEntries(Vec<u64>),
@@ -105,8 +105,8 @@ impl QueueServer {
             }
             Change::Ack { seqs, sent_below, used_term } => {
                 queue.ack(&seqs, sent_below);
-                // After a failover, the new master may not know that a later connection sent more
-                // messages.
+                // After a failover, do not treat `sent_below` as exact: the new master may not know
+                // that a later connection sent more messages.
                 if used_term != term {
                     queue.mark_in_use();
                 }
