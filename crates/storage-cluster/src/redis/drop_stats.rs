@@ -74,15 +74,25 @@ impl ClusterDropStats {
                     break;
                 }
             }
-            // Unregister nodes without rows, or the set would grow with every recreated container,
-            // which has a new name. A node that still exists registers again.
             if rows.len() == rows_before {
-                let mut remove = Pipeline::new();
-                remove.srem(self.keys.key("dropped-nodes"), &node).ignore();
-                let () = self.keys.run(&remove).await?;
+                self.unregister(&node).await?;
             }
         }
         Ok(rows)
+    }
+
+    /// Unregisters a node without rows, or the set would grow with every recreated container, which
+    /// has a new name. A node that still exists registers again when it writes rows.
+    async fn unregister(&self, node: &str) -> Result<(), StorageError> {
+        let nodes = self.keys.key("dropped-nodes");
+        let mut remove = Pipeline::new();
+        remove.srem(&nodes, node).ignore().exists(self.node_key(node));
+        let (has_rows,): (bool,) = self.keys.run(&remove).await?;
+        if has_rows {
+            // The node wrote its first rows after they were read.
+            let () = self.keys.run(Pipeline::new().sadd(&nodes, node).ignore()).await?;
+        }
+        Ok(())
     }
 
     async fn delete_rows(&self) -> Result<(), StorageError> {
