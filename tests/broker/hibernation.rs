@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{AckKind, Broker, Client, Connect, Level, Will, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
 
 /// Longer than the silence after which an active connection hibernates.
 const SILENCE: Duration = Duration::from_secs(11);
@@ -49,4 +49,19 @@ fn many_connections_wake_up_at_once() {
     for client in &mut clients {
         client.acknowledged(AckKind::Puback, 1);
     }
+}
+
+/// A full outbox stops the broker from reading more packets, but only after the next read.
+#[test]
+fn a_disconnect_is_read_while_the_outbox_is_full() {
+    let broker = Start::new().env("NETTY_SO_SEND_BUFFER", 8).start();
+    let connect = Connect::v5("stalled");
+    let mut stalled = Client::open_with_small_buffer(&broker, Level::V5).handshake(&connect);
+    stalled.subscribe("t", 0);
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", vec![0; 2 << 20], 1);
+    broker.await_metric("nonWritableClients", 1.0);
+    stalled.send(&wire::DISCONNECT);
+    broker.eventually("the connection has ended", |broker| {
+        broker.log().contains("client sent DISCONNECT")
+    });
 }

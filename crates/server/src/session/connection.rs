@@ -180,8 +180,12 @@ impl SessionTask {
     ) -> Result<(), EndReason> {
         // A resumed connection must read at least once, or it would be resumed again immediately.
         let mut has_read = false;
+        // It must also read before it pauses, or it would miss the DISCONNECT that resumed it.
+        let mut read_first = self.buffer.unread().is_empty();
         loop {
-            if let Some(step) = self.handle_buffered() {
+            if !std::mem::take(&mut read_first)
+                && let Some(step) = self.handle_buffered()
+            {
                 Box::pin(self.wait_for(*step)).await?;
                 continue;
             }
