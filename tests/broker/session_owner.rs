@@ -4,7 +4,7 @@ use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Value, json};
 
 use crate::operator::{self, Operator};
-use crate::support::{Broker, Client, Connect, Level, Packet};
+use crate::support::{Broker, Client, Connect, Level, Packet, wire};
 
 fn start(anonymous: bool) -> (Broker, Operator) {
     let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", anonymous);
@@ -68,6 +68,29 @@ fn another_user_cannot_take_over_a_session() {
     let operator = Operator::login(&broker);
     operator.delete("/api/client-session/remove?clientId=c").ok();
     Client::connect(&broker, &connect(Level::V5, "other")).disconnect();
+}
+
+/// SEC-10: each CONNECT waits until the previous connection has handled its packets. If that
+/// connection is stalled, the waits of another user must not add up, or later CONNECTs time out.
+#[test]
+fn another_user_cannot_lock_the_owner_out() {
+    let (broker, _operator) = start(false);
+    let mine = connect(Level::V5, "owner").persistent();
+    let mut stalled = Client::open_with_small_buffer(&broker, Level::V5).handshake(&mine);
+    stalled.subscribe("t", 0);
+    stalled.publish("t", vec![0; 9 << 20], 0);
+    broker.await_metric("nonWritableClients", 1.0);
+    stalled.send(&wire::PINGREQ);
+    let attempt = |_| {
+        let mut client = Client::open(&broker, Level::V5);
+        client.send(&connect(Level::V5, "other").bytes());
+        client
+    };
+    for mut client in (0..50).map(attempt).collect::<Vec<_>>() {
+        let connack = client.recv();
+        assert!(matches!(connack, Packet::Connack { code: 0x87, .. }), "{connack:?}");
+    }
+    assert!(Client::connect(&broker, &mine).session_present);
 }
 
 /// SEC-10: when a session has ended, any user can use its client id.

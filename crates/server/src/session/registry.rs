@@ -46,7 +46,7 @@ const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadlines {
     /// For processing the packets that the client sent on its previous connection to this node.
-    pub(super) catch_up: Instant,
+    catch_up: Instant,
     /// For the end of a previous connection to another node.
     pub(super) disconnect: Instant,
     /// For the claim as a whole.
@@ -61,8 +61,8 @@ impl Deadlines {
         Self { catch_up, disconnect, claim: now + claim_timeout }
     }
 
-    /// The deadline for the previous connection, if the wait for it begins now.
-    pub(super) fn catch_up_from_now(self) -> Instant {
+    /// The deadline for the previous connection of the same user, if the wait for it begins now.
+    fn catch_up_from_now(self) -> Instant {
         let now = Instant::now();
         let remaining = self.claim.saturating_duration_since(now);
         self.catch_up.max(now + MIN_CATCH_UP_WAIT.min(remaining / 2))
@@ -265,17 +265,23 @@ impl Registry {
         }
     }
 
-    /// Locks the session after its connection has handled all received packets, or at `deadline`.
-    /// These packets may include a DISCONNECT, which determines what happens to the Will and the
-    /// session (MQTT-3.14.4-3). Cancel safe: yes.
+    /// Locks the session for `identity` after its connection has handled all received packets, or
+    /// at the deadline. These packets may include a DISCONNECT, which determines what happens to
+    /// the Will and the session (MQTT-3.14.4-3). Cancel safe: yes.
     pub(super) async fn lock_caught_up(
         &self,
         client_id: &ClientId,
-        deadline: Instant,
+        identity: Option<&Arc<str>>,
+        deadlines: Deadlines,
     ) -> Locked<'_> {
         let mut locked = self.lock(client_id).await;
-        let Some(conn) = locked.session().as_ref().and_then(|session| session.conn.clone()) else {
-            return locked;
+        let Some(session) = locked.session() else { return locked };
+        let Some(conn) = session.conn.clone() else { return locked };
+        // Another user gets no extra time. Its CONNECTs leave the connection in place, so their
+        // waits would add up and delay the owner.
+        let deadline = match session.belongs_to_another(identity) {
+            true => deadlines.catch_up,
+            false => deadlines.catch_up_from_now(),
         };
         let request = conn.request_catch_up();
         // The connection itself needs the lock to handle a SUBSCRIBE, and to end.

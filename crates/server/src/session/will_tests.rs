@@ -88,3 +88,26 @@ async fn a_will_is_retried_until_it_is_stored() {
         tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }
 }
+
+/// MQTT-3.14.4-3: the previous connection gets time for its DISCONNECT even if it first has to wait
+/// for slow storage.
+#[tokio::test(start_paused = true)]
+async fn a_disconnect_behind_a_slow_subscribe_deletes_the_will() {
+    let node = Node::new(1 << 20);
+    let mut subscriber = node.connect(5, b's').await;
+    subscriber.subscribe().await;
+    let mut client = with_will(&node, 255, b'1').await;
+    // A SUBSCRIBE holds this lock while it waits for storage.
+    let locked = node.sessions.context.registry.lock(&ClientId::new("w")).await;
+    for id in 1..=3 {
+        client.send(0x82, &[0, id, 0, 0, 1, b'x', 1]).await;
+    }
+    client.send(0xE0, &[]).await;
+    let unlock = async {
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        drop(locked);
+    };
+    let (_successor, ()) = tokio::join!(node.connect(5, b'w'), unlock);
+    tokio::time::sleep(A_WHILE).await;
+    subscriber.expect_silence().await;
+}
