@@ -68,12 +68,12 @@ impl AsyncWrite for WriteHalf {
 
 #[derive(Default)]
 struct TestOwner {
-    all_written: AtomicUsize,
+    write_side_ended: AtomicUsize,
 }
 
 impl Owner for TestOwner {
-    fn all_written(&self) {
-        self.all_written.fetch_add(1, Ordering::SeqCst);
+    fn write_side_ended(&self) {
+        self.write_side_ended.fetch_add(1, Ordering::SeqCst);
     }
 }
 
@@ -152,7 +152,7 @@ async fn a_writer_task_runs_only_while_the_socket_is_full() {
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!(fixture.tasks(), (round, 0), "everything is written");
     }
-    assert_eq!(fixture.owner.all_written.load(Ordering::SeqCst), 0);
+    assert_eq!(fixture.owner.write_side_ended.load(Ordering::SeqCst), 0);
 }
 
 /// A writer task sends the last packet and closes the connection, whether one was running before or
@@ -177,8 +177,20 @@ async fn the_last_packet_is_sent_and_the_owner_notified() {
         fixture.outbox.closed().await;
         tokio::task::yield_now().await;
         assert_eq!(fixture.tasks(), (1, 0), "one task, which has ended");
-        assert_eq!(fixture.owner.all_written.load(Ordering::SeqCst), 1);
+        assert_eq!(fixture.owner.write_side_ended.load(Ordering::SeqCst), 1);
     }
+}
+
+/// Without this, the connection would stay open although nothing is written to it any more.
+#[tokio::test(start_paused = true)]
+async fn the_owner_is_notified_if_the_client_never_reads_the_last_packet() {
+    let fixture = Fixture::without_socket();
+    fixture.attach_socket();
+    fixture.ping(40);
+    fixture.outbox.close(None);
+    fixture.outbox.closed().await;
+    tokio::task::yield_now().await;
+    assert_eq!(fixture.owner.write_side_ended.load(Ordering::SeqCst), 1);
 }
 
 /// If the client has disconnected, the write side ends. The owner is not notified: its reader
@@ -192,6 +204,6 @@ async fn a_socket_that_fails_ends_the_write_side() {
     outbox.closed().await;
     assert!(outbox.is_closing());
     tokio::task::yield_now().await;
-    assert_eq!(owner.all_written.load(Ordering::SeqCst), 0);
+    assert_eq!(owner.write_side_ended.load(Ordering::SeqCst), 0);
     assert_eq!(Arc::strong_count(&socket), 1, "only this test still uses it");
 }

@@ -116,7 +116,7 @@ impl AsyncWrite for WriteHalf {
 struct NoOwner;
 
 impl Owner for NoOwner {
-    fn all_written(&self) {}
+    fn write_side_ended(&self) {}
 }
 
 /// Offers messages one by one, with increasing numbers.

@@ -21,8 +21,8 @@ pub trait Socket: Send + Sync {
 
 /// The connection that an outbox belongs to.
 pub trait Owner: Send + Sync {
-    /// The outbox was closed, and everything in it has been written.
-    fn all_written(&self);
+    /// The outbox was closed, and has written its contents or given up.
+    fn write_side_ended(&self);
 }
 
 /// A socket that the outbox writes to directly.

@@ -72,7 +72,7 @@ pub(super) fn batch(count: usize, qos: QoS, retain: bool) -> Arc<Batch> {
 struct NoOwner;
 
 impl Owner for NoOwner {
-    fn all_written(&self) {}
+    fn write_side_ended(&self) {}
 }
 
 /// An outbox with a queue and a writer task, and the client's end of the socket.

@@ -29,7 +29,7 @@ const READ_RETRY: Duration = Duration::from_millis(200);
 enum End {
     /// The outbox was closed, and everything is written.
     Closed,
-    /// The socket has failed.
+    /// The socket has failed, or did not accept the last bytes in time.
     Failed,
     /// There is nothing to do. The outbox starts another task when there is.
     Idle,
@@ -43,6 +43,8 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
     if end == End::Idle {
         return;
     }
+    // The reader notices a failed socket, but not a closed outbox whose client has stopped reading.
+    let must_notify = outbox.is_closing();
     outbox.close(None);
     if end == End::Closed {
         let shutdown = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
@@ -50,10 +52,8 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
         drop(Box::pin(timeout(CLOSE_TIMEOUT, shutdown)).await);
     }
     outbox.set_closed();
-    if end == End::Closed
-        && let Some(owner) = owner.upgrade()
-    {
-        owner.all_written();
+    if must_notify && let Some(owner) = owner.upgrade() {
+        owner.write_side_ended();
     }
 }
 

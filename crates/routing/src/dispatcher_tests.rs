@@ -162,7 +162,7 @@ impl Socket for Sink {
 }
 
 impl Owner for Sink {
-    fn all_written(&self) {}
+    fn write_side_ended(&self) {}
 }
 
 /// Connects a client without a persistent session.

@@ -162,10 +162,9 @@ impl ApplicationGauges {
 }
 
 impl Owner for Conn {
-    /// The outbox is closed and empty. The peer may keep its side open, so the session task is told
-    /// to end. (The reader detects a failed socket itself, after it has read the remaining packets,
-    /// such as a DISCONNECT.)
-    fn all_written(&self) {
+    /// The peer may keep its side open, so the session task is told to end. (The reader detects a
+    /// failed socket itself, after it has read the remaining packets, such as a DISCONNECT.)
+    fn write_side_ended(&self) {
         self.end(EndReason::Closed);
     }
 }
