@@ -164,22 +164,20 @@ fn paused_connections_are_always_read_again() {
 /// read them.
 #[test]
 fn the_keep_alive_timer_stops_while_a_connection_is_paused() {
+    // The responses exceed the limit of the outbox and the socket buffers.
+    const PINGS: usize = 100_000;
     let broker = low_watermarks().start();
     let connect = Connect::v5("s").keep_alive(2);
     let mut client = Client::open_with_small_buffer(&broker, Level::V5).handshake(&connect);
-    let mut sent = 0;
-    let block = wire::PINGREQ.repeat(1000);
-    while broker.metric("heldReaders") != Some(1.0) {
-        client.send(&block);
-        sent += 1000;
-        assert!(sent < 1_000_000, "the connection is never paused");
-    }
+    // Send them at once: on a busy machine, the keep alive could expire between two writes.
+    client.send(&wire::PINGREQ.repeat(PINGS));
+    broker.await_metric("heldReaders", 1.0);
     // Twice the timeout, which is 1.5 times the keep alive.
     std::thread::sleep(Duration::from_millis(6200));
     assert_eq!(broker.metric("heldReaders"), Some(1.0));
     assert_eq!(broker.metric("connectedSessions"), Some(1.0));
     broker.await_metric("nonWritableClients", 1.0);
-    for _ in 0..sent {
+    for _ in 0..PINGS {
         assert_eq!(client.recv(), Packet::Pingresp);
     }
     broker.eventually("reading resumes", |broker| broker.metric("heldReaders") == Some(0.0));

@@ -297,8 +297,12 @@ fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
     let keyboard = openpt(flags).unwrap();
     unlockpt(&keyboard).unwrap();
     let terminal = ioctl_tiocgptpeer(&keyboard, flags).unwrap();
-    let child = ctl
-        .command(&["login", "--url", &ctl.url])
+    // Tests that a shell has started in the background inherit an ignored SIGINT.
+    let child = Command::new("env")
+        .args(["-i", "--default-signal=INT"])
+        .arg(format!("XDG_CONFIG_HOME={}", ctl.folder.path().display()))
+        .args([env!("CARGO_BIN_EXE_sluice"), "ctl", "login", "--url", &ctl.url])
+        .stdout(Stdio::piped())
         .stdin(terminal.try_clone().unwrap())
         .stderr(terminal.try_clone().unwrap())
         // Ctrl-C sends a signal to the whole group.

@@ -246,18 +246,19 @@ fn wills_are_published_and_sessions_expire_after_a_kill() {
     let _plain = Client::connect(&broker, &Connect::v311("plain").will(plain));
     let _ending = Client::connect(&broker, &Connect::v5("ending").expiry(1));
     broker.kill_and_restart();
-    let first = Instant::now();
     let back = Client::connect(&broker, &connect("back", 0));
     assert!(back.session_present);
     drop(Client::connect(&broker, &connect("delayed", 600)));
     sleep(5 * SECOND);
     broker.kill_and_restart();
+    let restarted = Instant::now();
     let mut watcher = Client::connect(&broker, &Connect::v5("watcher").persistent());
     let _back = Client::connect(&broker, &connect("back", 0));
     let mut topics = [watcher.take().topic(), watcher.take().topic()];
     topics.sort_unstable();
     assert_eq!(topics, ["w/lost", "w/plain"]);
-    assert!(first.elapsed() < 14 * SECOND, "after {:?}", first.elapsed());
+    let waited = restarted.elapsed();
+    assert!(waited < 9 * SECOND, "the delay of 10 s began again: {waited:?}");
     broker.await_metric("sessionsExpired_total", 1.0);
     watcher.expect_silence(2 * SECOND);
 }

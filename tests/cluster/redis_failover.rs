@@ -42,7 +42,9 @@ async fn sentinel_promotes_a_lagging_replica() {
     let mut master = RedisServer::start();
     let replica = RedisServer::replica_of(&master);
     let sentinel = Sentinel::of(&master);
-    let redis = Redis::connect(with_short_timeout(sentinel.settings())).await.unwrap();
+    // The replica lags for as long as the appends take, which is long on a busy machine.
+    let settings = RedisSettings { replica_lag: Duration::from_secs(120), ..sentinel.settings() };
+    let redis = Redis::connect(with_short_timeout(settings)).await.unwrap();
     let queues = redis.queues();
     let queue = client("c");
     queues.open(&queue, 1).await.unwrap();
