@@ -88,6 +88,16 @@ async fn an_unknown_topic_is_reported_and_rejects_no_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_selects_an_unknown_topic_is_rejected() {
+    let Some(services) = services() else { return };
+    create_topic(services.kafka(), "target-known").await;
+    let messages = ["unknown", "known"].map(|topic| message(topic, "1".into()));
+    let outcomes = target(json!({"bootstrapServers": services.kafka()})).deliver(&messages).await;
+    let outcomes = outcomes.unwrap();
+    assert!(matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Delivered]), "{outcomes:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_unreachable_cluster_is_reported() {
     // Port 1 is reserved, and nothing listens on it.
     let target = target(json!({"bootstrapServers": "127.0.0.1:1", "otherProperties": {

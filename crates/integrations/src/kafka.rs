@@ -52,6 +52,8 @@ struct Record {
 
 /// Collects what Kafka reports about the messages of a batch.
 struct Reports {
+    /// Whether the topic depends on the message.
+    has_topic_template: bool,
     results: Mutex<Results>,
 }
 
@@ -64,7 +66,7 @@ struct Results {
 }
 
 impl Reports {
-    fn new(messages: usize) -> (Arc<Self>, oneshot::Receiver<()>) {
+    fn new(messages: usize, has_topic_template: bool) -> (Arc<Self>, oneshot::Receiver<()>) {
         let (sender, receiver) = oneshot::channel();
         let results = Results {
             outcomes: vec![None; messages],
@@ -72,14 +74,14 @@ impl Reports {
             waiting: messages,
             finished: Some(sender),
         };
-        (Arc::new(Self { results: Mutex::new(results) }), receiver)
+        (Arc::new(Self { has_topic_template, results: Mutex::new(results) }), receiver)
     }
 
     fn add(&self, index: usize, result: Result<(), KafkaError>) {
         let mut results = self.results.lock();
         match result {
             Ok(()) => results.outcomes[index] = Some(Outcome::Delivered),
-            Err(error) if is_rejection(&error) => {
+            Err(error) if self.is_rejection(&error) => {
                 results.outcomes[index] = Some(Outcome::Rejected(error.to_string()));
             }
             Err(error) => drop(results.error.get_or_insert(error)),
@@ -92,19 +94,24 @@ impl Reports {
             finished.send(()).ok();
         }
     }
-}
 
-/// Whether the error is caused by the message rather than by the cluster.
-fn is_rejection(error: &KafkaError) -> bool {
-    matches!(
-        error.rdkafka_error_code(),
-        Some(
-            RDKafkaErrorCode::MessageSizeTooLarge
+    /// Whether the error is caused by the message rather than by the cluster or the settings.
+    fn is_rejection(&self, error: &KafkaError) -> bool {
+        match error.rdkafka_error_code() {
+            Some(
+                RDKafkaErrorCode::MessageSizeTooLarge
                 | RDKafkaErrorCode::InvalidMessageSize
                 | RDKafkaErrorCode::InvalidRecord
-                | RDKafkaErrorCode::InvalidTopic
-        )
-    )
+                | RDKafkaErrorCode::InvalidTopic,
+            ) => true,
+            Some(
+                RDKafkaErrorCode::UnknownTopic
+                | RDKafkaErrorCode::UnknownTopicOrPartition
+                | RDKafkaErrorCode::TopicAuthorizationFailed,
+            ) => self.has_topic_template,
+            Some(_) | None => false,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -159,7 +166,7 @@ impl KafkaTarget {
             .set("topic.metadata.refresh.interval.ms", "60000")
             .set("socket.keepalive.enable", "true");
         let topic = settings.required_text(TOPIC, "sensors");
-        let topic = settings.checked(TOPIC, Template::parse(topic));
+        let topic = settings.checked(TOPIC, parse_topic(topic));
         // Kafka keeps the order only among records with the same key.
         let key = settings.text(KEY).unwrap_or("${clientId}");
         let key = settings.checked(KEY, Template::parse(key));
@@ -188,8 +195,10 @@ impl KafkaTarget {
         }
         let fill = |template: &Template| template.fill(view, Escape::No);
         let headers = self.headers.iter().map(|(name, value)| Ok((name.clone(), fill(value)?)));
+        let topic = fill(&self.topic)?;
+        check_topic(&topic)?;
         Ok(Some(Record {
-            topic: fill(&self.topic)?,
+            topic,
             // Without a key, Kafka distributes the messages over all partitions.
             key: Some(fill(&self.key)?).filter(|key| !key.is_empty()),
             headers: headers.collect::<Result<_, String>>()?,
@@ -217,7 +226,7 @@ impl KafkaTarget {
             Ok(producer) => producer,
             Err(error) => return (vec![None; items.len()], Some(error)),
         };
-        let (reports, finished) = Reports::new(items.len());
+        let (reports, finished) = Reports::new(items.len(), self.topic.has_expressions());
         for (index, Item { content, .. }) in items.iter().enumerate() {
             let opaque = Box::new((Arc::clone(&reports), index));
             let mut record =
@@ -267,6 +276,24 @@ impl Record {
             headers.insert(Header { key: name, value: Some(value) })
         })
     }
+}
+
+fn parse_topic(text: &str) -> Result<Template, String> {
+    let template = Template::parse(text)?;
+    // A missing topic is already reported.
+    if !text.is_empty() {
+        check_topic(&template.sample())?;
+    }
+    Ok(template)
+}
+
+fn check_topic(name: &str) -> Result<(), String> {
+    let is_legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    if matches!(name, "" | "." | "..") || name.len() > 249 || !name.chars().all(is_legal) {
+        let expected = "1 to 249 letters, digits, dots, hyphens or underscores";
+        return Err(format!("invalid Kafka topic: expected {expected}"));
+    }
+    Ok(())
 }
 
 fn headers(settings: &mut Fields<'_>) -> Vec<(String, Template)> {
@@ -446,6 +473,20 @@ mod tests {
             let errors = errors.expect("the property is refused");
             assert_eq!(errors.len(), 1, "librdkafka must not get the property: {errors:?}");
             assert_eq!(errors[0].field, format!("{OTHER}.{name}"));
+        }
+    }
+
+    #[tokio::test]
+    async fn invalid_topic_names_are_rejected() {
+        let open = |topic: &str| {
+            let client = json!({"bootstrapServers": "127.0.0.1:1", "topic": topic});
+            crate::open("KAFKA", &json!({ "clientConfiguration": client }), &Permissions::default())
+        };
+        assert_eq!(open("a/${topic}").err().expect("the topic is invalid")[0].field, TOPIC);
+        let target = open("${topic}").expect("valid settings");
+        for topic in ["x".repeat(600), "a/b".into(), "..".into()] {
+            let outcomes = target.deliver(&[Message { topic, ..Message::default() }]).await;
+            assert!(matches!(outcomes.as_deref(), Ok([Outcome::Rejected(_)])), "{outcomes:?}");
         }
     }
 }

@@ -47,6 +47,15 @@ impl Template {
         }
     }
 
+    /// The text with a letter in place of each expression, to validate the text around them.
+    pub(crate) fn sample(&self) -> String {
+        let parts = self.0.iter().map(|part| match part {
+            Part::Text(text) => text.as_str(),
+            Part::Expression(_) => "x",
+        });
+        parts.collect()
+    }
+
     pub(crate) fn fill(&self, view: &View<'_>, escape: Escape) -> Result<String, String> {
         let mut text = String::new();
         for part in &self.0 {

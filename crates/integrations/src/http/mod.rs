@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use hyper::Method;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
+use hyper::{Method, Uri};
 use serde_json::{Value, json};
 use sluice_outbound::{HttpClient, HttpClientConfig, HttpResponse, RequestError, split_url};
 
@@ -80,7 +80,7 @@ impl HttpTarget {
                 ("JSON_LINES", RequestFormat::JsonLines),
             ],
         );
-        let path = settings.checked(URL, Template::parse(&path));
+        let path = settings.checked(URL, parse_path(&path));
         let (headers, body) = (headers(settings), body(settings));
         let credentials = Credentials::read(settings);
         let format = Format::read(settings);
@@ -197,8 +197,12 @@ impl HttpTarget {
 
     async fn send(&self, items: &[Item<'_, Bytes>]) -> Result<(), Failure> {
         let Request { path, headers, body } = self.request(items).map_err(Failure::Rejected)?;
-        let response = self.client.request(self.method.clone(), &path, headers, body).await;
-        self.result(&response.map_err(Failure::temporary)?)
+        match self.client.request(self.method.clone(), &path, headers, body).await {
+            Ok(response) => self.result(&response),
+            // `open` has validated the rest of the path, so a value of the message is too long.
+            Err(error @ RequestError::InvalidPath) => Err(Failure::Rejected(error.to_string())),
+            Err(error) => Err(Failure::temporary(error)),
+        }
     }
 
     fn result(&self, response: &HttpResponse) -> Result<(), Failure> {
@@ -279,6 +283,12 @@ impl HttpTarget {
             "body": String::from_utf8_lossy(&request.body),
         }))
     }
+}
+
+fn parse_path(path: &str) -> Result<Template, String> {
+    let template = Template::parse(path)?;
+    template.sample().parse::<Uri>().map_err(|error| format!("invalid path: {error}"))?;
+    Ok(template)
 }
 
 fn headers(settings: &mut Fields<'_>) -> Vec<(HeaderName, Template)> {

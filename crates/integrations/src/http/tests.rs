@@ -348,3 +348,17 @@ async fn the_check_sends_the_headers_that_need_no_message() {
     assert_eq!(received[0].headers["x-api-key"], "k");
     assert!(!received[0].headers.contains_key("idempotency-key"));
 }
+
+#[tokio::test]
+async fn an_invalid_path_does_not_block_other_messages() {
+    let server = Server::start(|_| status(200)).await;
+    let target = server.target(json!({"restEndpointUrl": "/?v=${payload}"}), json!({}));
+    let long = Message { payload: " ".repeat(22_000).into(), ..message("a", "") };
+    let outcomes = target.deliver(&[long, message("a", "1")]).await;
+    let rejected = Outcome::Rejected("the URL has an invalid path".into());
+    assert_eq!(outcomes, Ok(vec![rejected, Outcome::Delivered]));
+
+    let client = json!({"restEndpointUrl": "http://localhost/${topic}/a b"});
+    let errors = open("HTTP", &json!({"clientConfiguration": client}), &Permissions::default());
+    assert_eq!(errors.err().expect("the path is invalid")[0].field, super::URL);
+}

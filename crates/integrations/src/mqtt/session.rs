@@ -71,6 +71,7 @@ pub(super) struct Session {
     max_in_flight: usize,
     max_packet_bytes: usize,
     max_qos: QoS,
+    retain_available: bool,
     next_id: PacketId,
 }
 
@@ -90,6 +91,7 @@ impl Session {
             max_in_flight: MAX_IN_FLIGHT,
             max_packet_bytes: usize::MAX,
             max_qos: QoS::ExactlyOnce,
+            retain_available: true,
             next_id: PacketId::MIN,
         }
     }
@@ -130,6 +132,7 @@ impl Session {
         self.max_packet_bytes =
             properties.maximum_packet_size.map_or(usize::MAX, |max| max as usize);
         self.max_qos = properties.maximum_qos.unwrap_or(QoS::ExactlyOnce);
+        self.retain_available = properties.retain_available.unwrap_or(true);
         Ok(())
     }
 
@@ -198,12 +201,15 @@ impl Session {
     }
 
     /// Appends the packet. Returns its identifier, or `None` at QoS 0. Fails if the message cannot
-    /// be encoded, or exceeds the broker's Maximum Packet Size.
+    /// be encoded, or if the broker would close the connection because of it.
     fn encode(
         &mut self,
         message: &Publication,
         packets: &mut Vec<u8>,
     ) -> Result<Option<PacketId>, String> {
+        if message.retain && !self.retain_available {
+            return Err("the broker does not support retained messages".into());
+        }
         let qos = message.qos.min(self.max_qos);
         let packet_id = (qos != QoS::AtMostOnce).then_some(self.next_id);
         let publish = Publish {

@@ -162,3 +162,15 @@ async fn the_check_finds_wrong_credentials() {
     assert_eq!(errors[0].field, "clientConfiguration.credentials");
     assert!(errors[0].reason.contains("not authorized"), "{errors:?}");
 }
+
+#[tokio::test]
+async fn a_retained_message_is_rejected_if_the_broker_supports_none() {
+    if !is_installed("mosquitto") {
+        return;
+    }
+    let server = mosquitto("allow_anonymous true\nretain_available false").await;
+    let messages = [Message { retain: true, ..message("a", b"1", 1) }, message("a", b"2", 1)];
+    let outcomes = target(&server, json!({})).deliver(&messages).await;
+    let rejected = Outcome::Rejected("the broker does not support retained messages".into());
+    assert_eq!(outcomes, Ok(vec![rejected, Outcome::Delivered]));
+}

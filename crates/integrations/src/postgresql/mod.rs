@@ -173,10 +173,19 @@ fn insert_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> 
     )
 }
 
-/// Whether the error is caused by the values: a data exception or a violated constraint.
+/// Whether the error is caused by the values of a row.
 fn is_rejection(error: &tokio_postgres::Error) -> bool {
-    let code = error.code().map_or("", SqlState::code);
-    code.starts_with("22") || code.starts_with("23")
+    let Some(state) = error.code() else { return false };
+    let others = [
+        // For example, a value is too large for an index.
+        SqlState::PROGRAM_LIMIT_EXCEEDED,
+        // JSON is nested too deeply.
+        SqlState::STATEMENT_TOO_COMPLEX,
+        // A trigger refuses the row.
+        SqlState::RAISE_EXCEPTION,
+    ];
+    // These classes are data exceptions and violated constraints.
+    state.code().starts_with("22") || state.code().starts_with("23") || others.contains(state)
 }
 
 fn field_error(error: &SessionError) -> FieldError {

@@ -200,3 +200,20 @@ async fn rows_are_sent_over_tls() {
     let row = client.query_one("SELECT a FROM t", &[]).await.expect("there is one row");
     assert_eq!(row.get::<_, &str>(0), "text");
 }
+
+#[tokio::test]
+async fn rows_that_an_index_or_a_trigger_refuses_are_rejected() {
+    let Some(server) = postgresql().await else { return };
+    let setup = "CREATE TABLE t (a text PRIMARY KEY); \
+                 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql \
+                 AS 'BEGIN RAISE ''refused''; END'; \
+                 CREATE TRIGGER refuse BEFORE INSERT ON t FOR EACH ROW WHEN (NEW.a = 'bad') \
+                 EXECUTE FUNCTION refuse()";
+    connect(&server).await.batch_execute(setup).await.expect("the table is created");
+    let long: String = (0..10_000).map(|number| format!("x{number}")).collect();
+    let messages = [message(1, &long), message(2, "bad"), message(3, "good")];
+    let outcomes = target(&server, "secret", "t", json!({"a": "payload"})).deliver(&messages).await;
+    let outcomes = outcomes.expect("all outcomes are known");
+    assert!(matches!(&outcomes[0], Outcome::Rejected(reason) if reason.contains("index row")));
+    assert_eq!(outcomes[1..], [Outcome::Rejected("refused".into()), Outcome::Delivered]);
+}
