@@ -74,12 +74,12 @@ impl Template {
 }
 
 /// Rejects `.` and `..` segments, which a server would resolve to a different path. Some servers
-/// decode slashes first.
+/// decode slashes first. The error omits the path, which can contain a secret.
 fn check_path(url: &str) -> Result<(), String> {
     let path = url.split('?').next().unwrap_or_default();
     let path = path.replace("%2F", "/").replace("%5C", "/");
     if path.split('/').any(|segment| matches!(segment, "." | "..")) {
-        return Err(format!("the path of the URL contains . or ..: {path}"));
+        return Err("the path of the URL contains . or ..".into());
     }
     Ok(())
 }

@@ -362,3 +362,12 @@ async fn an_invalid_path_does_not_block_other_messages() {
     let errors = open("HTTP", &json!({"clientConfiguration": client}), &Permissions::default());
     assert_eq!(errors.err().expect("the path is invalid")[0].field, super::URL);
 }
+
+/// INT-5: viewers can read the reasons of dead letters, but not the path of the URL.
+#[tokio::test]
+async fn a_rejection_does_not_reveal_the_url() {
+    let server = Server::start(|_| status(200)).await;
+    let target = server.target(json!({"restEndpointUrl": "/secret/${topic}"}), json!({}));
+    let rejected = Outcome::Rejected("the path of the URL contains . or ..".into());
+    assert_eq!(target.deliver(&[message("..", "1")]).await, Ok(vec![rejected]));
+}
