@@ -55,7 +55,7 @@ struct IntegrationBody {
     /// Whether messages are sent. Otherwise, they wait. Default: `true`.
     enabled: Option<bool>,
     /// `topicFilters`, and the settings of the target. When you change an integration, passwords
-    /// that are `null` or missing keep their values.
+    /// that are `null` or missing keep their values, unless the address of the target changes.
     #[schema(value_type = Object)]
     configuration: Value,
     #[schema(value_type = Option<Object>)]
@@ -315,9 +315,11 @@ async fn types(_: Viewer) -> Json<Vec<&'static str>> {
     responses((status = 200, body = Value), (status = 400, body = ErrorBody)))]
 async fn check(
     State(api): State<Arc<Api>>,
-    _: Administrator,
+    by: Administrator,
     JsonBody(body): JsonBody<IntegrationBody>,
 ) -> Result<Json<Value>, ApiError> {
+    // Even a check that fails may have sent credentials to the target.
+    by.log_change("integration checked", &body.name);
     let preview = api.integrations.check(body.into()).await?;
     Ok(Json(json!({ "example": preview })))
 }

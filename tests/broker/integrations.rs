@@ -450,6 +450,31 @@ fn integrations_are_managed_safely() {
     });
 }
 
+/// INT-5: an administrator cannot read a stored secret by sending it to another server.
+#[test]
+fn secrets_are_not_sent_to_a_new_address() {
+    let [service, other] = [(); 2].map(|()| accepting(&Received::default()));
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["clientConfiguration"]["credentials"] =
+        json!({ "type": "bearer", "token": "secret" });
+    let mut changed = operator.get(&create(&operator, &draft)).ok();
+    changed["configuration"]["clientConfiguration"]["restEndpointUrl"] =
+        format!("http://127.0.0.1:{}/", other.port()).into();
+    for path in ["/api/integration/check", "/api/integration"] {
+        let response = operator.post(path, &changed);
+        assert!(response.text.contains("credentials.token: the address"), "{}", response.text);
+        response.refused(400);
+    }
+    assert_eq!(other.connections(), 0);
+    changed["configuration"]["clientConfiguration"]["credentials"]["token"] = json!("new");
+    operator.post("/api/integration", &changed).ok();
+    broker.eventually("the check is in the audit log", |_| {
+        operator.get("/api/audit-log").text.contains("integration checked")
+    });
+}
+
 /// INT-5: the `test` endpoint sends one message, and reports the target's response.
 #[test]
 fn an_integration_can_be_tested_with_one_message() {

@@ -14,10 +14,14 @@ pub(crate) const CA: &str = "clientConfiguration.credentials.caCert";
 const CERTIFICATE: &str = "clientConfiguration.credentials.cert";
 const TOKEN: &str = "clientConfiguration.credentials.token";
 
+/// The server to which librdkafka sends its OAuth client secret, as a JSON pointer.
+const TOKEN_URL: &str = "/clientConfiguration/otherProperties/sasl.oauthbearer.token.endpoint.url";
+
 /// The objects in a configuration that can contain secrets, as JSON pointers.
-const OBJECTS_WITH_SECRETS: [&str; 3] = [
+const OBJECTS_WITH_SECRETS: [&str; 4] = [
     "/clientConfiguration/credentials",
     "/clientConfiguration/headers",
+    "/clientConfiguration/kafkaHeaders",
     "/clientConfiguration/otherProperties",
 ];
 
@@ -155,8 +159,15 @@ fn redact_url(url: &str) -> String {
     format!("{scheme}://{host}/{}", if path == "/" { "" } else { "…" })
 }
 
-/// Secrets that are `null` or missing in the new configuration keep their previous values.
-pub fn keep_secrets(configuration: &mut Value, previous: &Value) {
+/// Secrets that are `null` or missing in the new configuration keep their previous values. This
+/// fails if the destination has changed: otherwise, an administrator could read a secret by sending
+/// it to their own server.
+pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), Vec<FieldError>> {
+    // This URL is hidden like a secret, so it is `null` unless it was entered again.
+    let new_token_url = configuration.pointer(TOKEN_URL).filter(|url| !url.is_null());
+    let has_moved = destination(configuration) != destination(previous)
+        || new_token_url.is_some_and(|url| Some(url) != previous.pointer(TOKEN_URL));
+    let mut errors = Vec::new();
     for path in OBJECTS_WITH_SECRETS {
         let (Some(Value::Object(settings)), Some(Value::Object(previous))) =
             (configuration.pointer_mut(path), previous.pointer(path))
@@ -165,11 +176,31 @@ pub fn keep_secrets(configuration: &mut Value, previous: &Value) {
         };
         for (name, secret) in previous.iter().filter(|(name, _)| is_secret(name)) {
             let value = settings.entry(name).or_insert(Value::Null);
-            if value.is_null() {
+            if !value.is_null() {
+                continue;
+            }
+            if has_moved && secret.as_str().is_some_and(|secret| !secret.is_empty()) {
+                let field = format!("{}.{name}", path[1..].replace('/', "."));
+                let reason =
+                    "the address has changed: enter this secret again, or \"\" to remove it";
+                errors.push(FieldError { field, reason: reason.into() });
+            } else {
                 *value = secret.clone();
             }
         }
     }
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+/// The settings that determine which server gets the secrets, and whether they are encrypted.
+fn destination(configuration: &Value) -> Vec<Value> {
+    let client = &configuration["clientConfiguration"];
+    let server = client["restEndpointUrl"].as_str().map(|url| split_url(url).0);
+    let settings = ["host", "port", "ssl", "bootstrapServers"].map(|name| &client[name]);
+    // These properties of librdkafka override the settings above.
+    let properties = ["bootstrap.servers", "metadata.broker.list", "security.protocol"];
+    let properties = properties.map(|name| &client["otherProperties"][name]);
+    settings.into_iter().chain(properties).cloned().chain([server.into()]).collect()
 }
 
 /// Reports an invalid setting as a field error. `address` is the field with the URL or the host.
@@ -230,6 +261,35 @@ mod tests {
         assert_eq!(configuration, expected);
         for url in ["https://example.com", "https://example.com/"] {
             assert_eq!(redact_url(url), "https://example.com/");
+        }
+    }
+
+    /// INT-5
+    #[test]
+    fn secrets_are_kept_only_for_the_same_destination() {
+        let previous = json!({ "clientConfiguration": {
+            "restEndpointUrl": "https://a/", "kafkaHeaders": { "token": "secret" },
+        }});
+        let mut shown = previous.clone();
+        hide_secrets(&mut shown);
+        assert!(!shown.to_string().contains("secret"), "{shown}");
+        let change = |name: &str, value: Value| {
+            let mut changed = shown.clone();
+            changed["clientConfiguration"][name] = value;
+            keep_secrets(&mut changed, &previous).map(|()| changed.to_string().contains("secret"))
+        };
+        assert_eq!(change("restEndpointUrl", json!("https://a/other")), Ok(true));
+        for (name, value) in [
+            ("restEndpointUrl", json!("http://a/")),
+            ("restEndpointUrl", json!("https://a:1/")),
+            ("host", json!("b")),
+            ("port", json!(1)),
+            ("bootstrapServers", json!("b")),
+            ("otherProperties", json!({ "metadata.broker.list": "b" })),
+            ("otherProperties", json!({ "sasl.oauthbearer.token.endpoint.url": "b" })),
+        ] {
+            let errors = change(name, value).expect_err(name);
+            assert_eq!(errors[0].field, "clientConfiguration.kafkaHeaders.token");
         }
     }
 }

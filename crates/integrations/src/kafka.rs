@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use crate::batch::{Batch, Item};
-use crate::credentials::{CA, CREDENTIALS, Credentials};
+use crate::credentials::{CA, CREDENTIALS, Credentials, is_secret};
 use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
@@ -299,6 +299,10 @@ fn check_topic(name: &str) -> Result<(), String> {
 fn headers(settings: &mut Fields<'_>) -> Vec<(String, Template)> {
     let mut headers = Vec::new();
     for (name, value) in settings.pairs(HEADERS) {
+        // An empty value removes a secret header. Omitting it would keep its previous value.
+        if value.is_empty() && is_secret(name) {
+            continue;
+        }
         let template = Template::parse(value);
         headers.push((name.to_owned(), settings.checked(&format!("{HEADERS}.{name}"), template)));
     }

@@ -436,7 +436,8 @@ impl Integrations {
         if let Some(known) = &known
             && known.integration.r#type == draft.r#type
         {
-            keep_secrets(&mut configuration, &known.integration.configuration);
+            keep_secrets(&mut configuration, &known.integration.configuration)
+                .map_err(IntegrationError::Invalid)?;
         }
         let settings = Settings::read(&configuration).map_err(|found| errors.extend(found)).ok();
         let target = sluice_integrations::open(&draft.r#type, &configuration, &self.permissions);

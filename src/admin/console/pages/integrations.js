@@ -252,7 +252,7 @@ async function edit(integration, onDone) {
         { onchange: typeChanged })),
       http,
       field('Other settings', settings,
-        'In JSON. Passwords are not shown; those that you do not enter stay as they are.'),
+        'In JSON. Passwords are not shown; those that you do not enter stay as they are, unless the address changes.'),
       button('Test', test), result,
     ],
     submit: integration ? 'Save' : 'Create',
