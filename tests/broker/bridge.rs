@@ -1,6 +1,6 @@
 //! Bridges between Mosquitto and Sluice.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::certificate_authority::Authority;
@@ -198,4 +198,38 @@ fn mosquitto_connects_two_brokers() {
             assert_eq!(payloads, expected);
         }
     }
+}
+
+/// A broker whose user `bridge` may use only topics below `ok/`, and the settings to connect to it.
+fn restricted_broker() -> (Broker, Value) {
+    let broker = operator::start_basic().start();
+    let rules = json!({ "pubAuthRulePatterns": ["ok/.*"], "subAuthRulePatterns": ["ok/.*"] });
+    let value = json!({ "userName": "bridge", "password": "p", "authRules": rules });
+    Operator::login(&broker).credential("bridge", &value);
+    let client = json!({
+        "host": "127.0.0.1", "port": broker.address().port(), "clientId": "bridge",
+        "credentials": { "type": "basic", "username": "bridge", "password": "p" },
+    });
+    (broker, client)
+}
+
+/// INT-3: a denied message waits while the other broker accepts nothing. It neither blocks nor
+/// repeats the messages behind it.
+#[test]
+fn a_denied_message_is_rejected_when_others_are_accepted() {
+    let (_other, client) = restricted_broker();
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let configuration =
+        json!({ "topicFilters": ["#"], "parallelRequests": 1, "clientConfiguration": client });
+    let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    let saved = operator.post("/api/integration", &integration).ok();
+    let path = format!("/api/integration/{}", saved["id"].as_str().unwrap());
+    let status = |field: &str| operator.get(&path).ok()["status"][field].clone();
+    let mut local = Client::connect(&broker, &Connect::v5("local"));
+    local.publish("denied", "1", 1);
+    broker.eventually("it waits", |_| status("state") == "RETRYING");
+    local.publish("ok/1", "2", 1);
+    broker.eventually("it is rejected", |_| status("rejected") == 1);
+    assert_eq!(status("sent"), 1);
 }

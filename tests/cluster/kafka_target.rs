@@ -107,7 +107,7 @@ async fn an_unreachable_cluster_is_reported() {
     assert_eq!(errors[0].field, "clientConfiguration.bootstrapServers");
     assert!(errors[0].reason.contains("Connection refused"), "{errors:?}");
     let error = target.deliver(&[message("a", "1".into())]).await.unwrap_err();
-    assert_eq!(error.outcomes, []);
+    assert_eq!(error.outcomes, [None]);
 }
 
 /// INT-5: the connection check names the credentials as the invalid field.

@@ -1,9 +1,10 @@
 //! Sends a batch of messages, and finds the messages that a target rejects.
 
+use std::collections::HashSet;
 use std::ops::Range;
 
 use crate::expression::View;
-use crate::{Message, Outcome, TemporaryError};
+use crate::{IsStopped, Message, Outcome, TemporaryError};
 
 /// Why a part of a batch was not delivered.
 #[derive(Debug)]
@@ -60,8 +61,16 @@ impl<'a, T> Batch<'a, T> {
     }
 
     /// Returns the messages to send next. Call [`Batch::report`] with the result.
-    pub(crate) fn next_part(&self) -> Option<&[Item<'a, T>]> {
-        self.parts.last().map(|part| &self.items[part.clone()])
+    pub(crate) fn next_part(
+        &self,
+        is_stopped: IsStopped<'_>,
+    ) -> Result<Option<&[Item<'a, T>]>, TemporaryError> {
+        let Some(part) = self.parts.last() else { return Ok(None) };
+        if is_stopped() {
+            let error = TemporaryError { message: "stopped".into(), ..TemporaryError::default() };
+            return Err(self.with_known_outcomes(error));
+        }
+        Ok(Some(&self.items[part.clone()]))
     }
 
     pub(crate) fn report(&mut self, result: Result<(), Failure>) -> Result<(), TemporaryError> {
@@ -97,9 +106,19 @@ impl<'a, T> Batch<'a, T> {
         Err(self.with_known_outcomes(error))
     }
 
-    fn with_known_outcomes(&mut self, error: TemporaryError) -> TemporaryError {
-        let known = self.outcomes.iter_mut().map_while(Option::take);
-        TemporaryError { outcomes: known.collect(), ..error }
+    /// A message that has overtaken an earlier one of its client and topic must be sent again.
+    /// Otherwise, the target would end up with the older value.
+    fn with_known_outcomes(&self, error: TemporaryError) -> TemporaryError {
+        let (mut outcomes, mut unfinished) = (self.outcomes.clone(), HashSet::new());
+        for Item { message, index, .. } in &self.items {
+            let key = (&message.client_id, &message.topic);
+            match &outcomes[*index] {
+                None => drop(unfinished.insert(key)),
+                Some(Outcome::Delivered) if unfinished.contains(&key) => outcomes[*index] = None,
+                Some(_) => {}
+            }
+        }
+        TemporaryError { outcomes, ..error }
     }
 
     /// Call this after all parts have been sent.
@@ -139,7 +158,7 @@ mod tests {
     fn deliver(payloads: &[&'static str]) -> Result<Vec<Outcome>, TemporaryError> {
         let messages = messages(payloads);
         let mut batch = Batch::new(&messages, 8, prepare);
-        while let Some(part) = batch.next_part() {
+        while let Some(part) = batch.next_part(&|| false)? {
             let result = send(part);
             batch.report(result)?;
         }
@@ -165,9 +184,21 @@ mod tests {
         let mut payloads = vec!["a"; 8];
         payloads.extend(["skipped", "unavailable", "b"]);
         let error = deliver(&payloads).expect_err("a message cannot be sent");
-        let mut known = vec![Outcome::Delivered; 8];
-        known.push(Outcome::Skipped);
+        let mut known = vec![Some(Outcome::Delivered); 8];
+        known.extend([Some(Outcome::Skipped), None, None]);
         assert_eq!(error.message, "unavailable");
         assert_eq!(error.outcomes, known);
+    }
+
+    #[test]
+    fn a_failed_message_repeats_only_later_ones_of_its_topic() {
+        let messages =
+            ["a", "a", "b", "a"].map(|topic| Message { topic: topic.into(), ..Message::default() });
+        let mut batch = Batch::new(&messages, 8, prepare);
+        let delivered = || Some(Outcome::Delivered);
+        let reported =
+            batch.report_each(vec![delivered(), None, delivered(), delivered()], Some(""));
+        let error = reported.expect_err("a message has failed");
+        assert_eq!(error.outcomes, [delivered(), None, delivered(), None]);
     }
 }

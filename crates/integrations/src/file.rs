@@ -18,7 +18,9 @@ use crate::batch::{Batch, Failure};
 use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
-use crate::{BoxFuture, FieldError, Message, Outcome, Permissions, Target, TemporaryError, time};
+use crate::{
+    BoxFuture, FieldError, IsStopped, Message, Outcome, Permissions, Target, TemporaryError, time,
+};
 
 const FOLDER: &str = "clientConfiguration.folder";
 const MB: u64 = 1024 * 1024;
@@ -196,13 +198,14 @@ fn remove_unfinished_line(path: &Path) -> io::Result<()> {
 }
 
 impl Target for FileTarget {
-    fn deliver<'a>(
+    fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
+        is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        Box::pin(async {
+        Box::pin(async move {
             let mut batch = Batch::new(messages, messages.len().max(1), |view| self.prepare(view));
-            while let Some(items) = batch.next_part() {
+            while let Some(items) = batch.next_part(is_stopped)? {
                 let mut lines = Vec::new();
                 for item in items {
                     lines.extend_from_slice(&item.content);

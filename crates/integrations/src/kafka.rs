@@ -19,7 +19,9 @@ use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
 use crate::template::{Escape, Template};
-use crate::{BoxFuture, FieldError, Message, Outcome, Permissions, Target, TemporaryError};
+use crate::{
+    BoxFuture, FieldError, IsStopped, Message, Outcome, Permissions, Target, TemporaryError,
+};
 
 const SERVERS: &str = "clientConfiguration.bootstrapServers";
 const TOPIC: &str = "clientConfiguration.topic";
@@ -404,13 +406,14 @@ impl Drop for KafkaTarget {
 }
 
 impl Target for KafkaTarget {
-    fn deliver<'a>(
+    fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
+        is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        Box::pin(async {
+        Box::pin(async move {
             let mut batch = Batch::new(messages, messages.len().max(1), |view| self.prepare(view));
-            while let Some(items) = batch.next_part() {
+            while let Some(items) = batch.next_part(is_stopped)? {
                 let (outcomes, error) = self.send(items).await;
                 batch.report_each(outcomes, error)?;
             }

@@ -40,6 +40,9 @@ pub use message::{Message, MessageId, ReceivedMessage};
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// Returns whether the caller wants to stop sending.
+pub type IsStopped<'a> = &'a (dyn Fn() -> bool + Sync);
+
 /// What happened to a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
@@ -57,8 +60,8 @@ pub struct TemporaryError {
     pub message: String,
     /// The retry delay that the target requested.
     pub retry_after: Option<Duration>,
-    /// The outcomes of the messages before the first one whose outcome is unknown.
-    pub outcomes: Vec<Outcome>,
+    /// The outcome of each message, or `None` if it must be sent again.
+    pub outcomes: Vec<Option<Outcome>>,
 }
 
 /// An invalid setting.
@@ -76,6 +79,16 @@ pub trait Target: Send + Sync {
     fn deliver<'a>(
         &'a self,
         messages: &'a [Message],
+    ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
+        self.deliver_until(messages, &|| false)
+    }
+
+    /// Like [`Target::deliver`], but fails with the known outcomes instead of beginning another
+    /// request once `is_stopped` returns `true`.
+    fn deliver_until<'a>(
+        &'a self,
+        messages: &'a [Message],
+        is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>>;
 
     /// Connects and authenticates, without sending a message.

@@ -14,7 +14,9 @@ use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
 use crate::template::{Escape, Template};
-use crate::{BoxFuture, FieldError, Message, Outcome, Permissions, Target, TemporaryError};
+use crate::{
+    BoxFuture, FieldError, IsStopped, Message, Outcome, Permissions, Target, TemporaryError,
+};
 
 const URL: &str = "clientConfiguration.restEndpointUrl";
 const HEADERS: &str = "clientConfiguration.headers";
@@ -262,7 +264,7 @@ impl HttpTarget {
     fn describe(&self, message: &Message) -> Result<Value, String> {
         let messages = std::slice::from_ref(message);
         let batch = Batch::new(messages, 1, |view| self.prepare(view));
-        let Some(items) = batch.next_part() else {
+        let Ok(Some(items)) = batch.next_part(&|| false) else {
             return match batch.into_outcomes().pop() {
                 Some(Outcome::Rejected(reason)) => Err(reason),
                 Some(Outcome::Delivered | Outcome::Skipped) | None => {
@@ -319,17 +321,18 @@ fn retry_after(value: &HeaderValue) -> Option<Duration> {
 }
 
 impl Target for HttpTarget {
-    fn deliver<'a>(
+    fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
+        is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        Box::pin(async {
+        Box::pin(async move {
             let max_part = match self.request_format {
                 RequestFormat::Single => 1,
                 RequestFormat::JsonArray | RequestFormat::JsonLines => messages.len().max(1),
             };
             let mut batch = Batch::new(messages, max_part, |view| self.prepare(view));
-            while let Some(items) = batch.next_part() {
+            while let Some(items) = batch.next_part(is_stopped)? {
                 let result = self.send(items).await;
                 batch.report(result)?;
             }

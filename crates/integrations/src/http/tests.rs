@@ -243,7 +243,7 @@ async fn temporary_errors_do_not_reject_messages() {
         let error = target.deliver(&messages).await.expect_err("one message is not delivered");
         assert!(error.message.contains(expected), "{error:?}");
         assert_eq!(error.retry_after, retry_after);
-        assert_eq!(error.outcomes, [Outcome::Delivered]);
+        assert_eq!(error.outcomes, [Some(Outcome::Delivered), None, None]);
     }
 }
 
@@ -370,4 +370,15 @@ async fn a_rejection_does_not_reveal_the_url() {
     let target = server.target(json!({"restEndpointUrl": "/secret/${topic}"}), json!({}));
     let rejected = Outcome::Rejected("the path of the URL contains . or ..".into());
     assert_eq!(target.deliver(&[message("..", "1")]).await, Ok(vec![rejected]));
+}
+
+#[tokio::test]
+async fn no_request_begins_after_a_stop() {
+    let server = Server::start(|_| status(200)).await;
+    let target = server.target(json!({}), json!({}));
+    let messages = ["1", "2", "3"].map(|payload| message("a", payload));
+    let is_stopped = || !server.received.lock().is_empty();
+    let error = target.deliver_until(&messages, &is_stopped).await.expect_err("it has stopped");
+    assert_eq!(error.outcomes, [Some(Outcome::Delivered), None, None]);
+    assert_eq!(server.received().len(), 1);
 }

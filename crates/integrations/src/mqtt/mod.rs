@@ -23,7 +23,9 @@ use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
 use crate::template::{Escape, Template};
-use crate::{BoxFuture, FieldError, Inbox, Message, Outcome, Permissions, Target, TemporaryError};
+use crate::{
+    BoxFuture, FieldError, Inbox, IsStopped, Message, Outcome, Permissions, Target, TemporaryError,
+};
 
 const HOST: &str = "clientConfiguration.host";
 const TOPIC: &str = "clientConfiguration.topicName";
@@ -251,13 +253,14 @@ impl Broker {
 }
 
 impl Target for MqttTarget {
-    fn deliver<'a>(
+    fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
+        is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        Box::pin(async {
+        Box::pin(async move {
             let mut batch = Batch::new(messages, messages.len().max(1), |view| self.prepare(view));
-            while let Some(items) = batch.next_part() {
+            while let Some(items) = batch.next_part(is_stopped)? {
                 let publications: Vec<_> = items.iter().map(|item| &item.content).collect();
                 let (outcomes, error) = self.send(&publications).await;
                 batch.report_each(outcomes, error)?;

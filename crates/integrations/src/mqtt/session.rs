@@ -73,6 +73,9 @@ pub(super) struct Session {
     max_qos: QoS,
     retain_available: bool,
     next_id: PacketId,
+    /// Whether the broker has acknowledged a message since [`Session::reject_denied`] last found
+    /// denied ones.
+    has_accepted: bool,
 }
 
 /// An acknowledgement, or the answer to a PINGREQ.
@@ -93,6 +96,7 @@ impl Session {
             max_qos: QoS::ExactlyOnce,
             retain_available: true,
             next_id: PacketId::MIN,
+            has_accepted: false,
         }
     }
 
@@ -144,12 +148,13 @@ impl Session {
     ) -> Result<(), SessionError> {
         let (mut next, mut in_flight) = (0, HashMap::new());
         let (mut packets, mut not_accepted) = (Vec::new(), None);
+        let (mut at_most_once, mut denied) = (Vec::new(), Vec::new());
         loop {
             while next < messages.len() && in_flight.len() < self.max_in_flight {
                 if outcomes[next].is_none() {
                     match self.encode(messages[next], &mut packets) {
                         Ok(Some(id)) => drop(in_flight.insert(id, next)),
-                        Ok(None) => {}
+                        Ok(None) => at_most_once.push(next),
                         Err(reason) => outcomes[next] = Some(Outcome::Rejected(reason)),
                     }
                 }
@@ -173,29 +178,40 @@ impl Session {
             }
             in_flight.remove(&ack.packet_id);
             match ack.reason {
-                reason if !is_error(reason) => outcomes[index] = Some(Outcome::Delivered),
+                reason if !is_error(reason) => {
+                    outcomes[index] = Some(Outcome::Delivered);
+                    self.has_accepted = true;
+                }
+                ReasonCode::NotAuthorized => denied.push(index),
                 reason if is_rejection(reason) => {
                     outcomes[index] = Some(Outcome::Rejected(reason.text().into()));
                 }
                 reason => not_accepted = not_accepted.or(Some(reason.text())),
             }
         }
-        self.confirm_unacknowledged(outcomes, not_accepted.is_none()).await?;
+        if !at_most_once.is_empty() {
+            // There are no acknowledgements at QoS 0. But a broker handles packets in order, so
+            // when it answers a PINGREQ, it has received all earlier messages.
+            self.ping().await?;
+            at_most_once.into_iter().for_each(|index| outcomes[index] = Some(Outcome::Delivered));
+        }
+        self.reject_denied(&denied, outcomes)?;
         not_accepted.map_or(Ok(()), |reason| Err(SessionError::NotAccepted(reason)))
     }
 
-    /// There are no acknowledgements at QoS 0. But a broker handles packets in order, so when it
-    /// answers a PINGREQ, it has received all earlier messages.
-    async fn confirm_unacknowledged(
+    /// Rejects messages that are not authorized, if the broker still accepts others. If it accepts
+    /// none, the bridge probably lacks a permission, and rejecting would discard the whole backlog.
+    fn reject_denied(
         &mut self,
+        denied: &[usize],
         outcomes: &mut [Option<Outcome>],
-        are_all_accepted: bool,
     ) -> Result<(), SessionError> {
-        if are_all_accepted && outcomes.contains(&None) {
-            self.ping().await?;
-            for outcome in outcomes {
-                outcome.get_or_insert(Outcome::Delivered);
-            }
+        let reason = ReasonCode::NotAuthorized.text();
+        if !denied.is_empty() && !std::mem::take(&mut self.has_accepted) {
+            return Err(SessionError::NotAccepted(reason));
+        }
+        for index in denied {
+            outcomes[*index] = Some(Outcome::Rejected(reason.into()));
         }
         Ok(())
     }

@@ -21,7 +21,9 @@ use crate::credentials::{self, CREDENTIALS, Credentials};
 use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
-use crate::{BoxFuture, FieldError, Message, Outcome, Permissions, Target, TemporaryError};
+use crate::{
+    BoxFuture, FieldError, IsStopped, Message, Outcome, Permissions, Target, TemporaryError,
+};
 
 const HOST: &str = "clientConfiguration.host";
 const DATABASE: &str = "clientConfiguration.database";
@@ -207,13 +209,14 @@ fn field_error(error: &SessionError) -> FieldError {
 }
 
 impl Target for PostgresqlTarget {
-    fn deliver<'a>(
+    fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
+        is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        Box::pin(async {
+        Box::pin(async move {
             let mut batch = Batch::new(messages, messages.len().max(1), |view| self.prepare(view));
-            while let Some(items) = batch.next_part() {
+            while let Some(items) = batch.next_part(is_stopped)? {
                 let result = self.send(items).await;
                 batch.report(result)?;
             }

@@ -576,12 +576,12 @@ impl Integrations {
         let convert = |letter: &Arc<DeadLetter>| convert(incarnation, letter.seq, &letter.message);
         let messages: Vec<Message> = letters.iter().map(convert).collect();
         let (outcomes, error) = match target.deliver(&messages).await {
-            Ok(outcomes) => (outcomes, None),
+            Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
             Err(error) => (error.outcomes, Some(error.message)),
         };
-        let is_done = |(_, outcome): &(&Arc<DeadLetter>, &Outcome)| match outcome {
-            Outcome::Delivered | Outcome::Skipped => true,
-            Outcome::Rejected(_) => false,
+        let is_done = |(_, outcome): &(&Arc<DeadLetter>, &Option<Outcome>)| match outcome {
+            Some(Outcome::Delivered | Outcome::Skipped) => true,
+            Some(Outcome::Rejected(_)) | None => false,
         };
         let done = letters.iter().zip(&outcomes).filter(is_done);
         let done: Vec<u64> = done.map(|(letter, _)| letter.seq).collect();

@@ -1,9 +1,9 @@
 //! Sends the messages of one integration to its target.
 //!
 //! The worker reads the queue in order, and distributes the messages among shards by publisher and
-//! topic. A shard sends one batch at a time, and retries it until the target has accepted or
-//! rejected each message, so messages of one publisher and topic stay in order. The integration's
-//! position advances only past completed messages.
+//! topic. A shard sends one batch at a time. Messages that the target has neither accepted nor
+//! rejected begin the next batch, so messages of one publisher and topic stay in order. The
+//! integration's position advances only past completed messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -60,13 +60,18 @@ pub(super) struct Worker {
     shards: Vec<Shard>,
     hasher: ahash::RandomState,
     pending: PendingMessages,
-    requests: JoinSet<SentBatch>,
+    /// Each request returns the number of its shard.
+    requests: JoinSet<(usize, SentBatch)>,
 }
 
 struct Shard {
     waiting: VecDeque<Item>,
     /// When the next batch is sent even if it is not full.
     due: Instant,
+    /// No batch is sent before this time, even if it is full.
+    retry_at: Instant,
+    /// How many batches in a row have completed no message.
+    failures: u32,
     is_sending: bool,
 }
 
@@ -77,12 +82,15 @@ struct Item {
 }
 
 /// The result of a shard's batch.
+#[derive(Default)]
 struct SentBatch {
-    shard: usize,
-    bytes: usize,
-    /// The sequence numbers of the completed messages. This is the whole batch, unless the
-    /// integration has stopped.
+    /// The sequence numbers of the completed messages.
     done: Vec<u64>,
+    /// The size of the completed messages.
+    done_bytes: usize,
+    /// The messages to send again.
+    unsent: Vec<Item>,
+    error: Option<TemporaryError>,
 }
 
 /// Tracks each message read from the queue until it and all earlier ones are done.
@@ -130,7 +138,14 @@ impl Worker {
         queue: IntegrationQueue,
         position: u64,
     ) -> Self {
-        let shard = |_| Shard { waiting: VecDeque::new(), due: Instant::now(), is_sending: false };
+        let now = Instant::now();
+        let shard = |_| Shard {
+            waiting: VecDeque::new(),
+            due: now,
+            retry_at: now,
+            failures: 0,
+            is_sending: false,
+        };
         let shards = (0..settings.parallel_requests).map(shard).collect();
         let read_to = position.max(1) - 1;
         let pending = PendingMessages { read_to, next_seq: 0, messages: VecDeque::new(), bytes: 0 };
@@ -219,7 +234,8 @@ impl Worker {
     fn send(&mut self) {
         for (number, shard) in self.shards.iter_mut().enumerate() {
             let is_full = shard.waiting.len() >= self.settings.batch_messages;
-            let is_due = is_full || Instant::now() >= shard.due;
+            let now = Instant::now();
+            let is_due = (is_full || now >= shard.due) && now >= shard.retry_at;
             if shard.is_sending || shard.waiting.is_empty() || !is_due {
                 continue;
             }
@@ -233,19 +249,23 @@ impl Worker {
             }
             shard.is_sending = true;
             let sender = self.sender.clone();
-            self.requests.spawn(async move {
-                let done = sender.send(batch).await;
-                SentBatch { shard: number, bytes, done }
-            });
+            self.requests.spawn(async move { (number, sender.send(batch).await) });
         }
     }
 
-    fn finish(&mut self, sent: Result<SentBatch, JoinError>) -> Result<(), StorageError> {
-        let SentBatch { shard, bytes, done } = sent.map_err(|error| {
+    fn finish(&mut self, sent: Result<(usize, SentBatch), JoinError>) -> Result<(), StorageError> {
+        let (shard, SentBatch { done, done_bytes, unsent, error }) = sent.map_err(|error| {
             StorageError::Unavailable(format!("the integration's task failed: {error}"))
         })?;
-        self.shards[shard].is_sending = false;
-        self.pending.bytes -= bytes;
+        let shard = &mut self.shards[shard];
+        shard.is_sending = false;
+        shard.failures = if done.is_empty() { shard.failures + 1 } else { 0 };
+        if let Some(error) = error.filter(|_| !self.sender.stop.is_cancelled()) {
+            shard.retry_at = Instant::now() + self.sender.report_retry(error, shard.failures);
+            shard.due = shard.retry_at;
+        }
+        unsent.into_iter().rev().for_each(|item| shard.waiting.push_front(item));
+        self.pending.bytes -= done_bytes;
         let before = self.pending.position();
         self.pending.finish(&done);
         let position = self.pending.position();
@@ -258,33 +278,28 @@ impl Worker {
 }
 
 impl Sender {
-    /// Sends the messages, retrying until the target has accepted or rejected all of them, or until
-    /// the integration stops. Returns those that are done.
-    async fn send(&self, batch: Vec<Item>) -> Vec<u64> {
+    /// Makes one attempt to send the messages.
+    async fn send(&self, batch: Vec<Item>) -> SentBatch {
         let (stored, messages): (Vec<(u64, MessageRef)>, Vec<Message>) =
             batch.into_iter().map(|item| ((item.seq, item.stored), item.message)).unzip();
-        let (mut done, mut failures) = (0, 0);
-        while done < messages.len() {
-            let (outcomes, error) = match self.target.deliver(&messages[done..]).await {
-                Ok(outcomes) => (outcomes, None),
-                Err(error) => (error.outcomes.clone(), Some(error)),
-            };
-            let finished = outcomes.len().min(messages.len() - done);
-            let handled =
-                self.record_outcomes(&stored[done..done + finished], &outcomes[..finished]).await;
-            if handled.is_none() {
-                break;
-            }
-            done += finished;
-            if done == messages.len() {
-                break;
-            }
-            failures = if finished > 0 { 0 } else { failures + 1 };
-            if self.pause(error.unwrap_or_default(), failures).await.is_none() {
-                break;
+        let is_stopped = || self.stop.is_cancelled();
+        let (mut outcomes, error) = match self.target.deliver_until(&messages, &is_stopped).await {
+            Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
+            Err(mut error) => (std::mem::take(&mut error.outcomes), Some(error)),
+        };
+        if self.record_outcomes(&stored, &outcomes).await.is_none() {
+            outcomes.clear();
+        }
+        let mut sent = SentBatch { error, ..SentBatch::default() };
+        for (index, ((seq, stored), message)) in stored.into_iter().zip(messages).enumerate() {
+            if outcomes.get(index).is_some_and(Option::is_some) {
+                sent.done.push(seq);
+                sent.done_bytes += size(&message);
+            } else {
+                sent.unsent.push(Item { seq, stored, message });
             }
         }
-        stored[..done].iter().map(|(seq, _)| *seq).collect()
+        sent
     }
 
     /// Stores rejected messages as dead letters, and counts the outcomes. Returns `None` if the
@@ -293,14 +308,15 @@ impl Sender {
     async fn record_outcomes(
         &self,
         messages: &[(u64, MessageRef)],
-        outcomes: &[Outcome],
+        outcomes: &[Option<Outcome>],
     ) -> Option<()> {
         let (mut sent, mut skipped, mut rejected) = (0, 0, Vec::new());
         for ((seq, message), outcome) in messages.iter().zip(outcomes) {
             match outcome {
-                Outcome::Delivered => sent += 1,
-                Outcome::Skipped => skipped += 1,
-                Outcome::Rejected(reason) => rejected.push(DeadLetter {
+                None => {}
+                Some(Outcome::Delivered) => sent += 1,
+                Some(Outcome::Skipped) => skipped += 1,
+                Some(Outcome::Rejected(reason)) => rejected.push(DeadLetter {
                     seq: *seq,
                     reason: reason.clone(),
                     failed_ms: clock::wall_ms(),
@@ -320,14 +336,14 @@ impl Sender {
         self.status.sent.fetch_add(sent, Ordering::Relaxed);
         self.status.skipped.fetch_add(skipped, Ordering::Relaxed);
         self.status.rejected.fetch_add(rejected.len() as u64, Ordering::Relaxed);
-        if !messages.is_empty() {
+        if outcomes.iter().any(Option::is_some) {
             self.status.succeeded();
         }
         Some(())
     }
 
-    /// Waits before the next attempt. Returns `None` if the integration stops meanwhile.
-    async fn pause(&self, error: TemporaryError, failures: u32) -> Option<()> {
+    /// Shows the error in the status. Returns the pause before the next attempt.
+    fn report_retry(&self, error: TemporaryError, failures: u32) -> Duration {
         let TemporaryError { message, retry_after, .. } = error;
         let longest = RETRY_MIN.saturating_mul(1 << failures.clamp(1, 20)).min(RETRY_MAX);
         // Without jitter, all integrations would retry at the same moment.
@@ -338,10 +354,7 @@ impl Sender {
         tracing::debug!(integration = %self.id, error = message, ?pause, "request failed; will retry");
         self.status.set_state(State::Retrying { error: message, next_ms });
         self.status.retries.fetch_add(1, Ordering::Relaxed);
-        tokio::select! {
-            () = tokio::time::sleep(pause) => Some(()),
-            () = self.stop.cancelled() => None,
-        }
+        pause
     }
 }
 
@@ -428,7 +441,7 @@ mod tests {
         let send = || {
             let sender = sender.clone();
             let item = Item { seq: 1, stored: message(), message: convert(1, 1, &message()) };
-            task::spawn("test", async move { sender.send(vec![item]).await })
+            task::spawn("test", async move { sender.send(vec![item]).await.done })
         };
         storage.set_faults(Faults { not_stored: 1000, ..Faults::default() });
         let sending = send();
