@@ -12,7 +12,7 @@ use crate::authentication::refused;
 use crate::certificate_authority::Authority;
 use crate::http_service::{HttpRequest, HttpService};
 use crate::operator::{self, Operator};
-use crate::support::{AckKind, Client, Connect, Level, wire};
+use crate::support::{AckKind, Client, Connect, Level, prop, wire};
 
 /// The messages that an HTTP service has accepted.
 #[derive(Clone, Default)]
@@ -644,6 +644,25 @@ fn a_batch_is_sent_when_it_is_full_or_has_waited() {
         let sizes = service.requests().into_iter().map(|request| request.body.lines().count());
         assert_eq!(sizes.filter(|size| *size > 0).collect::<Vec<_>>(), expected);
     }
+}
+
+#[test]
+fn properties_count_towards_the_size_of_a_batch() {
+    let received = Received::default();
+    let service = accepting(&received);
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["enabled"] = json!(false);
+    draft["configuration"]["batch"] = json!({ "maxBytes": 1000 });
+    let path = create(&operator, &draft);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for _ in 0..3 {
+        publisher.publish_with("t", "1", 2, &prop::user("name", &"x".repeat(600)));
+    }
+    operator.post(&format!("{path}/resume"), &json!({})).ok();
+    broker.eventually("the messages have arrived", |_| received.payloads().len() == 3);
+    assert!(service.requests().iter().all(|request| request.body.lines().count() <= 1));
 }
 
 /// INT-8

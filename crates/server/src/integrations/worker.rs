@@ -126,8 +126,17 @@ impl PendingMessages {
     }
 }
 
+/// The size of everything that a publisher controls.
 fn size(message: &Message) -> usize {
-    message.topic.len() + message.payload.len()
+    // Empty user properties need memory, too.
+    let user_property = |pair: &(String, String)| size_of_val(pair) + pair.0.len() + pair.1.len();
+    message.topic.len()
+        + message.payload.len()
+        + message.client_id.len()
+        + message.content_type.as_ref().map_or(0, String::len)
+        + message.response_topic.as_ref().map_or(0, String::len)
+        + message.correlation_data.as_ref().map_or(0, bytes::Bytes::len)
+        + message.user_properties.iter().map(user_property).sum::<usize>()
 }
 
 impl Worker {
@@ -320,7 +329,8 @@ impl Sender {
                     seq: *seq,
                     reason: reason.clone(),
                     failed_ms: clock::wall_ms(),
-                    message: message.clone(),
+                    // Otherwise, the whole batch of the publisher would count towards the limit.
+                    message: message.detached(),
                 }),
             }
         }
@@ -403,22 +413,53 @@ mod tests {
 
     use super::*;
 
-    /// A message that is not a JSON object.
-    fn message() -> MessageRef {
+    /// One batch of messages that are not JSON objects.
+    fn items(count: usize) -> Vec<Item> {
         let client_id = ClientId::new("publisher");
         let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
         let mut batch = BatchBuilder::new(Arc::new(publisher), clock::wall_ms());
-        batch.push(&MessageView {
-            kind: Kind::Publish,
-            qos: QoS::AtLeastOnce,
-            retain: false,
-            packet_id: None,
-            expiry_s: None,
-            topic: "t",
-            properties: &[],
-            payload: b"text",
+        for _ in 0..count {
+            batch.push(&MessageView {
+                kind: Kind::Publish,
+                qos: QoS::AtLeastOnce,
+                retain: false,
+                packet_id: None,
+                expiry_s: None,
+                topic: "t",
+                properties: &[],
+                payload: &[b'x'; 100],
+            });
+        }
+        let batch = batch.finish();
+        let item = |index: usize| {
+            let (seq, stored) = (index as u64 + 1, MessageRef::new(Arc::clone(&batch), index));
+            Item { seq, message: convert(1, seq, &stored), stored }
+        };
+        (0..count).map(item).collect()
+    }
+
+    fn rejecting_sender(storage: &Memory) -> Sender {
+        // `*` needs an object, so the target rejects the message without sending anything.
+        let configuration = json!({
+            "fields": { "*": "payload" },
+            "clientConfiguration": { "restEndpointUrl": "http://127.0.0.1:1/" },
         });
-        MessageRef::new(batch.finish(), 0)
+        Sender {
+            id: Arc::from("id"),
+            target: open("HTTP", &configuration, &Permissions::default()).expect("valid settings"),
+            store: Store::load(storage.stores().tables).expect("an empty table"),
+            status: Arc::default(),
+            stop: CancellationToken::new(),
+        }
+    }
+
+    /// INT-3
+    #[tokio::test]
+    async fn a_dead_letter_counts_only_with_its_own_size() {
+        let storage = Memory::new(MemoryConfig::default());
+        let sender = rejecting_sender(&storage);
+        sender.send(items(500)).await;
+        assert_eq!(sender.store.dead_letter_count("id"), 500);
     }
 
     /// INT-3: an integration can stop even if its dead letters cannot be stored. It resends those
@@ -426,22 +467,10 @@ mod tests {
     #[tokio::test]
     async fn a_stop_does_not_wait_for_storage() {
         let storage = Memory::new(MemoryConfig::default());
-        // `*` needs an object, so the target rejects the message without sending anything.
-        let configuration = json!({
-            "fields": { "*": "payload" },
-            "clientConfiguration": { "restEndpointUrl": "http://127.0.0.1:1/" },
-        });
-        let sender = Sender {
-            id: Arc::from("id"),
-            target: open("HTTP", &configuration, &Permissions::default()).expect("valid settings"),
-            store: Store::load(storage.stores().tables).expect("an empty table"),
-            status: Arc::default(),
-            stop: CancellationToken::new(),
-        };
+        let sender = rejecting_sender(&storage);
         let send = || {
             let sender = sender.clone();
-            let item = Item { seq: 1, stored: message(), message: convert(1, 1, &message()) };
-            task::spawn("test", async move { sender.send(vec![item]).await.done })
+            task::spawn("test", async move { sender.send(items(1)).await.done })
         };
         storage.set_faults(Faults { not_stored: 1000, ..Faults::default() });
         let sending = send();
