@@ -173,18 +173,14 @@ impl MqttTarget {
             Err(error) => return (outcomes, Some(error)),
         };
         let result = session.publish(messages, &mut outcomes).await;
+        self.keep_alive_started.call_once(|| self.keep_alive(session.ping_interval));
         *shared = Some(session).filter(|_| is_usable(&result));
-        self.keep_alive_started.call_once(|| self.keep_alive());
         (outcomes, result.err())
     }
 
     /// Sends a PINGREQ regularly, until the target is dropped.
-    fn keep_alive(&self) {
-        let pause = Duration::from_secs(self.broker.connect.keep_alive_s.into()) / 2;
+    fn keep_alive(&self, mut pause: Duration) {
         let session = Arc::downgrade(&self.session);
-        if pause.is_zero() {
-            return;
-        }
         task::spawn("MQTT bridge keep-alive", async move {
             loop {
                 tokio::time::sleep(pause).await;
@@ -193,6 +189,7 @@ impl MqttTarget {
                 if let Some(mut current) = shared.take()
                     && current.ping().await.is_ok()
                 {
+                    pause = current.ping_interval;
                     *shared = Some(current);
                 }
             }

@@ -5,7 +5,6 @@
 
 use std::collections::HashSet;
 use std::convert::Infallible;
-use std::time::Duration;
 
 use serde_json::Value;
 use sluice_mqtt::codec::{
@@ -39,8 +38,6 @@ pub(super) const ORIGIN: &str = "sluice-bridge";
 const SESSION_EXPIRY_S: u32 = 7 * 24 * 3600;
 /// How many messages the other broker sends before the first one is acknowledged.
 const RECEIVE_MAXIMUM: u16 = 1000;
-/// After this time without a packet, a PINGREQ tests the connection.
-const PING_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) struct Receiver {
     filters: Vec<TopicFilter>,
@@ -118,7 +115,7 @@ impl Receiver {
                 answers.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
             }
             session.write(&answers).await?;
-            session.read_or_ping(PING_INTERVAL).await?;
+            session.read_or_ping().await?;
         }
     }
 

@@ -10,7 +10,7 @@ use sluice_mqtt::codec::{
 use sluice_mqtt::{PacketId, ProtocolVersion, QoS, ReasonCode};
 use sluice_outbound::{ConnectError, Connection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::RESPONSE_TIMEOUT;
 use crate::Outcome;
@@ -27,6 +27,9 @@ const MAX_IN_FLIGHT: usize = 1000;
 /// The same for MQTT 3.x, where a broker cannot announce its limit. By default, Mosquitto closes a
 /// connection that exceeds this number.
 const MAX_IN_FLIGHT_V3: usize = 20;
+
+/// A PINGREQ tests an unused connection at least this often, whatever the Keep Alive is.
+const MAX_PING_INTERVAL: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SessionError {
@@ -65,6 +68,9 @@ pub(super) struct Publication {
 pub(super) struct Session {
     /// Whether the broker resumed an existing session.
     pub(super) session_present: bool,
+    /// After this time without a write, a PINGREQ is due.
+    pub(super) ping_interval: Duration,
+    last_write: Instant,
     stream: Box<dyn Connection>,
     version: ProtocolVersion,
     received: BytesMut,
@@ -88,6 +94,8 @@ impl Session {
     fn new(stream: Box<dyn Connection>, version: ProtocolVersion) -> Self {
         Self {
             session_present: false,
+            ping_interval: MAX_PING_INTERVAL,
+            last_write: Instant::now(),
             stream,
             version,
             received: BytesMut::new(),
@@ -118,6 +126,11 @@ impl Session {
             session.read().await?;
         };
         session.accept(&connack)?;
+        let keep_alive_s = connack.properties.server_keep_alive_s.unwrap_or(connect.keep_alive_s);
+        if keep_alive_s > 0 {
+            let keep_alive = Duration::from_secs(keep_alive_s.into());
+            session.ping_interval = MAX_PING_INTERVAL.min(keep_alive / 2);
+        }
         Ok(session)
     }
 
@@ -292,6 +305,7 @@ impl Session {
             if in_time(self.stream.write_buf(&mut bytes)).await?? == 0 {
                 return Err(SessionError::Io(std::io::ErrorKind::WriteZero.into()));
             }
+            self.last_write = Instant::now();
         }
         // TLS can hold back the last bytes.
         Ok(in_time(self.stream.flush()).await??)
@@ -306,9 +320,13 @@ impl Session {
         in_time(self.read_next()).await?
     }
 
-    /// Waits for data. If none arrives within `interval`, sends a PINGREQ to test the connection.
-    pub(super) async fn read_or_ping(&mut self, interval: Duration) -> Result<(), SessionError> {
-        if let Ok(read) = timeout(interval, self.read_next()).await {
+    /// Waits for data, and sends a PINGREQ when it is due. Incoming data does not postpone it,
+    /// because only the packets of the client count for the Keep Alive (MQTT-3.1.2-20).
+    pub(super) async fn read_or_ping(&mut self) -> Result<(), SessionError> {
+        let due = self.last_write + self.ping_interval;
+        if Instant::now() < due
+            && let Ok(read) = timeout_at(due, self.read_next()).await
+        {
             return read;
         }
         self.write(&[Packet::Pingreq]).await?;
@@ -421,5 +439,35 @@ mod tests {
         let (mut session, _broker) = session();
         let published = timeout(2 * RESPONSE_TIMEOUT, publish(&mut session, 100_000)).await;
         assert!(matches!(published, Ok(Err(SessionError::Timeout))), "{published:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn incoming_messages_do_not_postpone_the_ping() {
+        // The Server Keep Alive is 4 seconds.
+        const CONNACK: [u8; 8] = [0x20, 6, 0, 0, 3, 0x13, 0, 4];
+        const PUBLISH: [u8; 6] = [0x30, 4, 0, 1, b't', 0];
+        let connect = Connect {
+            version: ProtocolVersion::V5,
+            clean_start: true,
+            keep_alive_s: 60,
+            client_id: "c".into(),
+            will: None,
+            username: None,
+            password: None,
+            properties: codec::ConnectProperties::default(),
+        };
+        let (client, mut broker) = duplex(1024);
+        broker.write_all(&CONNACK).await.expect("the connection is open");
+        let mut session = Session::open(Box::new(client), &connect).await.expect("is accepted");
+        for _ in 0..3 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            broker.write_all(&PUBLISH).await.expect("the connection is open");
+            session.write(&[]).await.expect("there is nothing to acknowledge");
+            session.read_or_ping().await.expect("a message arrives");
+        }
+        drop(session);
+        let mut sent = Vec::new();
+        broker.read_to_end(&mut sent).await.expect("the connection is closed");
+        assert!(sent.ends_with(&[b'c', 0xc0, 0]), "expected CONNECT and one PINGREQ: {sent:?}");
     }
 }
