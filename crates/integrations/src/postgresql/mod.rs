@@ -10,11 +10,12 @@ use serde_json::{Value, json};
 use sluice_outbound::{ConnectError, Connection, Endpoint};
 use sluice_telemetry::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Config, NoTls, Statement};
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Config, NoTls};
 
 use crate::batch::{Batch, Failure, Item};
 use crate::credentials::{self, CREDENTIALS, Credentials};
@@ -31,7 +32,13 @@ const TABLE: &str = "clientConfiguration.table";
 const FIELDS: &str = "fields";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The server must give up before the client does, because it does not notice a closed connection
+/// while it waits for a lock. The timeouts apply only to the transaction: PgBouncer refuses them as
+/// startup options, and would pass the settings of a session on to other clients.
+const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '10s'; SET LOCAL statement_timeout = '50s'; \
+                     SET LOCAL idle_in_transaction_session_timeout = '60s'";
 
 /// Maximum number of idle connections kept open.
 const MAX_IDLE_CONNECTIONS: usize = 16;
@@ -49,7 +56,25 @@ pub(crate) struct PostgresqlTarget {
 
 struct Session {
     client: Client,
-    insert: Statement,
+    connection: JoinHandle<()>,
+}
+
+impl Session {
+    /// The explicit transaction ensures that an abandoned statement is never committed.
+    async fn execute(&self, statement: &str, rows: &str) -> Result<(), tokio_postgres::Error> {
+        self.client.batch_execute(BEGIN).await?;
+        let executed = self.client.query_typed(statement, &[(&rows, Type::TEXT)]).await;
+        let end = if executed.is_ok() { "COMMIT" } else { "ROLLBACK" };
+        let ended = self.client.batch_execute(end).await;
+        executed.and(ended)
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        // Otherwise, the connection stays open until the server has answered all requests.
+        self.connection.abort();
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -111,10 +136,8 @@ impl PostgresqlTarget {
             Some(session) => session,
             None => self.connect().await?,
         };
-        let parameters: [&(dyn ToSql + Sync); 1] = [&rows];
-        let inserted = session.client.execute(&session.insert, &parameters);
-        let inserted = timeout(STATEMENT_TIMEOUT, inserted).await;
-        let inserted = inserted.map_err(|_| SessionError::Timeout(STATEMENT_TIMEOUT))?;
+        let inserted = timeout(TRANSACTION_TIMEOUT, session.execute(&self.insert, rows)).await;
+        let inserted = inserted.map_err(|_| SessionError::Timeout(TRANSACTION_TIMEOUT))?;
         if inserted.as_ref().err().is_none_or(is_rejection) {
             let mut idle = self.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
@@ -130,9 +153,9 @@ impl PostgresqlTarget {
             let stream = self.open_stream().await?;
             let (client, connection) = self.config.connect_raw(stream, NoTls).await?;
             // The client reports connection errors.
-            task::spawn("PostgreSQL connection", async move { drop(connection.await) });
-            let insert = client.prepare(&self.insert).await?;
-            Ok(Session { client, insert })
+            let connection =
+                task::spawn("PostgreSQL connection", async move { drop(connection.await) });
+            Ok(Session { client, connection })
         };
         timeout(CONNECT_TIMEOUT, session)
             .await
@@ -201,7 +224,11 @@ fn field_error(error: &SessionError) -> FieldError {
             CREDENTIALS
         }
         Some(SqlState::INVALID_CATALOG_NAME) => DATABASE,
-        Some(SqlState::UNDEFINED_TABLE | SqlState::INSUFFICIENT_PRIVILEGE) => TABLE,
+        Some(
+            SqlState::UNDEFINED_TABLE
+            | SqlState::INSUFFICIENT_PRIVILEGE
+            | SqlState::LOCK_NOT_AVAILABLE,
+        ) => TABLE,
         Some(SqlState::UNDEFINED_COLUMN) => FIELDS,
         Some(_) | None => HOST,
     };

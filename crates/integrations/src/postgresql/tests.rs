@@ -2,6 +2,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -216,4 +217,34 @@ async fn rows_that_an_index_or_a_trigger_refuses_are_rejected() {
     let outcomes = outcomes.expect("all outcomes are known");
     assert!(matches!(&outcomes[0], Outcome::Rejected(reason) if reason.contains("index row")));
     assert_eq!(outcomes[1..], [Outcome::Rejected("refused".into()), Outcome::Delivered]);
+}
+
+/// Waits until a query returns `true`.
+async fn eventually(client: &tokio_postgres::Client, query: &str) {
+    while !client.query_one(query, &[]).await.expect("a valid query").get::<_, bool>(0) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn an_abandoned_insert_ends_without_a_commit() {
+    let Some(server) = postgresql().await else { return };
+    let client = connect(&server).await;
+    let table = "CREATE TABLE t (a text, timeouts text DEFAULT \
+                 current_setting('lock_timeout') || ' ' || current_setting('statement_timeout'))";
+    client.batch_execute(table).await.expect("the table is created");
+    let target = target(&server, "secret", "t", json!({"a": "payload"}));
+    assert_eq!(target.deliver(&[message(1, "sent")]).await, Ok(vec![Outcome::Delivered]));
+
+    client.batch_execute("BEGIN; LOCK TABLE t").await.expect("the table is locked");
+    let messages = [message(2, "abandoned")];
+    tokio::select! {
+        sent = target.deliver(&messages) => panic!("the table is locked: {sent:?}"),
+        () = eventually(&client, "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted") => {}
+    }
+    client.batch_execute("COMMIT").await.expect("the table is unlocked");
+    let is_closed = "SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name = 'sluice'";
+    eventually(&client, is_closed).await;
+    let row = client.query_one("SELECT a, timeouts FROM t", &[]).await.expect("there is one row");
+    assert_eq!((row.get(0), row.get(1)), ("sent", "10s 50s"));
 }
