@@ -172,6 +172,29 @@ fn integrations_can_be_paused_and_rewound() {
     assert_eq!(received.ids(), [&ids[..], &ids].concat());
 }
 
+/// INT-2
+#[test]
+fn a_rewind_survives_a_crash() {
+    let service = accepting(&Received::default());
+    let start = operator::start().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 60_000);
+    let mut broker = start.start();
+    let operator = Operator::login(&broker);
+    let path = create(&operator, &integration(&service, "#"));
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "1", 1);
+    broker.eventually("it is sent", |_| status(&operator, &path, "sent") == 1);
+    operator.post(&format!("{path}/pause"), &json!({})).ok();
+    // A clean shutdown stores the position before the rewind.
+    broker.stop();
+    broker.start_again();
+    let operator = Operator::login(&broker);
+    operator.post(&format!("{path}/rewind"), &json!({ "since": 1 })).ok();
+    broker.eventually("it is rewound", |_| status(&operator, &path, "lagMessages") == 1);
+    broker.kill_and_restart();
+    let operator = Operator::login(&broker);
+    broker.eventually("it has started", |_| status(&operator, &path, "state") == "PAUSED");
+    assert_eq!(status(&operator, &path, "lagMessages"), 1);
+}
+
 /// INT-2: a rewind only moves back. It never skips messages that are still waiting.
 #[test]
 fn a_rewind_skips_no_waiting_messages() {

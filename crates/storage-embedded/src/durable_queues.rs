@@ -12,7 +12,7 @@ use sluice_storage::{
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
 
-use super::checkpoint::CheckpointTrigger;
+use super::checkpoint::{CheckpointKind, CheckpointTrigger, Checkpointer};
 use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
 use super::damage::Damage;
 use super::driver::Driver;
@@ -34,6 +34,7 @@ pub(super) struct EmbeddedQueues {
     pub(super) wal: Wal,
     pub(super) projection: Arc<dyn Projection>,
     pub(super) driver: Driver,
+    pub(super) checkpointer: Arc<Checkpointer>,
     pub(super) trigger: Arc<CheckpointTrigger>,
     /// Limits the reads from disk to [`PAGE_READS`].
     pub(super) reads: Semaphore,
@@ -356,6 +357,19 @@ impl DurableQueues for EmbeddedQueues {
         if self.queues.set_position(queue, incarnation, next_seq, &log_range(&self.wal)) {
             self.trigger.soon();
         }
+    }
+
+    fn flush_position(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: u64,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        // Positions are not in the log, so only a checkpoint stores them.
+        let checkpointer = Arc::clone(&self.checkpointer);
+        Box::pin(self.driver.run_blocking(move || {
+            checkpointer.write(CheckpointKind::Early)?;
+            checkpointer.projection.sync()
+        }))
     }
 
     fn find_received(

@@ -124,7 +124,7 @@ fn frame_applier(checkpointer: &Checkpointer) -> FrameApplier {
 }
 
 fn stores(
-    checkpointer: &Checkpointer,
+    checkpointer: &Arc<Checkpointer>,
     driver: Driver,
     config: &EmbeddedSettings,
     decided: GroupDecisions,
@@ -150,6 +150,7 @@ fn stores(
         wal: checkpointer.wal.clone(),
         projection: Arc::clone(&checkpointer.projection),
         driver,
+        checkpointer: Arc::clone(checkpointer),
         trigger: Arc::clone(&checkpointer.trigger),
         reads: Semaphore::new(PAGE_READS),
         damage: Arc::clone(&checkpointer.damage),

@@ -659,6 +659,15 @@ pub trait DurableQueues: Send + Sync {
     /// move back. A crash may undo the last changes.
     fn set_position(&self, _queue: &QueueKey, _incarnation: u64, _next_seq: u64) {}
 
+    /// Waits until a crash can no longer undo the last [`Self::set_position`]. This is slow.
+    fn flush_position(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: u64,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async { Err(unsupported()) })
+    }
+
     /// Returns the sequence number of the first message in an integration's queue that the broker
     /// received at this time or later.
     fn find_received(

@@ -310,6 +310,8 @@ impl Integrations {
         let found = queues.find_received(key, incarnation, since_ms).await?;
         // Never move the position forward, which would skip unsent messages.
         queues.set_position(key, incarnation, found.min(queue.state.sent_below.max(1)));
+        // Until the position is durable, `rewind_to_ms` must repeat the rewind after a crash.
+        queues.flush_position(key, incarnation).await?;
         let _change = self.changes.lock().await;
         let is_current = |latest: &Arc<StoredIntegration>| latest.revision == stored.revision;
         if self.store.get(&stored.integration.id).as_ref().is_some_and(is_current) {

@@ -345,7 +345,7 @@ impl ApplicationLog {
     }
 
     /// Requests a save, and starts the task if it is not running.
-    fn save(self: &Arc<Self>, context: &LogContext, waiter: Option<Waiter>) {
+    pub(super) fn save(self: &Arc<Self>, context: &LogContext, waiter: Option<Waiter>) {
         let mut queue = self.save_queue.lock();
         queue.is_changed = true;
         if let Some(waiter) = waiter {

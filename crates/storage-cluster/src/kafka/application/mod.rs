@@ -30,7 +30,7 @@ use sha2::{Digest, Sha256};
 use sluice_storage::{
     AppendOutcome, AppendSink, Appended, ApplicationTopics, Backlog, BoxFuture, DurableQueues,
     PacketIdRange, Page, QueueAppend, QueueHistory, QueueKey, QueueState, RetentionLimits,
-    StorageError,
+    StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped, task};
 use tokio::time::Instant;
@@ -558,6 +558,22 @@ impl DurableQueues for ApplicationQueues {
         if let Some(log) = self.0.log(queue, incarnation) {
             log.move_to(&self.0.context, next_seq);
         }
+    }
+
+    fn flush_position(
+        &self,
+        queue: &QueueKey,
+        incarnation: u64,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        let log = self.0.log(queue, incarnation);
+        Box::pin(async move {
+            let (sink, mut saved) = pending_append();
+            log.ok_or(StorageError::Fenced)?.save(&self.0.context, Some((sink, 0)));
+            match saved.outcome().await {
+                AppendOutcome::Stored(_) => Ok(()),
+                AppendOutcome::NotStored | AppendOutcome::InDoubt => Err(StorageError::Fenced),
+            }
+        })
     }
 
     fn find_received(
