@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sluice_server::integrations::{State as RunState, StatusView};
 use sluice_server::monitoring::{Load, NodeReport};
-use sluice_telemetry::metrics;
+use sluice_telemetry::{clock, metrics};
 use tokio::time::{Instant, sleep_until};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -26,7 +26,8 @@ use super::integrations::without_response_body;
 /// A week, in seconds.
 const LONGEST_PERIOD: u64 = 7 * 24 * 3600;
 const STREAM_INTERVAL: Duration = Duration::from_secs(5);
-/// An integration that is retrying is reported as a problem when a message has waited this long.
+/// An integration that is retrying is reported as a problem when a message has waited this long, or
+/// when receiving has failed for this long.
 const LONG_WAIT_MS: u64 = 60_000;
 /// An integration that has used this much of its limit will soon lose messages.
 const NEARLY_FULL_PERCENT: u64 = 80;
@@ -177,6 +178,11 @@ fn describe_problem(status: &StatusView) -> Option<String> {
         }
         RunState::Running | RunState::Paused | RunState::Retrying { .. } => {}
     }
+    if let Some(failure) = &status.receive_failure
+        && clock::wall_ms().saturating_sub(failure.since_ms) >= LONG_WAIT_MS
+    {
+        parts.push(format!("cannot receive messages: {}", failure.error));
+    }
     (!parts.is_empty()).then(|| parts.join(" and "))
 }
 
@@ -205,4 +211,25 @@ async fn time_series(
         .map(|(what, values)| (what.name().into(), json!(values)))
         .collect();
     Json(json!({ "from": found.from, "stepMs": found.step_ms, "series": series }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receiver_that_keeps_failing_is_a_problem() {
+        let problem = |failure: Value| {
+            let status = json!({
+                "state": "running", "receiveFailure": failure, "sent": 0, "skipped": 0,
+                "rejected": 0, "retries": 0, "lost": 0, "lagMessages": 0, "lagMs": 0,
+                "limitUsedPercent": 0,
+            });
+            describe_problem(&StatusView::deserialize(status).expect("a valid status"))
+        };
+        let since = |since_ms: u64| json!({ "error": "denied", "sinceMs": since_ms, "nextMs": 0 });
+        assert_eq!(problem(Value::Null), None);
+        assert_eq!(problem(since(clock::wall_ms())), None);
+        assert_eq!(problem(since(1)).as_deref(), Some("cannot receive messages: denied"));
+    }
 }

@@ -233,3 +233,26 @@ fn a_denied_message_is_rejected_when_others_are_accepted() {
     broker.eventually("it is rejected", |_| status("rejected") == 1);
     assert_eq!(status("sent"), 1);
 }
+
+/// INT-5: a denied subscription is reported on saving, and in the status even while sending works.
+#[test]
+fn a_denied_subscription_is_reported() {
+    let (_other, mut client) = restricted_broker();
+    client["receiveTopicFilters"] = json!(["ok/in", "denied"]);
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let configuration = json!({ "topicFilters": ["#"], "clientConfiguration": client });
+    let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    let response = operator.post("/api/integration", &integration);
+    assert!(response.text.contains("receiveTopicFilters: "), "{}", response.text);
+    response.refused(400);
+
+    let saved = operator.post("/api/integration?check=false", &integration).ok();
+    let path = format!("/api/integration/{}", saved["id"].as_str().unwrap());
+    let status = |field: &str| operator.get(&path).ok()["status"][field].clone();
+    broker.eventually("receiving fails", |_| status("state") == "RETRYING");
+    Client::connect(&broker, &Connect::v5("local")).publish("ok/out", "1", 1);
+    broker.eventually("sending works", |_| status("sent") == 1);
+    let error = status("error").to_string();
+    assert!(error.contains("cannot receive messages"), "{error}");
+}

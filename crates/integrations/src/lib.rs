@@ -106,7 +106,7 @@ pub trait Target: Send + Sync {
 
 /// Stores messages from another system.
 pub trait Inbox: Send + Sync {
-    /// Called when the connection to the other system is established.
+    /// Called when the other system has agreed to send its messages.
     fn connected(&self);
 
     /// Publishes the message at once. The returned future waits until it is stored, or returns why

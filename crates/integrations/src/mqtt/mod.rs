@@ -272,9 +272,14 @@ impl Target for MqttTarget {
             // The broker would close the connection of a running integration with the same client ID.
             connect.client_id.push_str("-check");
             let error = match self.broker.connect_as(&connect).await {
-                Ok(session) => {
+                Ok(mut session) => {
+                    let subscribed = match &self.receiver {
+                        Some(receiver) => receiver.check(&mut session).await,
+                        None => Ok(()),
+                    };
                     session.close().await;
-                    return Ok(());
+                    let Err(error) = subscribed else { return Ok(()) };
+                    FieldError { field: receiver::FILTERS.into(), reason: error.to_string() }
                 }
                 Err(SessionError::Connect(error)) => credentials::connect_error(HOST, &error),
                 Err(error) => {

@@ -19,7 +19,7 @@ use sluice_telemetry::{Direction, DropReason, record_dropped};
 use tokio::sync::Mutex;
 
 use super::Broker;
-use super::session::{MAX_PACKET_BYTES, SessionError, is_error};
+use super::session::{MAX_PACKET_BYTES, Session, SessionError, is_error};
 use crate::expression::View;
 use crate::fields::Fields;
 use crate::template::{Escape, Template};
@@ -94,8 +94,7 @@ impl Receiver {
         if !session.session_present {
             unreleased.clear();
         }
-        session.write(&[self.subscribe()]).await?;
-        inbox.connected();
+        session.write(&[subscribe(&self.filters, RetainHandling::SendIfNew)]).await?;
         loop {
             let mut pending = Vec::new();
             while let Some(packet) =
@@ -119,21 +118,29 @@ impl Receiver {
         }
     }
 
-    fn subscribe(&self) -> Packet<'static> {
-        let options = SubscriptionOptions {
-            qos: QoS::ExactlyOnce,
-            no_local: false,
-            retain_as_published: true,
-            retain_handling: RetainHandling::SendIfNew,
-            subscription_id: None,
+    /// Tests whether the broker accepts the subscriptions. `session` must not be persistent.
+    pub(super) async fn check(&self, session: &mut Session) -> Result<(), SessionError> {
+        // As a member of a shared subscription, the test would take messages from the others.
+        let mut filters = self.filters.clone();
+        filters.retain(|filter| !filter.is_shared());
+        if filters.is_empty() {
+            return Ok(());
+        }
+        session.write(&[subscribe(&filters, RetainHandling::DoNotSend)]).await?;
+        let is_subscribed = |packet: Packet<'_>| match packet {
+            Packet::Suback(suback) => check_codes(&suback.codes).map(|()| true),
+            Packet::Disconnect(disconnect) => {
+                Err(SessionError::NotSubscribed(disconnect.reason.text()))
+            }
+            _ => Ok(false),
         };
-        let filters = self.filters.iter();
-        let filters = filters.map(|filter| SubscribeFilter { filter: Ok(filter.clone()), options });
-        Packet::Subscribe(Subscribe {
-            packet_id: PacketId::MIN,
-            user_properties: Vec::new(),
-            filters: filters.collect(),
-        })
+        loop {
+            match session.next(is_subscribed)? {
+                Some(true) => return Ok(()),
+                Some(false) => {}
+                None => session.read().await?,
+            }
+        }
     }
 
     /// Begins to store a message, so that messages are stored in the order in which they arrive.
@@ -160,10 +167,11 @@ impl Receiver {
                 unreleased.remove(&ack.packet_id);
                 (None, Some((AckKind::Pubcomp, ack.packet_id)))
             }
-            Packet::Suback(suback) => match suback.codes.iter().find(|code| is_error(**code)) {
-                Some(code) => return Err(SessionError::NotSubscribed(code.text())),
-                None => (None, None),
-            },
+            Packet::Suback(suback) => {
+                check_codes(&suback.codes)?;
+                inbox.connected();
+                (None, None)
+            }
             Packet::Pingresp => (None, None),
             Packet::Disconnect(disconnect) => {
                 return Err(SessionError::Closed(disconnect.reason.text().into()));
@@ -214,4 +222,27 @@ impl Receiver {
         };
         template.fill(&View::new(&message), Escape::No).ok()
     }
+}
+
+fn subscribe(filters: &[TopicFilter], retain_handling: RetainHandling) -> Packet<'static> {
+    let options = SubscriptionOptions {
+        qos: QoS::ExactlyOnce,
+        no_local: false,
+        retain_as_published: true,
+        retain_handling,
+        subscription_id: None,
+    };
+    let filters =
+        filters.iter().map(|filter| SubscribeFilter { filter: Ok(filter.clone()), options });
+    Packet::Subscribe(Subscribe {
+        packet_id: PacketId::MIN,
+        user_properties: Vec::new(),
+        filters: filters.collect(),
+    })
+}
+
+/// Fails if a SUBACK refuses any of the filters.
+fn check_codes(codes: &[ReasonCode]) -> Result<(), SessionError> {
+    let refusal = codes.iter().find(|code| is_error(**code));
+    refusal.map_or(Ok(()), |code| Err(SessionError::NotSubscribed(code.text())))
 }

@@ -316,7 +316,7 @@ impl Session {
             .map_err(|error| SessionError::Invalid(error.to_string()))
     }
 
-    async fn read(&mut self) -> Result<(), SessionError> {
+    pub(super) async fn read(&mut self) -> Result<(), SessionError> {
         in_time(self.read_next()).await?
     }
 

@@ -8,7 +8,7 @@ use sluice_storage::Publisher;
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 
 use super::RESTART_DELAY;
-use super::status::{State, Status};
+use super::status::Status;
 use crate::session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
 
 /// Publishes under the client id of the integration's session. That session's subscriptions exclude
@@ -31,7 +31,7 @@ impl SessionInbox {
             let Some(receiving) = target.receive(self) else { return std::future::pending().await };
             let error = receiving.await;
             let next_ms = clock::wall_ms() + RESTART_DELAY.as_millis() as u64;
-            self.status.set_state(State::Retrying { error, next_ms });
+            self.status.receiving_failed(error, next_ms);
             tokio::time::sleep(RESTART_DELAY).await;
         }
     }
@@ -39,7 +39,7 @@ impl SessionInbox {
 
 impl Inbox for SessionInbox {
     fn connected(&self) {
-        self.status.succeeded();
+        self.status.clear_receive_failure();
     }
 
     fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>> {

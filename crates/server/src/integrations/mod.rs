@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use self::inbox::SessionInbox;
 use self::settings::Settings;
 use self::status::Status;
-pub use self::status::{State, StatusView};
+pub use self::status::{ReceiveFailure, State, StatusView};
 pub use self::store::{DeadLetter, Integration};
 use self::store::{Store, StoredIntegration};
 use self::worker::{Sender, Worker, convert};
@@ -264,6 +264,7 @@ impl Integrations {
             status: Arc::clone(status),
             stop: stop.clone(),
         };
+        status.clear_receive_failure();
         status.set_state(State::Running);
         let queues = Arc::clone(self.sessions.queues());
         let worker = Worker::new(sender, settings.clone(), queues, queue.clone(), position);

@@ -12,7 +12,7 @@ use sluice_telemetry::clock;
 pub enum State {
     Running,
     Paused,
-    /// The target is not accepting messages, so they stay in the queue.
+    /// The target is not accepting messages, so they stay in the queue, or receiving has failed.
     Retrying {
         error: String,
         /// When the next attempt begins, in milliseconds since the epoch.
@@ -25,11 +25,24 @@ pub enum State {
     },
 }
 
+/// Why an integration receives no messages from its target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ReceiveFailure {
+    pub error: String,
+    /// When the first attempt failed, in milliseconds since the epoch.
+    pub since_ms: u64,
+    /// When the next attempt begins.
+    pub next_ms: u64,
+}
+
 /// Shared by the tasks of one integration and the REST API.
 #[derive(Debug)]
 pub(super) struct Status {
     /// `None` until the integration has started.
     state: Mutex<Option<State>>,
+    /// Separate from `state`, because sending can succeed while receiving fails.
+    receive_failure: Mutex<Option<ReceiveFailure>>,
     pub(super) sent: AtomicU64,
     /// Messages that the settings exclude.
     pub(super) skipped: AtomicU64,
@@ -46,6 +59,7 @@ pub(super) struct Status {
 #[serde(rename_all = "camelCase")]
 pub struct StatusView {
     pub state: State,
+    pub receive_failure: Option<ReceiveFailure>,
     pub sent: u64,
     pub skipped: u64,
     pub rejected: u64,
@@ -64,6 +78,7 @@ impl Default for Status {
         let zero = AtomicU64::default;
         Self {
             state: Mutex::default(),
+            receive_failure: Mutex::default(),
             sent: zero(),
             skipped: zero(),
             rejected: zero(),
@@ -87,6 +102,16 @@ impl Status {
         }
     }
 
+    pub(super) fn receiving_failed(&self, error: String, next_ms: u64) {
+        let mut failure = self.receive_failure.lock();
+        let since_ms = failure.as_ref().map_or_else(clock::wall_ms, |first| first.since_ms);
+        *failure = Some(ReceiveFailure { error, since_ms, next_ms });
+    }
+
+    pub(super) fn clear_receive_failure(&self) {
+        *self.receive_failure.lock() = None;
+    }
+
     /// Records when the oldest waiting message was received, or `None` if no message is waiting.
     pub(super) fn set_oldest(&self, received_ms: Option<u64>) {
         self.oldest_ms.store(received_ms.unwrap_or(0), Ordering::Relaxed);
@@ -106,7 +131,15 @@ impl Status {
 
     /// `None` until the integration has started.
     pub(super) fn view(&self, limits: RetentionLimits) -> Option<StatusView> {
-        let state = self.state.lock().clone()?;
+        let mut state = self.state.lock().clone()?;
+        let receive_failure = match state {
+            State::Running | State::Retrying { .. } => self.receive_failure.lock().clone(),
+            State::Paused | State::Failed { .. } => None,
+        };
+        if let (State::Running, Some(failure)) = (&state, &receive_failure) {
+            let error = format!("cannot receive messages: {}", failure.error);
+            state = State::Retrying { error, next_ms: failure.next_ms };
+        }
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let history = *self.history.lock();
         let lag_messages = history.next_seq.saturating_sub(history.position);
@@ -114,6 +147,7 @@ impl Status {
         let lag_ms = oldest_ms.map_or(0, |ms| clock::wall_ms().saturating_sub(ms));
         Some(StatusView {
             state,
+            receive_failure,
             sent: read(&self.sent),
             skipped: read(&self.skipped),
             rejected: read(&self.rejected),
