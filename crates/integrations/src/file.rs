@@ -23,6 +23,7 @@ use crate::{
 };
 
 const FOLDER: &str = "clientConfiguration.folder";
+const MAX_TOTAL_SIZE: &str = "clientConfiguration.maxTotalSizeMb";
 const MB: u64 = 1024 * 1024;
 const PART: &str = "part";
 
@@ -57,7 +58,11 @@ impl FileTarget {
         let mut number = |key, default| settings.number(key, default, 1..=1_000_000_000);
         let max_file_bytes = number("clientConfiguration.maxFileSizeMb", 100) * MB;
         let max_file_minutes = number("clientConfiguration.maxFileAgeMinutes", 60);
-        let max_total_bytes = number("clientConfiguration.maxTotalSizeMb", 10_240) * MB;
+        let max_total_bytes = number(MAX_TOTAL_SIZE, 10_240) * MB;
+        if max_total_bytes < max_file_bytes {
+            let reason = format!("expected at least maxFileSizeMb ({})", max_file_bytes / MB);
+            settings.error(MAX_TOTAL_SIZE, reason);
+        }
         let format = Format::read(settings);
         let Some(files_dir) = &permissions.files_dir else {
             settings.error("type", "files are disabled in the broker configuration");
@@ -179,6 +184,15 @@ impl Drop for Writer {
     }
 }
 
+fn check_writable(folder: &Path) -> io::Result<()> {
+    fs::create_dir_all(folder)?;
+    let path = folder.join(".check");
+    File::create(&path)?;
+    // Another check may have removed it already.
+    fs::remove_file(path).ok();
+    Ok(())
+}
+
 /// Removes the suffix `.part`.
 fn complete(path: &Path) -> io::Result<()> {
     fs::rename(path, path.with_extension(""))
@@ -223,8 +237,7 @@ impl Target for FileTarget {
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
         let folder = self.writer.lock().folder.clone();
         Box::pin(async {
-            let created = blocking(move || fs::create_dir_all(&folder)).await;
-            created.map_err(|error| {
+            blocking(move || check_writable(&folder)).await.map_err(|error| {
                 vec![FieldError { field: FOLDER.into(), reason: error.to_string() }]
             })
         })
@@ -343,5 +356,19 @@ mod tests {
         let target = target(dir.path(), settings).expect("valid settings");
         let error = target.deliver(&[message("2")]).await.expect_err("it is full");
         assert!(error.message.contains("maxTotalSizeMb"), "{error:?}");
+    }
+
+    #[test]
+    fn the_total_size_must_allow_one_file() {
+        let errors = target(Path::new("files"), json!({"folder": "a", "maxTotalSizeMb": 99})).err();
+        assert_eq!(errors.expect("a file can have 100 MB")[0].field, MAX_TOTAL_SIZE);
+    }
+
+    /// Not even root can create a file in `/proc`.
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn the_check_finds_a_folder_that_is_not_writable() {
+        let target = target(Path::new("/"), json!({"folder": "proc"})).expect("valid settings");
+        assert_eq!(target.check().await.expect_err("it is not writable")[0].field, FOLDER);
     }
 }
