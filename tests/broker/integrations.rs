@@ -12,7 +12,7 @@ use crate::authentication::refused;
 use crate::certificate_authority::Authority;
 use crate::http_service::{HttpRequest, HttpService};
 use crate::operator::{self, Operator};
-use crate::support::{AckKind, Client, Connect, Level, wire};
+use crate::support::{AckKind, Client, Connect, Level, prop, wire};
 
 /// The messages that an HTTP service has accepted.
 #[derive(Clone, Default)]
@@ -170,6 +170,29 @@ fn integrations_can_be_paused_and_rewound() {
     let twice = [&all[..], &all].concat();
     broker.eventually("all messages have arrived again", |_| received.payloads() == twice);
     assert_eq!(received.ids(), [&ids[..], &ids].concat());
+}
+
+/// INT-2
+#[test]
+fn a_rewind_survives_a_crash() {
+    let service = accepting(&Received::default());
+    let start = operator::start().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 60_000);
+    let mut broker = start.start();
+    let operator = Operator::login(&broker);
+    let path = create(&operator, &integration(&service, "#"));
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "1", 1);
+    broker.eventually("it is sent", |_| status(&operator, &path, "sent") == 1);
+    operator.post(&format!("{path}/pause"), &json!({})).ok();
+    // A clean shutdown stores the position before the rewind.
+    broker.stop();
+    broker.start_again();
+    let operator = Operator::login(&broker);
+    operator.post(&format!("{path}/rewind"), &json!({ "since": 1 })).ok();
+    broker.eventually("it is rewound", |_| status(&operator, &path, "lagMessages") == 1);
+    broker.kill_and_restart();
+    let operator = Operator::login(&broker);
+    broker.eventually("it has started", |_| status(&operator, &path, "state") == "PAUSED");
+    assert_eq!(status(&operator, &path, "lagMessages"), 1);
 }
 
 /// INT-2: a rewind only moves back. It never skips messages that are still waiting.
@@ -450,6 +473,31 @@ fn integrations_are_managed_safely() {
     });
 }
 
+/// INT-5: an administrator cannot read a stored secret by sending it to another server.
+#[test]
+fn secrets_are_not_sent_to_a_new_address() {
+    let [service, other] = [(); 2].map(|()| accepting(&Received::default()));
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["clientConfiguration"]["credentials"] =
+        json!({ "type": "bearer", "token": "secret" });
+    let mut changed = operator.get(&create(&operator, &draft)).ok();
+    changed["configuration"]["clientConfiguration"]["restEndpointUrl"] =
+        format!("http://127.0.0.1:{}/", other.port()).into();
+    for path in ["/api/integration/check", "/api/integration"] {
+        let response = operator.post(path, &changed);
+        assert!(response.text.contains("credentials.token: the address"), "{}", response.text);
+        response.refused(400);
+    }
+    assert_eq!(other.connections(), 0);
+    changed["configuration"]["clientConfiguration"]["credentials"]["token"] = json!("new");
+    operator.post("/api/integration", &changed).ok();
+    broker.eventually("the check is in the audit log", |_| {
+        operator.get("/api/audit-log").text.contains("integration checked")
+    });
+}
+
 /// INT-5: the `test` endpoint sends one message, and reports the target's response.
 #[test]
 fn an_integration_can_be_tested_with_one_message() {
@@ -619,6 +667,25 @@ fn a_batch_is_sent_when_it_is_full_or_has_waited() {
         let sizes = service.requests().into_iter().map(|request| request.body.lines().count());
         assert_eq!(sizes.filter(|size| *size > 0).collect::<Vec<_>>(), expected);
     }
+}
+
+#[test]
+fn properties_count_towards_the_size_of_a_batch() {
+    let received = Received::default();
+    let service = accepting(&received);
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["enabled"] = json!(false);
+    draft["configuration"]["batch"] = json!({ "maxBytes": 1000 });
+    let path = create(&operator, &draft);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for _ in 0..3 {
+        publisher.publish_with("t", "1", 2, &prop::user("name", &"x".repeat(600)));
+    }
+    operator.post(&format!("{path}/resume"), &json!({})).ok();
+    broker.eventually("the messages have arrived", |_| received.payloads().len() == 3);
+    assert!(service.requests().iter().all(|request| request.body.lines().count() <= 1));
 }
 
 /// INT-8

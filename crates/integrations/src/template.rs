@@ -47,6 +47,15 @@ impl Template {
         }
     }
 
+    /// The text with a letter in place of each expression, to validate the text around them.
+    pub(crate) fn sample(&self) -> String {
+        let parts = self.0.iter().map(|part| match part {
+            Part::Text(text) => text.as_str(),
+            Part::Expression(_) => "x",
+        });
+        parts.collect()
+    }
+
     pub(crate) fn fill(&self, view: &View<'_>, escape: Escape) -> Result<String, String> {
         let mut text = String::new();
         for part in &self.0 {
@@ -65,12 +74,12 @@ impl Template {
 }
 
 /// Rejects `.` and `..` segments, which a server would resolve to a different path. Some servers
-/// decode slashes first.
+/// decode slashes first. The error omits the path, which can contain a secret.
 fn check_path(url: &str) -> Result<(), String> {
     let path = url.split('?').next().unwrap_or_default();
     let path = path.replace("%2F", "/").replace("%5C", "/");
     if path.split('/').any(|segment| matches!(segment, "." | "..")) {
-        return Err(format!("the path of the URL contains . or ..: {path}"));
+        return Err("the path of the URL contains . or ..".into());
     }
     Ok(())
 }

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use hyper::Method;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
+use hyper::{Method, Uri};
 use serde_json::{Value, json};
 use sluice_outbound::{HttpClient, HttpClientConfig, HttpResponse, RequestError, split_url};
 
@@ -14,7 +14,9 @@ use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
 use crate::template::{Escape, Template};
-use crate::{BoxFuture, FieldError, Message, Outcome, Permissions, Target, TemporaryError};
+use crate::{
+    BoxFuture, FieldError, IsStopped, Message, Outcome, Permissions, Target, TemporaryError,
+};
 
 const URL: &str = "clientConfiguration.restEndpointUrl";
 const HEADERS: &str = "clientConfiguration.headers";
@@ -80,7 +82,7 @@ impl HttpTarget {
                 ("JSON_LINES", RequestFormat::JsonLines),
             ],
         );
-        let path = settings.checked(URL, Template::parse(&path));
+        let path = settings.checked(URL, parse_path(&path));
         let (headers, body) = (headers(settings), body(settings));
         let credentials = Credentials::read(settings);
         let format = Format::read(settings);
@@ -197,8 +199,12 @@ impl HttpTarget {
 
     async fn send(&self, items: &[Item<'_, Bytes>]) -> Result<(), Failure> {
         let Request { path, headers, body } = self.request(items).map_err(Failure::Rejected)?;
-        let response = self.client.request(self.method.clone(), &path, headers, body).await;
-        self.result(&response.map_err(Failure::temporary)?)
+        match self.client.request(self.method.clone(), &path, headers, body).await {
+            Ok(response) => self.result(&response),
+            // `open` has validated the rest of the path, so a value of the message is too long.
+            Err(error @ RequestError::InvalidPath) => Err(Failure::Rejected(error.to_string())),
+            Err(error) => Err(Failure::temporary(error)),
+        }
     }
 
     fn result(&self, response: &HttpResponse) -> Result<(), Failure> {
@@ -258,7 +264,7 @@ impl HttpTarget {
     fn describe(&self, message: &Message) -> Result<Value, String> {
         let messages = std::slice::from_ref(message);
         let batch = Batch::new(messages, 1, |view| self.prepare(view));
-        let Some(items) = batch.next_part() else {
+        let Ok(Some(items)) = batch.next_part(&|| false) else {
             return match batch.into_outcomes().pop() {
                 Some(Outcome::Rejected(reason)) => Err(reason),
                 Some(Outcome::Delivered | Outcome::Skipped) | None => {
@@ -279,6 +285,12 @@ impl HttpTarget {
             "body": String::from_utf8_lossy(&request.body),
         }))
     }
+}
+
+fn parse_path(path: &str) -> Result<Template, String> {
+    let template = Template::parse(path)?;
+    template.sample().parse::<Uri>().map_err(|error| format!("invalid path: {error}"))?;
+    Ok(template)
 }
 
 fn headers(settings: &mut Fields<'_>) -> Vec<(HeaderName, Template)> {
@@ -309,17 +321,18 @@ fn retry_after(value: &HeaderValue) -> Option<Duration> {
 }
 
 impl Target for HttpTarget {
-    fn deliver<'a>(
+    fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
+        is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        Box::pin(async {
+        Box::pin(async move {
             let max_part = match self.request_format {
                 RequestFormat::Single => 1,
                 RequestFormat::JsonArray | RequestFormat::JsonLines => messages.len().max(1),
             };
             let mut batch = Batch::new(messages, max_part, |view| self.prepare(view));
-            while let Some(items) = batch.next_part() {
+            while let Some(items) = batch.next_part(is_stopped)? {
                 let result = self.send(items).await;
                 batch.report(result)?;
             }

@@ -243,7 +243,7 @@ async fn temporary_errors_do_not_reject_messages() {
         let error = target.deliver(&messages).await.expect_err("one message is not delivered");
         assert!(error.message.contains(expected), "{error:?}");
         assert_eq!(error.retry_after, retry_after);
-        assert_eq!(error.outcomes, [Outcome::Delivered]);
+        assert_eq!(error.outcomes, [Some(Outcome::Delivered), None, None]);
     }
 }
 
@@ -347,4 +347,38 @@ async fn the_check_sends_the_headers_that_need_no_message() {
     let received = server.received();
     assert_eq!(received[0].headers["x-api-key"], "k");
     assert!(!received[0].headers.contains_key("idempotency-key"));
+}
+
+#[tokio::test]
+async fn an_invalid_path_does_not_block_other_messages() {
+    let server = Server::start(|_| status(200)).await;
+    let target = server.target(json!({"restEndpointUrl": "/?v=${payload}"}), json!({}));
+    let long = Message { payload: " ".repeat(22_000).into(), ..message("a", "") };
+    let outcomes = target.deliver(&[long, message("a", "1")]).await;
+    let rejected = Outcome::Rejected("the URL has an invalid path".into());
+    assert_eq!(outcomes, Ok(vec![rejected, Outcome::Delivered]));
+
+    let client = json!({"restEndpointUrl": "http://localhost/${topic}/a b"});
+    let errors = open("HTTP", &json!({"clientConfiguration": client}), &Permissions::default());
+    assert_eq!(errors.err().expect("the path is invalid")[0].field, super::URL);
+}
+
+/// INT-5: viewers can read the reasons of dead letters, but not the path of the URL.
+#[tokio::test]
+async fn a_rejection_does_not_reveal_the_url() {
+    let server = Server::start(|_| status(200)).await;
+    let target = server.target(json!({"restEndpointUrl": "/secret/${topic}"}), json!({}));
+    let rejected = Outcome::Rejected("the path of the URL contains . or ..".into());
+    assert_eq!(target.deliver(&[message("..", "1")]).await, Ok(vec![rejected]));
+}
+
+#[tokio::test]
+async fn no_request_begins_after_a_stop() {
+    let server = Server::start(|_| status(200)).await;
+    let target = server.target(json!({}), json!({}));
+    let messages = ["1", "2", "3"].map(|payload| message("a", payload));
+    let is_stopped = || !server.received.lock().is_empty();
+    let error = target.deliver_until(&messages, &is_stopped).await.expect_err("it has stopped");
+    assert_eq!(error.outcomes, [Some(Outcome::Delivered), None, None]);
+    assert_eq!(server.received().len(), 1);
 }

@@ -23,7 +23,9 @@ use crate::expression::View;
 use crate::fields::Fields;
 use crate::format::Format;
 use crate::template::{Escape, Template};
-use crate::{BoxFuture, FieldError, Inbox, Message, Outcome, Permissions, Target, TemporaryError};
+use crate::{
+    BoxFuture, FieldError, Inbox, IsStopped, Message, Outcome, Permissions, Target, TemporaryError,
+};
 
 const HOST: &str = "clientConfiguration.host";
 const TOPIC: &str = "clientConfiguration.topicName";
@@ -171,18 +173,14 @@ impl MqttTarget {
             Err(error) => return (outcomes, Some(error)),
         };
         let result = session.publish(messages, &mut outcomes).await;
+        self.keep_alive_started.call_once(|| self.keep_alive(session.ping_interval));
         *shared = Some(session).filter(|_| is_usable(&result));
-        self.keep_alive_started.call_once(|| self.keep_alive());
         (outcomes, result.err())
     }
 
     /// Sends a PINGREQ regularly, until the target is dropped.
-    fn keep_alive(&self) {
-        let pause = Duration::from_secs(self.broker.connect.keep_alive_s.into()) / 2;
+    fn keep_alive(&self, mut pause: Duration) {
         let session = Arc::downgrade(&self.session);
-        if pause.is_zero() {
-            return;
-        }
         task::spawn("MQTT bridge keep-alive", async move {
             loop {
                 tokio::time::sleep(pause).await;
@@ -191,6 +189,7 @@ impl MqttTarget {
                 if let Some(mut current) = shared.take()
                     && current.ping().await.is_ok()
                 {
+                    pause = current.ping_interval;
                     *shared = Some(current);
                 }
             }
@@ -251,13 +250,14 @@ impl Broker {
 }
 
 impl Target for MqttTarget {
-    fn deliver<'a>(
+    fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
+        is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
-        Box::pin(async {
+        Box::pin(async move {
             let mut batch = Batch::new(messages, messages.len().max(1), |view| self.prepare(view));
-            while let Some(items) = batch.next_part() {
+            while let Some(items) = batch.next_part(is_stopped)? {
                 let publications: Vec<_> = items.iter().map(|item| &item.content).collect();
                 let (outcomes, error) = self.send(&publications).await;
                 batch.report_each(outcomes, error)?;
@@ -272,9 +272,14 @@ impl Target for MqttTarget {
             // The broker would close the connection of a running integration with the same client ID.
             connect.client_id.push_str("-check");
             let error = match self.broker.connect_as(&connect).await {
-                Ok(session) => {
+                Ok(mut session) => {
+                    let subscribed = match &self.receiver {
+                        Some(receiver) => receiver.check(&mut session).await,
+                        None => Ok(()),
+                    };
                     session.close().await;
-                    return Ok(());
+                    let Err(error) = subscribed else { return Ok(()) };
+                    FieldError { field: receiver::FILTERS.into(), reason: error.to_string() }
                 }
                 Err(SessionError::Connect(error)) => credentials::connect_error(HOST, &error),
                 Err(error) => {

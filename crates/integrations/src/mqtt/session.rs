@@ -10,7 +10,7 @@ use sluice_mqtt::codec::{
 use sluice_mqtt::{PacketId, ProtocolVersion, QoS, ReasonCode};
 use sluice_outbound::{ConnectError, Connection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::RESPONSE_TIMEOUT;
 use crate::Outcome;
@@ -27,6 +27,9 @@ const MAX_IN_FLIGHT: usize = 1000;
 /// The same for MQTT 3.x, where a broker cannot announce its limit. By default, Mosquitto closes a
 /// connection that exceeds this number.
 const MAX_IN_FLIGHT_V3: usize = 20;
+
+/// A PINGREQ tests an unused connection at least this often, whatever the Keep Alive is.
+const MAX_PING_INTERVAL: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SessionError {
@@ -65,13 +68,20 @@ pub(super) struct Publication {
 pub(super) struct Session {
     /// Whether the broker resumed an existing session.
     pub(super) session_present: bool,
+    /// After this time without a write, a PINGREQ is due.
+    pub(super) ping_interval: Duration,
+    last_write: Instant,
     stream: Box<dyn Connection>,
     version: ProtocolVersion,
     received: BytesMut,
     max_in_flight: usize,
     max_packet_bytes: usize,
     max_qos: QoS,
+    retain_available: bool,
     next_id: PacketId,
+    /// Whether the broker has acknowledged a message since [`Session::reject_denied`] last found
+    /// denied ones.
+    has_accepted: bool,
 }
 
 /// An acknowledgement, or the answer to a PINGREQ.
@@ -84,13 +94,17 @@ impl Session {
     fn new(stream: Box<dyn Connection>, version: ProtocolVersion) -> Self {
         Self {
             session_present: false,
+            ping_interval: MAX_PING_INTERVAL,
+            last_write: Instant::now(),
             stream,
             version,
             received: BytesMut::new(),
             max_in_flight: MAX_IN_FLIGHT,
             max_packet_bytes: usize::MAX,
             max_qos: QoS::ExactlyOnce,
+            retain_available: true,
             next_id: PacketId::MIN,
+            has_accepted: false,
         }
     }
 
@@ -112,6 +126,11 @@ impl Session {
             session.read().await?;
         };
         session.accept(&connack)?;
+        let keep_alive_s = connack.properties.server_keep_alive_s.unwrap_or(connect.keep_alive_s);
+        if keep_alive_s > 0 {
+            let keep_alive = Duration::from_secs(keep_alive_s.into());
+            session.ping_interval = MAX_PING_INTERVAL.min(keep_alive / 2);
+        }
         Ok(session)
     }
 
@@ -130,6 +149,7 @@ impl Session {
         self.max_packet_bytes =
             properties.maximum_packet_size.map_or(usize::MAX, |max| max as usize);
         self.max_qos = properties.maximum_qos.unwrap_or(QoS::ExactlyOnce);
+        self.retain_available = properties.retain_available.unwrap_or(true);
         Ok(())
     }
 
@@ -141,12 +161,13 @@ impl Session {
     ) -> Result<(), SessionError> {
         let (mut next, mut in_flight) = (0, HashMap::new());
         let (mut packets, mut not_accepted) = (Vec::new(), None);
+        let (mut at_most_once, mut denied) = (Vec::new(), Vec::new());
         loop {
             while next < messages.len() && in_flight.len() < self.max_in_flight {
                 if outcomes[next].is_none() {
                     match self.encode(messages[next], &mut packets) {
                         Ok(Some(id)) => drop(in_flight.insert(id, next)),
-                        Ok(None) => {}
+                        Ok(None) => at_most_once.push(next),
                         Err(reason) => outcomes[next] = Some(Outcome::Rejected(reason)),
                     }
                 }
@@ -170,40 +191,54 @@ impl Session {
             }
             in_flight.remove(&ack.packet_id);
             match ack.reason {
-                reason if !is_error(reason) => outcomes[index] = Some(Outcome::Delivered),
+                reason if !is_error(reason) => {
+                    outcomes[index] = Some(Outcome::Delivered);
+                    self.has_accepted = true;
+                }
+                ReasonCode::NotAuthorized => denied.push(index),
                 reason if is_rejection(reason) => {
                     outcomes[index] = Some(Outcome::Rejected(reason.text().into()));
                 }
                 reason => not_accepted = not_accepted.or(Some(reason.text())),
             }
         }
-        self.confirm_unacknowledged(outcomes, not_accepted.is_none()).await?;
+        if !at_most_once.is_empty() {
+            // There are no acknowledgements at QoS 0. But a broker handles packets in order, so
+            // when it answers a PINGREQ, it has received all earlier messages.
+            self.ping().await?;
+            at_most_once.into_iter().for_each(|index| outcomes[index] = Some(Outcome::Delivered));
+        }
+        self.reject_denied(&denied, outcomes)?;
         not_accepted.map_or(Ok(()), |reason| Err(SessionError::NotAccepted(reason)))
     }
 
-    /// There are no acknowledgements at QoS 0. But a broker handles packets in order, so when it
-    /// answers a PINGREQ, it has received all earlier messages.
-    async fn confirm_unacknowledged(
+    /// Rejects messages that are not authorized, if the broker still accepts others. If it accepts
+    /// none, the bridge probably lacks a permission, and rejecting would discard the whole backlog.
+    fn reject_denied(
         &mut self,
+        denied: &[usize],
         outcomes: &mut [Option<Outcome>],
-        are_all_accepted: bool,
     ) -> Result<(), SessionError> {
-        if are_all_accepted && outcomes.contains(&None) {
-            self.ping().await?;
-            for outcome in outcomes {
-                outcome.get_or_insert(Outcome::Delivered);
-            }
+        let reason = ReasonCode::NotAuthorized.text();
+        if !denied.is_empty() && !std::mem::take(&mut self.has_accepted) {
+            return Err(SessionError::NotAccepted(reason));
+        }
+        for index in denied {
+            outcomes[*index] = Some(Outcome::Rejected(reason.into()));
         }
         Ok(())
     }
 
     /// Appends the packet. Returns its identifier, or `None` at QoS 0. Fails if the message cannot
-    /// be encoded, or exceeds the broker's Maximum Packet Size.
+    /// be encoded, or if the broker would close the connection because of it.
     fn encode(
         &mut self,
         message: &Publication,
         packets: &mut Vec<u8>,
     ) -> Result<Option<PacketId>, String> {
+        if message.retain && !self.retain_available {
+            return Err("the broker does not support retained messages".into());
+        }
         let qos = message.qos.min(self.max_qos);
         let packet_id = (qos != QoS::AtMostOnce).then_some(self.next_id);
         let publish = Publish {
@@ -270,6 +305,7 @@ impl Session {
             if in_time(self.stream.write_buf(&mut bytes)).await?? == 0 {
                 return Err(SessionError::Io(std::io::ErrorKind::WriteZero.into()));
             }
+            self.last_write = Instant::now();
         }
         // TLS can hold back the last bytes.
         Ok(in_time(self.stream.flush()).await??)
@@ -280,13 +316,17 @@ impl Session {
             .map_err(|error| SessionError::Invalid(error.to_string()))
     }
 
-    async fn read(&mut self) -> Result<(), SessionError> {
+    pub(super) async fn read(&mut self) -> Result<(), SessionError> {
         in_time(self.read_next()).await?
     }
 
-    /// Waits for data. If none arrives within `interval`, sends a PINGREQ to test the connection.
-    pub(super) async fn read_or_ping(&mut self, interval: Duration) -> Result<(), SessionError> {
-        if let Ok(read) = timeout(interval, self.read_next()).await {
+    /// Waits for data, and sends a PINGREQ when it is due. Incoming data does not postpone it,
+    /// because only the packets of the client count for the Keep Alive (MQTT-3.1.2-20).
+    pub(super) async fn read_or_ping(&mut self) -> Result<(), SessionError> {
+        let due = self.last_write + self.ping_interval;
+        if Instant::now() < due
+            && let Ok(read) = timeout_at(due, self.read_next()).await
+        {
             return read;
         }
         self.write(&[Packet::Pingreq]).await?;
@@ -399,5 +439,35 @@ mod tests {
         let (mut session, _broker) = session();
         let published = timeout(2 * RESPONSE_TIMEOUT, publish(&mut session, 100_000)).await;
         assert!(matches!(published, Ok(Err(SessionError::Timeout))), "{published:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn incoming_messages_do_not_postpone_the_ping() {
+        // The Server Keep Alive is 4 seconds.
+        const CONNACK: [u8; 8] = [0x20, 6, 0, 0, 3, 0x13, 0, 4];
+        const PUBLISH: [u8; 6] = [0x30, 4, 0, 1, b't', 0];
+        let connect = Connect {
+            version: ProtocolVersion::V5,
+            clean_start: true,
+            keep_alive_s: 60,
+            client_id: "c".into(),
+            will: None,
+            username: None,
+            password: None,
+            properties: codec::ConnectProperties::default(),
+        };
+        let (client, mut broker) = duplex(1024);
+        broker.write_all(&CONNACK).await.expect("the connection is open");
+        let mut session = Session::open(Box::new(client), &connect).await.expect("is accepted");
+        for _ in 0..3 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            broker.write_all(&PUBLISH).await.expect("the connection is open");
+            session.write(&[]).await.expect("there is nothing to acknowledge");
+            session.read_or_ping().await.expect("a message arrives");
+        }
+        drop(session);
+        let mut sent = Vec::new();
+        broker.read_to_end(&mut sent).await.expect("the connection is closed");
+        assert!(sent.ends_with(&[b'c', 0xc0, 0]), "expected CONNECT and one PINGREQ: {sent:?}");
     }
 }

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use self::inbox::SessionInbox;
 use self::settings::Settings;
 use self::status::Status;
-pub use self::status::{State, StatusView};
+pub use self::status::{ReceiveFailure, State, StatusView};
 pub use self::store::{DeadLetter, Integration};
 use self::store::{Store, StoredIntegration};
 use self::worker::{Sender, Worker, convert};
@@ -264,6 +264,7 @@ impl Integrations {
             status: Arc::clone(status),
             stop: stop.clone(),
         };
+        status.clear_receive_failure();
         status.set_state(State::Running);
         let queues = Arc::clone(self.sessions.queues());
         let worker = Worker::new(sender, settings.clone(), queues, queue.clone(), position);
@@ -310,6 +311,8 @@ impl Integrations {
         let found = queues.find_received(key, incarnation, since_ms).await?;
         // Never move the position forward, which would skip unsent messages.
         queues.set_position(key, incarnation, found.min(queue.state.sent_below.max(1)));
+        // Until the position is durable, `rewind_to_ms` must repeat the rewind after a crash.
+        queues.flush_position(key, incarnation).await?;
         let _change = self.changes.lock().await;
         let is_current = |latest: &Arc<StoredIntegration>| latest.revision == stored.revision;
         if self.store.get(&stored.integration.id).as_ref().is_some_and(is_current) {
@@ -436,7 +439,8 @@ impl Integrations {
         if let Some(known) = &known
             && known.integration.r#type == draft.r#type
         {
-            keep_secrets(&mut configuration, &known.integration.configuration);
+            keep_secrets(&mut configuration, &known.integration.configuration)
+                .map_err(IntegrationError::Invalid)?;
         }
         let settings = Settings::read(&configuration).map_err(|found| errors.extend(found)).ok();
         let target = sluice_integrations::open(&draft.r#type, &configuration, &self.permissions);
@@ -575,12 +579,12 @@ impl Integrations {
         let convert = |letter: &Arc<DeadLetter>| convert(incarnation, letter.seq, &letter.message);
         let messages: Vec<Message> = letters.iter().map(convert).collect();
         let (outcomes, error) = match target.deliver(&messages).await {
-            Ok(outcomes) => (outcomes, None),
+            Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
             Err(error) => (error.outcomes, Some(error.message)),
         };
-        let is_done = |(_, outcome): &(&Arc<DeadLetter>, &Outcome)| match outcome {
-            Outcome::Delivered | Outcome::Skipped => true,
-            Outcome::Rejected(_) => false,
+        let is_done = |(_, outcome): &(&Arc<DeadLetter>, &Option<Outcome>)| match outcome {
+            Some(Outcome::Delivered | Outcome::Skipped) => true,
+            Some(Outcome::Rejected(_)) | None => false,
         };
         let done = letters.iter().zip(&outcomes).filter(is_done);
         let done: Vec<u64> = done.map(|(letter, _)| letter.seq).collect();
