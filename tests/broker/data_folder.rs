@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::ops::RangeInclusive;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
@@ -56,6 +57,22 @@ fn an_unusable_data_folder_aborts_startup() {
             &[&folder.display().to_string()],
         );
     }
+}
+
+/// The data contains messages and password hashes.
+#[test]
+fn other_users_cannot_read_a_new_data_folder() {
+    let broker = Broker::start();
+    assert_eq!(fs::metadata(broker.data()).unwrap().mode() & 0o027, 0);
+}
+
+#[test]
+fn the_broker_starts_after_it_was_killed_during_its_first_start() {
+    let folder = tempfile::TempDir::new().unwrap();
+    let start = Start::new().env("STORAGE_EMBEDDED_PATH", folder.path().display());
+    // The system kills the broker when the state database allocates its first journal.
+    assert!(start.clone().ulimit("-f 1024").try_start().is_err());
+    start.start();
 }
 
 fn segments(broker: &Broker) -> Vec<PathBuf> {

@@ -1,6 +1,8 @@
 //! The projection on disk: a fjall database with one keyspace for each `Space`.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -83,6 +85,9 @@ impl std::fmt::Debug for State {
 
 impl FjallState {
     pub(super) fn open(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
+        if fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            create(path, cache_bytes)?;
+        }
         let open = RwLock::new(State::Open(Open::new(path, cache_bytes)?));
         Ok(Self { path: path.to_path_buf(), cache_bytes, open })
     }
@@ -129,6 +134,20 @@ impl FjallState {
     }
 }
 
+/// Creates an empty database. It gets its name only when it is complete, because fjall can neither
+/// open nor create a database whose creation was interrupted.
+fn create(path: &Path, cache_bytes: u64) -> Result<(), StorageError> {
+    let failed = |error: io::Error| storage_error(path, &error.into());
+    let new = path.with_extension("new");
+    if new.exists() {
+        fs::remove_dir_all(&new).map_err(failed)?;
+    }
+    drop(Open::new(&new, cache_bytes)?);
+    fs::rename(&new, path).map_err(failed)?;
+    let parent = path.parent().unwrap_or(path);
+    File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed)
+}
+
 fn unavailable(text: &str) -> StorageError {
     StorageError::Unavailable(text.into())
 }
@@ -138,8 +157,8 @@ fn storage_error(path: &Path, error: &fjall::Error) -> StorageError {
     let text = format!("state database {}: {error}", path.display());
     match error {
         fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io))
-            if io.kind() != std::io::ErrorKind::UnexpectedEof
-                && io.kind() != std::io::ErrorKind::InvalidData =>
+            if io.kind() != io::ErrorKind::UnexpectedEof
+                && io.kind() != io::ErrorKind::InvalidData =>
         {
             StorageError::Unavailable(text)
         }
@@ -174,7 +193,7 @@ impl Open {
         let keyspaces = KEYSPACES.into_iter().map(open_keyspace);
         let keyspaces = keyspaces.collect::<Result<_, _>>().map_err(storage_error)?;
         // fjall syncs the contents of a keyspace's folder, but not the folder that contains it.
-        std::fs::File::open(path.join("keyspaces"))
+        File::open(path.join("keyspaces"))
             .and_then(|names| names.sync_all())
             .map_err(|error| storage_error(error.into()))?;
         // The first commit also flushes what fjall has recovered from its journals.

@@ -1,8 +1,8 @@
 //! A lock that prevents two processes from using the same folder.
 
-use std::fs::File;
+use std::fs::{DirBuilder, File};
 use std::io::{self, Read};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
@@ -11,6 +11,10 @@ use sluice_storage::StorageError;
 
 /// How the contents of `LOCK` begin while the folder is in use. The creation time follows.
 const IN_USE: &str = "in use, created at ";
+
+/// Other users must not read the folder, because it contains messages and password hashes.
+const FOLDER_MODE: u32 = 0o750;
+const PARENT_MODE: u32 = 0o777;
 
 /// An exclusive lock on the file `LOCK` in a folder. It is released on drop or when the process
 /// ends.
@@ -26,7 +30,7 @@ impl FolderLock {
         let refused = |what: &str, error: io::Error| {
             StorageError::Unavailable(format!("{what} {}: {error}", folder.display()))
         };
-        create(folder).map_err(|error| refused("cannot create folder", error))?;
+        create(folder, FOLDER_MODE).map_err(|error| refused("cannot create folder", error))?;
         let mut options = File::options();
         options.create(true).truncate(false).read(true).write(true);
         let file = options
@@ -97,16 +101,16 @@ impl FolderLock {
 
 /// Creates the folder and its missing parents, and syncs their names. Otherwise, a power failure
 /// could remove a folder whose files are durable.
-fn create(folder: &Path) -> io::Result<()> {
+fn create(folder: &Path, mode: u32) -> io::Result<()> {
     // A relative path with one component has an empty parent.
     let parent = folder.parent().map(|parent| match parent.as_os_str().is_empty() {
         true => Path::new("."),
         false => parent,
     });
     if let Some(parent) = parent.filter(|parent| !parent.is_dir()) {
-        create(parent)?;
+        create(parent, PARENT_MODE)?;
     }
-    match std::fs::create_dir(folder) {
+    match DirBuilder::new().mode(mode).create(folder) {
         Err(error) if !folder.is_dir() => return Err(error),
         Ok(()) | Err(_) => {}
     }
