@@ -9,7 +9,6 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use sluice_ctl::{CtlError, RestClient};
 use sluice_migration::{Import, ImportError, emqx, mosquitto, tbmq};
-use sluice_security::AuthRules;
 use sluice_telemetry::clock;
 
 use crate::broker;
@@ -123,18 +122,17 @@ fn import(
     let import = args.source.read()?;
     let report = report(&import, args.dry_run);
     if args.dry_run {
-        check_rules(&import)?;
+        check_users(&import)?;
     } else {
         broker::import(config, import, args.overwrite)?;
     }
     Ok(report)
 }
 
-/// Fails if storing the users would fail because of their ordered rules.
-fn check_rules(import: &Import) -> Result<(), String> {
+/// Fails if storing the users would fail because of their password hashes or their rules.
+fn check_users(import: &Import) -> Result<(), String> {
     for user in &import.credentials {
-        let rules = AuthRules { rules: user.rules.clone(), ..AuthRules::default() };
-        if let Some(problem) = rules.invalid_reason() {
+        if let Some(problem) = user.invalid_reason() {
             return Err(format!(
                 "user {}: {problem}",
                 user.username.as_deref().unwrap_or_default()

@@ -5,6 +5,7 @@ mod access;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod drop_stats;
+mod folder_owner;
 mod health;
 mod import;
 mod limits;
@@ -33,6 +34,7 @@ use crate::config::{Config, EngineKind};
 use startup::Startup;
 use storage::StorageEngine;
 
+pub use folder_owner::become_owner;
 pub use import::{import, restore_cluster};
 pub use node::{LoadedNode, Node};
 
@@ -125,11 +127,11 @@ impl Broker {
         let node_config = config.clone();
         let loaded =
             tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
-        if loaded.has_incomplete_restore() {
+        if let Some(incomplete) = loaded.incomplete_command() {
             // Leave the cluster cleanly. Otherwise, the next restore would have to wait until this
             // node is declared dead.
             engine.stop(config.service.drain_timeout).await?;
-            return Err("a restore is incomplete: repeat `sluice restore` with --overwrite".into());
+            return Err(incomplete.into());
         }
         let node = loaded.start().await;
 

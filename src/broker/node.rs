@@ -17,7 +17,7 @@ use sluice_storage::{Committed, LogConsumer, NodeId, PublishLog, Stores};
 use tokio::task::JoinHandle;
 
 use super::BoxError;
-use super::restore_marker::RestoreMarker;
+use super::restore_marker::{Incomplete, RestoreMarker};
 use crate::config::Config;
 
 /// A node that has loaded the stored data, but has not started its tasks.
@@ -120,8 +120,8 @@ impl Node {
 }
 
 impl LoadedNode {
-    pub(super) fn has_incomplete_restore(&self) -> bool {
-        self.restore_marker.exists()
+    pub(super) fn incomplete_command(&self) -> Option<Incomplete> {
+        self.restore_marker.incomplete()
     }
 
     /// Starts all tasks. Returns when the messages that the last run left in the log are routed, so

@@ -1,42 +1,61 @@
-//! A row that exists while the restore of a cluster is incomplete. No node starts then, because
-//! clients would find their sessions without their messages.
+//! A row that exists while an import or the restore of a cluster is incomplete. No node starts
+//! then, because clients would find their sessions without their messages.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sluice_storage::{Position, Row, Table, TableObserver};
 
 const KEY: &[u8] = b"incomplete-restore";
+/// The value of the row during an import. During a restore, it is empty.
+const IMPORT: &[u8] = b"import";
+
+/// The command that has left the marker.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(super) enum Incomplete {
+    #[error("a restore is incomplete: repeat `sluice restore` with --overwrite")]
+    Restore,
+    #[error("an import is incomplete: repeat `sluice import`")]
+    Import,
+}
 
 /// Looks for the marker while a node loads the settings, and passes all other rows on.
 pub(super) struct RestoreMarker {
-    exists: AtomicBool,
+    incomplete: Mutex<Option<Incomplete>>,
     others: Arc<dyn TableObserver>,
 }
 
 impl RestoreMarker {
     pub(super) fn new(others: Arc<dyn TableObserver>) -> Arc<Self> {
-        Arc::new(Self { exists: AtomicBool::new(false), others })
+        Arc::new(Self { incomplete: Mutex::new(None), others })
     }
 
-    pub(super) fn row() -> Row {
-        Row { value: Some(Bytes::new()), ..Self::deletion() }
+    pub(super) fn row(command: Incomplete) -> Row {
+        let value = match command {
+            Incomplete::Restore => Bytes::new(),
+            Incomplete::Import => Bytes::from_static(IMPORT),
+        };
+        Row { value: Some(value), ..Self::deletion() }
     }
 
     pub(super) fn deletion() -> Row {
         Row { table: Table::Settings, key: Bytes::from_static(KEY), value: None }
     }
 
-    pub(super) fn exists(&self) -> bool {
-        self.exists.load(Ordering::Acquire)
+    pub(super) fn incomplete(&self) -> Option<Incomplete> {
+        *self.incomplete.lock()
     }
 }
 
 impl TableObserver for RestoreMarker {
     fn apply(&self, position: Position, row: &Row) {
         if row.key == KEY {
-            self.exists.store(row.value.is_some(), Ordering::Release);
+            let command = |value: &Bytes| match &value[..] {
+                IMPORT => Incomplete::Import,
+                _ => Incomplete::Restore,
+            };
+            *self.incomplete.lock() = row.value.as_ref().map(command);
         } else {
             self.others.apply(position, row);
         }

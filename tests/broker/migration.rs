@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::fs::{MetadataExt, chown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use tempfile::TempDir;
@@ -12,7 +12,7 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, pro
 use crate::third_party_clients::{skipped, text};
 
 /// The user and group ID of `nobody`.
-const NOBODY: u32 = 65_534;
+pub(crate) const NOBODY: u32 = 65_534;
 
 const ACL: &str = "topic read public/#
 user pump
@@ -34,6 +34,29 @@ fn create_users(folder: &Path) -> bool {
             command.status().is_ok_and(|status| status.success())
         },
     )
+}
+
+/// Starts a Mosquitto that stores its sessions and accepts all clients.
+fn start_persistent(settings: &str) -> Option<Mosquitto> {
+    let folder = TempDir::new().unwrap();
+    let path = folder.path().display();
+    let settings =
+        format!("allow_anonymous true\npersistence true\npersistence_location {path}/\n{settings}");
+    Mosquitto::start(folder, &settings)
+}
+
+/// Writes a configuration with this password file and ACL file, and returns its path.
+fn write_config(folder: &Path, passwords: &str, acl: &str) -> PathBuf {
+    let path = folder.display();
+    let config = format!("password_file {path}/passwd\nacl_file {path}/acl\n");
+    for (name, text) in [("passwd", passwords), ("acl", acl), ("mosquitto.conf", &config)] {
+        std::fs::write(folder.join(name), text).unwrap();
+    }
+    folder.join("mosquitto.conf")
+}
+
+fn valid_user() -> String {
+    format!("pump:$6$c2FsdA==${}==\n", "A".repeat(86))
 }
 
 fn pump(connect: Connect) -> Connect {
@@ -183,7 +206,7 @@ fn everything_is_imported_from_mosquitto() {
 
 fn check_settings(shown: &str) {
     let (settings, notes) = check_printed_settings(shown);
-    assert!(settings.contains("\n        limit: 5000\n"), "{settings}");
+    assert!(settings.contains("\n        limit: 5020\n"), "{settings}");
     assert!(settings.contains("\n    ttl: 1209600\n"), "{settings}");
     assert!(notes.contains("retain_available: no counterpart"), "{notes}");
 }
@@ -220,20 +243,116 @@ fn check_access(broker: &Broker) {
     assert_eq!(pump_client.take().payload(), "for pump");
 }
 
-/// Operators have to learn about this before they stop Mosquitto.
+/// Operators have to learn about this before they stop Mosquitto. The refused import must not keep
+/// the broker from starting.
 #[test]
-fn a_dry_run_reports_rules_that_the_import_would_refuse() {
-    let folder = TempDir::new().unwrap();
-    let write = |name: &str, content: String| {
-        let path = folder.path().join(name);
-        std::fs::write(&path, content).unwrap();
-        path.display().to_string()
-    };
-    let users = write("passwd", format!("pump:$6$c2FsdA==${}==\n", "A".repeat(86)));
+fn a_dry_run_reports_users_that_the_import_would_refuse() {
+    let mut broker = Broker::start();
+    broker.stop();
     let rules: Vec<_> = (0..129).map(|number| format!("topic write t/{number}\n")).collect();
-    let acl = write("acl", format!("user pump\n{}", rules.concat()));
-    let config = write("mosquitto.conf", format!("password_file {users}\nacl_file {acl}\n"));
-    let output = run_import(&Start::new().start(), "mosquitto", config, &["--dry-run"]);
-    let shown = text(&output);
-    assert!(!output.status.success() && shown.contains("user pump: rules has more"), "{shown}");
+    for (passwords, acl, expected) in [
+        (valid_user(), format!("user pump\n{}", rules.concat()), "user pump: rules has more"),
+        ("a:$9$zz$yy\n".into(), String::new(), "user a: the password hash is neither"),
+    ] {
+        let config = write_config(broker.folder(), &passwords, &acl);
+        for options in [&["--dry-run"][..], &[]] {
+            let output = run_import(&broker, "mosquitto", &config, options);
+            let shown = text(&output);
+            assert!(!output.status.success() && shown.contains(expected), "{options:?}: {shown}");
+        }
+    }
+    broker.start_again();
+}
+
+/// Mosquitto stores no expiry time for a connected client. Its queue holds more messages than
+/// `max_queued_messages`, because those in flight do not count.
+#[test]
+fn the_session_of_a_connected_client_is_imported() {
+    let Some(mut mosquitto) = start_persistent("max_queued_messages 10") else {
+        return skipped("mosquitto");
+    };
+    let connect = Connect::v5("connected").resume().expiry(86_400);
+    let mut client = mosquitto.connect(&connect);
+    client.subscribe("t", 1);
+    let mut without_expiry = mosquitto.connect(&Connect::v5("without-expiry").resume());
+    without_expiry.subscribe("other", 1);
+    let mut publisher = mosquitto.connect(&Connect::v5("publisher"));
+    for number in 0..30 {
+        publisher.publish("t", number.to_string(), 1);
+    }
+    mosquitto.stop();
+
+    let mut broker = Broker::start();
+    broker.stop();
+    let shown = text(&import(&broker, &mosquitto, &[]));
+    for line in ["persistent sessions: 1\n", "queued messages: 30\n", " limit: 30\n"] {
+        assert!(shown.contains(line), "{line} is missing in: {shown}");
+    }
+    // The limit also covers a queue that is longer than the configuration allows.
+    let config = std::fs::read_to_string(mosquitto.config_file()).unwrap();
+    std::fs::write(mosquitto.config_file(), config + "max_queued_messages 1\n").unwrap();
+    let shown = text(&import(&broker, &mosquitto, &["--dry-run"]));
+    assert!(shown.contains(" limit: 30\n"), "{shown}");
+    broker.start_again();
+    let mut client = Client::connect(&broker, &connect);
+    assert!(client.session_present);
+    for number in 0..30 {
+        assert_eq!(client.take().payload(), number.to_string());
+    }
+}
+
+/// Otherwise, clients would find their sessions without their messages.
+#[test]
+fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
+    let Some(mut mosquitto) = start_persistent("") else { return skipped("mosquitto") };
+    let connect = Connect::v311("device").persistent();
+    let mut client = mosquitto.connect(&connect);
+    client.subscribe("t", 1);
+    client.disconnect();
+    let payload = "x".repeat(3 << 20);
+    mosquitto.connect(&Connect::v5("publisher")).publish("t", &payload, 1);
+    mosquitto.stop();
+
+    let mut broker = Start::new().env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20).start();
+    broker.stop();
+    // The system kills the import when it stores the message, because no file may exceed 2 MiB.
+    let mut command = Command::new("sh");
+    command.args(["-c", "ulimit -c 0 && ulimit -f 4096 && exec \"$0\" import mosquitto \"$1\""]);
+    command.arg(env!("CARGO_BIN_EXE_sluice")).arg(mosquitto.config_file()).env_clear();
+    command.envs(broker.storage_settings()).env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
+    let output = command.output().unwrap();
+    assert!(!output.status.success(), "{}", text(&output));
+
+    let Err((_, log)) = broker.try_start_again() else { panic!("the broker started") };
+    assert!(log.contains("an import is incomplete"), "{log}");
+    let output = import(&broker, &mosquitto, &[]);
+    assert!(output.status.success(), "{}", text(&output));
+    broker.start_again();
+    assert!(Client::connect(&broker, &connect).take().payload() == payload);
+}
+
+/// Checks that the folder and everything in it belongs to `nobody`.
+pub(crate) fn assert_owned_by_nobody(path: &Path) {
+    let metadata = std::fs::metadata(path).unwrap();
+    assert_eq!((metadata.uid(), metadata.gid()), (NOBODY, NOBODY), "{}", path.display());
+    for entry in std::fs::read_dir(path).into_iter().flatten() {
+        assert_owned_by_nobody(&entry.unwrap().path());
+    }
+}
+
+/// The guide runs the import with `sudo`, and the broker without it.
+#[test]
+fn a_new_data_folder_belongs_to_the_user_who_ran_sudo() {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let folder = TempDir::new().unwrap();
+    let data = folder.path().join("data");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    command.args(["import", "mosquitto"]).arg(write_config(folder.path(), &valid_user(), ""));
+    command.env_clear().envs(["SUDO_UID", "SUDO_GID"].map(|name| (name, NOBODY.to_string())));
+    command.env("STORAGE_EMBEDDED_PATH", &data).env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+    assert_owned_by_nobody(&data);
 }

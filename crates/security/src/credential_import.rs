@@ -36,6 +36,19 @@ pub enum ImportedPassword {
     Hash(String),
 }
 
+impl ImportedCredential {
+    /// Returns why its password hash or its rules would be refused. This needs no stored data.
+    pub fn invalid_reason(&self) -> Option<String> {
+        if let Some(ImportedPassword::Hash(hash)) = &self.password
+            && let Some(error) = hash_error(hash)
+        {
+            return Some(error);
+        }
+        let (publish, subscribe) = (self.publish.clone(), self.subscribe.clone());
+        AuthRules { publish, subscribe, rules: self.rules.clone() }.invalid_reason()
+    }
+}
+
 /// What an import has changed.
 #[derive(Debug, Default)]
 pub struct ImportReport {

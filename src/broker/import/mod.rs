@@ -6,22 +6,20 @@ mod restored_queues;
 mod writer;
 
 use std::collections::HashSet;
-use std::io;
-use std::os::unix::fs::{MetadataExt, lchown};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_migration::Import;
 use sluice_routing::SharedSubscriptions;
-use sluice_security::{ImportedCredential, Security};
+use sluice_security::{Block, CredentialDraft, ImportedCredential, Security};
 use sluice_storage::cluster::Members;
 use sluice_storage::{Peers, QueueKey, StorageError, Stores, Table};
 use tokio::time::timeout;
 
+use super::restore_marker::{Incomplete, RestoreMarker};
 use super::startup::WaitingFor;
 use super::storage::StorageEngine;
-use super::{BoxError, Node};
+use super::{BoxError, Node, become_owner};
 use crate::config::{Config, EngineKind};
 use writer::Writer;
 
@@ -35,7 +33,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the import waits for other nodes to leave the cluster.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Stores everything, or nothing if some of it already exists and `overwrite` is not set.
+/// Stores everything, or nothing if some of it already exists and `overwrite` is not set. If the
+/// import is interrupted, no node starts until it is repeated.
 pub fn import(config: Config, import: Import, overwrite: bool) -> Result<(), BoxError> {
     if let Some(longest) = import.sessions.iter().max_by_key(|session| session.queue.len()) {
         let queue = QueueKey::Device(longest.client_id.clone());
@@ -49,38 +48,18 @@ fn with_stores(
     mut config: Config,
     store: impl AsyncFnOnce(&Config, Stores) -> Result<(), BoxError>,
 ) -> Result<(), BoxError> {
-    if config.storage.engine == EngineKind::Cluster {
+    match config.storage.engine {
+        EngineKind::Embedded => become_owner(&config.storage.embedded.path)?,
         // A running node with the same name would be excluded from the cluster.
-        config.service.id = Arc::from(NODE_NAME);
+        EngineKind::Cluster => config.service.id = Arc::from(NODE_NAME),
     }
-    let folder = &config.storage.embedded.path;
-    let needs_chown =
-        config.storage.engine == EngineKind::Embedded && rustix::process::geteuid().is_root();
-    let owner = std::fs::metadata(folder).ok().filter(|_| needs_chown);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let stored = runtime.block_on(async {
+    runtime.block_on(async {
         let (engine, stores) = open(&config).await?;
         let stored = store(&config, stores).await;
         engine.stop(STOP_TIMEOUT).await?;
         stored
-    });
-    if let Some(owner) = owner {
-        change_owner(owner.uid(), owner.gid(), folder)?;
-    }
-    stored
-}
-
-/// Changes the owner of everything in `folder`. An import may run as root to read the files of the
-/// other broker, but the service does not, so the new files must belong to the folder's owner.
-fn change_owner(user: u32, group: u32, folder: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            change_owner(user, group, &entry.path())?;
-        }
-        lchown(entry.path(), Some(user), Some(group))?;
-    }
-    Ok(())
+    })
 }
 
 /// Fails if `length` exceeds the queue limit, because the queue would drop its oldest messages.
@@ -144,8 +123,15 @@ async fn store(
 ) -> Result<(), BoxError> {
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
-    security.load(Arc::<SharedSubscriptions>::default())?;
-    if !overwrite {
+    let marker = RestoreMarker::new(Arc::<SharedSubscriptions>::default());
+    security.load(Arc::clone(&marker) as _)?;
+    let is_repeated = match marker.incomplete() {
+        None => false,
+        Some(Incomplete::Import) => true,
+        Some(restore @ Incomplete::Restore) => return Err(restore.into()),
+    };
+    // A repeated import replaces the data that the interrupted one has stored.
+    if !overwrite && !is_repeated {
         let names = credentials.iter().map(name_of);
         let names = names.chain(other_credentials.iter().map(|draft| draft.name.as_str()));
         let existing = names.filter(|name| security.credential_by_name(name).is_some());
@@ -159,6 +145,31 @@ async fn store(
     }
     let users: HashSet<String> =
         credentials.iter().filter_map(|credential| credential.username.clone()).collect();
+    let mut writer = Writer::new(config, stores, users);
+    writer.put(vec![RestoreMarker::row(Incomplete::Import)]).await?;
+    if let Err(error) = store_access(&security, credentials, other_credentials, blocks).await {
+        // Repeating the import would not help with an invalid user, and no session has changed.
+        if !is_repeated {
+            writer.put(vec![RestoreMarker::deletion()]).await?;
+        }
+        return Err(error);
+    }
+    writer.process_log().await?;
+    for messages in retained.chunks(CHUNK_SIZE) {
+        writer.store_retained(messages).await?;
+    }
+    for sessions in sessions.chunks(CHUNK_SIZE) {
+        writer.store_sessions(sessions).await?;
+    }
+    writer.finish(RestoreMarker::deletion()).await
+}
+
+async fn store_access(
+    security: &Security,
+    credentials: Vec<ImportedCredential>,
+    other_credentials: Vec<CredentialDraft>,
+    blocks: Vec<Block>,
+) -> Result<(), BoxError> {
     let names: Vec<String> = credentials.iter().map(|one| name_of(one).to_owned()).collect();
     let report = security.import_credentials(None, credentials, false).await?;
     if let Some((index, error)) = report.errors.first() {
@@ -175,15 +186,7 @@ async fn store(
         let stored = security.block(block).await;
         stored.map_err(|error| format!("blocked client {value}: {error}"))?;
     }
-    let mut writer = Writer::new(config, stores, users);
-    writer.process_log().await?;
-    for messages in retained.chunks(CHUNK_SIZE) {
-        writer.store_retained(messages).await?;
-    }
-    for sessions in sessions.chunks(CHUNK_SIZE) {
-        writer.store_sessions(sessions).await?;
-    }
-    writer.finish().await
+    Ok(())
 }
 
 fn name_of(credential: &ImportedCredential) -> &str {

@@ -293,10 +293,13 @@ impl Writer {
         batch.finish()
     }
 
-    /// Appends the messages that the dispatcher has to route.
-    pub(super) async fn finish(self) -> Result<(), BoxError> {
+    /// Appends the messages that the dispatcher has to route, and then the row `last`.
+    pub(super) async fn finish(mut self, last: Row) -> Result<(), BoxError> {
+        if self.unreleased.is_empty() {
+            return self.put(vec![last]).await;
+        }
         let mut pending = PendingAppends::default();
-        for batch in self.unreleased {
+        for batch in std::mem::take(&mut self.unreleased) {
             let (sink, append) = pending_append();
             self.stores.log.append(Arc::clone(&batch), Durability::Durable, sink, 0);
             pending.appends.push(append);
@@ -310,7 +313,9 @@ impl Writer {
                 pending.appends.push(append);
             }
         }
-        pending.stored().await
+        pending.stored().await?;
+        // Unlike `put`, this leaves the messages in the log.
+        self.append_rows(vec![last]).await
     }
 }
 

@@ -192,7 +192,9 @@ impl Database {
         let client_id = fields.text(id_len)?;
         let username = fields.text(username_len)?;
         let expires = expiry_s != NEVER;
-        if expires && expires_at_s <= now_s {
+        // The time is 0 if the client was still connected when Mosquitto wrote the file.
+        let expires_at_s = Some(expires_at_s).filter(|at_s| expires && *at_s != 0);
+        if expiry_s == 0 || expires_at_s.is_some_and(|at_s| at_s <= now_s) {
             self.expired_sessions += 1;
             return Ok(());
         }
@@ -201,7 +203,7 @@ impl Database {
             client_id: ClientId::new(client_id),
             username: Some(username.to_owned()).filter(|name| !name.is_empty()),
             expiry_s: expires.then_some(expiry_s),
-            offline_since_s: expires.then(|| expires_at_s.saturating_sub(u64::from(expiry_s))),
+            offline_since_s: expires_at_s.map(|at_s| at_s.saturating_sub(u64::from(expiry_s))),
             subscriptions: Vec::new(),
             queue: Vec::new(),
             unreleased: Vec::new(),

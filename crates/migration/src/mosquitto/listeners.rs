@@ -25,21 +25,27 @@ pub(super) struct Listener {
     location: String,
     address: Address,
     websockets: bool,
+    /// Counts only with `per_listener_settings`.
+    pub(super) allows_anonymous: bool,
     /// Keys below the section of the listener, with their values.
     settings: Vec<(&'static str, String)>,
 }
 
 impl Listener {
+    fn at(location: String, address: Address) -> Self {
+        Self { location, address, websockets: false, allows_anonymous: false, settings: Vec::new() }
+    }
+
     /// The loopback listener that Mosquitto opens if none is configured.
     pub(super) fn local() -> Self {
         let address = Address::Tcp { port: DEFAULT_PORT.into(), host: "127.0.0.1".into() };
-        Self { location: String::new(), address, websockets: false, settings: Vec::new() }
+        Self::at(String::new(), address)
     }
 
     /// The listener to which the settings before the first `listener` belong.
     pub(super) fn default_of(setting: &Setting) -> Self {
         let address = Address::Tcp { port: DEFAULT_PORT.into(), host: String::new() };
-        Self { location: setting.location(), address, websockets: false, settings: Vec::new() }
+        Self::at(setting.location(), address)
     }
 
     /// Reads `listener PORT [HOST]` or `listener 0 PATH`.
@@ -48,8 +54,7 @@ impl Listener {
         let (port, host) = value.split_once(char::is_whitespace).unwrap_or((value, ""));
         let (port, host) = (port.to_owned(), host.trim().to_owned());
         let address = if port == "0" { Address::Unix(host) } else { Address::Tcp { port, host } };
-        let location = format!("{} {value}", setting.location());
-        Self { location, address, websockets: false, settings: Vec::new() }
+        Self::at(format!("{} {value}", setting.location()), address)
     }
 
     /// Returns `false` if the setting has no counterpart.
@@ -111,19 +116,45 @@ impl Listener {
     }
 }
 
-/// Adds the settings of all listeners to `import`, and notes for those that Sluice does not
-/// support. `max_packet`: the largest packet, if it is configured.
+/// Returns the listeners that can be imported, and adds notes for the others.
+pub(super) fn first_of_each_kind(all: Vec<Listener>, notes: &mut Vec<String>) -> Vec<Listener> {
+    let mut imported: Vec<Listener> = Vec::new();
+    for listener in all {
+        let section = listener.section();
+        if imported.iter().any(|earlier| earlier.section() == section) {
+            notes.push(format!(
+                "{}: Sluice has one listener of this kind (listener.{section})",
+                listener.location
+            ));
+        } else {
+            imported.push(listener);
+        }
+    }
+    imported
+}
+
+/// Sluice has one setting for all listeners, which must not open a protected one. Adds a note for
+/// each listener that loses its anonymous clients as a result.
+pub(super) fn all_allow_anonymous(listeners: &[Listener], notes: &mut Vec<String>) -> bool {
+    if listeners.iter().all(|listener| listener.allows_anonymous) {
+        return true;
+    }
+    for listener in listeners.iter().filter(|listener| listener.allows_anonymous) {
+        notes.push(format!(
+            "{}: the settings above refuse its anonymous clients, because \
+             security.allow-anonymous applies to all listeners; create credentials for them",
+            listener.location
+        ));
+    }
+    false
+}
+
+/// Adds the settings of the listeners to `import`. `max_packet`: the largest packet, if it is
+/// configured.
 pub(super) fn translate(listeners: Vec<Listener>, max_packet: Option<&str>, import: &mut Import) {
     let mut sections: Vec<&str> = Vec::new();
     for listener in listeners {
         let section = listener.section();
-        if sections.contains(&section) {
-            import.notes.push(format!(
-                "{}: Sluice has one listener of this kind (listener.{section})",
-                listener.location
-            ));
-            continue;
-        }
         sections.push(section);
         let mut add = |key: &str, value: String| {
             import.settings.push((format!("listener.{section}.{key}"), value));

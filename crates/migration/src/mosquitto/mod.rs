@@ -40,6 +40,7 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     if let Some(database) = database_file(&config) {
         database::read(&database, now_s, &mut import)?;
     }
+    settings::set_queue_limit(&config, &mut import);
     if let Some(acl) = &acl {
         note_differences(acl, &access, &mut import);
     }

@@ -31,8 +31,34 @@ const NOT_NEEDED: [&str; 20] = [
     "user",
 ];
 
+/// The settings of a bridge, except those with one of [`BRIDGE_PREFIXES`]. Nothing marks the end of
+/// a bridge, so all other settings after `connection` have their usual meaning.
+const BRIDGE_KEYS: [&str; 17] = [
+    "address",
+    "addresses",
+    "cleansession",
+    "clientid",
+    "idle_timeout",
+    "keepalive_interval",
+    "notification_topic",
+    "notifications",
+    "notifications_local_only",
+    "password",
+    "restart_timeout",
+    "round_robin",
+    "start_type",
+    "threshold",
+    "topic",
+    "try_private",
+    "username",
+];
+const BRIDGE_PREFIXES: [&str; 3] = ["bridge_", "local_", "remote_"];
+
 /// The highest value of `mqtt.persistent-session.device.persisted-messages.limit`.
-const LONGEST_QUEUE: &str = "100000000";
+const LONGEST_QUEUE: usize = 100_000_000;
+/// Mosquitto's defaults for `max_queued_messages` and `max_inflight_messages`.
+const DEFAULT_QUEUED: usize = 1000;
+const DEFAULT_IN_FLIGHT: usize = 20;
 
 /// Who can connect, and what they may do.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -46,11 +72,11 @@ pub(super) struct Access {
 pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
     let mut access = Access::default();
     let mut listeners: Vec<Listener> = Vec::new();
-    let mut is_bridge = false;
+    // The last `allow_anonymous` since the current listener began.
+    let mut allows_anonymous = false;
     for setting in &config.settings {
         match setting.key.as_str() {
             "connection" => {
-                is_bridge = true;
                 import.notes.push(format!(
                     "{} {}: to send messages to this broker, create an integration of type \
                      MQTT; to receive messages from it, set receiveTopicFilters in that integration",
@@ -59,29 +85,62 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
                 ));
             }
             "listener" => {
-                is_bridge = false;
+                end_listener(&mut listeners, std::mem::take(&mut allows_anonymous));
                 listeners.push(Listener::new(setting));
             }
-            _ if is_bridge => {}
-            key if NOT_NEEDED.contains(&key) => {}
-            "allow_anonymous" => access.allows_anonymous |= setting.value == "true",
+            key if is_bridge_key(key) || NOT_NEEDED.contains(&key) => {}
+            "allow_anonymous" => allows_anonymous = setting.value == "true",
             "password_file" => set_file(&mut access.password_file, setting, &mut import.notes),
             "acl_file" => set_file(&mut access.acl_file, setting, &mut import.notes),
-            // See `max_packet` and `set_expiry`.
-            "max_packet_size" | "message_size_limit" | "persistent_client_expiration" => {}
+            "use_identity_as_username" | "use_subject_as_username" => {
+                note_certificate_users(setting, &mut import.notes);
+            }
+            // See `max_packet`, `set_expiry` and `set_queue_limit`.
+            "max_packet_size"
+            | "message_size_limit"
+            | "persistent_client_expiration"
+            | "max_queued_messages" => {}
             _ => match translate_global(setting) {
                 Some(translated) => import.settings.push(translated),
                 None => set_on_listener(&mut listeners, setting, &mut import.notes),
             },
         }
     }
-    if listeners.is_empty() {
+    end_listener(&mut listeners, allows_anonymous);
+    let mut listeners = listeners::first_of_each_kind(listeners, &mut import.notes);
+    let last_value = config.last("allow_anonymous");
+    access.allows_anonymous = if listeners.is_empty() {
         listeners.push(Listener::local());
-        access.allows_anonymous |= config.last("allow_anonymous").is_none();
-    }
+        last_value.is_none_or(|value| value == "true")
+    } else if config.last("per_listener_settings") == Some("true") {
+        listeners::all_allow_anonymous(&listeners, &mut import.notes)
+    } else {
+        last_value == Some("true")
+    };
     set_expiry(config, import);
     listeners::translate(listeners, max_packet(config), import);
     access
+}
+
+fn is_bridge_key(key: &str) -> bool {
+    BRIDGE_KEYS.contains(&key) || BRIDGE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+fn end_listener(listeners: &mut [Listener], allows_anonymous: bool) {
+    if let Some(listener) = listeners.last_mut() {
+        listener.allows_anonymous = allows_anonymous;
+    }
+}
+
+fn note_certificate_users(setting: &Setting, notes: &mut Vec<String>) {
+    if setting.value == "true" {
+        notes.push(format!(
+            "{}: users who log in with a certificate are not imported, and the rules in acl_file \
+             do not apply to them; create X.509 credentials with their topic rules, and set \
+             security.mqtt.ssl.enabled",
+            setting.location()
+        ));
+    }
 }
 
 fn set_file(file: &mut Option<PathBuf>, setting: &Setting, notes: &mut Vec<String>) {
@@ -100,11 +159,8 @@ fn set_file(file: &mut Option<PathBuf>, setting: &Setting, notes: &mut Vec<Strin
 
 /// Translates a setting that does not belong to a listener.
 fn translate_global(setting: &Setting) -> Option<(String, String)> {
-    const QUEUE_LIMIT: &str = "mqtt.persistent-session.device.persisted-messages.limit";
     const IN_FLIGHT: &str = "mqtt.flow-control.mqtt3x-receive-max";
     let (key, value) = match (setting.key.as_str(), setting.value.as_str()) {
-        ("max_queued_messages", "0") => (QUEUE_LIMIT, LONGEST_QUEUE),
-        ("max_queued_messages", value) => (QUEUE_LIMIT, value),
         ("max_inflight_messages", "0") => (IN_FLIGHT, "65535"),
         ("max_inflight_messages", value) => (IN_FLIGHT, value),
         ("max_keepalive", value) => ("mqtt.keep-alive.max-keep-alive", value),
@@ -144,6 +200,27 @@ fn set_expiry(config: &Config, import: &mut Import) {
     for key in ["max-expiry-interval", "ttl"] {
         import.settings.push((format!("mqtt.client-session-expiry.{key}"), seconds.clone()));
     }
+}
+
+/// Sets a limit that all queues in `import` fit into. Unlike Mosquitto's limit, that of Sluice
+/// includes the messages in flight.
+pub(super) fn set_queue_limit(config: &Config, import: &mut Import) {
+    let number = |key| config.last(key).and_then(|value| value.parse::<usize>().ok());
+    let longest = import.sessions.iter().map(|session| session.queue.len()).max().unwrap_or(0);
+    let in_flight = match number("max_inflight_messages") {
+        Some(0) => usize::from(u16::MAX),
+        configured => configured.unwrap_or(DEFAULT_IN_FLIGHT),
+    };
+    let queued = match number("max_queued_messages") {
+        Some(0) => LONGEST_QUEUE,
+        Some(queued) => queued,
+        // The default of Sluice is higher than that of Mosquitto.
+        None if longest <= DEFAULT_QUEUED + DEFAULT_IN_FLIGHT => return,
+        None => DEFAULT_QUEUED,
+    };
+    let limit = queued.saturating_add(in_flight).max(longest).min(LONGEST_QUEUE);
+    let key = "mqtt.persistent-session.device.persisted-messages.limit";
+    import.settings.push((key.into(), limit.to_string()));
 }
 
 /// Parses a duration such as `14d`. Like Mosquitto, ignores an unknown unit.
@@ -220,6 +297,54 @@ mod tests {
         assert!(notes[0].ends_with("plugin: no counterpart"), "{notes:?}");
         assert!(notes[1].contains("connection north"), "{notes:?}");
         assert_eq!(notes.len(), 2);
+    }
+
+    #[test]
+    fn settings_after_a_bridge_are_read() {
+        let (settings, notes, access) = translated(
+            "listener 1883\nconnection north\naddress a:1\nremote_password x\nbridge_cafile /c\n\
+             acl_file /acl\npassword_file /passwd\nallow_anonymous true\nmax_connections 5",
+        );
+        let (acl_file, password_file) = (Some("/acl".into()), Some("/passwd".into()));
+        assert_eq!(access, Access { allows_anonymous: true, password_file, acl_file });
+        assert!(settings.contains(&"listener.tcp.max_connections=5".to_owned()));
+        assert_eq!(notes.len(), 1, "{notes:?}");
+    }
+
+    #[test]
+    fn the_last_value_of_allow_anonymous_wins() {
+        for (lines, expected) in [
+            ("allow_anonymous true\nallow_anonymous false", false),
+            ("listener 1883\nallow_anonymous true\nallow_anonymous false", false),
+            ("allow_anonymous false\nallow_anonymous true\nlistener 1883", true),
+        ] {
+            assert_eq!(translated(lines).2.allows_anonymous, expected, "{lines}");
+        }
+    }
+
+    #[test]
+    fn an_anonymous_listener_does_not_open_the_others() {
+        let local = "listener 1884 localhost\nallow_anonymous true";
+        let websocket = "listener 9001\nprotocol websockets";
+        for (lines, expected, has_note) in [
+            (format!("{local}\n{websocket}"), false, true),
+            (format!("{websocket}\n{local}"), false, true),
+            (format!("{local}\n{websocket}\nallow_anonymous true"), true, false),
+            (format!("allow_anonymous true\nport 1883\n{websocket}"), false, true),
+            // Only the first listener of a kind is imported.
+            (format!("listener 1883\n{local}"), false, false),
+            (format!("{local}\nlistener 1883"), true, false),
+        ] {
+            let (_, notes, access) = translated(&format!("per_listener_settings true\n{lines}"));
+            assert_eq!(access.allows_anonymous, expected, "{lines}");
+            assert_eq!(notes.concat().contains("anonymous clients"), has_note, "{lines}");
+        }
+    }
+
+    #[test]
+    fn users_with_certificates_are_reported() {
+        let (_, notes, _) = translated("listener 8883\nuse_identity_as_username true");
+        assert!(notes[0].contains("the rules in acl_file do not apply"), "{notes:?}");
     }
 
     #[test]
