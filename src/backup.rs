@@ -2,15 +2,14 @@
 //! broker can be on another machine or in a container.
 
 use std::fmt::Display;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, BufReader, IsTerminal, Read, Seek, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use sluice_ctl::{ConnectionArgs, CtlError, download, local_time};
+use sluice_ctl::{ConnectionArgs, CtlError, download, local_time, private_file};
 use sluice_storage_embedded::{BackupInfo, BackupReader, Contents};
 use tokio::time::Instant;
 
@@ -111,16 +110,15 @@ fn create(connection: &ConnectionArgs, file: &Path) -> Result<(BackupInfo, Conte
     }
     let source = download(connection, "/api/backup")?;
     if file == Path::new(STDIO) {
-        return check(Tee { source, copy: io::stdout() });
+        return copy_and_check(source, io::stdout());
     }
     let mut part = file.as_os_str().to_owned();
     part.push(".part");
     let part = PathBuf::from(part);
     // A backup contains the password hashes of clients and administrators.
-    let copy = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&part);
-    let copy = copy.map_err(file_error(&part))?;
-    let outcome = check(Tee { source, copy: &copy }).and_then(|outcome| {
-        copy.sync_all().and_then(|()| fs::rename(&part, file)).map_err(file_error(file))?;
+    let copy = private_file::create(&part).map_err(file_error(&part))?;
+    let outcome = copy_and_check(source, &copy).and_then(|outcome| {
+        private_file::rename(&copy, &part, file).map_err(file_error(file))?;
         Ok(outcome)
     });
     if outcome.is_err() {
@@ -128,6 +126,13 @@ fn create(connection: &ConnectionArgs, file: &Path) -> Result<(BackupInfo, Conte
         let _removed = fs::remove_file(&part);
     }
     outcome
+}
+
+fn copy_and_check(source: impl Read, mut copy: impl Write) -> Result<(BackupInfo, Contents)> {
+    let outcome = check(Tee { source, copy: &mut copy })?;
+    // Standard output keeps the last bytes in a buffer, and ignores errors when the process ends.
+    copy.flush().map_err(failed)?;
+    Ok(outcome)
 }
 
 fn verify(file: &Path) -> Result<(BackupInfo, Contents)> {
@@ -171,6 +176,7 @@ fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, C
     let backup = BackupReader::open(open(&args.backup)?).map_err(failed)?;
     let mut progress = Progress::new(backup.info().expected_bytes);
     let folder = &config.storage.embedded.path;
+    broker::become_owner(folder).map_err(failed)?;
     let contents = backup.restore(folder, args.overwrite, &mut |bytes| progress.show(bytes));
     progress.end();
     Ok((folder.display().to_string(), contents.map_err(failed)?))
@@ -225,5 +231,20 @@ impl Progress {
         if self.shown.is_some() {
             let _written = io::stderr().write_all(b"\n");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_fails_if_its_last_bytes_cannot_be_written() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/stored/0.1.0.backup");
+        let backup = fs::read(path).expect("reads");
+        let copy_into = |space: &mut [u8]| copy_and_check(&backup[..], io::LineWriter::new(space));
+        let mut space = vec![0; backup.len()];
+        assert!(copy_into(&mut space).is_ok());
+        assert!(copy_into(&mut space[1..]).is_err());
     }
 }

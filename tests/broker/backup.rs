@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{FileExt, MetadataExt, chown, symlink};
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,6 +13,7 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::json;
 use tempfile::TempDir;
 
+use crate::migration::{NOBODY, assert_owned_by_nobody};
 use crate::operator::{self, Operator, PASSWORD};
 use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 use crate::third_party_clients::text;
@@ -34,7 +35,7 @@ fn sluice(arguments: &[&str]) -> Command {
     command
 }
 
-fn back_up(broker: &Broker, file: &Path) -> Output {
+pub(crate) fn back_up(broker: &Broker, file: &Path) -> Output {
     backup_command(broker, file).output().unwrap()
 }
 
@@ -45,13 +46,13 @@ fn backup_command(broker: &Broker, file: &Path) -> Command {
     sluice(&["backup", file, "--url", &url, "--token", &token])
 }
 
-fn restore(file: &Path, folder: &Path, options: &[&str]) -> Output {
+pub(crate) fn restore(file: &Path, folder: &Path, options: &[&str]) -> Output {
     let mut command = sluice(&["restore", file.to_str().unwrap()]);
     command.args(options).env("STORAGE_EMBEDDED_PATH", folder).output().unwrap()
 }
 
 #[track_caller]
-fn succeeds(output: &Output) {
+pub(crate) fn succeeds(output: &Output) {
     assert!(output.status.success(), "{}", text(output));
 }
 
@@ -229,6 +230,94 @@ fn an_unusable_backup_changes_nothing() {
     broker.start_again();
     publish(&broker, "end");
     assert_eq!(take_all(&broker, 0), 1);
+}
+
+/// Changes one byte of this payload in the log of a running broker.
+fn damage_payload(broker: &Broker, payload: &str) {
+    for entry in fs::read_dir(broker.data().join("log")).unwrap() {
+        let path = entry.unwrap().path();
+        // The broker may have renamed a new segment in the meantime.
+        let bytes = fs::read(&path).unwrap_or_default();
+        let found = bytes.windows(payload.len()).position(|window| window == payload.as_bytes());
+        if let Some(position) = found {
+            let file = fs::File::options().write(true).open(path).unwrap();
+            return file.write_all_at(b"!", position as u64).unwrap();
+        }
+    }
+    panic!("the log does not contain {payload}");
+}
+
+/// STO-13: damage fails a backup only if the restored broker could not start.
+#[test]
+fn a_backup_that_could_not_be_restored_fails() {
+    let start = operator::start()
+        .env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20)
+        .allow_log("backup failed")
+        .allow_log("cannot be read");
+    let mut broker = start.clone().start();
+    let mut client = Client::connect(&broker, &session(0));
+    client.subscribe("device/0", 1);
+    client.disconnect();
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    publisher.publish("device/0", "in an old segment", 1);
+    for _ in 0..25 {
+        publisher.publish("device/0", "x".repeat(100_000), 1);
+    }
+    // Afterwards, a checkpoint covers the old segments.
+    broker.restart();
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    publisher.publish("device/0", "in the active segment", 1);
+    publisher.publish("device/0", "end", 1);
+
+    let (file, data) = (broker.folder().join("backup"), broker.folder().join("restored"));
+    damage_payload(&broker, "in an old segment");
+    succeeds(&back_up(&broker, &file));
+    damage_payload(&broker, "in the active segment");
+    fails(&back_up(&broker, &file), "a frame is damaged");
+    // The earlier backup is still there.
+    succeeds(&restore(&file, &data, &[]));
+    start.env("STORAGE_EMBEDDED_PATH", data.display()).start();
+}
+
+/// Somebody else may have prepared the file that the backup is written to first.
+#[test]
+fn a_backup_does_not_reuse_an_existing_file() {
+    let broker = operator::start().start();
+    let (file, other) = (broker.folder().join("backup"), broker.folder().join("other"));
+    fs::write(&other, "unchanged").unwrap();
+    symlink(&other, broker.folder().join("backup.part")).unwrap();
+    succeeds(&back_up(&broker, &file));
+    assert_eq!(fs::read(&other).unwrap(), b"unchanged");
+    assert_eq!(fs::symlink_metadata(&file).unwrap().mode() & 0o777, 0o600);
+}
+
+#[test]
+fn a_restore_does_not_replace_a_linked_folder() {
+    let mut broker = operator::start().start();
+    let (file, other_disk) = (broker.folder().join("backup"), broker.folder().join("other-disk"));
+    succeeds(&back_up(&broker, &file));
+    broker.stop();
+    let log = broker.data().join("log");
+    fs::rename(&log, &other_disk).unwrap();
+    symlink(&other_disk, &log).unwrap();
+    fails(&restore(&file, &broker.data(), &["--overwrite"]), "a symbolic link or a mount point");
+    assert!(log.is_symlink());
+    broker.start_again();
+}
+
+/// The service does not run as root.
+#[test]
+fn data_that_root_restores_belongs_to_the_owner_of_the_folder() {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let broker = operator::start().start();
+    let (file, data) = (broker.folder().join("backup"), broker.folder().join("restored"));
+    succeeds(&back_up(&broker, &file));
+    fs::create_dir(&data).unwrap();
+    chown(&data, Some(NOBODY), Some(NOBODY)).unwrap();
+    succeeds(&restore(&file, &data, &[]));
+    assert_owned_by_nobody(&data);
 }
 
 /// INV-4: a client that starts a backup and then stops reading it affects neither publishers nor

@@ -1,8 +1,8 @@
 //! The broker reads the data that earlier releases have written (docs/upgrades.md).
 //!
 //! `tests/data/stored` contains two data folders per release: one from a stopped broker, whose data
-//! is in the state database, and one from a killed broker, whose data is in the log. To generate
-//! them for the current release, set `SLUICE_TESTS_WRITE_DATA=1`.
+//! is in the state database, and one from a killed broker, whose data is in the log. It also
+//! contains a backup. To generate them for the current release, set `SLUICE_TESTS_WRITE_DATA=1`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use std::process::Command;
 use serde_json::json;
 use tempfile::TempDir;
 
+use crate::backup::{back_up, restore, succeeds};
 use crate::operator::{self, Operator, PASSWORD};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
 
@@ -19,6 +20,11 @@ const MESSAGES: usize = 3;
 
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stored")
+}
+
+fn fixtures(suffix: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.to_string_lossy().ends_with(suffix)).collect()
 }
 
 /// Disables all expiry, because the fixtures keep getting older.
@@ -162,14 +168,31 @@ fn the_data_of_every_release_can_be_read() {
             settings().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
         write("killed", without_checkpoints, Broker::kill);
     }
-    let archives: Vec<PathBuf> =
-        fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let archives = fixtures(".tar.xz");
     assert!(archives.len() >= 2, "{archives:?}");
     for archive in archives {
         let data = TempDir::new().unwrap();
         tar(&["-x", "-J"], data.path(), &archive);
         let broker = settings().env("STORAGE_EMBEDDED_PATH", data.path().display()).start();
         check(&broker);
+    }
+}
+
+/// STO-14.
+#[test]
+fn the_backup_of_every_release_can_be_restored() {
+    if std::env::var_os("SLUICE_TESTS_WRITE_DATA").is_some() {
+        let broker = settings().start();
+        fill(&broker);
+        let file = folder().join(format!("{}.backup", env!("CARGO_PKG_VERSION")));
+        succeeds(&back_up(&broker, &file));
+    }
+    let backups = fixtures(".backup");
+    assert!(!backups.is_empty());
+    for backup in backups {
+        let data = TempDir::new().unwrap();
+        succeeds(&restore(&backup, data.path(), &[]));
+        check(&settings().env("STORAGE_EMBEDDED_PATH", data.path().display()).start());
     }
 }
 

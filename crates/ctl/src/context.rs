@@ -1,14 +1,14 @@
 //! The stored logins, in `$XDG_CONFIG_HOME/sluice/ctl.json` or `~/.config/sluice/ctl.json`.
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::client::CtlError;
+use super::private_file;
 
 pub(crate) const DEFAULT: &str = "default";
 
@@ -62,10 +62,9 @@ impl Contexts {
         let text = serde_json::to_string_pretty(self)?;
         fs::create_dir_all(self.path.parent().unwrap_or(Path::new(".")))?;
         let new = self.path.with_extension("new");
-        let mut file =
-            OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&new)?;
+        let mut file = private_file::create(&new)?;
         file.write_all(text.as_bytes())?;
-        fs::rename(new, &self.path)
+        private_file::rename(&file, &new, &self.path)
     }
 }
 

@@ -12,6 +12,7 @@ mod import;
 mod integrations;
 mod output;
 mod password;
+pub mod private_file;
 mod security;
 
 use std::io::{Read, Write};

@@ -46,6 +46,8 @@ pub struct Backups {
 pub struct Backup {
     info: BackupInfo,
     segments: Vec<SegmentInfo>,
+    /// The restored broker replays the log from this offset.
+    replay_from: u64,
     spaces: Vec<(Space, Rows)>,
     hold: Arc<LogHold>,
     source: Backups,
@@ -75,6 +77,7 @@ impl Backups {
         }
         let spaces = checkpointer.projection.snapshot()?;
         let segments = checkpointer.wal.segments();
+        let replay_from = progress.last.applied.min(progress.last.committed);
         let hold = Arc::new(LogHold::new(checkpointer.wal.first(), checkpointer.wal.end()));
         progress.retention.hold = Arc::downgrade(&hold);
         drop(progress);
@@ -86,7 +89,7 @@ impl Backups {
             format: DataFormat::current(),
             expected_bytes: log + state,
         };
-        Ok(Some(Backup { info, segments, spaces, hold, source: self.clone() }))
+        Ok(Some(Backup { info, segments, replay_from, spaces, hold, source: self.clone() }))
     }
 }
 
@@ -120,9 +123,9 @@ impl Backup {
     fn write_log(&self, out: &mut BlockWriter<'_>) -> Result<(), BackupError> {
         for (index, segment) in self.segments.iter().enumerate() {
             self.hold.release_below(segment.base);
-            let is_last = index + 1 == self.segments.len();
+            let next = self.segments.get(index + 1);
             let wal = &self.source.checkpointer.wal;
-            let (name, file, bytes) = wal.open_segment(segment, is_last)?;
+            let (name, file, bytes) = wal.open_segment(segment, next.is_none())?;
             out.block(BlockKind::File, format!("log/{name}").as_bytes())?;
             let (mut at, mut buffer) = (0, vec![0; BATCH_BYTES]);
             while at < bytes {
@@ -135,6 +138,11 @@ impl Backup {
                 self.hold.check()?;
                 out.block(BlockKind::Data, &buffer[..count])?;
                 at += count as u64;
+            }
+            // The restored broker refuses to start if a segment that it replays is damaged, even
+            // before `replay_from`. In older segments, it only skips the damaged messages.
+            if next.is_none_or(|next| next.base > self.replay_from) {
+                wal.check_segment(segment, next)?;
             }
         }
         self.hold.release_below(u64::MAX);

@@ -8,7 +8,10 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use super::file::BackupError;
 use super::read::{BackupReader, Contents, Target};
@@ -35,6 +38,7 @@ impl<R: Read> BackupReader<R> {
     ) -> Result<Contents, BackupError> {
         let format = self.info().format.clone();
         format.check("the backup")?;
+        check_replaceable(folder)?;
         let lock = FolderLock::take(folder)?;
         finish_restore(folder)?;
         if !overwrite && PARTS.iter().any(|part| folder.join(part).exists()) {
@@ -81,6 +85,27 @@ impl<R: Read> BackupReader<R> {
         target.finish()?;
         Ok(contents)
     }
+}
+
+/// Fails if a part of the data is stored elsewhere. Replacing a link would move the data to another
+/// disk, and replacing a mount point would fail after its contents are deleted.
+fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
+    for part in PARTS {
+        let path = folder.join(part);
+        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
+        // A bind mount can be on the same device. Linux reports it since version 5.8.
+        let is_mount_point = metadata.dev() != fs::metadata(folder)?.dev()
+            || statx(CWD, &path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())
+                .is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
+        if metadata.is_symlink() || is_mount_point {
+            return Err(BackupError::new(format!(
+                "{} is a symbolic link or a mount point, which a restore cannot replace; restore \
+                 into an empty folder, and move its contents into place",
+                path.display()
+            )));
+        }
+    }
+    Ok(())
 }
 
 struct RestoredFolder {

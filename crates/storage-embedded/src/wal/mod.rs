@@ -202,6 +202,16 @@ impl Wal {
         self.inner.segments.open_file(segment, is_last)
     }
 
+    /// Fails if a segment is damaged, so that [`Self::open`] could not replay it. `next` is its
+    /// successor, unless it is the active segment. Blocks.
+    pub fn check_segment(
+        &self,
+        segment: &SegmentInfo,
+        next: Option<&SegmentInfo>,
+    ) -> Result<(), StorageError> {
+        recover::check_segment(self.inner.segments.disk(), segment, next)
+    }
+
     /// Removes segments that end at or below `offset`, except the current one. The next `open` must
     /// not replay from a lower offset. Blocks.
     pub fn remove_before(&self, offset: u64) -> Result<(), StorageError> {

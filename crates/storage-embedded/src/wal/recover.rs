@@ -16,7 +16,7 @@ use super::format::{self, SegmentHeader};
 use super::next_segment::{self, PreparedSegment};
 use super::segment_reader::{SegmentReader, Stop, StopReason};
 use super::segments::Segments;
-use super::types::{SegmentDamage, SyncMode, WalConfig};
+use super::types::{SegmentDamage, SegmentInfo, SyncMode, WalConfig};
 
 pub(super) struct Recovered {
     pub(super) segments: Arc<Segments>,
@@ -194,10 +194,7 @@ fn replay_segments(
     for index in first_after.saturating_sub(1)..valid.len() {
         let segment = &valid[index];
         let next = valid.get(index + 1).map(|next| next.header);
-        let limit = match next {
-            Some(next) if next.previous_end != 0 => next.previous_end,
-            Some(_) | None => segment.header.capacity_end(),
-        };
+        let limit = valid_end(segment, next);
         let stop = segment.walk(limit, &mut |offset, end, kind, metadata, body| {
             if end > limit || (offset < replay_from && replay_from < end) {
                 let what = "a frame crosses the end of a valid range";
@@ -221,6 +218,38 @@ fn replay_segments(
         }
     }
     Ok(tail)
+}
+
+/// The offset below which the frames of a segment are valid. `next` is the header of its successor.
+fn valid_end(segment: &SegmentReader, next: Option<SegmentHeader>) -> u64 {
+    match next {
+        Some(next) if next.previous_end != 0 => next.previous_end,
+        Some(_) | None => segment.header.capacity_end(),
+    }
+}
+
+/// Reads a segment of a running log as a replay would, and fails if it is damaged.
+pub(super) fn check_segment(
+    disk: &Arc<dyn Disk>,
+    segment: &SegmentInfo,
+    next: Option<&SegmentInfo>,
+) -> Result<(), StorageError> {
+    let open = |segment: &SegmentInfo| match SegmentReader::open(disk, segment.base)? {
+        (reader, None) => Ok(reader),
+        (_, Some(problem)) => Err(StorageError::Damaged(problem)),
+    };
+    let reader = open(segment)?;
+    let limit = match next {
+        Some(next) => valid_end(&reader, Some(open(next)?.header)),
+        None => segment.end,
+    };
+    let stop = reader.walk(limit, &mut |_, _, _, _, _| Ok(()))?;
+    match stop.reason {
+        StopReason::Limit | StopReason::Sealed => Ok(()),
+        StopReason::Closed | StopReason::Broken => {
+            Err(reader.damaged(stop.at, "a frame is damaged"))
+        }
+    }
 }
 
 /// Returns an error if a later frame or header says that the frame at `stop` was durable.

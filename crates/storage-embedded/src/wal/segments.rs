@@ -64,6 +64,10 @@ impl Segments {
         }
     }
 
+    pub(super) fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
     pub(super) fn incarnation(&self) -> u64 {
         self.incarnation
     }

@@ -1,0 +1,29 @@
+//! Replaces a file that contains secrets: writes a new file that only its owner can read, and then
+//! renames it.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// Creates the new file. An existing one is removed, because it may be a link, or readable by
+/// others.
+pub fn create(path: &Path) -> io::Result<File> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => File::options().write(true).create_new(true).mode(0o600).open(path),
+    }
+}
+
+/// Gives the complete file its name. Both survive a power failure afterwards.
+pub fn rename(file: &File, from: &Path, to: &Path) -> io::Result<()> {
+    file.sync_all()?;
+    fs::rename(from, to)?;
+    // A path with one component has an empty parent.
+    let folder = to.parent().filter(|parent| !parent.as_os_str().is_empty());
+    match File::open(folder.unwrap_or(Path::new("."))) {
+        // A folder that collects backups may be writable, but not readable.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        folder => folder?.sync_all(),
+    }
+}
