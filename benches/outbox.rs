@@ -40,7 +40,7 @@ impl Socket for NullSocket {
 }
 
 impl Owner for NullSocket {
-    fn all_written(&self) {}
+    fn write_side_ended(&self) {}
 }
 
 fn batch() -> Arc<Batch> {
