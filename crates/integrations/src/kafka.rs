@@ -106,11 +106,10 @@ impl Reports {
                 | RDKafkaErrorCode::InvalidRecord
                 | RDKafkaErrorCode::InvalidTopic,
             ) => true,
-            Some(
-                RDKafkaErrorCode::UnknownTopic
-                | RDKafkaErrorCode::UnknownTopicOrPartition
-                | RDKafkaErrorCode::TopicAuthorizationFailed,
-            ) => self.has_topic_template,
+            // A missing permission is not among these: revoking it would discard the backlog.
+            Some(RDKafkaErrorCode::UnknownTopic | RDKafkaErrorCode::UnknownTopicOrPartition) => {
+                self.has_topic_template
+            }
             Some(_) | None => false,
         }
     }
