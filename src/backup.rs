@@ -130,7 +130,8 @@ fn create(connection: &ConnectionArgs, file: &Path) -> Result<(BackupInfo, Conte
 
 fn copy_and_check(source: impl Read, mut copy: impl Write) -> Result<(BackupInfo, Contents)> {
     let outcome = check(Tee { source, copy: &mut copy })?;
-    // Standard output keeps the last bytes in a buffer, and ignores errors when the process ends.
+    // Standard output buffers the last bytes, and the implicit flush at exit would ignore a write
+    // error.
     copy.flush().map_err(failed)?;
     Ok(outcome)
 }

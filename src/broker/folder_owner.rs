@@ -1,4 +1,4 @@
-//! Lets `sluice import` and `sluice restore` run as root, although the broker does not.
+//! Lets root run `sluice import` and `sluice restore` for a broker that runs as another user.
 
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown, lchown};
@@ -16,8 +16,8 @@ struct Owner {
     group: u32,
 }
 
-/// If the process runs as root, continues as the owner of the data folder. The broker can then use
-/// all new files, even if the command is interrupted. A new folder belongs to the user who ran
+/// If the process runs as root, switches to the user who owns the data folder. The broker can then
+/// use all new files, even if the command is interrupted. A new folder belongs to the user who ran
 /// `sudo`.
 ///
 /// This affects only the current thread and the threads that it starts later.
@@ -29,14 +29,15 @@ pub fn become_owner(folder: &Path) -> Result<(), BoxError> {
     let Some(owner) = owner else { return Ok(()) };
     // This creates the folder, and fails if a broker is using it.
     let _lock = FolderLock::take(folder)?;
-    owner.take_over(folder).map_err(|error| {
+    owner.chown_and_switch(folder).map_err(|error| {
         format!("cannot use {} as user {}: {error}", folder.display(), owner.user).into()
     })
 }
 
 impl Owner {
-    /// Returns `None` for root. The folder of the container image belongs to root and is writable
-    /// for everybody, so only its contents show which user runs the broker.
+    /// Returns the owner of the folder, or else of its `LOCK` file, or `None` if both belong to
+    /// root. In the container image, the folder belongs to root and is world-writable, so only
+    /// `LOCK` shows which user runs the broker.
     fn of(folder: &Path) -> Option<Self> {
         let paths = [folder.to_owned(), folder.join("LOCK")];
         let found = paths.iter().flat_map(std::fs::metadata).find(|found| found.uid() != 0)?;
@@ -48,14 +49,15 @@ impl Owner {
         Some(Self { user: id("SUDO_UID")?, group: id("SUDO_GID")? })
     }
 
-    fn take_over(self, folder: &Path) -> io::Result<()> {
-        // Only a new folder has no files of this user yet.
+    fn chown_and_switch(self, folder: &Path) -> io::Result<()> {
+        // If the folder and `LOCK` both belong to root, `become_owner` has just created them.
         if Self::of(folder).is_none() {
             chown(folder, Some(self.user), Some(self.group))?;
         }
-        // A folder of root may contain files of other users.
+        // If the folder belongs to root, it may contain other users' files, so leave its contents
+        // alone.
         if std::fs::metadata(folder)?.uid() == self.user {
-            self.take_contents(folder)?;
+            self.chown_contents(folder)?;
         }
         set_thread_groups(&[])?;
         set_thread_gid(Gid::from_raw(self.group))?;
@@ -63,11 +65,11 @@ impl Owner {
     }
 
     /// Earlier commands may have left files that belong to root.
-    fn take_contents(self, folder: &Path) -> io::Result<()> {
+    fn chown_contents(self, folder: &Path) -> io::Result<()> {
         for entry in std::fs::read_dir(folder)? {
             let entry = entry?;
             if entry.file_type()?.is_dir() {
-                self.take_contents(&entry.path())?;
+                self.chown_contents(&entry.path())?;
             }
             lchown(entry.path(), Some(self.user), Some(self.group))?;
         }

@@ -17,7 +17,7 @@ use sluice_storage::{Committed, LogConsumer, NodeId, PublishLog, Stores};
 use tokio::task::JoinHandle;
 
 use super::BoxError;
-use super::restore_marker::{Incomplete, RestoreMarker};
+use super::incomplete_marker::{Incomplete, IncompleteMarker};
 use crate::config::Config;
 
 /// A node that has loaded the stored data, but has not started its tasks.
@@ -29,7 +29,7 @@ pub struct LoadedNode {
     log: Arc<dyn PublishLog>,
     committed: Committed,
     consumer: Box<dyn LogConsumer>,
-    restore_marker: Arc<RestoreMarker>,
+    incomplete_marker: Arc<IncompleteMarker>,
 }
 
 /// A running node, which can serve connections.
@@ -49,8 +49,9 @@ impl Node {
         let (committed, consumer) = stores.log.consumer(0);
         let dispatcher = dispatcher(config, stores, &committed)?;
         let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
-        let restore_marker = RestoreMarker::new(Arc::clone(dispatcher.subscriptions.shared()) as _);
-        security.load(Arc::clone(&restore_marker) as _)?;
+        let incomplete_marker =
+            IncompleteMarker::new(Arc::clone(dispatcher.subscriptions.shared()) as _);
+        security.load(Arc::clone(&incomplete_marker) as _)?;
         let sessions = Sessions::new(handles(config, stores, &dispatcher, &security));
         let integrations = Integrations::load(
             sessions.clone(),
@@ -68,7 +69,7 @@ impl Node {
             log,
             committed,
             consumer,
-            restore_marker,
+            incomplete_marker,
         })
     }
 
@@ -121,7 +122,7 @@ impl Node {
 
 impl LoadedNode {
     pub(super) fn incomplete_command(&self) -> Option<Incomplete> {
-        self.restore_marker.incomplete()
+        self.incomplete_marker.incomplete()
     }
 
     /// Starts all tasks. Returns when the messages that the last run left in the log are routed, so

@@ -279,7 +279,7 @@ fn a_backup_that_could_not_be_restored_fails() {
     start.env("STORAGE_EMBEDDED_PATH", data.display()).start();
 }
 
-/// Somebody else may have prepared the file that the backup is written to first.
+/// Another user may have put a link at the path of the backup's temporary file.
 #[test]
 fn a_backup_does_not_reuse_an_existing_file() {
     let broker = operator::start().start();

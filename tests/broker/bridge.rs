@@ -213,8 +213,8 @@ fn restricted_broker() -> (Broker, Value) {
     (broker, client)
 }
 
-/// INT-3: a denied message waits while the other broker accepts nothing. It neither blocks nor
-/// repeats the messages behind it.
+/// INT-3: a denied message waits while the other broker accepts nothing. The messages behind it are
+/// neither blocked nor sent twice.
 #[test]
 fn a_denied_message_is_rejected_when_others_are_accepted() {
     let (_other, client) = restricted_broker();

@@ -51,7 +51,7 @@ fn many_connections_wake_up_at_once() {
     }
 }
 
-/// A full outbox stops the broker from reading more packets, but only after the next read.
+/// A hibernated connection reads once when it wakes up, even if its outbox is full.
 #[test]
 fn a_disconnect_is_read_while_the_outbox_is_full() {
     let broker = Start::new().env("NETTY_SO_SEND_BUFFER", 8).start();

@@ -183,7 +183,7 @@ fn a_rewind_survives_a_crash() {
     Client::connect(&broker, &Connect::v5("publisher")).publish("t", "1", 1);
     broker.eventually("it is sent", |_| status(&operator, &path, "sent") == 1);
     operator.post(&format!("{path}/pause"), &json!({})).ok();
-    // A clean shutdown stores the position before the rewind.
+    // Restart cleanly, so that the old position is on disk when the rewind begins.
     broker.stop();
     broker.start_again();
     let operator = Operator::login(&broker);

@@ -243,8 +243,8 @@ fn check_access(broker: &Broker) {
     assert_eq!(pump_client.take().payload(), "for pump");
 }
 
-/// Operators have to learn about this before they stop Mosquitto. The refused import must not keep
-/// the broker from starting.
+/// Operators have to learn about invalid users before they stop Mosquitto. The refused import must
+/// not keep the broker from starting.
 #[test]
 fn a_dry_run_reports_users_that_the_import_would_refuse() {
     let mut broker = Broker::start();
@@ -301,7 +301,8 @@ fn the_session_of_a_connected_client_is_imported() {
     }
 }
 
-/// Otherwise, clients would find their sessions without their messages.
+/// If the broker started after an interrupted import, clients would find their sessions without
+/// their messages.
 #[test]
 fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
     let Some(mut mosquitto) = start_persistent("") else { return skipped("mosquitto") };

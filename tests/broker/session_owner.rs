@@ -71,7 +71,8 @@ fn another_user_cannot_take_over_a_session() {
 }
 
 /// SEC-10: each CONNECT waits until the previous connection has handled its packets. If that
-/// connection is stalled, the waits of another user must not add up, or later CONNECTs time out.
+/// connection is stalled, another user's CONNECTs must not each wait in turn, or the owner's
+/// CONNECT would time out.
 #[test]
 fn another_user_cannot_lock_the_owner_out() {
     let (broker, _operator) = start(false);

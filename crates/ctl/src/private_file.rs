@@ -15,7 +15,7 @@ pub fn create(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Gives the complete file its name. Both survive a power failure afterwards.
+/// Syncs the file, renames it, and syncs its folder, so that the result survives a power failure.
 pub fn rename(file: &File, from: &Path, to: &Path) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(from, to)?;

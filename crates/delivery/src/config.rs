@@ -16,7 +16,8 @@ pub struct Config {
     /// Receive Maximum of MQTT 3 clients, which cannot send one (RM-1).
     pub v3_receive_maximum: u16,
     /// How many QoS 1 and 2 messages of one session without a durable queue may wait in memory
-    /// while the client has no credit or is not writable (RM-2). Further messages are dropped as
+    /// while the client's Receive Maximum is reached or its socket is not writable (RM-2). Further
+    /// messages are dropped as
     /// `Inflight window exceeded`, or as `Channel not writable` if the client does not read.
     pub delayed_messages: usize,
     /// The same limit in bytes.

@@ -181,7 +181,8 @@ async fn the_last_packet_is_sent_and_the_owner_notified() {
     }
 }
 
-/// Without this, the connection would stay open although nothing is written to it any more.
+/// Without the notification, the connection would stay open although nothing is written to it any
+/// more.
 #[tokio::test(start_paused = true)]
 async fn the_owner_is_notified_if_the_client_never_reads_the_last_packet() {
     let fixture = Fixture::without_socket();

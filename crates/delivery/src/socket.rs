@@ -21,7 +21,7 @@ pub trait Socket: Send + Sync {
 
 /// The connection that an outbox belongs to.
 pub trait Owner: Send + Sync {
-    /// The outbox was closed, and has written its contents or given up.
+    /// Called when a closed outbox has written its contents, or has failed to write them.
     fn write_side_ended(&self);
 }
 

@@ -43,7 +43,8 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
     if end == End::Idle {
         return;
     }
-    // The reader notices a failed socket, but not a closed outbox whose client has stopped reading.
+    // If the outbox was already closed, tell the owner, even if the write has failed. The reader
+    // detects a broken socket, but cannot detect that the client has stopped reading.
     let must_notify = outbox.is_closing();
     outbox.close(None);
     if end == End::Closed {

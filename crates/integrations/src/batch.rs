@@ -106,8 +106,9 @@ impl<'a, T> Batch<'a, T> {
         Err(self.with_known_outcomes(error))
     }
 
-    /// A message that has overtaken an earlier one of its client and topic must be sent again.
-    /// Otherwise, the target would end up with the older value.
+    /// Adds the known outcomes to `error`. A delivered message counts as unsent if an earlier one
+    /// with the same client and topic is unsent. Otherwise, the retry would deliver the older
+    /// message last.
     fn with_known_outcomes(&self, error: TemporaryError) -> TemporaryError {
         let (mut outcomes, mut unfinished) = (self.outcomes.clone(), HashSet::new());
         for Item { message, index, .. } in &self.items {
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_message_repeats_only_later_ones_of_its_topic() {
+    fn only_later_messages_of_the_same_topic_are_resent_after_a_failure() {
         let messages =
             ["a", "a", "b", "a"].map(|topic| Message { topic: topic.into(), ..Message::default() });
         let mut batch = Batch::new(&messages, 8, prepare);

@@ -165,7 +165,7 @@ fn redact_url(url: &str) -> String {
 pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), Vec<FieldError>> {
     // This URL is hidden like a secret, so it is `null` unless it was entered again.
     let new_token_url = configuration.pointer(TOKEN_URL).filter(|url| !url.is_null());
-    let has_moved = destination(configuration) != destination(previous)
+    let is_new_address = destination(configuration) != destination(previous)
         || new_token_url.is_some_and(|url| Some(url) != previous.pointer(TOKEN_URL));
     let mut errors = Vec::new();
     for path in OBJECTS_WITH_SECRETS {
@@ -179,7 +179,7 @@ pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), V
             if !value.is_null() {
                 continue;
             }
-            if has_moved && secret.as_str().is_some_and(|secret| !secret.is_empty()) {
+            if is_new_address && secret.as_str().is_some_and(|secret| !secret.is_empty()) {
                 let field = format!("{}.{name}", path[1..].replace('/', "."));
                 let reason =
                     "the address has changed: enter this secret again, or \"\" to remove it";
@@ -197,7 +197,7 @@ fn destination(configuration: &Value) -> Vec<Value> {
     let client = &configuration["clientConfiguration"];
     let server = client["restEndpointUrl"].as_str().map(|url| split_url(url).0);
     let settings = ["host", "port", "ssl", "bootstrapServers"].map(|name| &client[name]);
-    // These properties of librdkafka override the settings above.
+    // These librdkafka properties override the settings above.
     let properties = ["bootstrap.servers", "metadata.broker.list", "security.protocol"];
     let properties = properties.map(|name| &client["otherProperties"][name]);
     settings.into_iter().chain(properties).cloned().chain([server.into()]).collect()

@@ -188,7 +188,7 @@ fn check_writable(folder: &Path) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     let path = folder.join(".check");
     File::create(&path)?;
-    // Another check may have removed it already.
+    // A concurrent check may have removed the file already.
     fs::remove_file(path).ok();
     Ok(())
 }

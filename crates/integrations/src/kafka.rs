@@ -106,7 +106,8 @@ impl Reports {
                 | RDKafkaErrorCode::InvalidRecord
                 | RDKafkaErrorCode::InvalidTopic,
             ) => true,
-            // A missing permission is not among these: revoking it would discard the backlog.
+            // Authorization errors are retried. Otherwise, revoking a permission would discard the
+            // backlog.
             Some(RDKafkaErrorCode::UnknownTopic | RDKafkaErrorCode::UnknownTopicOrPartition) => {
                 self.has_topic_template
             }
@@ -281,9 +282,9 @@ impl Record {
 
 fn parse_topic(text: &str) -> Result<Template, String> {
     let template = Template::parse(text)?;
-    // A missing topic is already reported.
+    // `required_text` has already reported an empty setting.
     if !text.is_empty() {
-        check_topic(&template.sample())?;
+        check_topic(&template.with_dummy_values())?;
     }
     Ok(template)
 }

@@ -83,8 +83,8 @@ pub trait Target: Send + Sync {
         self.deliver_until(messages, &|| false)
     }
 
-    /// Like [`Target::deliver`], but fails with the known outcomes instead of beginning another
-    /// request once `is_stopped` returns `true`.
+    /// Like [`Target::deliver`], but starts no further request once `is_stopped` returns `true`. It
+    /// then returns an error that contains the outcomes so far.
     fn deliver_until<'a>(
         &'a self,
         messages: &'a [Message],
@@ -106,8 +106,8 @@ pub trait Target: Send + Sync {
 
 /// Stores messages from another system.
 pub trait Inbox: Send + Sync {
-    /// Called when the other system has agreed to send its messages.
-    fn connected(&self);
+    /// Called when the other system has accepted the subscriptions.
+    fn subscribed(&self);
 
     /// Publishes the message at once. The returned future waits until it is stored, or returns why
     /// it cannot be stored at the moment.

@@ -47,8 +47,9 @@ impl Template {
         }
     }
 
-    /// The text with a letter in place of each expression, to validate the text around them.
-    pub(crate) fn sample(&self) -> String {
+    /// Returns the text with `x` in place of each expression, so that the fixed parts can be
+    /// validated.
+    pub(crate) fn with_dummy_values(&self) -> String {
         let parts = self.0.iter().map(|part| match part {
             Part::Text(text) => text.as_str(),
             Part::Expression(_) => "x",

@@ -86,7 +86,7 @@ impl Publishers {
         self.replace(publisher, Usage::of(&message), Usage::default());
     }
 
-    /// Replaces the part `old` of a publisher's usage with `new`.
+    /// Subtracts `old` from a publisher's usage, and adds `new`.
     fn replace(&mut self, publisher: u64, old: Usage, new: Usage) {
         let usage = self.0.entry(publisher).or_default();
         *usage = usage.plus(new).minus(old);
@@ -113,7 +113,8 @@ struct PendingTopic {
     /// replaces the previous one.
     max_bytes: u64,
     growth: Usage,
-    /// The hash of the publisher of the first pending message. The growth counts towards its limits.
+    /// The hashed client ID of the first pending message's publisher. `growth` counts towards that
+    /// publisher's limits.
     publisher: u64,
 }
 
@@ -209,8 +210,8 @@ impl RetainedTable {
     }
 
     /// Runs `append`, which writes records that must not come between a retained PUBLISH and its
-    /// row: subscriptions, copies of retained messages, and deletions. If a retained PUBLISH
-    /// precedes such a record in the log, its row therefore does, too.
+    /// row: subscriptions, copies of retained messages, and deletions. So if a retained PUBLISH
+    /// precedes such a record in the log, its row also precedes that record.
     pub fn append_other<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.write();
         append()

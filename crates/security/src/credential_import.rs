@@ -37,7 +37,8 @@ pub enum ImportedPassword {
 }
 
 impl ImportedCredential {
-    /// Returns why its password hash or its rules would be refused. This needs no stored data.
+    /// Returns why an import would refuse the password hash or the rules. This does not access
+    /// storage.
     pub fn invalid_reason(&self) -> Option<String> {
         if let Some(ImportedPassword::Hash(hash)) = &self.password
             && let Some(error) = hash_error(hash)

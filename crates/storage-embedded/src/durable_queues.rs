@@ -80,8 +80,8 @@ impl EmbeddedQueues {
     }
 
     /// Reads a page of messages with sequence numbers above `after`. The connection has sent
-    /// nothing above `sent_to`, so entries above it that the queue limit has trimmed are counted as
-    /// dropped.
+    /// nothing above `sent_to`. If the queue limit has trimmed entries above `sent_to`, this counts
+    /// them as dropped.
     async fn page(
         &self,
         key: QueueKey,

@@ -134,8 +134,9 @@ impl FjallState {
     }
 }
 
-/// Creates an empty database. It gets its name only when it is complete, because fjall can neither
-/// open nor create a database whose creation was interrupted.
+/// Creates an empty database under a temporary name, and then renames it. If fjall is interrupted
+/// while it creates a database, it can neither open that folder nor create the database there
+/// again.
 fn create(path: &Path, cache_bytes: u64) -> Result<(), StorageError> {
     let failed = |error: io::Error| storage_error(path, &error.into());
     let new = path.with_extension("new");

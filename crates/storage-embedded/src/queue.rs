@@ -651,9 +651,9 @@ impl Queue {
         (Unstored { chunks, list_changed: self.chunks.take_changed(), deleted }, effect)
     }
 
-    /// Finishes a write to the projection. All entries below the sequence number `stored` are now
-    /// in it. `stored` is `None` if the write failed; then the next write must repeat the
-    /// deletions.
+    /// Finishes a write to the projection. The projection now contains all entries below the
+    /// sequence number `stored`. `stored` is `None` if the write failed; then the next write must
+    /// repeat the deletions.
     pub(super) fn finish_batch(
         &mut self,
         stored: Option<u64>,

@@ -659,7 +659,8 @@ pub trait DurableQueues: Send + Sync {
     /// move back. A crash may undo the last changes.
     fn set_position(&self, _queue: &QueueKey, _incarnation: u64, _next_seq: u64) {}
 
-    /// Waits until a crash can no longer undo the last [`Self::set_position`]. This is slow.
+    /// Waits until a crash can no longer undo the last [`Self::set_position`]. This can force a
+    /// checkpoint, so do not call it for every batch.
     fn flush_position(
         &self,
         _queue: &QueueKey,

@@ -16,7 +16,7 @@ use sluice_storage::cluster::Members;
 use sluice_storage::{Peers, QueueKey, StorageError, Stores, Table};
 use tokio::time::timeout;
 
-use super::restore_marker::{Incomplete, RestoreMarker};
+use super::incomplete_marker::{Incomplete, IncompleteMarker};
 use super::startup::WaitingFor;
 use super::storage::StorageEngine;
 use super::{BoxError, Node, become_owner};
@@ -123,7 +123,7 @@ async fn store(
 ) -> Result<(), BoxError> {
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
-    let marker = RestoreMarker::new(Arc::<SharedSubscriptions>::default());
+    let marker = IncompleteMarker::new(Arc::<SharedSubscriptions>::default());
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {
         None => false,
@@ -146,11 +146,12 @@ async fn store(
     let users: HashSet<String> =
         credentials.iter().filter_map(|credential| credential.username.clone()).collect();
     let mut writer = Writer::new(config, stores, users);
-    writer.put(vec![RestoreMarker::row(Incomplete::Import)]).await?;
+    writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
     if let Err(error) = store_access(&security, credentials, other_credentials, blocks).await {
-        // Repeating the import would not help with an invalid user, and no session has changed.
+        // Remove the marker, so that the broker can start: no session has changed yet, and
+        // repeating the import would fail again if a user is invalid.
         if !is_repeated {
-            writer.put(vec![RestoreMarker::deletion()]).await?;
+            writer.put(vec![IncompleteMarker::deletion()]).await?;
         }
         return Err(error);
     }
@@ -161,7 +162,7 @@ async fn store(
     for sessions in sessions.chunks(CHUNK_SIZE) {
         writer.store_sessions(sessions).await?;
     }
-    writer.finish(RestoreMarker::deletion()).await
+    writer.finish(IncompleteMarker::deletion()).await
 }
 
 async fn store_access(

@@ -17,7 +17,7 @@ use super::restored_queues::RestoredQueues;
 use super::writer::{Writer, retained_without_epoch};
 use super::{CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores};
 use crate::broker::BoxError;
-use crate::broker::restore_marker::{Incomplete, RestoreMarker};
+use crate::broker::incomplete_marker::{Incomplete, IncompleteMarker};
 use crate::cluster_backup::{TABLES, decode_message, decode_queue};
 use crate::config::Config;
 
@@ -128,9 +128,9 @@ async fn replace_all(
     mut loaded: BackupTables,
     file: File,
 ) -> Result<(), BoxError> {
-    writer.append_rows(vec![RestoreMarker::row(Incomplete::Restore)]).await?;
+    writer.append_rows(vec![IncompleteMarker::row(Incomplete::Restore)]).await?;
     // The marker must stay when the tables are replaced.
-    loaded.rows.push(RestoreMarker::row(Incomplete::Restore));
+    loaded.rows.push(IncompleteMarker::row(Incomplete::Restore));
     writer.discard_log().await?;
     stores.tables.load(Table::Sessions, &mut |_, key, value| {
         if let Ok(old) = OfflineSession::from_row(value) {
@@ -152,7 +152,7 @@ async fn replace_all(
     queues.fill(file).await?;
     writer.wait_until_durable().await?;
     queues.check().await?;
-    writer.put(vec![RestoreMarker::deletion()]).await
+    writer.put(vec![IncompleteMarker::deletion()]).await
 }
 
 /// Stores sessions and their subscriptions. Returns their queues with the new incarnations.

@@ -314,7 +314,7 @@ impl Writer {
             }
         }
         pending.stored().await?;
-        // Unlike `put`, this leaves the messages in the log.
+        // Do not use `put`: it would process the log, but these messages are for the dispatcher.
         self.append_rows(vec![last]).await
     }
 }

@@ -201,7 +201,8 @@ impl HttpTarget {
         let Request { path, headers, body } = self.request(items).map_err(Failure::Rejected)?;
         match self.client.request(self.method.clone(), &path, headers, body).await {
             Ok(response) => self.result(&response),
-            // `open` has validated the rest of the path, so a value of the message is too long.
+            // `open` has validated the fixed part of the path, so a value from the message has made
+            // the URL too long.
             Err(error @ RequestError::InvalidPath) => Err(Failure::Rejected(error.to_string())),
             Err(error) => Err(Failure::temporary(error)),
         }
@@ -289,7 +290,10 @@ impl HttpTarget {
 
 fn parse_path(path: &str) -> Result<Template, String> {
     let template = Template::parse(path)?;
-    template.sample().parse::<Uri>().map_err(|error| format!("invalid path: {error}"))?;
+    template
+        .with_dummy_values()
+        .parse::<Uri>()
+        .map_err(|error| format!("invalid path: {error}"))?;
     Ok(template)
 }
 

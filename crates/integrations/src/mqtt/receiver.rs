@@ -120,7 +120,7 @@ impl Receiver {
 
     /// Tests whether the broker accepts the subscriptions. `session` must not be persistent.
     pub(super) async fn check(&self, session: &mut Session) -> Result<(), SessionError> {
-        // As a member of a shared subscription, the test would take messages from the others.
+        // Skip shared subscriptions, because the test would take messages from their other members.
         let mut filters = self.filters.clone();
         filters.retain(|filter| !filter.is_shared());
         if filters.is_empty() {
@@ -169,7 +169,7 @@ impl Receiver {
             }
             Packet::Suback(suback) => {
                 check_codes(&suback.codes)?;
-                inbox.connected();
+                inbox.subscribed();
                 (None, None)
             }
             Packet::Pingresp => (None, None),

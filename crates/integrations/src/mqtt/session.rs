@@ -28,7 +28,7 @@ const MAX_IN_FLIGHT: usize = 1000;
 /// connection that exceeds this number.
 const MAX_IN_FLIGHT_V3: usize = 20;
 
-/// A PINGREQ tests an unused connection at least this often, whatever the Keep Alive is.
+/// An idle connection sends a PINGREQ at least this often, regardless of the Keep Alive.
 const MAX_PING_INTERVAL: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
@@ -79,8 +79,8 @@ pub(super) struct Session {
     max_qos: QoS,
     retain_available: bool,
     next_id: PacketId,
-    /// Whether the broker has acknowledged a message since [`Session::reject_denied`] last found
-    /// denied ones.
+    /// Whether the broker has accepted a QoS 1 or 2 message since the last batch in which it
+    /// answered Not authorized. See [`Session::reject_denied`].
     has_accepted: bool,
 }
 
@@ -212,8 +212,9 @@ impl Session {
         not_accepted.map_or(Ok(()), |reason| Err(SessionError::NotAccepted(reason)))
     }
 
-    /// Rejects messages that are not authorized, if the broker still accepts others. If it accepts
-    /// none, the bridge probably lacks a permission, and rejecting would discard the whole backlog.
+    /// Rejects the messages that the broker answered with Not authorized, if it still accepts
+    /// others. If it accepts none, the bridge has probably lost all access. The messages are then
+    /// retried, because rejecting them would discard the whole backlog.
     fn reject_denied(
         &mut self,
         denied: &[usize],
@@ -302,13 +303,13 @@ impl Session {
     /// The timeout starts again after each write, so a large batch can cross a slow network.
     async fn write_bytes(&mut self, mut bytes: &[u8]) -> Result<(), SessionError> {
         while !bytes.is_empty() {
-            if in_time(self.stream.write_buf(&mut bytes)).await?? == 0 {
+            if with_timeout(self.stream.write_buf(&mut bytes)).await?? == 0 {
                 return Err(SessionError::Io(std::io::ErrorKind::WriteZero.into()));
             }
             self.last_write = Instant::now();
         }
-        // TLS can hold back the last bytes.
-        Ok(in_time(self.stream.flush()).await??)
+        // The TLS layer may have buffered the last bytes.
+        Ok(with_timeout(self.stream.flush()).await??)
     }
 
     fn append(&self, packet: &Packet<'_>, bytes: &mut Vec<u8>) -> Result<(), SessionError> {
@@ -317,11 +318,11 @@ impl Session {
     }
 
     pub(super) async fn read(&mut self) -> Result<(), SessionError> {
-        in_time(self.read_next()).await?
+        with_timeout(self.read_next()).await?
     }
 
     /// Waits for data, and sends a PINGREQ when it is due. Incoming data does not postpone it,
-    /// because only the packets of the client count for the Keep Alive (MQTT-3.1.2-20).
+    /// because only packets from the client reset the Keep Alive timer (MQTT-3.1.2-20).
     pub(super) async fn read_or_ping(&mut self) -> Result<(), SessionError> {
         let due = self.last_write + self.ping_interval;
         if Instant::now() < due
@@ -359,7 +360,7 @@ impl Session {
     }
 }
 
-async fn in_time<T>(operation: impl Future<Output = T>) -> Result<T, SessionError> {
+async fn with_timeout<T>(operation: impl Future<Output = T>) -> Result<T, SessionError> {
     timeout(RESPONSE_TIMEOUT, operation).await.map_err(|_| SessionError::Timeout)
 }
 

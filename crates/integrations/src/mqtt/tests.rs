@@ -164,7 +164,7 @@ async fn the_check_finds_wrong_credentials() {
 }
 
 #[tokio::test]
-async fn a_retained_message_is_rejected_if_the_broker_supports_none() {
+async fn a_retained_message_is_rejected_if_the_broker_does_not_support_retain() {
     if !is_installed("mosquitto") {
         return;
     }

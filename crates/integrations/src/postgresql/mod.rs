@@ -34,9 +34,10 @@ const FIELDS: &str = "fields";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The server must give up before the client does, because it does not notice a closed connection
-/// while it waits for a lock. The timeouts apply only to the transaction: PgBouncer refuses them as
-/// startup options, and would pass the settings of a session on to other clients.
+/// Starts a transaction with server-side timeouts. The server must time out before Sluice does,
+/// because a server that waits for a lock does not notice a closed connection. `SET LOCAL` is
+/// needed for PgBouncer, which refuses these settings as startup options, and would leak a plain
+/// `SET` to other clients.
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '10s'; SET LOCAL statement_timeout = '50s'; \
                      SET LOCAL idle_in_transaction_session_timeout = '60s'";
 
@@ -209,7 +210,7 @@ fn is_rejection(error: &tokio_postgres::Error) -> bool {
         // A trigger refuses the row.
         SqlState::RAISE_EXCEPTION,
     ];
-    // These classes are data exceptions and violated constraints.
+    // Class 22 contains data exceptions, and class 23 constraint violations.
     state.code().starts_with("22") || state.code().starts_with("23") || others.contains(state)
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Listener {
     location: String,
     address: Address,
     websockets: bool,
-    /// Counts only with `per_listener_settings`.
+    /// Used only if `per_listener_settings` is enabled.
     pub(super) allows_anonymous: bool,
     /// Keys below the section of the listener, with their values.
     settings: Vec<(&'static str, String)>,
@@ -133,8 +133,9 @@ pub(super) fn first_of_each_kind(all: Vec<Listener>, notes: &mut Vec<String>) ->
     imported
 }
 
-/// Sluice has one setting for all listeners, which must not open a protected one. Adds a note for
-/// each listener that loses its anonymous clients as a result.
+/// Returns whether every listener allows anonymous clients. `security.allow-anonymous` applies to
+/// all listeners, so it is enabled only then. Otherwise, adds a note for each listener whose
+/// anonymous clients will be refused.
 pub(super) fn all_allow_anonymous(listeners: &[Listener], notes: &mut Vec<String>) -> bool {
     if listeners.iter().all(|listener| listener.allows_anonymous) {
         return true;

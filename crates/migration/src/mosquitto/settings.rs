@@ -31,8 +31,8 @@ const NOT_NEEDED: [&str; 20] = [
     "user",
 ];
 
-/// The settings of a bridge, except those with one of [`BRIDGE_PREFIXES`]. Nothing marks the end of
-/// a bridge, so all other settings after `connection` have their usual meaning.
+/// The settings of a bridge, except those with one of [`BRIDGE_PREFIXES`]. A bridge's section has
+/// no end marker, so any other setting after `connection` is a global or listener setting.
 const BRIDGE_KEYS: [&str; 17] = [
     "address",
     "addresses",
@@ -85,7 +85,10 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
                 ));
             }
             "listener" => {
-                end_listener(&mut listeners, std::mem::take(&mut allows_anonymous));
+                set_anonymous_on_last_listener(
+                    &mut listeners,
+                    std::mem::take(&mut allows_anonymous),
+                );
                 listeners.push(Listener::new(setting));
             }
             key if is_bridge_key(key) || NOT_NEEDED.contains(&key) => {}
@@ -106,7 +109,7 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
             },
         }
     }
-    end_listener(&mut listeners, allows_anonymous);
+    set_anonymous_on_last_listener(&mut listeners, allows_anonymous);
     let mut listeners = listeners::first_of_each_kind(listeners, &mut import.notes);
     let last_value = config.last("allow_anonymous");
     access.allows_anonymous = if listeners.is_empty() {
@@ -126,7 +129,7 @@ fn is_bridge_key(key: &str) -> bool {
     BRIDGE_KEYS.contains(&key) || BRIDGE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-fn end_listener(listeners: &mut [Listener], allows_anonymous: bool) {
+fn set_anonymous_on_last_listener(listeners: &mut [Listener], allows_anonymous: bool) {
     if let Some(listener) = listeners.last_mut() {
         listener.allows_anonymous = allows_anonymous;
     }
@@ -202,8 +205,8 @@ fn set_expiry(config: &Config, import: &mut Import) {
     }
 }
 
-/// Sets a limit that all queues in `import` fit into. Unlike Mosquitto's limit, that of Sluice
-/// includes the messages in flight.
+/// Sets a queue limit that is large enough for every queue in `import`. Sluice's limit includes the
+/// messages in flight, whereas Mosquitto's does not.
 pub(super) fn set_queue_limit(config: &Config, import: &mut Import) {
     let number = |key| config.last(key).and_then(|value| value.parse::<usize>().ok());
     let longest = import.sessions.iter().map(|session| session.queue.len()).max().unwrap_or(0);
@@ -214,7 +217,7 @@ pub(super) fn set_queue_limit(config: &Config, import: &mut Import) {
     let queued = match number("max_queued_messages") {
         Some(0) => LONGEST_QUEUE,
         Some(queued) => queued,
-        // The default of Sluice is higher than that of Mosquitto.
+        // Sluice's default is higher than Mosquitto's, so no setting is needed.
         None if longest <= DEFAULT_QUEUED + DEFAULT_IN_FLIGHT => return,
         None => DEFAULT_QUEUED,
     };

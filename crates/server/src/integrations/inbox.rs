@@ -38,7 +38,7 @@ impl SessionInbox {
 }
 
 impl Inbox for SessionInbox {
-    fn connected(&self) {
+    fn subscribed(&self) {
         self.status.clear_receive_failure();
     }
 

@@ -311,7 +311,8 @@ impl Integrations {
         let found = queues.find_received(key, incarnation, since_ms).await?;
         // Never move the position forward, which would skip unsent messages.
         queues.set_position(key, incarnation, found.min(queue.state.sent_below.max(1)));
-        // Until the position is durable, `rewind_to_ms` must repeat the rewind after a crash.
+        // Clear `rewind_to_ms` only after the position is durable, so that a crash cannot lose the
+        // rewind.
         queues.flush_position(key, incarnation).await?;
         let _change = self.changes.lock().await;
         let is_current = |latest: &Arc<StoredIntegration>| latest.revision == stored.revision;

@@ -12,7 +12,7 @@ use sluice_telemetry::clock;
 pub enum State {
     Running,
     Paused,
-    /// The target is not accepting messages, so they stay in the queue, or receiving has failed.
+    /// Sending or receiving has failed, and will be retried. Unsent messages stay in the queue.
     Retrying {
         error: String,
         /// When the next attempt begins, in milliseconds since the epoch.

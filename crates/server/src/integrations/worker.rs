@@ -2,8 +2,8 @@
 //!
 //! The worker reads the queue in order, and distributes the messages among shards by publisher and
 //! topic. A shard sends one batch at a time. Messages that the target has neither accepted nor
-//! rejected begin the next batch, so messages of one publisher and topic stay in order. The
-//! integration's position advances only past completed messages.
+//! rejected go to the front of the next batch, so messages of one publisher and topic stay in
+//! order. The integration's position advances only past completed messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ struct Shard {
     due: Instant,
     /// No batch is sent before this time, even if it is full.
     retry_at: Instant,
-    /// How many batches in a row have completed no message.
+    /// The number of consecutive attempts in which no message was completed.
     failures: u32,
     is_sending: bool,
 }
@@ -126,9 +126,9 @@ impl PendingMessages {
     }
 }
 
-/// The size of everything that a publisher controls.
+/// The size of a message, including its topic, client ID and properties.
 fn size(message: &Message) -> usize {
-    // Empty user properties need memory, too.
+    // Count the pair itself, because even an empty user property uses memory.
     let user_property = |pair: &(String, String)| size_of_val(pair) + pair.0.len() + pair.1.len();
     message.topic.len()
         + message.payload.len()
@@ -329,7 +329,8 @@ impl Sender {
                     seq: *seq,
                     reason: reason.clone(),
                     failed_ms: clock::wall_ms(),
-                    // Otherwise, the whole batch of the publisher would count towards the limit.
+                    // Copy the message out of its batch. Otherwise, the whole batch would count
+                    // towards the size limit of the dead letters.
                     message: message.detached(),
                 }),
             }
@@ -455,7 +456,7 @@ mod tests {
 
     /// INT-3
     #[tokio::test]
-    async fn a_dead_letter_counts_only_with_its_own_size() {
+    async fn the_size_of_a_dead_letter_excludes_its_batch() {
         let storage = Memory::new(MemoryConfig::default());
         let sender = rejecting_sender(&storage);
         sender.send(items(500)).await;

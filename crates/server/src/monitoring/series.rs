@@ -8,8 +8,8 @@ use super::report::Load;
 
 const FINE: Step = Step { ms: 5_000, kept: 181 };
 const COARSE: Step = Step { ms: 60_000, kept: 7 * 24 * 60 + 1 };
-/// Steps are merged so that a series has at most this many values, plus one if its start is rounded
-/// down.
+/// Steps are merged so that a series has at most this many values, plus one if its start time is
+/// rounded down to a whole step.
 const VALUES_MAX: u64 = 500;
 
 #[derive(Clone, Copy, Debug)]

@@ -180,7 +180,8 @@ impl SessionTask {
     ) -> Result<(), EndReason> {
         // A resumed connection must read at least once, or it would be resumed again immediately.
         let mut has_read = false;
-        // It must also read before it pauses, or it would miss the DISCONNECT that resumed it.
+        // It must also read before it checks whether to pause. Otherwise, a full outbox would keep
+        // it from reading a DISCONNECT that has just arrived.
         let mut read_first = self.buffer.unread().is_empty();
         loop {
             if !std::mem::take(&mut read_first)

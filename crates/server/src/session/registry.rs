@@ -61,7 +61,7 @@ impl Deadlines {
         Self { catch_up, disconnect, claim: now + claim_timeout }
     }
 
-    /// The deadline for the previous connection of the same user, if the wait for it begins now.
+    /// The catch-up deadline for a CONNECT of the session's owner that starts to wait now.
     fn catch_up_from_now(self) -> Instant {
         let now = Instant::now();
         let remaining = self.claim.saturating_duration_since(now);
@@ -265,9 +265,10 @@ impl Registry {
         }
     }
 
-    /// Locks the session for `identity` after its connection has handled all received packets, or
-    /// at the deadline. These packets may include a DISCONNECT, which determines what happens to
-    /// the Will and the session (MQTT-3.14.4-3). Cancel safe: yes.
+    /// Locks the session for a CONNECT of `identity`. First waits until the session's connection
+    /// has handled all received packets, or until the deadline. These packets may include a
+    /// DISCONNECT, which determines what happens to the Will and the session (MQTT-3.14.4-3).
+    /// Cancel safe: yes.
     pub(super) async fn lock_caught_up(
         &self,
         client_id: &ClientId,
@@ -277,8 +278,8 @@ impl Registry {
         let mut locked = self.lock(client_id).await;
         let Some(session) = locked.session() else { return locked };
         let Some(conn) = session.conn.clone() else { return locked };
-        // Another user gets no extra time. Its CONNECTs leave the connection in place, so their
-        // waits would add up and delay the owner.
+        // Do not extend the deadline for another user. That user's CONNECTs are refused and do not
+        // end the connection, so each of them would wait again and delay the session's owner.
         let deadline = match session.belongs_to_another(identity) {
             true => deadlines.catch_up,
             false => deadlines.catch_up_from_now(),

@@ -42,8 +42,9 @@ pub(super) struct PendingWill {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionRow {
     pub(super) incarnation: u64,
-    /// The fencing epoch of the newest connection. In a claim that is not resolved yet: the epoch
-    /// that it expects to replace, [`NO_CONNECTION`], or 0 if the claim is unconditional.
+    /// The fencing epoch of the newest connection. In an unresolved claim, this is the epoch that
+    /// the claim expects to replace (possibly [`NO_CONNECTION`]), or 0 if the claim is
+    /// unconditional.
     pub(super) epoch: u64,
     /// The node that the client is or was connected to.
     pub(super) node: String,

@@ -81,15 +81,16 @@ impl ClusterDropStats {
         Ok(rows)
     }
 
-    /// Unregisters a node without rows, or the set would grow with every recreated container, which
-    /// has a new name. A node that still exists registers again when it writes rows.
+    /// Unregisters a node that has no rows. Otherwise, the set of nodes would keep growing, because
+    /// every recreated container has a new name. A node that still exists registers again when it
+    /// writes rows.
     async fn unregister(&self, node: &str) -> Result<(), StorageError> {
         let nodes = self.keys.key("dropped-nodes");
         let mut remove = Pipeline::new();
         remove.srem(&nodes, node).ignore().exists(self.node_key(node));
         let (has_rows,): (bool,) = self.keys.run(&remove).await?;
         if has_rows {
-            // The node wrote its first rows after they were read.
+            // The node has written its first rows since this node found none.
             let () = self.keys.run(Pipeline::new().sadd(&nodes, node).ignore()).await?;
         }
         Ok(())

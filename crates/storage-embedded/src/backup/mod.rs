@@ -139,8 +139,9 @@ impl Backup {
                 out.block(BlockKind::Data, &buffer[..count])?;
                 at += count as u64;
             }
-            // The restored broker refuses to start if a segment that it replays is damaged, even
-            // before `replay_from`. In older segments, it only skips the damaged messages.
+            // The restored broker reads the segment that contains `replay_from` and all later ones
+            // in full, and refuses to start if one is damaged. In older segments, it only skips the
+            // damaged messages.
             if next.is_none_or(|next| next.base > self.replay_from) {
                 wal.check_segment(segment, next)?;
             }

@@ -87,13 +87,14 @@ impl<R: Read> BackupReader<R> {
     }
 }
 
-/// Fails if a part of the data is stored elsewhere. Replacing a link would move the data to another
-/// disk, and replacing a mount point would fail after its contents are deleted.
+/// Fails if one of the [`PARTS`] is a symbolic link or a mount point. Replacing a link would move
+/// the data to the data folder's disk, and replacing a mount point would fail after its contents
+/// are deleted.
 fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
     for part in PARTS {
         let path = folder.join(part);
         let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
-        // A bind mount can be on the same device. Linux reports it since version 5.8.
+        // A bind mount can have the same device number. `statx` detects it on Linux 5.8 and later.
         let is_mount_point = metadata.dev() != fs::metadata(folder)?.dev()
             || statx(CWD, &path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())
                 .is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));

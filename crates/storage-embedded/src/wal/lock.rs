@@ -9,7 +9,7 @@ use std::time::UNIX_EPOCH;
 use rustix::fs::{FlockOperation, flock};
 use sluice_storage::StorageError;
 
-/// How the contents of `LOCK` begin while the folder is in use. The creation time follows.
+/// While the folder is in use, `LOCK` contains this text, followed by the file's creation time.
 const IN_USE: &str = "in use, created at ";
 
 /// Other users must not read the folder, because it contains messages and password hashes.
@@ -66,7 +66,7 @@ impl FolderLock {
             return Ok(());
         }
         // A power failure during a write can leave other contents, such as zeros. Only a complete
-        // mark identifies a copy.
+        // line with another creation time proves that the folder was copied.
         if found.starts_with(IN_USE.as_bytes()) && found.ends_with(b"\n") {
             return Err(StorageError::Damaged(format!(
                 "{0} was copied while it was in use, or after a crash. If the broker was \

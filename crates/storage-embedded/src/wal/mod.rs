@@ -202,8 +202,8 @@ impl Wal {
         self.inner.segments.open_file(segment, is_last)
     }
 
-    /// Fails if a segment is damaged, so that [`Self::open`] could not replay it. `next` is its
-    /// successor, unless it is the active segment. Blocks.
+    /// Fails if a segment has damage that would keep [`Self::open`] from replaying it. `next` is
+    /// the following segment, or `None` for the active one. Blocks.
     pub fn check_segment(
         &self,
         segment: &SegmentInfo,

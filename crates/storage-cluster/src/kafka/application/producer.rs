@@ -53,9 +53,9 @@ pub(super) enum AppendResult {
     },
     /// The append failed and can be retried. Some of its records may have been stored.
     Failed,
-    /// A topic will never accept a record, which may belong to another append: the record is too
-    /// large or invalid, or this node lacks the permission (IN-9). Some of the other records may
-    /// have been stored.
+    /// Kafka has permanently rejected a record, because it is too large or invalid, or because this
+    /// node lacks the permission (IN-9). The record may belong to another append. Some of the other
+    /// records may have been stored.
     Rejected,
     NoTopic,
 }

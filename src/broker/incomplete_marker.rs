@@ -21,12 +21,12 @@ pub(super) enum Incomplete {
 }
 
 /// Looks for the marker while a node loads the settings, and passes all other rows on.
-pub(super) struct RestoreMarker {
+pub(super) struct IncompleteMarker {
     incomplete: Mutex<Option<Incomplete>>,
     others: Arc<dyn TableObserver>,
 }
 
-impl RestoreMarker {
+impl IncompleteMarker {
     pub(super) fn new(others: Arc<dyn TableObserver>) -> Arc<Self> {
         Arc::new(Self { incomplete: Mutex::new(None), others })
     }
@@ -48,7 +48,7 @@ impl RestoreMarker {
     }
 }
 
-impl TableObserver for RestoreMarker {
+impl TableObserver for IncompleteMarker {
     fn apply(&self, position: Position, row: &Row) {
         if row.key == KEY {
             let command = |value: &Bytes| match &value[..] {
