@@ -201,17 +201,19 @@ fn insert_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> 
 
 /// Whether the error is caused by the values of a row.
 fn is_rejection(error: &tokio_postgres::Error) -> bool {
-    let Some(state) = error.code() else { return false };
-    let others = [
-        // For example, a value is too large for an index.
-        SqlState::PROGRAM_LIMIT_EXCEEDED,
-        // JSON is nested too deeply.
-        SqlState::STATEMENT_TOO_COMPLEX,
-        // A trigger refuses the row.
-        SqlState::RAISE_EXCEPTION,
-    ];
-    // Class 22 contains data exceptions, and class 23 constraint violations.
-    state.code().starts_with("22") || state.code().starts_with("23") || others.contains(state)
+    let Some(error) = error.as_db_error() else { return false };
+    match *error.code() {
+        // A value is too large for an index. The server uses the same code when it refuses all
+        // writes to prevent a wraparound of transaction IDs.
+        SqlState::PROGRAM_LIMIT_EXCEEDED => {
+            error.constraint().is_some()
+                || error.routine().is_some_and(|routine| routine.starts_with("index_form_tuple"))
+        }
+        // JSON is nested too deeply, or a trigger refuses the row.
+        SqlState::STATEMENT_TOO_COMPLEX | SqlState::RAISE_EXCEPTION => true,
+        // Class 22 contains data exceptions, and class 23 constraint violations.
+        ref state => state.code().starts_with("22") || state.code().starts_with("23"),
+    }
 }
 
 fn field_error(error: &SessionError) -> FieldError {

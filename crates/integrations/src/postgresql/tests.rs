@@ -219,6 +219,20 @@ async fn rows_that_an_index_or_a_trigger_refuses_are_rejected() {
     assert_eq!(outcomes[1..], [Outcome::Rejected("refused".into()), Outcome::Delivered]);
 }
 
+/// The trigger raises the error with which a server prevents a wraparound of transaction IDs.
+#[tokio::test]
+async fn messages_wait_while_the_server_refuses_all_writes() {
+    let Some(server) = postgresql().await else { return };
+    let setup = "CREATE TABLE t (a text); \
+                 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql \
+                 AS 'BEGIN RAISE program_limit_exceeded; END'; \
+                 CREATE TRIGGER refuse BEFORE INSERT ON t EXECUTE FUNCTION refuse()";
+    connect(&server).await.batch_execute(setup).await.expect("the table is created");
+    let target = target(&server, "secret", "t", json!({"a": "payload"}));
+    let error = target.deliver(&[message(1, "good")]).await.expect_err("the message waits");
+    assert_eq!(error.outcomes, [None]);
+}
+
 /// Waits until a query returns `true`.
 async fn eventually(client: &tokio_postgres::Client, query: &str) {
     while !client.query_one(query, &[]).await.expect("a valid query").get::<_, bool>(0) {
