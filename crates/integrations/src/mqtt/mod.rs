@@ -1,5 +1,6 @@
 //! Publishes messages to another MQTT broker, and receives messages from it.
 
+mod denials;
 mod receiver;
 mod session;
 

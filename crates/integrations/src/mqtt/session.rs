@@ -13,6 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::RESPONSE_TIMEOUT;
+use super::denials::Denials;
 use crate::Outcome;
 
 /// The largest packet that is accepted from the broker.
@@ -79,9 +80,7 @@ pub(super) struct Session {
     max_qos: QoS,
     retain_available: bool,
     next_id: PacketId,
-    /// Whether the broker has accepted a QoS 1 or 2 message since the last batch in which it
-    /// answered Not authorized. See [`Session::reject_denied`].
-    has_accepted: bool,
+    denials: Denials,
 }
 
 /// An acknowledgement, or the answer to a PINGREQ.
@@ -104,7 +103,7 @@ impl Session {
             max_qos: QoS::ExactlyOnce,
             retain_available: true,
             next_id: PacketId::MIN,
-            has_accepted: false,
+            denials: Denials::default(),
         }
     }
 
@@ -193,9 +192,12 @@ impl Session {
             match ack.reason {
                 reason if !is_error(reason) => {
                     outcomes[index] = Some(Outcome::Delivered);
-                    self.has_accepted = true;
+                    self.denials.accepted(&messages[index].topic);
                 }
-                ReasonCode::NotAuthorized => denied.push(index),
+                ReasonCode::NotAuthorized => {
+                    self.denials.denied(&messages[index].topic);
+                    denied.push(index);
+                }
                 reason if is_rejection(reason) => {
                     outcomes[index] = Some(Outcome::Rejected(reason.text().into()));
                 }
@@ -208,26 +210,14 @@ impl Session {
             self.ping().await?;
             at_most_once.into_iter().for_each(|index| outcomes[index] = Some(Outcome::Delivered));
         }
-        self.reject_denied(&denied, outcomes)?;
-        not_accepted.map_or(Ok(()), |reason| Err(SessionError::NotAccepted(reason)))
-    }
-
-    /// Rejects the messages that the broker answered with Not authorized, if it still accepts
-    /// others. If it accepts none, the bridge has probably lost all access. The messages are then
-    /// retried, because rejecting them would discard the whole backlog.
-    fn reject_denied(
-        &mut self,
-        denied: &[usize],
-        outcomes: &mut [Option<Outcome>],
-    ) -> Result<(), SessionError> {
-        let reason = ReasonCode::NotAuthorized.text();
-        if !denied.is_empty() && !std::mem::take(&mut self.has_accepted) {
-            return Err(SessionError::NotAccepted(reason));
-        }
         for index in denied {
-            outcomes[*index] = Some(Outcome::Rejected(reason.into()));
+            let reason = ReasonCode::NotAuthorized.text();
+            match self.denials.has_accepted_since_denying(&messages[index].topic) {
+                true => outcomes[index] = Some(Outcome::Rejected(reason.into())),
+                false => not_accepted = not_accepted.or(Some(reason)),
+            }
         }
-        Ok(())
+        not_accepted.map_or(Ok(()), |reason| Err(SessionError::NotAccepted(reason)))
     }
 
     /// Appends the packet. Returns its identifier, or `None` at QoS 0. Fails if the message cannot
