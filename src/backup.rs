@@ -177,8 +177,8 @@ fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, C
     let backup = BackupReader::open(open(&args.backup)?).map_err(failed)?;
     let mut progress = Progress::new(backup.info().expected_bytes);
     let folder = &config.storage.embedded.path;
-    broker::become_owner(folder).map_err(failed)?;
-    let contents = backup.restore(folder, args.overwrite, &mut |bytes| progress.show(bytes));
+    let restore = || backup.restore(folder, args.overwrite, &mut |bytes| progress.show(bytes));
+    let contents = broker::as_folder_owner(folder, restore).map_err(failed)?;
     progress.end();
     Ok((folder.display().to_string(), contents.map_err(failed)?))
 }

@@ -16,22 +16,29 @@ struct Owner {
     group: u32,
 }
 
-/// If the process runs as root, switches to the user who owns the data folder. The broker can then
-/// use all new files, even if the command is interrupted. A new folder belongs to the user who ran
-/// `sudo`.
+/// Runs `write`. If the process runs as root, it first switches to the user who owns the data
+/// folder. The broker can then use all new files, even if the command is interrupted. A new folder
+/// belongs to the user who ran `sudo`.
 ///
-/// This affects only the current thread and the threads that it starts later.
-pub fn become_owner(folder: &Path) -> Result<(), BoxError> {
-    if !geteuid().is_root() {
-        return Ok(());
-    }
+/// The switch affects only the current thread and the threads that it starts later.
+pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T, BoxError> {
     let owner = if folder.exists() { Owner::of(folder) } else { Owner::sudo_user() };
-    let Some(owner) = owner else { return Ok(()) };
+    let Some(owner) = owner.filter(|_| geteuid().is_root()) else { return Ok(write()) };
+    let failed = |error: io::Error| {
+        format!("cannot use {} as user {}: {error}", folder.display(), owner.user)
+    };
     // This creates the folder, and fails if a broker is using it.
-    let _lock = FolderLock::take(folder)?;
-    owner.chown_and_switch(folder).map_err(|error| {
-        format!("cannot use {} as user {}: {error}", folder.display(), owner.user).into()
-    })
+    let lock = FolderLock::take(folder)?;
+    owner.chown_folder(folder).map_err(failed)?;
+    drop(lock);
+    if owner.can_reach(folder) {
+        owner.switch().map_err(failed)?;
+        return Ok(write());
+    }
+    // For example, the folder is below `/root`, and is mounted into a container.
+    let written = write();
+    owner.chown_folder(folder).map_err(failed)?;
+    Ok(written)
 }
 
 impl Owner {
@@ -49,8 +56,8 @@ impl Owner {
         Some(Self { user: id("SUDO_UID")?, group: id("SUDO_GID")? })
     }
 
-    fn chown_and_switch(self, folder: &Path) -> io::Result<()> {
-        // If the folder and `LOCK` both belong to root, `become_owner` has just created them.
+    fn chown_folder(self, folder: &Path) -> io::Result<()> {
+        // If the folder and `LOCK` both belong to root, `as_folder_owner` has just created them.
         if Self::of(folder).is_none() {
             chown(folder, Some(self.user), Some(self.group))?;
         }
@@ -59,6 +66,17 @@ impl Owner {
         if std::fs::metadata(folder)?.uid() == self.user {
             self.chown_contents(folder)?;
         }
+        Ok(())
+    }
+
+    /// Whether this user may enter the folder and all its parents.
+    fn can_reach(self, folder: &Path) -> bool {
+        let look =
+            || self.switch().and_then(|()| std::path::absolute(folder)?.join(".").metadata());
+        std::thread::scope(|scope| scope.spawn(look).join()).is_ok_and(|found| found.is_ok())
+    }
+
+    fn switch(self) -> io::Result<()> {
         set_thread_groups(&[])?;
         set_thread_gid(Gid::from_raw(self.group))?;
         Ok(set_thread_uid(Uid::from_raw(self.user))?)

@@ -1,7 +1,8 @@
 //! `sluice import`: migration from a real Mosquitto installation.
 
 use std::ffi::OsStr;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -26,7 +27,7 @@ pattern readwrite own/%u/%c/#
 /// Creates the users `pump` and `office`. Returns `false` if Mosquitto is not installed.
 fn create_users(folder: &Path) -> bool {
     let file = folder.join("passwd");
-    std::fs::write(&file, "").unwrap();
+    fs::write(&file, "").unwrap();
     [("sha512", "pump", "s3cret"), ("sha512-pbkdf2", "office", "a b:c")].iter().all(
         |(algorithm, user, password)| {
             let mut command = Command::new("mosquitto_passwd");
@@ -50,7 +51,7 @@ fn write_config(folder: &Path, passwords: &str, acl: &str) -> PathBuf {
     let path = folder.display();
     let config = format!("password_file {path}/passwd\nacl_file {path}/acl\n");
     for (name, text) in [("passwd", passwords), ("acl", acl), ("mosquitto.conf", &config)] {
-        std::fs::write(folder.join(name), text).unwrap();
+        fs::write(folder.join(name), text).unwrap();
     }
     folder.join("mosquitto.conf")
 }
@@ -98,7 +99,7 @@ fn everything_is_imported_from_mosquitto() {
     if !create_users(folder.path()) {
         return skipped("mosquitto_passwd");
     }
-    std::fs::write(folder.path().join("acl"), ACL).unwrap();
+    fs::write(folder.path().join("acl"), ACL).unwrap();
     let path = folder.path().display();
     let settings = format!(
         "allow_anonymous false\npassword_file {path}/passwd\nacl_file {path}/acl\npersistence true\n\
@@ -158,7 +159,7 @@ fn everything_is_imported_from_mosquitto() {
         assert!(shown.contains(line), "{line} is missing in: {shown}");
     }
     check_settings(&shown);
-    if let Ok(state) = std::fs::metadata(broker.data().join("state")) {
+    if let Ok(state) = fs::metadata(broker.data().join("state")) {
         assert!(!is_root || state.uid() == NOBODY, "the service could not use the data");
     }
     let output = import(&broker, &mosquitto, &[]);
@@ -217,7 +218,7 @@ pub(crate) fn check_printed_settings(shown: &str) -> (&str, &str) {
     let (settings, notes) = rest.split_once("\nDifferent in Sluice").unwrap();
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("sluice.yml");
-    std::fs::write(&file, settings).unwrap();
+    fs::write(&file, settings).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
     let output = command.env_clear().args(["check-config", "--config"]).arg(file).output().unwrap();
     assert!(output.status.success(), "{}", text(&output));
@@ -289,8 +290,8 @@ fn the_session_of_a_connected_client_is_imported() {
         assert!(shown.contains(line), "{line} is missing in: {shown}");
     }
     // The limit also covers a queue that is longer than the configuration allows.
-    let config = std::fs::read_to_string(mosquitto.config_file()).unwrap();
-    std::fs::write(mosquitto.config_file(), config + "max_queued_messages 1\n").unwrap();
+    let config = fs::read_to_string(mosquitto.config_file()).unwrap();
+    fs::write(mosquitto.config_file(), config + "max_queued_messages 1\n").unwrap();
     let shown = text(&import(&broker, &mosquitto, &["--dry-run"]));
     assert!(shown.contains(" limit: 30\n"), "{shown}");
     broker.start_again();
@@ -334,9 +335,9 @@ fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
 
 /// Checks that the folder and everything in it belongs to `nobody`.
 pub(crate) fn assert_owned_by_nobody(path: &Path) {
-    let metadata = std::fs::metadata(path).unwrap();
+    let metadata = fs::metadata(path).unwrap();
     assert_eq!((metadata.uid(), metadata.gid()), (NOBODY, NOBODY), "{}", path.display());
-    for entry in std::fs::read_dir(path).into_iter().flatten() {
+    for entry in fs::read_dir(path).into_iter().flatten() {
         assert_owned_by_nobody(&entry.unwrap().path());
     }
 }
@@ -347,13 +348,19 @@ fn a_new_data_folder_belongs_to_the_user_who_ran_sudo() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let folder = TempDir::new().unwrap();
-    let data = folder.path().join("data");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
-    command.args(["import", "mosquitto"]).arg(write_config(folder.path(), &valid_user(), ""));
-    command.env_clear().envs(["SUDO_UID", "SUDO_GID"].map(|name| (name, NOBODY.to_string())));
-    command.env("STORAGE_EMBEDDED_PATH", &data).env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{}", text(&output));
-    assert_owned_by_nobody(&data);
+    // With the second mode, the user cannot reach the data folder.
+    for mode in [0o755, 0o700] {
+        let folder = TempDir::new().unwrap();
+        fs::set_permissions(&folder, Permissions::from_mode(mode)).unwrap();
+        let data = folder.path().join("data");
+        let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+        command.args(["import", "mosquitto"]).arg(write_config(folder.path(), &valid_user(), ""));
+        command.env_clear().envs(["SUDO_UID", "SUDO_GID"].map(|name| (name, NOBODY.to_string())));
+        command
+            .env("STORAGE_EMBEDDED_PATH", &data)
+            .env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{}", text(&output));
+        assert_owned_by_nobody(&data);
+    }
 }

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use super::incomplete_marker::{Incomplete, IncompleteMarker};
 use super::startup::WaitingFor;
 use super::storage::StorageEngine;
-use super::{BoxError, Node, become_owner};
+use super::{BoxError, Node, as_folder_owner};
 use crate::config::{Config, EngineKind};
 use writer::Writer;
 
@@ -48,18 +48,23 @@ fn with_stores(
     mut config: Config,
     store: impl AsyncFnOnce(&Config, Stores) -> Result<(), BoxError>,
 ) -> Result<(), BoxError> {
-    match config.storage.engine {
-        EngineKind::Embedded => become_owner(&config.storage.embedded.path)?,
+    if config.storage.engine == EngineKind::Cluster {
         // A running node with the same name would be excluded from the cluster.
-        EngineKind::Cluster => config.service.id = Arc::from(NODE_NAME),
+        config.service.id = Arc::from(NODE_NAME);
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(async {
-        let (engine, stores) = open(&config).await?;
-        let stored = store(&config, stores).await;
-        engine.stop(STOP_TIMEOUT).await?;
-        stored
-    })
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let (engine, stores) = open(&config).await?;
+            let stored = store(&config, stores).await;
+            engine.stop(STOP_TIMEOUT).await?;
+            stored
+        })
+    };
+    match config.storage.engine {
+        EngineKind::Embedded => as_folder_owner(&config.storage.embedded.path, run)?,
+        EngineKind::Cluster => run(),
+    }
 }
 
 /// Fails if `length` exceeds the queue limit, because the queue would drop its oldest messages.
@@ -146,6 +151,8 @@ async fn store(
     let users: HashSet<String> =
         credentials.iter().filter_map(|credential| credential.username.clone()).collect();
     let mut writer = Writer::new(config, stores, users);
+    // This can refuse the import, so it must come before the marker.
+    writer.process_log().await?;
     writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
     if let Err(error) = store_access(&security, credentials, other_credentials, blocks).await {
         // Remove the marker, so that the broker can start: no session has changed yet, and
