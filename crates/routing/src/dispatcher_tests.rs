@@ -308,3 +308,28 @@ async fn a_late_publish_of_a_finished_exchange_is_ignored() {
     assert!(!dispatcher.is_new_message(&late, 0));
     assert!(dispatcher.is_new_message(&new, 0), "the next message with this id");
 }
+
+/// SHR-5: members can replace each other while the dispatcher lags behind. The group has existed
+/// all the time, so it must get the messages that were stored before the new member joined.
+#[tokio::test]
+async fn a_group_keeps_messages_whose_members_ended_before_they_were_routed() {
+    let filter = TopicFilter::new("$share/g/t").expect("a valid filter");
+    // The message has offset 10.
+    for (old_since, expected) in [(5, 1), (15, 0)] {
+        let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
+        for (client, since) in [("old", old_since), ("new", 20)] {
+            let client_id = ClientId::new(client);
+            connected(&dispatcher, &client_id);
+            let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
+            let row = SubscriptionRow { options, incarnation: 1, since: Some(since) };
+            let (key, value) = (SubscriptionRow::key(&client_id, &filter), Some(row.encode()));
+            let row = Row { table: Table::Subscriptions, key, value };
+            dispatcher.subscriptions.apply(Position::default(), &row);
+        }
+        let old = dispatcher.slots.by_client("old").expect("the client is connected");
+        dispatcher.subscriptions.remove_all(old.id());
+        let mut matches = MatchedCopies::default();
+        dispatcher.match_messages(&log_batch("m"), 0..1, &mut matches, &Decisions::default());
+        assert_eq!(matches.backlogged.len(), expected, "the old member joined at {old_since}");
+    }
+}

@@ -73,6 +73,10 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         Some(left.entry)
     }
 
+    pub fn group_mut(&mut self, filter: &TopicFilter) -> Option<&mut Group<K, E>> {
+        filter.is_shared().then(|| self.groups.by_filter_mut(filter.as_str()))?
+    }
+
     pub fn get(&self, filter: &TopicFilter, key: &K) -> Option<&E> {
         if filter.is_shared() {
             return self.groups.member(filter.as_str(), key);

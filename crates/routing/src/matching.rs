@@ -301,9 +301,11 @@ impl Dispatcher {
     }
 }
 
-/// Whether the group has members that joined before this message, and others that joined after it.
+/// Whether some members of the group joined before this message, and others after it.
 /// If the earlier members have since left, the later ones must receive the message.
 fn were_members_replaced(group: &Group<SlotId, SubscriptionEntry>, position: Position) -> bool {
     let joined_before = |member: &Member| member.entry.since < position.offset;
-    group.members().any(joined_before) && !group.members().all(joined_before)
+    let had_members =
+        group.ended_members_since < position.offset || group.members().any(joined_before);
+    had_members && !group.members().all(joined_before)
 }

@@ -145,6 +145,9 @@ pub struct Group<K, E> {
     slots: Vec<Option<Subscriber<K, E>>>,
     /// The position of each member in `slots`.
     positions: HashMap<K, u32, RandomState>,
+    /// The lowest log offset at which a member joined whose session has since ended, or `u64::MAX`.
+    /// Such a member leaves at once, even if messages that were stored for it are not routed yet.
+    pub(super) ended_members_since: u64,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two
     /// dispatchers pick the same member at the same time, the distribution is slightly uneven, but
     /// no message is lost.
@@ -156,6 +159,7 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
         Self {
             number: xxh3_64(filter.as_str().as_bytes()),
             filter,
+            ended_members_since: u64::MAX,
             slots: Vec::new(),
             positions: HashMap::default(),
             next: AtomicUsize::new(0),
@@ -329,6 +333,11 @@ impl<K: Copy + Eq + Hash, E> Groups<K, E> {
     /// Finds a group by its whole filter, including `$share/…`.
     pub fn by_filter(&self, filter: &str) -> Option<&Group<K, E>> {
         self.get(self.find(filter)?)
+    }
+
+    pub fn by_filter_mut(&mut self, filter: &str) -> Option<&mut Group<K, E>> {
+        let id = self.find(filter)?;
+        Some(&mut self.groups[id.0])
     }
 
     /// Like [`Self::by_filter`], but returns the id.

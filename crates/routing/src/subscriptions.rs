@@ -273,13 +273,15 @@ impl Subscriptions {
         let SubscriptionState { index, filters, bytes, pending_by_slot, .. } = &mut *state;
         let removed = filters.remove(&slot).unwrap_or_default();
         *bytes -= removed.bytes;
-        for filter in removed.all.as_slice() {
-            index.unsubscribe(&filter.key, &slot);
-        }
         // The dispatcher may still see subscriptions that the session has removed.
         let changes = pending_by_slot.remove(&slot);
-        for filter in changes.iter().flat_map(|changes| changes.by_filter.keys()) {
-            index.unsubscribe(filter, &slot);
+        let changed = changes.iter().flat_map(|changes| changes.by_filter.keys());
+        for filter in removed.all.as_slice().iter().map(|filter| &filter.key).chain(changed) {
+            if let Some(entry) = index.unsubscribe(filter, &slot)
+                && let Some(group) = index.group_mut(filter)
+            {
+                group.ended_members_since = group.ended_members_since.min(entry.since);
+            }
         }
         state.update_metrics();
         self.increase_version();
