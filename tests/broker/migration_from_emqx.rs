@@ -275,3 +275,44 @@ fn anonymous_clients_are_allowed_only_without_users() {
     let (_, shown) = import(&config, &[("emqx_authn_mnesia", &table([]))]);
     assert!(shown.contains("allow-anonymous: true") && shown.contains("emqx.conf"), "{shown}");
 }
+
+#[test]
+fn an_allow_list_stays_one_without_authorization_settings() {
+    let (authentication, _) = CONFIG.split_once("authorization {").unwrap();
+    let (broker, shown) = import(authentication, &[]);
+    let mut pump = connect_pump(&broker);
+    assert_eq!(["plant/a", "other"].map(|topic| pump.subscribe(topic, 1)), [1, 0x87]);
+    assert!(shown.contains("authorization settings: "), "{shown}");
+}
+
+/// Returns the report for an export without users and rules.
+fn report_for_listeners(listeners: &str) -> String {
+    let empty = table([]);
+    let tables = [("emqx_authn_mnesia", &empty[..]), ("emqx_acl", &empty[..])];
+    import(&format!("listeners {{\n{listeners}\n}}"), &tables).1
+}
+
+#[test]
+fn listeners_stay_disabled_and_keep_requiring_certificates() {
+    let shown = report_for_listeners(
+        "tcp {default = marked_for_deletion}
+         ws {default {enabled = false}}
+         ssl {default {ssl_options {verify = verify_peer, fail_if_no_peer_cert = true}}}",
+    );
+    for setting in ["tcp:\n    enabled: false", "ws:\n    enabled: false", "client_auth: "] {
+        assert!(shown.contains(setting), "{setting} is missing in: {shown}");
+    }
+    assert!(shown.replace('"', "").contains("client_auth: required"), "{shown}");
+}
+
+#[test]
+fn restrictions_of_listeners_are_listed_and_keep_anonymous_clients_out() {
+    let shown =
+        report_for_listeners(r#"tcp {default {access_rules = ["allow all"], mountpoint = ""}}"#);
+    assert!(shown.contains("allow-anonymous: true"), "{shown}");
+    let shown =
+        report_for_listeners(r#"tcp {default {access_rules = ["deny all"], mountpoint = "a/"}}"#);
+    for part in ["allow-anonymous: false", "default.access_rules", "default.mountpoint"] {
+        assert!(shown.contains(part), "{part} is missing in: {shown}");
+    }
+}

@@ -41,9 +41,19 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     retained::read(&archive, now_s, &mut import).map_err(file_error)?;
     note_differences(&archive, &rules, &mut import);
 
+    let restrictions = settings::listener_restrictions(&archive.config);
+    if !restrictions.is_empty() {
+        import.notes.push(format!(
+            "restrictions of listeners, not translated: {}; the settings above refuse anonymous \
+             clients, but users have more access than before until you replace these restrictions \
+             (docs/migration.md)",
+            restrictions.join(", ")
+        ));
+    }
     // EMQX lets everybody connect until an authenticator is enabled.
-    let allows_anonymous =
-        users::allows_anonymous(&archive) && !rules.restricts_anonymous_clients();
+    let allows_anonymous = users::allows_anonymous(&archive)
+        && !rules.restricts_anonymous_clients()
+        && restrictions.is_empty();
     import.settings.push(("security.allow-anonymous".into(), allows_anonymous.to_string()));
     if allows_anonymous {
         import.notes.push(

@@ -10,9 +10,18 @@ use super::archive::Archive;
 use super::term::Term;
 use crate::{Import, Message};
 
+const TABLE: &str = "emqx_retainer_message";
+
 /// Adds all retained messages that have not expired at `now_s`.
 pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) -> Result<(), String> {
-    for row in archive.rows("emqx_retainer_message") {
+    if !archive.tables.contains_key(TABLE) {
+        import.notes.push(
+            "retained messages: the export does not contain them (EMQX exports them since 5.6.1); \
+             copy them through a bridge (docs/migration.md)"
+                .into(),
+        );
+    }
+    for row in archive.rows(TABLE) {
         let message = message(row).ok_or_else(|| format!("unknown retained message: {row}"))?;
         let has_expired = message.expires_at_s.is_some_and(|end_s| end_s <= now_s);
         // Skip `$SYS` topics, which hold EMQX's own status.
@@ -68,4 +77,19 @@ fn properties(map: &Term) -> Vec<u8> {
         }
     }
     encoded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_table_is_listed_but_an_empty_one_is_not() {
+        let (mut archive, mut import) = (Archive::default(), Import::default());
+        read(&archive, 0, &mut import).expect("the archive is valid");
+        assert_eq!(import.notes.len(), 1);
+        archive.tables.insert(TABLE.into(), Vec::new());
+        read(&archive, 0, &mut import).expect("the archive is valid");
+        assert_eq!(import.notes.len(), 1);
+    }
 }

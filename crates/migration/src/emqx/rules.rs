@@ -40,6 +40,16 @@ impl Rules {
         let sources = config["sources"].as_array();
         let allows_others = match config["no_match"].as_str() {
             Some(action) => action == "allow",
+            // By default, EMQX does not use this table, so `emqx.conf` must have other settings.
+            None if sources.is_none() && !archive.rows("emqx_acl").is_empty() => {
+                notes.push(
+                    "authorization settings: the export does not contain them, so users may use \
+                     only the topics that a rule allows; save the settings in the dashboard, and \
+                     repeat the export"
+                        .into(),
+                );
+                false
+            }
             // The `acl.conf` that comes with EMQX ends with a rule that allows everything.
             None => sources.is_none() || version(&archive.version) < DENIES_BY_DEFAULT,
         };
@@ -119,7 +129,8 @@ impl Rules {
 
 /// Everything is enabled unless the configuration says otherwise.
 pub(super) fn is_enabled(config: &Value) -> bool {
-    config["enable"].as_str() != Some("false")
+    // A default listener that was deleted remains in the configuration as this string.
+    config != "marked_for_deletion" && config["enable"] != "false" && config["enabled"] != "false"
 }
 
 fn version(text: &str) -> (u32, u32) {

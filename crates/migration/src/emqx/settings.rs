@@ -80,12 +80,46 @@ fn translate_listener(transport: &str, listener: &Value, import: &mut Import) {
              (server.port)"
         ));
     }
+    if is_enabled(listener) && verifies_certificates(listener) {
+        let is_required = listener["ssl_options"]["fail_if_no_peer_cert"] == "true";
+        let mode = if is_required { "required" } else { "requested" };
+        import.settings.push((format!("listener.{transport}.config.client_auth"), mode.into()));
+        import.notes.push(format!(
+            "listeners.{transport}.default.ssl_options.cacertfile: configure the CAs of the client \
+             certificates in Sluice (docs/security.md)"
+        ));
+    }
     if listener["ssl_options"].is_object() {
         import.notes.push(format!(
             "listeners.{transport}.default.ssl_options: copy the certificate and its key to files, \
              and name them in listener.{transport}.config.credentials.pem"
         ));
     }
+}
+
+fn verifies_certificates(listener: &Value) -> bool {
+    listener["ssl_options"]["verify"] == "verify_peer"
+}
+
+/// Returns the keys of all settings that restrict the clients of a listener and are not translated.
+pub(super) fn listener_restrictions(config: &Value) -> Vec<String> {
+    let mut keys = Vec::new();
+    for (transport, listeners) in config["listeners"].as_object().into_iter().flatten() {
+        let listeners = listeners.as_object().into_iter().flatten();
+        for (name, listener) in listeners.filter(|(_, listener)| is_enabled(listener)) {
+            let list = |key: &str| listener[key].as_array().into_iter().flatten();
+            let is_translated = name == "default" && TRANSPORTS.contains(&transport.as_str());
+            let restrictions = [
+                ("access_rules", list("access_rules").any(|rule| rule != "allow all")),
+                ("authentication", list("authentication").any(is_enabled)),
+                ("mountpoint", !listener["mountpoint"].as_str().unwrap_or_default().is_empty()),
+                ("ssl_options.verify", !is_translated && verifies_certificates(listener)),
+            ];
+            let set = restrictions.into_iter().filter(|(_, is_set)| *is_set);
+            keys.extend(set.map(|(key, _)| format!("listeners.{transport}.{name}.{key}")));
+        }
+    }
+    keys
 }
 
 fn names(fields: Option<&Map<String, Value>>) -> Vec<&str> {

@@ -6,13 +6,16 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Term {
     Atom(String),
-    /// Large enough for any integer that EMQX writes. Larger ones are rejected.
+    /// Larger integers are [`Term::Opaque`].
     Integer(i128),
     Float(f64),
     Binary(Vec<u8>),
     List(Vec<Term>),
     Tuple(Vec<Term>),
     Map(Vec<(Term, Term)>),
+    /// A function, process ID, reference or very large integer. The import needs none of them, but
+    /// they occur in the trace context of a retained message.
+    Opaque,
 }
 
 /// Terms that are nested more deeply are refused.
@@ -23,6 +26,8 @@ const VERSION: u8 = 131;
 /// The types of encoded terms.
 mod tag {
     pub(super) const NEW_FLOAT: u8 = 70;
+    pub(super) const NEW_PID: u8 = 88;
+    pub(super) const NEWER_REFERENCE: u8 = 90;
     pub(super) const SMALL_INTEGER: u8 = 97;
     pub(super) const INTEGER: u8 = 98;
     pub(super) const ATOM: u8 = 100;
@@ -33,6 +38,8 @@ mod tag {
     pub(super) const LIST: u8 = 108;
     pub(super) const BINARY: u8 = 109;
     pub(super) const SMALL_BIG: u8 = 110;
+    pub(super) const NEW_FUN: u8 = 112;
+    pub(super) const EXPORT: u8 = 113;
     pub(super) const SMALL_ATOM: u8 = 115;
     pub(super) const MAP: u8 = 116;
     pub(super) const ATOM_UTF8: u8 = 118;
@@ -64,13 +71,20 @@ impl Term {
                 let parts = terms.iter().map(|term| match term {
                     Term::Integer(byte) => u8::try_from(*byte).ok().map(|byte| vec![byte]),
                     Term::Binary(_) | Term::List(_) => term.as_bytes(),
-                    Term::Atom(_) | Term::Float(_) | Term::Tuple(_) | Term::Map(_) => None,
+                    Term::Atom(_)
+                    | Term::Float(_)
+                    | Term::Tuple(_)
+                    | Term::Map(_)
+                    | Term::Opaque => None,
                 });
                 Some(parts.collect::<Option<Vec<_>>>()?.concat())
             }
-            Term::Atom(_) | Term::Integer(_) | Term::Float(_) | Term::Tuple(_) | Term::Map(_) => {
-                None
-            }
+            Term::Atom(_)
+            | Term::Integer(_)
+            | Term::Float(_)
+            | Term::Tuple(_)
+            | Term::Map(_)
+            | Term::Opaque => None,
         }
     }
 
@@ -173,15 +187,36 @@ impl<'a> Reader<'a> {
                 let pair = |_| Ok((self.term(depth)?, self.term(depth)?));
                 Term::Map((0..length).map(pair).collect::<Result<_, String>>()?)
             }
+            tag::NEW_FUN => {
+                // The size includes its own four bytes.
+                let size = self.u32()?;
+                self.opaque(0, size.saturating_sub(4), depth)?
+            }
+            // Module, function and arity.
+            tag::EXPORT => self.opaque(3, 0, depth)?,
+            // The node, and three numbers.
+            tag::NEW_PID => self.opaque(1, 12, depth)?,
+            tag::NEWER_REFERENCE => {
+                // The node, its creation number, and the words of the ID.
+                let words = self.u16()?;
+                self.opaque(1, 4 + 4 * words, depth)?
+            }
             other => return Err(format!("contains a term of unknown type {other}")),
         })
+    }
+
+    /// Skips a number of terms, and then a number of bytes.
+    fn opaque(&mut self, terms: usize, bytes: usize, depth: usize) -> Result<Term, String> {
+        self.terms(terms, depth)?;
+        self.take(bytes)?;
+        Ok(Term::Opaque)
     }
 
     fn big_integer(&mut self) -> Result<Term, String> {
         let (length, is_negative) = (self.u8()?.into(), self.u8()? != 0);
         let digits = self.take(length)?;
         if digits.len() > 15 {
-            return Err("contains an integer that is too large".into());
+            return Ok(Term::Opaque);
         }
         let number = digits.iter().rev().fold(0, |number, digit| number << 8 | i128::from(*digit));
         Ok(Term::Integer(if is_negative { -number } else { number }))
@@ -311,6 +346,7 @@ impl fmt::Display for Term {
                 f.write_str("}")
             }
             Term::Map(_) => f.write_str("#{…}"),
+            Term::Opaque => f.write_str("…"),
         }
     }
 }
@@ -335,6 +371,17 @@ mod tests {
         }
         let nested = [&b"\x83"[..], &b"h\x01".repeat(1000)].concat();
         assert_eq!(Term::decode(&nested), Err("is nested too deeply".into()));
+    }
+
+    #[test]
+    fn the_terms_of_a_trace_context_are_skipped() {
+        let trace_id = [&b"n\x10\0"[..], &[0xff; 16]].concat();
+        let pid = [&b"Xw\x01n"[..], &[0; 12]].concat();
+        let reference = [&b"Z\0\x03w\x01n"[..], &[0; 16]].concat();
+        for term in [&b"p\0\0\0\x06xx"[..], b"qw\x01mw\x01fa\x01", &trace_id, &pid, &reference] {
+            let decoded = Term::decode(&[b"\x83h\x02", term, b"a\x07"].concat());
+            assert_eq!(decoded, Ok(Term::Tuple(vec![Term::Opaque, Term::Integer(7)])), "{term:?}");
+        }
     }
 
     #[test]
