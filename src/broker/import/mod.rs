@@ -5,7 +5,8 @@ mod restore;
 mod restored_queues;
 mod writer;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -148,20 +149,23 @@ async fn store(
         let topics = retained.iter().map(|message| message.topic.as_str());
         refuse_existing("retained messages", topics.filter(|id| known.contains(id.as_bytes())))?;
     }
+    refuse_conflicts(&security, &other_credentials)?;
     let users: HashSet<String> =
         credentials.iter().filter_map(|credential| credential.username.clone()).collect();
     let mut writer = Writer::new(config, stores, users);
     // This can refuse the import, so it must come before the marker.
     writer.process_log().await?;
     writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
-    if let Err(error) = store_access(&security, credentials, other_credentials, blocks).await {
-        // Remove the marker, so that the broker can start: no session has changed yet, and
-        // repeating the import would fail again if a user is invalid.
+    let names: Vec<String> = credentials.iter().map(|one| name_of(one).to_owned()).collect();
+    let report = security.import_credentials(None, credentials, false).await.map_err(incomplete)?;
+    if let Some((index, error)) = report.errors.first() {
+        // Nothing was stored, so the broker can start.
         if !is_repeated {
             writer.put(vec![IncompleteMarker::deletion()]).await?;
         }
-        return Err(error);
+        return Err(format!("user {}: {error}", names[*index]).into());
     }
+    store_access(&security, other_credentials, blocks).await.map_err(incomplete)?;
     writer.process_log().await?;
     for messages in retained.chunks(CHUNK_SIZE) {
         writer.store_retained(messages).await?;
@@ -172,17 +176,37 @@ async fn store(
     writer.finish(IncompleteMarker::deletion()).await
 }
 
+/// Adds advice to an error after which the marker remains.
+fn incomplete(error: impl Display) -> String {
+    format!(
+        "{error}; Sluice does not start until an import has succeeded: repeat the command, and if \
+         the error remains, correct or delete this entry in the old broker first"
+    )
+}
+
+/// Fails if Sluice has a credential for the same client under another name. This is checked before
+/// anything is stored, so that the operator can still start Sluice and delete it.
+fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(), BoxError> {
+    let existing: HashMap<_, _> =
+        security.credentials().into_iter().map(|old| (old.key(), old)).collect();
+    for CredentialDraft { name, proof, .. } in drafts {
+        if let Some(old) = existing.get(&proof.key()).filter(|old| old.name != name.trim()) {
+            return Err(format!(
+                "user {name}: Sluice has the credential {:?} for the same client; nothing was \
+                 imported; delete one of the two, or give them the same name and add --overwrite",
+                old.name
+            )
+            .into());
+        }
+    }
+    Ok(())
+}
+
 async fn store_access(
     security: &Security,
-    credentials: Vec<ImportedCredential>,
     other_credentials: Vec<CredentialDraft>,
     blocks: Vec<Block>,
 ) -> Result<(), BoxError> {
-    let names: Vec<String> = credentials.iter().map(|one| name_of(one).to_owned()).collect();
-    let report = security.import_credentials(None, credentials, false).await?;
-    if let Some((index, error)) = report.errors.first() {
-        return Err(format!("user {}: {error}", names[*index]).into());
-    }
     for mut draft in other_credentials {
         draft.id = security.credential_by_name(&draft.name).map(|old| old.id.to_string());
         let name = draft.name.clone();
