@@ -193,8 +193,16 @@ fn credentials_without_their_password_hash_are_not_imported() {
 pub(crate) fn import_rows(
     broker: &mut Broker,
     rows: &[(&str, &str, Value)],
-    mut resources: Value,
+    resources: Value,
 ) -> String {
+    broker.stop();
+    let output = try_import_rows(broker, rows, resources);
+    assert!(output.status.success(), "{}", text(&output));
+    broker.start_again();
+    text(&output)
+}
+
+fn try_import_rows(broker: &Broker, rows: &[(&str, &str, Value)], mut resources: Value) -> Output {
     resources["/api/auth/login"] = json!({ "token": "t", "refreshToken": "r" });
     let service = HttpService::start(move |request| {
         let path = request.line.split([' ', '?']).nth(1).unwrap();
@@ -208,11 +216,7 @@ pub(crate) fn import_rows(
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("credentials.json");
     std::fs::write(&file, lines.collect::<Vec<_>>().join("\n")).unwrap();
-    broker.stop();
-    let output = import(broker, &service, "sysadmin", &["--credentials", file.to_str().unwrap()]);
-    assert!(output.status.success(), "{}", text(&output));
-    broker.start_again();
-    text(&output)
+    import(broker, &service, "sysadmin", &["--credentials", file.to_str().unwrap()])
 }
 
 #[test]
@@ -268,4 +272,53 @@ fn without_an_enabled_provider_everybody_can_connect() {
     let shown =
         import_rows(&mut Start::new().start(), &[], json!({ "/api/mqtt/auth/providers": page }));
     assert!(shown.contains("allow-anonymous: true"), "{shown}");
+}
+
+#[test]
+fn rules_that_look_like_filters_allow_no_more_than_in_tbmq() {
+    let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
+    let rules = json!({ "pubAuthRulePatterns": ["cmd/#"],
+        "subAuthRulePatterns": ["cmd/#", "a/+/b", "devices/[^/]+/#"] });
+    let rows = [("pump", "MQTT_BASIC", json!({ "clientId": "p", "authRules": rules }))];
+    let shown = import_rows(&mut broker, &rows, json!({}));
+    assert!(shown.contains("not its messages: devices/[^/]+/# of pump;"), "{shown}");
+    let mut client = Client::connect(&broker, &Connect::v5("p"));
+    assert_eq!(client.publish("cmd/a", "", 1), 0x87);
+    assert_eq!(["cmd/#", "a//b", "a/x/b"].map(|filter| client.subscribe(filter, 1)), [1, 1, 0x87]);
+}
+
+#[test]
+fn integrations_and_administrators_are_listed() {
+    let page = json!({ "data": [{ "name": "billing" }], "hasNext": false });
+    let shown = import_rows(&mut Start::new().start(), &[], json!({ "/api/integrations": page }));
+    assert!(shown.contains("not imported: billing") && shown.contains("administrators"), "{shown}");
+}
+
+fn certificate_row(name: &str) -> (&str, &str, Value) {
+    (name, "X_509", json!({ "certCnPattern": "pump", "authRulesMapping": { ".*": {} } }))
+}
+
+#[test]
+fn a_conflict_with_an_existing_certificate_is_refused_before_anything_is_stored() {
+    let mut broker = Start::new().start();
+    import_rows(&mut broker, &[certificate_row("trial")], json!({}));
+    broker.stop();
+    let rows = [("basic", "MQTT_BASIC", json!({ "clientId": "b" })), certificate_row("pump")];
+    let refused = text(&try_import_rows(&broker, &rows, json!({})));
+    assert!(refused.contains("\"trial\" for the same client; nothing was imported"), "{refused}");
+    broker.start_again();
+    import_rows(&mut broker, &rows[..1], json!({}));
+}
+
+#[test]
+fn an_import_that_has_stored_some_users_stays_incomplete() {
+    let mut broker = Start::new().start();
+    broker.stop();
+    let rows = ["first", "second"].map(certificate_row);
+    let failed = text(&try_import_rows(&broker, &rows, json!({})));
+    assert!(failed.contains("user second") && failed.contains("repeat the command"), "{failed}");
+    // Only an incomplete import can be repeated without `--overwrite`.
+    let repeated = try_import_rows(&broker, &rows[..1], json!({}));
+    assert!(repeated.status.success(), "{}", text(&repeated));
+    broker.start_again();
 }

@@ -325,7 +325,7 @@ impl RuleList {
 
 /// Returns the MQTT filter if a regular expression is written like one: `sensors/#`,
 /// `sensors/\+/temp`.
-fn as_filter(expression: &str) -> Option<String> {
+pub fn as_filter(expression: &str) -> Option<String> {
     let text = expression.replace("\\+", "+").replace("\\.", ".");
     let plain = sample(&text).ok()?;
     let special = |c: char| "\\^$.|?*()[]{}".contains(c);

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use sluice_security::{
     AuthRules, Certificate, ClientType, CredentialDraft, ImportedCredential, ImportedPassword,
-    Proof, Scram, ScramHash,
+    Proof, Scram, ScramHash, as_filter,
 };
 
 use super::{RestApi, pages};
@@ -236,7 +236,7 @@ fn rules_by_keyword(
             subscribe.extend(rules.subscribe.iter().flatten().cloned());
         }
         let rules = AuthRules { publish: Some(publish), subscribe: Some(subscribe), rules: None };
-        combined.insert(keyword.clone(), rules);
+        combined.insert(keyword.clone(), without_added_topics(rules));
     }
     Ok(combined.into_iter().collect())
 }
@@ -253,9 +253,57 @@ fn keyword(expression: &str) -> Result<String, String> {
 /// Validates the rules, because TBMQ accepts a few regular expressions that Sluice does not
 /// support.
 fn checked(rules: Option<AuthRules>) -> Result<AuthRules, String> {
-    let mut rules = rules.unwrap_or_default();
+    let mut rules = without_added_topics(rules.unwrap_or_default());
     // A missing list denies all topics in TBMQ, but allows them in Sluice.
     rules.publish.get_or_insert_default();
     rules.subscribe.get_or_insert_default();
     rules.invalid_reason().map_or(Ok(rules), Err)
+}
+
+/// Sluice also reads an expression such as `cmd/#` as a topic filter, but TBMQ does not. A group
+/// around the expression turns this off. Subscribe rules with `#` and `\+` need it, because TBMQ
+/// delivers everything that matches an allowed subscription.
+fn without_added_topics(mut rules: AuthRules) -> AuthRules {
+    let has_repeated_slash = |text: &&mut String| text.split('/').any(|level| level == "+");
+    let subscribe = rules.subscribe.iter_mut().flatten().filter(has_repeated_slash);
+    for expression in rules.publish.iter_mut().flatten().chain(subscribe) {
+        if as_filter(expression).is_some() {
+            *expression = format!("(?:{expression})");
+        }
+    }
+    rules
+}
+
+/// Lists the subscribe rules that allow a filter with wildcards, but perhaps not its topics. TBMQ
+/// checks only the filter, while Sluice also checks the topic of each message.
+pub(super) fn note_wildcard_rules(import: &mut Import) {
+    let mut lists = Vec::new();
+    for credential in &import.credentials {
+        lists.push((credential.name.as_deref().unwrap_or_default(), &credential.subscribe));
+    }
+    for CredentialDraft { name, proof, .. } in &import.other_credentials {
+        match proof {
+            Proof::Basic(basic) => lists.push((name, &basic.rules.subscribe)),
+            Proof::Scram(scram) => lists.push((name, &scram.rules.subscribe)),
+            Proof::Certificate(Certificate { rules, .. }) => {
+                lists.extend(rules.iter().map(|(_, rules)| (name.as_str(), &rules.subscribe)));
+            }
+        }
+    }
+    let mut affected = Vec::new();
+    for (name, expressions) in lists {
+        for expression in expressions.iter().flatten() {
+            let has_wildcard = ["#", r"\+", "[+]"].iter().any(|text| expression.contains(text));
+            if has_wildcard && as_filter(expression).is_none() {
+                affected.push(format!("{expression} of {name}"));
+            }
+        }
+    }
+    if !affected.is_empty() {
+        import.notes.push(format!(
+            "subscribe rules that may allow a subscription, but not its messages: {}; add rules \
+             that match the topics (docs/migration.md)",
+            affected.join(", ")
+        ));
+    }
 }

@@ -43,6 +43,12 @@ pub fn read(
         None => credentials::read(api, &mut import).map_err(ImportError::Api)?,
     }
     read_others(api, now_s, &mut import).map_err(ImportError::Api)?;
+    credentials::note_wildcard_rules(&mut import);
+    import.notes.push(
+        "administrators and registered shared subscriptions: not imported; create the accounts in \
+         Sluice, which needs no registration for shared subscriptions"
+            .into(),
+    );
     import.notes.push(
         "sessions and queued messages: TBMQ does not export them; clients subscribe again when \
          they connect"
@@ -72,8 +78,25 @@ fn read_others(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result
             damaged.join(", ")
         ));
     }
+    note_integrations(api, import)?;
     apply_basic_strategy(api, import)?;
     read_providers(api, import)
+}
+
+fn note_integrations(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
+    #[derive(Deserialize)]
+    struct Integration {
+        name: String,
+    }
+    let integrations = pages::<Integration>(api, "/api/integrations")?;
+    let names: Vec<String> = integrations.into_iter().map(|one| one.name).collect();
+    if !names.is_empty() {
+        import.notes.push(format!(
+            "integrations, not imported: {}; create them in Sluice (docs/integrations.md)",
+            names.join(", ")
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the elements of all pages. A missing resource counts as empty, because older releases
