@@ -6,7 +6,11 @@ use std::net::TcpListener;
 use std::ops::Range;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
+use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
+use rdkafka::client::DefaultClientContext;
+use rdkafka::config::ClientConfig;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -215,6 +219,30 @@ fn stalled_integration(node: &Broker) -> TcpListener {
     target
 }
 
+/// Waits until Kafka would keep the backlog of the cluster's only integration for over a year.
+fn wait_for_long_retention(cluster: &Cluster) {
+    const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+    let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "TB_KAFKA_PREFIX").unwrap();
+    let admin: AdminClient<DefaultClientContext> =
+        ClientConfig::new().set("bootstrap.servers", services().unwrap().kafka()).create().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let retention_ms = || {
+        let metadata = admin.inner().fetch_metadata(None, Duration::from_secs(30)).ok()?;
+        let names = metadata.topics().iter().map(|topic| topic.name());
+        let topics: Vec<_> =
+            names.filter(|name| name.starts_with(prefix)).map(ResourceSpecifier::Topic).collect();
+        let found = runtime.block_on(admin.describe_configs(&topics, &AdminOptions::new())).ok()?;
+        // The topic's name is a hash, but no other topic has such a long, finite retention.
+        let values = found.iter().flatten().filter_map(|topic| topic.get("retention.ms"));
+        values.filter_map(|entry| entry.value.as_ref()?.parse::<u64>().ok()).max()
+    };
+    // Kafka's brokers learn of a change later than its controller.
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while retention_ms() < Some(YEAR_MS) {
+        assert!(Instant::now() < deadline, "retention.ms is {:?}", retention_ms());
+    }
+}
+
 /// A restore into a new Kafka fails halfway if Redis still contains the queues of the old cluster.
 fn no_node_starts_after_a_failed_restore(old: &Cluster, backup: &[u8]) {
     let mut mixed = Cluster::new().unwrap();
@@ -272,6 +300,7 @@ fn a_restored_cluster_delivers_all_queued_messages() {
         check(&new.restore(&backup.stdout, &[]), true, "restored");
         eprintln!("{:?}: restored", started.elapsed());
     });
+    wait_for_long_retention(&new);
     // Discards the requests of the old cluster.
     target.set_nonblocking(true).unwrap();
     while target.accept().is_ok() {}

@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::BufReader;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use sluice_migration::InFlight;
 use sluice_mqtt::PacketId;
 use sluice_storage::{
-    DurableQueues, Position, QueueAppend, QueueEntry, QueueKey, QueuedMessage, SourceId,
-    StorageError,
+    DurableQueues, Position, QueueAppend, QueueEntry, QueueKey, QueuedMessage, RetentionLimits,
+    SourceId, StorageError,
 };
 use sluice_storage_embedded::{BackupReader, ClusterItem};
 use tokio::sync::mpsc;
@@ -24,6 +25,10 @@ const PAGE_MESSAGES: usize = 900;
 const PAGE_BYTES: usize = 1 << 20;
 /// How many queues are opened or checked at the same time.
 const PARALLEL_QUEUES: usize = 32;
+/// The limits of an integration's queue until a node applies the configured ones. With the defaults
+/// of a new topic, Kafka could delete an old or large backlog in the meantime.
+const KEEP_EVERYTHING: RetentionLimits =
+    RetentionLimits { max_bytes: 1 << 60, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
 
 type Page = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
 
@@ -59,6 +64,9 @@ impl RestoredQueues {
                 Err(error) => return Err(error.into()),
             }
             for (key, incarnation) in chunk.iter().cloned() {
+                if key.is_integration() {
+                    self.store.apply_retention(&key, incarnation, KEEP_EVERYTHING).await?;
+                }
                 if key.is_application() {
                     // This empty acknowledgement makes the store stop fetching from the topic.
                     self.store.ack(&key, incarnation, &[], 0);
