@@ -127,7 +127,7 @@ impl Broker {
         let node_config = config.clone();
         let loaded =
             tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
-        if let Some(incomplete) = loaded.incomplete_command() {
+        if let Some(incomplete) = loaded.incomplete_import_or_restore() {
             // Leave the cluster cleanly. Otherwise, the next restore would have to wait until this
             // node is declared dead.
             engine.stop(config.service.drain_timeout).await?;

@@ -121,7 +121,7 @@ impl Node {
 }
 
 impl LoadedNode {
-    pub(super) fn incomplete_command(&self) -> Option<Incomplete> {
+    pub(super) fn incomplete_import_or_restore(&self) -> Option<Incomplete> {
         self.incomplete_marker.incomplete()
     }
 

@@ -96,8 +96,9 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
     }
 }
 
-/// Reads a page, and stores its PUBRECs again before their PUBRELs are sent (INV-1): the previous
-/// connection may have ended before they were durable.
+/// Reads a page of the queue. If the client has sent PUBREC for some of its messages, stores that
+/// state again before PUBREL is sent (INV-1): the previous connection may have ended before the
+/// state was durable.
 async fn read_queue(
     queues: &dyn DurableQueues,
     queue: &QueueKey,

@@ -1,6 +1,7 @@
 //! Encodes and decodes packets on the hot path. `mqttbytes` encodes each publisher's PUBLISH once,
-//! as a template. Sending a message means copying it and changing four fields. Only the necessary
-//! fields of received packets are decoded. The tests compare all this with `mqttbytes`.
+//! as a template. Sending a message means copying it and filling in the packet id and the
+//! [`Stamp`]. Only the necessary fields of received packets are decoded. The tests compare all this
+//! with `mqttbytes`.
 
 use super::plan::Version;
 

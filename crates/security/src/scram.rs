@@ -85,8 +85,9 @@ fn unescape(name: &str) -> Option<String> {
 }
 
 impl ScramExchange {
-    /// Starts the exchange. The salt of an unknown user is derived from `secret`, so that it is
-    /// always the same, like that of a known user.
+    /// Starts the exchange. The salt of an unknown user is derived from `secret`, so that repeated
+    /// attempts get the same salt, as they do for a known user. This holds only as long as `secret`
+    /// stays the same.
     pub(super) fn begin(
         hash: ScramHash,
         first: &ClientFirst<'_>,
@@ -131,7 +132,7 @@ impl ScramExchange {
         let mut parts = without_proof.split(',');
         let header = parts.next().and_then(|part| part.strip_prefix("c="));
         if header != Some(STANDARD.encode(&self.header).as_str()) {
-            return Err("SCRAM: the channel binding has changed".into());
+            return Err("SCRAM: the c= attribute does not match the GS2 header".into());
         }
         if parts.next().and_then(|part| part.strip_prefix("r=")) != Some(self.nonce.as_str()) {
             return Err("SCRAM: wrong nonce".into());

@@ -1,6 +1,6 @@
 //! An ordered key-value store with atomic batches. It contains the state that checkpoints write.
-//! The program uses fjall. Simulations use memory, where a crash can discard batches that were not
-//! synced.
+//! The broker stores it in fjall. Simulations keep it in memory, where a crash can discard batches
+//! that were not synced.
 
 use std::fmt;
 

@@ -1,5 +1,6 @@
-//! Determines where a queue continues when a node replays its recent writes after a failover. The
-//! entries must get the same sequence numbers as before, because packet ids are derived from them.
+//! Determines the first sequence number to use when a node replays its recent writes to a queue
+//! after a Redis failover. The entries must get the same sequence numbers as before, because packet
+//! ids are derived from them.
 
 /// The sequence number of the first replayed entry. It is calculated by working back from the
 /// newest write.
@@ -18,12 +19,13 @@ impl ReplayStart {
         Self { seq: next_seq, is_estimate: true }
     }
 
-    /// Includes the next older write. `next_seq` is the next sequence number of the queue before
-    /// that write. `repeated` is the number of entries in the write if the queue already had all of
-    /// them, and otherwise 0.
+    /// Accounts for one write. Call this for every write, from the newest to the oldest. `next_seq`
+    /// is the next sequence number of the queue before that write. `repeated` is the number of
+    /// entries in the write if the queue already had all of them, and otherwise 0.
     pub fn include(&mut self, next_seq: u64, repeated: u64) {
         if repeated == 0 {
-            // Another node may have stored the entries of later writes before this one.
+            // Keep the lower number: later writes may have repeated entries that another node had
+            // stored before this write.
             *self = Self { seq: self.seq.min(next_seq), is_estimate: false };
         } else {
             // These entries directly precede those of the following write.

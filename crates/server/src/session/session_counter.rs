@@ -86,7 +86,7 @@ mod tests {
         let held: Vec<SessionPermit> = std::thread::scope(|scope| {
             let takes = || (0..100).filter_map(|_| take()).collect::<Vec<SessionPermit>>();
             let threads = [(); 8].map(|()| scope.spawn(takes));
-            threads.into_iter().flat_map(|thread| thread.join().expect("ends")).collect()
+            threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
         });
         assert_eq!((held.len(), counter.count()), (50, 50));
         held.iter().for_each(|permit| permit.set_bytes(7));

@@ -1,5 +1,5 @@
-//! Lists shared groups for administrators, and manages the shared subscriptions that administrators
-//! create with the REST API.
+//! Lists shared groups for administrators, and manages *entities*: the settings for one or more
+//! groups, which the REST API calls shared subscriptions.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use super::sessions::Sessions;
 
 /// Maximum length of a name in bytes.
 const MAX_NAME_BYTES: usize = 255;
-/// The maximum partition count. It is generous: no Kafka topic should need this many.
+/// The maximum value of `partitions`. The REST API accepts and stores this field, but it has no
+/// effect.
 const MAX_PARTITIONS: u64 = 1000;
 
 /// A request to create or change a shared subscription.
@@ -127,7 +128,7 @@ impl Sessions {
         draft: ShareDraft,
     ) -> Result<Arc<SharedSubscription>, ShareError> {
         let shares = self.context.subscriptions.shared();
-        let _turn = shares.writes.lock().await;
+        let _guard = shares.writes.lock().await;
         let mut share = draft.checked()?;
         let existing = shares.get(&share.id);
         if let Some(id) = draft.id.as_deref().filter(|id| !id.is_empty()) {
@@ -155,7 +156,7 @@ impl Sessions {
     /// Deletes a shared subscription that has no members.
     pub async fn delete_share(&self, id: &str) -> Result<(), ShareError> {
         let shares = self.context.subscriptions.shared();
-        let _turn = shares.writes.lock().await;
+        let _guard = shares.writes.lock().await;
         let share = shares.get(id).ok_or(ShareError::NotFound)?;
         let groups = self.context.subscriptions.groups();
         let members: usize = groups

@@ -105,8 +105,8 @@ impl LogReader {
     }
 
     /// Whether a record has no effect because the node that wrote it had already been declared
-    /// dead, possibly without knowing it. Messages that clients published through such a node still
-    /// count.
+    /// dead, possibly without knowing it. Messages that clients published through such a node are
+    /// still delivered, but the Wills that it published are ignored.
     fn is_void(&self, record: &StoredRecord<'_>) -> Result<bool, StorageError> {
         if self.members.lock().is_active(record.header.writer) {
             return Ok(false);
@@ -207,7 +207,7 @@ fn is_will(batch: &Batch) -> bool {
     batch.views().all(|view| view.kind == Kind::Will)
 }
 
-/// The Kafka offset of the record at a position.
+/// The Kafka offset of the record at a position. Positions start at 1, and Kafka offsets at 0.
 pub(super) fn kafka_offset(position: u64) -> Offset {
     Offset::Offset(i64::try_from(position.saturating_sub(1)).unwrap_or(i64::MAX))
 }

@@ -1,4 +1,4 @@
-//! Reads topics: consumers for single topics, and scans from an offset to the end.
+//! Creates consumers for single topics, and scans a topic from an offset to its end.
 
 use std::sync::Arc;
 use std::time::Duration;

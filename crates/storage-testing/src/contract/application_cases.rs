@@ -59,7 +59,7 @@ pub async fn application_queues_survive_restarts(factory: &dyn Factory) {
         let seqs: Vec<u64> = harness.queue(&log, 3).await.iter().map(|one| one.0).collect();
         harness.reserve(&log, 3, id_range(1, 1, 4)).await;
         harness.stores.queues.ack(&log, 3, &seqs[..2], 5);
-        harness.receive(&log, 3, &[seqs[2]]).await;
+        harness.mark_received(&log, 3, &[seqs[2]]).await;
         harness.commit("four");
         harness.restart().await;
         let state = harness.open(&log, 3).await;

@@ -266,7 +266,7 @@ impl Harness {
     }
 
     /// The next batch, which may be empty.
-    pub async fn any_next(&mut self) -> LogBatch {
+    pub async fn next_or_empty(&mut self) -> LogBatch {
         let next = within_timeout("a batch", self.stores.consumer().next()).await;
         let batch = next.expect("a healthy log reads");
         assert!(batch.end > self.read, "the end advances with each batch");
@@ -277,7 +277,7 @@ impl Harness {
     /// The next batch that is not empty.
     pub async fn next(&mut self) -> LogBatch {
         loop {
-            let batch = self.any_next().await;
+            let batch = self.next_or_empty().await;
             if !batch.items.is_empty() {
                 return batch;
             }
@@ -354,7 +354,7 @@ impl Harness {
         }
     }
 
-    pub async fn receive(&mut self, queue: &QueueKey, incarnation: u64, seqs: &[u64]) {
+    pub async fn mark_received(&mut self, queue: &QueueKey, incarnation: u64, seqs: &[u64]) {
         let ticket = self.ticket();
         self.stores.queues.mark_received(queue, incarnation, seqs, self.sink(), ticket);
         self.outcomes.stored(ticket).await;

@@ -179,7 +179,7 @@ pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory
     harness.crash().await;
     assert_eq!(harness.committed.decided, stored_decisions);
     while harness.read <= stored_decisions[1].0 {
-        harness.any_next().await;
+        harness.next_or_empty().await;
     }
     harness.commit("all of it");
     harness.restart().await;
@@ -228,7 +228,7 @@ pub async fn the_consumer_reaches_the_end_of_the_log(factory: &dyn Factory) {
         }
         let end = harness.stores.log.end(0);
         while harness.read < end {
-            assert!(harness.any_next().await.items.is_empty());
+            assert!(harness.next_or_empty().await.items.is_empty());
         }
     }
 }

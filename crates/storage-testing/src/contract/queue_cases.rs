@@ -124,7 +124,7 @@ pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory
     assert_eq!(harness.enqueue(&client("d"), 1, entries).await, Appended::NoQueue);
     harness.stores.queues.ack(&queue, 2, &[1], 9);
     harness.stores.queues.remove(&queue, 2);
-    harness.receive(&queue, 2, &[1]).await;
+    harness.mark_received(&queue, 2, &[1]).await;
     harness.reserve(&queue, 2, id_range(1, 1, 9)).await;
     let read = harness.stores.queues.read(&queue, 2, 0, 9, 9999).await;
     assert!(
@@ -214,7 +214,7 @@ pub async fn messages_with_a_pubrec_are_never_dropped(factory: &dyn Factory) {
     let mut harness = Harness::with(factory, options).await;
     let queue = client("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
-    harness.receive(&queue, 1, &[1]).await;
+    harness.mark_received(&queue, 1, &[1]).await;
     harness.publish(&["d", "e"]).await;
     harness.route(&queue, 1).await;
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 4, 5]);
@@ -246,7 +246,7 @@ pub async fn pubrecs_are_stored_when_they_settle(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
-    harness.receive(&queue, 1, &[2, 99]).await;
+    harness.mark_received(&queue, 1, &[2, 99]).await;
     let page = harness.page(&queue, 1, 0, 9).await;
     let received: Vec<bool> = page.messages.iter().map(|one| one.received).collect();
     assert_eq!(received, [false, true, false]);

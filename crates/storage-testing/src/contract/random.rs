@@ -99,7 +99,7 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
             harness.route(queue, 1).await;
             let queued = read_all(harness, queue).await;
             let seqs: Vec<u64> = queued.iter().take(2).map(|one| one.0).collect();
-            harness.receive(queue, 1, &seqs).await;
+            harness.mark_received(queue, 1, &seqs).await;
             model.received.extend(&seqs);
         }
         8 => {

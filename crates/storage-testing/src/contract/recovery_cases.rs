@@ -70,7 +70,7 @@ pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
     harness.publish(&["a", "b", "c"]).await;
     harness.route(&queue, 1).await;
     harness.reserve(&queue, 1, id_range(1, 10, 8)).await;
-    harness.receive(&queue, 1, &[2]).await;
+    harness.mark_received(&queue, 1, &[2]).await;
     for round in 0..3 {
         harness.crash().await;
         harness.route(&queue, 1).await;

@@ -29,7 +29,8 @@ impl TrustAnchors {
             return chain;
         }
         let Ok(client) = EndEntityCert::try_from(client) else { return chain };
-        // The handshake has already checked the same path for revoked certificates.
+        // Only the handshake checks for revoked certificates. If the client's certificates form
+        // several paths, this call may choose a different one than the handshake did.
         let verified = client.verify_for_usage(
             algorithms.all,
             &roots.roots,
