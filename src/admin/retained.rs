@@ -92,6 +92,7 @@ async fn list_or_show(
     QueryParams(link): QueryParams<PageLink>,
     QueryParams(query): QueryParams<RetainedQuery>,
 ) -> Result<Response, ApiError> {
+    api.sessions.wait_for_retained().await;
     Ok(match query.topic_name {
         Some(topic) => {
             let found = api.sessions.retained(&topic);
@@ -162,7 +163,10 @@ async fn scan(
     };
     let from = match query.cursor {
         Some(cursor) => Some(decode(cursor).ok_or_else(|| ApiError::invalid("cursor is invalid"))?),
-        None => None,
+        None => {
+            api.sessions.wait_for_retained().await;
+            None
+        }
     };
     let page = blocking(api, move |api| {
         let (messages, next) = api.sessions.retained_page(&filter, from.as_ref());
@@ -180,6 +184,7 @@ async fn delete(
     by: Administrator,
     QueryParams(params): QueryParams<TopicParams>,
 ) -> Result<StatusCode, ApiError> {
+    api.sessions.wait_for_retained().await;
     if api.sessions.retained(&params.topic_name).is_none() {
         return Err(ApiError::not_found("retained message"));
     }

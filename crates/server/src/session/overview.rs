@@ -370,6 +370,14 @@ impl Sessions {
 
     // === retained messages ===
 
+    /// Waits until the retained messages include those that were acknowledged before this call.
+    /// They take effect when they are routed. If routing lags far behind, this gives up.
+    pub async fn wait_for_retained(&self) {
+        const TIMEOUT: Duration = Duration::from_secs(2);
+        let routed = self.context.progress.wait_routed(self.context.log.end(0).offset);
+        drop(tokio::time::timeout(TIMEOUT, routed).await);
+    }
+
     pub fn retained(&self, topic: &str) -> Option<MessageRef> {
         self.context.retained.get(topic)
     }
