@@ -132,11 +132,12 @@ impl ConsumerQueue {
 
     fn advance(&self, mut inner: MutexGuard<'_, Inner>, offset: u64) {
         inner.read_to = inner.read_to.max(offset + 1);
+        inner.error = None;
         drop(inner);
         self.has_entries.notify_one();
     }
 
-    /// Reports that the log cannot be read any further.
+    /// Reports that the log cannot be read any further. The next record clears the error.
     pub(super) fn fail(&self, error: StorageError) {
         self.inner.lock().error.get_or_insert(error);
         self.has_entries.notify_one();
@@ -329,6 +330,16 @@ mod tests {
 
     fn item() -> LogItem {
         LogItem::Publishes(batch_of("p", &["x"], None))
+    }
+
+    #[test]
+    fn an_error_ends_when_the_log_can_be_read_again() {
+        let queue = ConsumerQueue::new(1);
+        queue.fail(StorageError::Unavailable("not authorized".into()));
+        assert!(matches!(queue.take(1), Next::Error(_)));
+        queue.push_messages(1, item(), Vec::new());
+        assert!(matches!(queue.take(1), Next::Batch(..)));
+        assert!(matches!(queue.take(1), Next::Nothing));
     }
 
     /// No batch contains messages from before and after a retained row.
