@@ -84,8 +84,8 @@ fn acknowledged_messages_survive_a_crash() {
     }
     broker.kill_and_restart();
     let mut client = Client::connect(&broker, &session);
-    let got: Vec<u16> = client.drain(QUIET).iter().map(|p| p.payload().parse().unwrap()).collect();
-    assert!(got.len() >= usize::from(acknowledged), "{} of {acknowledged}", got.len());
+    let got = client.drain_at_least(acknowledged.into(), QUIET);
+    let got: Vec<u16> = got.iter().map(|publish| publish.payload().parse().unwrap()).collect();
     assert!(got.iter().copied().eq(1..=got.len() as u16), "in order, without a gap");
 }
 
