@@ -407,8 +407,7 @@ pub(super) fn convert(incarnation: u64, seq: u64, stored: &MessageRef) -> Messag
 mod tests {
     use serde_json::json;
     use sluice_integrations::{Permissions, open};
-    use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{BatchBuilder, Kind, MessageView, Publisher};
+    use sluice_storage_testing::contract::batch_of;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
     use sluice_telemetry::task;
 
@@ -416,22 +415,7 @@ mod tests {
 
     /// One batch of messages that are not JSON objects.
     fn items(count: usize) -> Vec<Item> {
-        let client_id = ClientId::new("publisher");
-        let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
-        let mut batch = BatchBuilder::new(Arc::new(publisher), clock::wall_ms());
-        for _ in 0..count {
-            batch.push(&MessageView {
-                kind: Kind::Publish,
-                qos: QoS::AtLeastOnce,
-                retain: false,
-                packet_id: None,
-                expiry_s: None,
-                topic: "t",
-                properties: &[],
-                payload: &[b'x'; 100],
-            });
-        }
-        let batch = batch.finish();
+        let batch = batch_of("publisher", &vec!["x".repeat(100).as_str(); count], None);
         let item = |index: usize| {
             let (seq, stored) = (index as u64 + 1, MessageRef::new(Arc::clone(&batch), index));
             Item { seq, message: convert(1, seq, &stored), stored }
