@@ -145,7 +145,7 @@ pub struct Group<K, E> {
     slots: Vec<Option<Subscriber<K, E>>>,
     /// The position of each member in `slots`.
     positions: HashMap<K, u32, RandomState>,
-    /// The lowest log offset at which a member joined whose session has since ended, or `u64::MAX`.
+    /// The earliest join offset among members whose sessions have ended, or `u64::MAX` if none has.
     /// Such a member leaves at once, even if messages that were stored for it are not routed yet.
     pub(super) ended_members_since: u64,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two
