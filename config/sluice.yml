@@ -11,8 +11,8 @@
 
 # The process.
 service:
-  # [text, default empty] Name of this node in the log and in `/actuator/info`. In a cluster, each
-  # node needs its own. If empty, Sluice uses the host name.
+  # [text, default empty] Name of this node in the log output and in `/actuator/info`. In a cluster,
+  # each node needs its own. If empty, Sluice uses the host name.
   id: "${TB_SERVICE_ID:}"
   # [threads, 0 to 1024, default 0] Threads that serve connections and route messages. 0 means one
   # per processor.
@@ -108,11 +108,11 @@ queue:
   append-timeout-ms: "${QUEUE_APPEND_TIMEOUT_MS:30000}"
   dispatch-lag:
     # [bytes, 1 to 1125899906842624, default 1073741824] Publishers are paused while the stored
-    # messages awaiting routing exceed this size. The metrics, health status and log report the
-    # pause. No message is dropped.
+    # messages awaiting routing exceed this size. The metrics, health status and log output report
+    # the pause. No message is dropped.
     max-bytes: "${QUEUE_DISPATCH_LAG_MAX_BYTES:1073741824}"
-    # [s, 1 to 86400, default 5] Publishers wait while the oldest message that has not been routed,
-    # or not been stored in its queues, is older than this.
+    # [s, 1 to 86400, default 5] Publishers are paused while a message has waited longer than this
+    # to be routed and stored in its queues.
     max-seconds: "${QUEUE_DISPATCH_LAG_MAX_SECONDS:5}"
   # Kafka, for `storage.type: cluster`.
   kafka:
@@ -283,8 +283,8 @@ queue:
       # topic.
       additional-producer-config: "${TB_KAFKA_INTEGRATIONS_ADDITIONAL_PRODUCER_CONFIG:}"
     state:
-      # [letters, digits, dot, _ and -, default tbmq.sys.state] Topic for the progress of each node,
-      # and for the number of partitions at the first start (compacted).
+      # [letters, digits, dot, _ and -, default tbmq.sys.state] Topic for the log position of each
+      # node, and for the number of partitions that each topic had at the first start (compacted).
       topic: "${TB_KAFKA_STATE_TOPIC:tbmq.sys.state}"
       # [name:value;name:value;…, default empty] Settings used to create the topic,
       # including `partitions` and `replication.factor`. By default, it has one partition, and one
@@ -431,10 +431,11 @@ listener:
           # [cert:key,cert:key,…, default empty] More certificates with their private keys, for
           # clients that request another host name (SNI).
           more_certs: "${LISTENER_SSL_PEM_MORE_CERTS:}"
-          # [text, default empty] CA certificates used to verify client certificates.
+          # [text, default empty] PEM file with the CA certificates used to verify client
+          # certificates.
           ca_file: "${LISTENER_SSL_PEM_CA:}"
-          # [text, default empty] Revocation lists for these CAs, in PEM, or a single one in
-          # DER. If empty, no certificate is revoked.
+          # [text, default empty] File with the revocation lists of these CAs: any number in PEM
+          # format, or a single one in DER. If empty, no certificate is revoked.
           crl_file: "${LISTENER_SSL_PEM_CRL:}"
     netty:
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
@@ -538,10 +539,11 @@ listener:
           # [cert:key,cert:key,…, default empty] More certificates with their private keys, for
           # clients that request another host name (SNI).
           more_certs: "${LISTENER_WSS_PEM_MORE_CERTS:}"
-          # [text, default empty] CA certificates used to verify client certificates.
+          # [text, default empty] PEM file with the CA certificates used to verify client
+          # certificates.
           ca_file: "${LISTENER_WSS_PEM_CA:}"
-          # [text, default empty] Revocation lists for these CAs, in PEM, or a single one in
-          # DER. If empty, no certificate is revoked.
+          # [text, default empty] File with the revocation lists of these CAs: any number in PEM
+          # format, or a single one in DER. If empty, no certificate is revoked.
           crl_file: "${LISTENER_WSS_PEM_CRL:}"
     netty:
       # [any of mqtt, mqttv3.1, or *, default mqttv3.1,mqtt] Accepted WebSocket subprotocols.
@@ -604,7 +606,7 @@ mqtt:
   pre-connect-queue:
     # [packets, 0 to 65535, default 1000] Maximum number of packets that a client can send before it
     # receives CONNACK. Clients that send more are refused with 0x97 (MQTT 3.x: return code 3), and
-    # counted as `Quota exceeded`.
+    # their packets are counted as dropped (`Quota exceeded`).
     max-size: "${MQTT_PRE_CONNECT_QUEUE_MAX_SIZE:1000}"
   # [messages, 1 to 65535, default 1000] Maximum number of QoS 1 and 2 messages that a client can
   # send before Sluice has acknowledged them (Receive Maximum). MQTT 5 clients that send more are
@@ -821,8 +823,9 @@ security:
       # [text, default empty] PEM file with a public key for tokens (RSA, EC P-256 or P-384,
       # Ed25519). If empty, there is none.
       public-key-file: "${SECURITY_MQTT_JWT_PUBLIC_KEY_FILE:}"
-      # [text, default empty] URL of a JSON Web Key Set, `http://` or `https://`. Sluice also loads
-      # it when a token names an unknown key, but at most every 5 seconds. If empty, there is none.
+      # [text, default empty] URL of a JSON Web Key Set, `http://` or `https://`. Sluice loads it
+      # periodically, and also when a token names an unknown key, but at most every 5 seconds. If
+      # empty, there is none.
       jwks-url: "${SECURITY_MQTT_JWT_JWKS_URL:}"
       # [text, default empty] PEM file with the CA certificates used to verify the server. If empty,
       # Sluice uses the system trust store.
@@ -867,8 +870,8 @@ security:
       enabled: "${SECURITY_MQTT_HTTP_ENABLED:false}"
       # [text, default empty] URL of the service, `http://` or `https://`. The part after the host
       # can contain `$${clientId}`, `$${username}`, `$${password}`, `$${commonName}` and
-      # `$${ipAddress}`. With a single `$`, they would be environment variables. The service is
-      # not asked about a client whose value in the path would be empty, `.` or `..`.
+      # `$${ipAddress}`. With a single `$`, they would be environment variables. If a placeholder in
+      # the path would become empty, `.` or `..`, Sluice does not ask the service about that client.
       url: "${SECURITY_MQTT_HTTP_URL:}"
       # [POST or GET, default POST] HTTP method. `GET` requests have no body.
       method: "${SECURITY_MQTT_HTTP_METHOD:POST}"
@@ -961,7 +964,7 @@ history:
   # [days, 1 to 365, default 7] How long events are kept. Older events are not shown.
   ttl-days: "${HISTORY_TTL_DAYS:7}"
 
-# The log, on standard error. `RUST_LOG` selects what is logged, for example `info` or
+# Log output, on standard error. `RUST_LOG` selects what is logged, for example `info` or
 # `info,sluice_server::session=debug`.
 logging:
   # [text or json, default text] `text`: human-readable, with colours in a terminal unless
@@ -973,7 +976,7 @@ logging:
   # lines.
   disconnects-per-minute: "${LOGGING_DISCONNECTS_PER_MINUTE:600}"
 
-# Totals in the log.
+# Totals in the log output.
 stats:
   # [true or false, default true] Periodically log the total number of clients, subscriptions and
   # messages.

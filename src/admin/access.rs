@@ -136,8 +136,8 @@ impl<S: Send + Sync> FromRequestParts<S> for ClientAddress {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
-        let known = parts.extract::<ConnectInfo<Origin>>().await;
-        Ok(Self(known.ok().map(|ConnectInfo(origin)| origin.address.ip())))
+        let origin = parts.extract::<ConnectInfo<Origin>>().await;
+        Ok(Self(origin.ok().map(|ConnectInfo(origin)| origin.address.ip())))
     }
 }
 

@@ -24,7 +24,7 @@ use super::{
     retained, settings, shares, storage, topics,
 };
 
-/// Limits how many lists are created at the same time.
+/// Limits how many [`blocking`] jobs run at the same time.
 static LIST_PERMITS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
 
 /// The path of the OpenAPI document.
@@ -147,8 +147,8 @@ async fn document_reply(State(document): State<Arc<str>>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], document.to_string())
 }
 
-/// Runs `work`, which visits many sessions, on a thread that may block. At most [`LISTS_AT_ONCE`]
-/// such jobs run at the same time.
+/// Runs slow `work`, such as a search of all sessions, on a thread that may block. At most
+/// [`LISTS_AT_ONCE`] such jobs run at the same time.
 pub(super) async fn blocking<T: Send + 'static>(
     api: Arc<Api>,
     work: impl FnOnce(&Api) -> T + Send + 'static,

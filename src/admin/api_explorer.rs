@@ -40,6 +40,7 @@ fn extract(archive: &[u8], suffix: &str) -> Option<bytes::Bytes> {
     let u16_at = |at: usize| Some(u16::from_le_bytes(*archive.get(at..)?.first_chunk()?) as usize);
     let u32_at = |at: usize| Some(u32::from_le_bytes(*archive.get(at..)?.first_chunk()?) as usize);
 
+    // Walk the archive's central directory. The offsets are those of the zip specification.
     let end_of_directory = archive.windows(4).rposition(|bytes| bytes == b"PK\x05\x06")?;
     let mut entry = u32_at(end_of_directory + 16)?;
     while archive.get(entry..)?.starts_with(b"PK\x01\x02") {

@@ -14,7 +14,7 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey};
+use super::page::{PageData, PageParams, Pager, SortKey};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -141,15 +141,15 @@ async fn change_password(
 }
 
 /// Lists all accounts.
-#[utoipa::path(get, path = "/api/admin", tag = "admin", params(PageLink),
+#[utoipa::path(get, path = "/api/admin", tag = "admin", params(PageParams),
     responses((status = 200, body = PageData<AccountView>), (status = 401, body = ErrorBody)))]
 async fn list_accounts(
     State(api): State<Arc<Api>>,
     _: Administrator,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<AccountView>>, ApiError> {
     let mut pager = Pager::<Arc<Account>>::new(
-        &link,
+        &paging,
         &[
             ("username", |account| SortKey::Text(account.username.clone())),
             ("createdTime", |account| SortKey::Number(account.created_ms)),

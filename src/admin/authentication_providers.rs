@@ -15,7 +15,7 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey};
+use super::page::{PageData, PageParams, Pager, SortKey};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -47,14 +47,14 @@ struct SelectionBody {
 
 /// Lists the authentication providers whose settings are complete. The others cannot be enabled.
 #[utoipa::path(get, path = "/api/mqtt/auth/providers", tag = "providers",
-    params(PageLink), responses((status = 200, body = PageData<ProviderBody>)))]
+    params(PageParams), responses((status = 200, body = PageData<ProviderBody>)))]
 async fn list(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<ProviderBody>>, ApiError> {
     let mut pager = Pager::<ProviderBody>::new(
-        &link,
+        &paging,
         &[
             ("position", |provider| SortKey::Number(provider.position)),
             ("type", |provider| SortKey::Text(provider.kind.to_owned())),

@@ -33,7 +33,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The storage from which backups are made.
 #[derive(Clone, Debug)]
 pub enum BackupSource {
-    Node(Backups),
+    Embedded(Backups),
     Cluster(ClusterBackups),
 }
 
@@ -54,7 +54,7 @@ async fn create(
     ConnectInfo(origin): ConnectInfo<Origin>,
 ) -> Result<Response, ApiError> {
     let write = match api.backups.clone() {
-        BackupSource::Node(backups) => {
+        BackupSource::Embedded(backups) => {
             let backup = start(backups).await?;
             Box::new(move |out: &mut BodyWriter| backup.write(out)) as WriteBackup
         }
@@ -68,10 +68,10 @@ async fn create(
     let out = BodyWriter { sender, runtime: Handle::current(), stop: api.stop.clone() };
     // The thread ends when the connection is closed.
     drop(tokio::task::spawn_blocking(move || run(write, out)));
-    let parts = parts(receiver, origin.start_request());
-    let parts = parts.take_until(api.stop.clone().cancelled_owned());
+    let chunks = chunks(receiver, origin.start_request());
+    let chunks = chunks.take_until(api.stop.clone().cancelled_owned());
     let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
-    Ok((kind, Body::from_stream(parts)).into_response())
+    Ok((kind, Body::from_stream(chunks)).into_response())
 }
 
 type WriteBackup = Box<dyn FnOnce(&mut BodyWriter) -> Result<(), BackupError> + Send>;
@@ -97,14 +97,14 @@ fn run(write: WriteBackup, mut out: BodyWriter) {
     }
 }
 
-fn parts(
+fn chunks(
     receiver: mpsc::Receiver<Bytes>,
     request: RequestGuard,
 ) -> impl Stream<Item = io::Result<Bytes>> {
     // Without the guard, the connection would be closed as idle.
     unfold((receiver, request), async |(mut receiver, request)| {
-        let part = receiver.recv().await?;
-        Some((Ok(part), (receiver, request)))
+        let chunk = receiver.recv().await?;
+        Some((Ok(chunk), (receiver, request)))
     })
 }
 

@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey};
+use super::page::{PageData, PageParams, Pager, SortKey};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -151,15 +151,15 @@ async fn unblock(
 }
 
 /// Lists blocks.
-#[utoipa::path(get, path = "/api/blockedClient", tag = "blocked clients", params(PageLink),
+#[utoipa::path(get, path = "/api/blockedClient", tag = "blocked clients", params(PageParams),
     responses((status = 200, body = PageData<BlockView>), (status = 400, body = ErrorBody)))]
 async fn list_blocked(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<BlockView>>, ApiError> {
     let mut pager = Pager::<Arc<Block>>::new(
-        &link,
+        &paging,
         &[
             ("createdTime", |block| SortKey::Number(block.created_ms)),
             ("value", |block| SortKey::Text(block.value.clone())),
@@ -183,14 +183,14 @@ async fn retention(State(api): State<Arc<Api>>, _: Viewer) -> Json<u64> {
     Json(api.security.config().expired_blocks_ttl.as_secs() / 60)
 }
 
-/// Lists clients that this node has rejected. With `clientId`, returns this client.
+/// Lists clients that this node has rejected. With `clientId`, returns only that client.
 #[utoipa::path(get, path = "/api/unauthorized/client", tag = "unauthorized clients",
-    params(PageLink, ByClient),
+    params(PageParams, ByClient),
     responses((status = 200, body = PageData<UnauthorizedView>), (status = 404, body = ErrorBody)))]
 async fn list_or_show_unauthorized(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(by): QueryParams<ByClient>,
 ) -> Result<Response, ApiError> {
     Ok(match by.client_id {
@@ -199,13 +199,13 @@ async fn list_or_show_unauthorized(
             let found = found.ok_or_else(|| ApiError::not_found("unauthorized client"))?;
             Json(UnauthorizedView::from(&*found)).into_response()
         }
-        None => Json(unauthorized_page(&api, &link)?).into_response(),
+        None => Json(unauthorized_page(&api, &paging)?).into_response(),
     })
 }
 
-fn unauthorized_page(api: &Api, link: &PageLink) -> Result<PageData<UnauthorizedView>, ApiError> {
+fn unauthorized_page(api: &Api, paging: &PageParams) -> Result<PageData<UnauthorizedView>, ApiError> {
     let mut pager = Pager::<Arc<UnauthorizedClient>>::new(
-        link,
+        paging,
         &[
             ("ts", |client| SortKey::Number(client.at_ms)),
             ("clientId", |client| SortKey::Text(client.client_id.clone())),

@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
 use super::page::{
-    PageData, PageLink, Pager, ScanLink, ScanPage, SortKey, TextSearch, contains, entry_name,
+    PageData, PageParams, Pager, ScanParams, ScanPage, SortKey, TextSearch, contains, entry_name,
     is_listed,
 };
 use super::shares::{self, GroupBody};
@@ -201,12 +201,12 @@ fn state(connected: bool) -> &'static str {
 
 /// Lists sessions. `textSearch` applies to client ID, user name, IP address and node. With
 /// `clientId`, returns the session of this client with its subscriptions.
-#[utoipa::path(get, path = "/api/client-session", tag = "sessions", params(PageLink, ByClient),
+#[utoipa::path(get, path = "/api/client-session", tag = "sessions", params(PageParams, ByClient),
     responses((status = 200, body = PageData<SessionBody>), (status = 404, body = ErrorBody)))]
 async fn list_or_show(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(by): QueryParams<ByClient>,
 ) -> Result<Response, ApiError> {
     Ok(match by.client_id {
@@ -217,40 +217,40 @@ async fn list_or_show(
             body.subscriptions = Some(subscriptions.into_iter().map(Into::into).collect());
             Json(body).into_response()
         }
-        None => Json(session_page(api, link, |_| true).await?).into_response(),
+        None => Json(session_page(api, paging, |_| true).await?).into_response(),
     })
 }
 
 /// Lists sessions that match all filters. `textSearch` applies to client ID, user name, IP address
 /// and node.
 #[utoipa::path(get, path = "/api/v2/client-session", tag = "sessions",
-    params(PageLink, SessionFilters),
+    params(PageParams, SessionFilters),
     responses((status = 200, body = PageData<SessionBody>), (status = 400, body = ErrorBody)))]
 async fn list_v2(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<SessionFilters>,
 ) -> Result<Json<PageData<SessionBody>>, ApiError> {
-    Ok(Json(session_page(api, link, move |view| filters.matches(view)).await?))
+    Ok(Json(session_page(api, paging, move |view| filters.matches(view)).await?))
 }
 
 /// Lists all sessions that match, in the order of the client IDs. Use it in scripts that need more
 /// than a few pages, because `/api/v2/client-session` sorts all sessions for each page.
 #[utoipa::path(get, path = "/api/client-session/scan", tag = "sessions",
-    params(ScanLink, SessionFilters, Search),
+    params(ScanParams, SessionFilters, Search),
     responses((status = 200, body = ScanPage<SessionBody>), (status = 400, body = ErrorBody)))]
 async fn scan(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<ScanLink>,
+    QueryParams(paging): QueryParams<ScanParams>,
     QueryParams(filters): QueryParams<SessionFilters>,
     QueryParams(search): QueryParams<Search>,
 ) -> Result<Json<ScanPage<SessionBody>>, ApiError> {
-    let size = link.size()?;
+    let size = paging.size()?;
     let search = TextSearch::new(search.text_search.as_deref());
     let page = blocking(api, move |api| {
-        let clients = api.sessions.clients_after(&link.cursor.unwrap_or_default(), size);
+        let clients = api.sessions.clients_after(&paging.cursor.unwrap_or_default(), size);
         let next_cursor = clients.last().filter(|_| clients.len() == size).map(ToString::to_string);
         let clients = clients.iter().filter(|client_id| !is_integration(client_id.as_str()));
         let views = clients.filter_map(|client_id| api.sessions.view_blocking(client_id));
@@ -269,11 +269,11 @@ fn searched_texts(view: &SessionView) -> [&str; 4] {
 
 async fn session_page(
     api: Arc<Api>,
-    link: PageLink,
+    paging: PageParams,
     matches: impl Fn(&SessionView) -> bool + Send + 'static,
 ) -> Result<PageData<SessionBody>, ApiError> {
     let mut pager = Pager::<SessionView>::new(
-        &link,
+        &paging,
         &[
             ("clientId", |view| SortKey::text(view.client_id.as_str())),
             ("connectedAt", |view| SortKey::Number(view.connected_ms.unwrap_or(0))),
@@ -281,7 +281,7 @@ async fn session_page(
             ("subscriptionsCount", |view| SortKey::Number(view.subscriptions as u64)),
         ],
     )?;
-    let needs_count = link.sort_property.as_deref() == Some("subscriptionsCount");
+    let needs_count = paging.sort_property.as_deref() == Some("subscriptionsCount");
     blocking(api, move |api| {
         api.sessions.each_summary(&mut |mut view| {
             if pager.matches_search(&searched_texts(&view)) && matches(&view) {
@@ -366,12 +366,12 @@ async fn remove(
 /// Lists shared groups with their members and the number of waiting messages. With `clientId`,
 /// returns a list of all subscriptions of this client.
 #[utoipa::path(get, path = "/api/subscription", tag = "subscriptions",
-    params(PageLink, ByClient),
+    params(PageParams, ByClient),
     responses((status = 200, body = PageData<GroupBody>), (status = 400, body = ErrorBody)))]
 async fn groups_or_subscriptions(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(by): QueryParams<ByClient>,
 ) -> Result<Response, ApiError> {
     Ok(match by.client_id {
@@ -379,22 +379,22 @@ async fn groups_or_subscriptions(
             let all = api.sessions.subscriptions(&client_id).into_iter();
             Json(all.map(Into::into).collect::<Vec<SubscriptionBody>>()).into_response()
         }
-        None => Json(shares::groups(api, link).await?).into_response(),
+        None => Json(shares::groups(api, paging).await?).into_response(),
     })
 }
 
 /// Lists subscriptions that match all filters.
 #[utoipa::path(get, path = "/api/subscription/all", tag = "subscriptions",
-    params(PageLink, SubscriptionFilters),
+    params(PageParams, SubscriptionFilters),
     responses((status = 200, body = PageData<SubscriptionBody>), (status = 400, body = ErrorBody)))]
 async fn subscriptions(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<SubscriptionFilters>,
 ) -> Result<Json<PageData<SubscriptionBody>>, ApiError> {
     let mut pager = Pager::<(ClientId, TopicFilter, u8)>::new(
-        &link,
+        &paging,
         &[
             ("clientId", |(client_id, ..)| SortKey::text(client_id.as_str())),
             ("topicFilter", |(_, filter, _)| SortKey::text(filter.as_str())),
@@ -402,7 +402,7 @@ async fn subscriptions(
         ],
     )?;
     // Looking up the options of every subscription is slow.
-    let needs_qos = link.sort_property.as_deref() == Some("qos");
+    let needs_qos = paging.sort_property.as_deref() == Some("qos");
     let by_client = TextSearch::new(filters.client_id.as_deref());
     let by_filter = TextSearch::new(filters.topic_filter.as_deref());
     let page = blocking(api, move |Api { sessions, .. }| {

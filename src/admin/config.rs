@@ -10,6 +10,7 @@ pub struct Config {
     pub bind: SocketAddr,
     /// If present, the server only accepts HTTPS.
     pub tls: Option<TlsConfig>,
+    /// Whether to serve `/actuator/health`. Likewise for `info` and `prometheus`.
     pub health: bool,
     pub info: bool,
     pub prometheus: bool,

@@ -1,5 +1,6 @@
-//! Limits HTTP connections: their number, and the time for a request. A new connection is always
-//! accepted and may close an older one, so that health and metrics are always available.
+//! Limits the number of HTTP connections, and how long a client may take to send a request. At the
+//! limit, an older connection is closed to make room for the new one, so that health and metrics
+//! are always available.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -169,7 +170,7 @@ impl Connected<IncomingStream<'_, LimitedListener>> for Origin {
 pub(super) struct Connection {
     stream: Box<dyn Transport>,
     timer: Pin<Box<Sleep>>,
-    /// `None`: the connection has to close to make room for a new one.
+    /// Resolves when the connection has to close to make room for a new one. `None` after that.
     displaced: Option<oneshot::Receiver<()>>,
     guard: ConnectionGuard,
 }

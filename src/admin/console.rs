@@ -60,8 +60,8 @@ pub(super) fn router() -> Router {
 }
 
 fn reply(name: &str, content: &'static [u8], tag: &str, request: &HeaderMap) -> Response {
-    let known = request.get(header::IF_NONE_MATCH);
-    let mut response = match known.is_some_and(|known| known.as_bytes() == tag.as_bytes()) {
+    let cached = request.get(header::IF_NONE_MATCH);
+    let mut response = match cached.is_some_and(|cached| cached.as_bytes() == tag.as_bytes()) {
         true => StatusCode::NOT_MODIFIED.into_response(),
         false => content.into_response(),
     };

@@ -20,7 +20,7 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey, contains, is_listed};
+use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -255,12 +255,12 @@ async fn save(
 
 /// Lists credentials. With `name`, returns the credential with this name.
 #[utoipa::path(get, path = "/api/mqtt/client/credentials", tag = "credentials",
-    params(PageLink, ByName),
+    params(PageParams, ByName),
     responses((status = 200, body = PageData<CredentialView>), (status = 404, body = ErrorBody)))]
 async fn list(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(by): QueryParams<ByName>,
 ) -> Result<Response, ApiError> {
     Ok(match by.name {
@@ -269,21 +269,21 @@ async fn list(
             let found = found.ok_or_else(|| ApiError::not_found("credential"))?;
             Json(CredentialView::from(&*found)).into_response()
         }
-        None => Json(page(&api, &link, |_| true)?).into_response(),
+        None => Json(page(&api, &paging, |_| true)?).into_response(),
     })
 }
 
 /// Lists credentials that match all filters.
 #[utoipa::path(get, path = "/api/v2/mqtt/client/credentials", tag = "credentials",
-    params(PageLink, Filters),
+    params(PageParams, Filters),
     responses((status = 200, body = PageData<CredentialView>), (status = 400, body = ErrorBody)))]
 async fn list_v2(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<Filters>,
 ) -> Result<Json<PageData<CredentialView>>, ApiError> {
-    Ok(Json(page(&api, &link, |credential| filters.matches(credential))?))
+    Ok(Json(page(&api, &paging, |credential| filters.matches(credential))?))
 }
 
 impl Filters {
@@ -304,11 +304,11 @@ impl Filters {
 
 fn page(
     api: &Api,
-    link: &PageLink,
+    paging: &PageParams,
     matches: impl Fn(&Credential) -> bool,
 ) -> Result<PageData<CredentialView>, ApiError> {
     let mut pager = Pager::<Arc<Credential>>::new(
-        link,
+        paging,
         &[
             ("createdTime", |credential| SortKey::Number(credential.created_ms)),
             ("name", |credential| SortKey::Text(credential.name.clone())),

@@ -17,7 +17,7 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey, entry_name};
+use super::page::{PageData, PageParams, Pager, SortKey, entry_name};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(list, clear))
@@ -35,7 +35,7 @@ pub(super) struct DroppedQuery {
     sort_property: Option<String>,
     /// `DESC` (default) or `ASC`.
     sort_order: Option<String>,
-    /// The reason as in the metric (MET-3). Case-insensitive.
+    /// Only this reason, for example `Rate limits`. Case-insensitive.
     reason: Option<String>,
     /// A substring of the client id.
     client_id: Option<String>,
@@ -81,7 +81,7 @@ impl DroppedQuery {
             _ => Err(ApiError::invalid("direction must be INBOUND or OUTBOUND")),
         };
         let direction = self.direction.as_ref().map(parse_direction).transpose()?;
-        let link = PageLink {
+        let paging = PageParams {
             page_size: Some(self.page_size.unwrap_or(20)),
             page: Some(self.page),
             text_search: None,
@@ -89,7 +89,7 @@ impl DroppedQuery {
             sort_order: Some(self.sort_order.clone().unwrap_or("DESC".into())),
         };
         let pager = Pager::new(
-            &link,
+            &paging,
             &[
                 ("lastTs", |row: &DroppedRow| SortKey::Number(row.last_ms)),
                 ("firstTs", |row| SortKey::Number(row.first_ms)),

@@ -34,7 +34,7 @@ struct EventQuery {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-struct EventLink {
+struct EventPageParams {
     /// Only events before this one: the value of `next` in the last response.
     before: Option<String>,
     /// 1 to 1000. Default: 100.
@@ -53,31 +53,31 @@ struct EventPage {
 
 /// Returns the events of clients on all nodes: when they connected, were refused or disconnected,
 /// and why.
-#[utoipa::path(get, path = "/api/client-events", tag = "history", params(EventQuery, EventLink),
+#[utoipa::path(get, path = "/api/client-events", tag = "history", params(EventQuery, EventPageParams),
     responses((status = 200, body = EventPage)))]
 async fn client_events(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(EventQuery { client_id, r#type }): QueryParams<EventQuery>,
-    QueryParams(link): QueryParams<EventLink>,
+    QueryParams(paging): QueryParams<EventPageParams>,
 ) -> Result<Json<EventPage>, ApiError> {
     let events = &api.sessions.history().clients;
-    page(link, |before, limit| events.search(before, limit, client_id.as_deref(), r#type))
+    page(paging, |before, limit| events.search(before, limit, client_id.as_deref(), r#type))
 }
 
 /// Returns what administrators have changed.
-#[utoipa::path(get, path = "/api/audit-log", tag = "history", params(EventLink),
+#[utoipa::path(get, path = "/api/audit-log", tag = "history", params(EventPageParams),
     responses((status = 200, body = EventPage)))]
 async fn audit_log(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<EventLink>,
+    QueryParams(paging): QueryParams<EventPageParams>,
 ) -> Result<Json<EventPage>, ApiError> {
-    page(link, |before, limit| api.sessions.history().changes.find(before, limit, |_| true))
+    page(paging, |before, limit| api.sessions.history().changes.find(before, limit, |_| true))
 }
 
 fn page<E: Event>(
-    EventLink { before, limit }: EventLink,
+    EventPageParams { before, limit }: EventPageParams,
     find: impl FnOnce(Option<u64>, usize) -> Vec<(u64, E)>,
 ) -> Result<Json<EventPage>, ApiError> {
     let invalid = |_| ApiError::invalid("before must be the value of `next` in a response");

@@ -23,7 +23,7 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey};
+use super::page::{PageData, PageParams, Pager, SortKey};
 
 /// Payloads in the list of dead letters are truncated to this size.
 const SHOWN_PAYLOAD_BYTES: usize = 4 << 10;
@@ -122,7 +122,7 @@ struct StatusBody {
     next_attempt: Option<u64>,
     /// Messages that the target has accepted since the node started.
     sent: u64,
-    /// Messages that the settings exclude.
+    /// Messages that were not sent because the integration's settings exclude them.
     skipped: u64,
     /// Messages that the target has rejected.
     rejected: u64,
@@ -175,7 +175,7 @@ struct RewindBody {
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct DeadLetterView {
-    /// The number of the message in this integration.
+    /// The sequence number of the message in this integration.
     number: u64,
     reason: String,
     /// When it was rejected, in milliseconds since 1970-01-01 UTC.
@@ -216,7 +216,7 @@ impl From<IntegrationError> for ApiError {
 
 fn view(api: &Api, integration: Integration) -> IntegrationView {
     let integrations = &api.integrations;
-    // Other nodes report every few seconds.
+    // If another node runs the integration, its status is in that node's latest report.
     let of_other_node = || {
         let reports = api.monitoring.reports().into_iter();
         let status = |mut report: NodeReport| report.integrations.remove(&integration.id);
@@ -278,15 +278,15 @@ async fn save(
 }
 
 /// Lists integrations with their current status.
-#[utoipa::path(get, path = "/api/integrations", tag = "integrations", params(PageLink),
+#[utoipa::path(get, path = "/api/integrations", tag = "integrations", params(PageParams),
     responses((status = 200, body = PageData<IntegrationView>), (status = 400, body = ErrorBody)))]
 async fn list(
     State(api): State<Arc<Api>>,
     by: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<IntegrationView>>, ApiError> {
     let mut pager = Pager::<Integration>::new(
-        &link,
+        &paging,
         &[
             ("name", |one| SortKey::Text(one.name.to_lowercase())),
             ("createdTime", |one| SortKey::Number(one.created_time)),
@@ -428,17 +428,17 @@ async fn rewind(
 /// Lists messages that the target has rejected. `textSearch` applies to the reason, the topic and
 /// the client ID.
 #[utoipa::path(get, path = "/api/integration/{id}/dead-letters", tag = "integrations",
-    params(("id" = String, Path), PageLink),
+    params(("id" = String, Path), PageParams),
     responses((status = 200, body = PageData<DeadLetterView>), (status = 404, body = ErrorBody)))]
 async fn list_dead_letters(
     State(api): State<Arc<Api>>,
     by: Viewer,
     Path(id): Path<String>,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
 ) -> Result<Json<PageData<DeadLetterView>>, ApiError> {
     api.integrations.get(&id).ok_or(IntegrationError::NotFound)?;
     let mut pager = Pager::<Arc<DeadLetter>>::new(
-        &link,
+        &paging,
         &[("rejectedTime", |letter| SortKey::Number(letter.failed_ms))],
     )?;
     for letter in api.integrations.dead_letters(&id) {

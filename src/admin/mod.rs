@@ -86,7 +86,9 @@ pub struct Api {
     pub security: Arc<Security>,
     pub sessions: Sessions,
     pub integrations: Arc<Integrations>,
+    /// The throughput quota. `None`: there is no limit.
     pub throughput: Option<Arc<Quota>>,
+    /// The signed license, if one is installed.
     pub plan: Option<Plan>,
     /// Dropped messages of other nodes. `None`: there is only one node.
     pub drop_stats: Option<Arc<dyn DropStats>>,

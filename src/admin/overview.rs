@@ -29,7 +29,7 @@ const STREAM_INTERVAL: Duration = Duration::from_secs(5);
 /// An integration that is retrying is reported as a problem when a message has waited this long, or
 /// when receiving has failed for this long.
 const LONG_WAIT_MS: u64 = 60_000;
-/// An integration that has used this much of its limit will soon lose messages.
+/// An integration that has used this much of its retention limit will soon lose messages.
 const NEARLY_FULL_PERCENT: u64 = 80;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -169,7 +169,7 @@ fn integration_problems(api: &Api, node: &NodeReport) -> Vec<ProblemBody> {
 fn describe_problem(status: &StatusView) -> Option<String> {
     let mut parts = Vec::new();
     if status.limit_used_percent >= NEARLY_FULL_PERCENT {
-        parts.push(format!("has used {} % of its limit", status.limit_used_percent));
+        parts.push(format!("has used {} % of its retention limit", status.limit_used_percent));
     }
     match &status.state {
         RunState::Failed { error } => parts.push(format!("has failed: {error}")),

@@ -14,7 +14,7 @@ use super::error::ApiError;
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
-pub(super) struct PageLink {
+pub(super) struct PageParams {
     /// Entries per page, 1 to 1000. Default: 100.
     #[param(minimum = 1, maximum = 1000)]
     pub(super) page_size: Option<usize>,
@@ -28,7 +28,7 @@ pub(super) struct PageLink {
     pub(super) sort_order: Option<String>,
 }
 
-impl PageLink {
+impl PageParams {
     /// The size and the number of the page.
     fn position(&self) -> Result<(usize, usize), ApiError> {
         let size = checked_size(self.page_size)?;
@@ -66,7 +66,7 @@ fn checked_size(size: Option<usize>) -> Result<usize, ApiError> {
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
-pub(super) struct ScanLink {
+pub(super) struct ScanParams {
     /// `nextCursor` of the previous response. Omit it to start at the beginning of the list.
     pub(super) cursor: Option<String>,
     /// Entries to examine, 1 to 1000. The response contains those that match. Default: 100.
@@ -74,7 +74,7 @@ pub(super) struct ScanLink {
     page_size: Option<usize>,
 }
 
-impl ScanLink {
+impl ScanParams {
     pub(super) fn size(&self) -> Result<usize, ApiError> {
         checked_size(self.page_size)
     }
@@ -116,7 +116,7 @@ impl<T> PageData<T> {
     }
 }
 
-/// The properties by which a list can be sorted. The first one is the default.
+/// The properties by which a list can be sorted: name and sort key. The first one is the default.
 pub(super) type Sortable<T> = [(&'static str, fn(&T) -> SortKey)];
 
 /// Collects the entries of one page.
@@ -126,20 +126,21 @@ pub(super) struct Pager<T> {
     ranking: Ranking,
     search: TextSearch,
     key: fn(&T) -> SortKey,
+    /// The first entries in sort order so far, at the indexes that `ranking` has assigned.
     kept: Vec<Option<T>>,
     total: usize,
 }
 
 impl<T> Pager<T> {
-    pub(super) fn new(link: &PageLink, sortable: &Sortable<T>) -> Result<Self, ApiError> {
-        let (size, page) = link.position()?;
-        let ranking = Ranking::new((page + 1) * size, link.is_descending()?);
-        let property = link.sort_property.as_deref().unwrap_or_default();
+    pub(super) fn new(paging: &PageParams, sortable: &Sortable<T>) -> Result<Self, ApiError> {
+        let (size, page) = paging.position()?;
+        let ranking = Ranking::new((page + 1) * size, paging.is_descending()?);
+        let property = paging.sort_property.as_deref().unwrap_or_default();
         let (_, key) = sortable
             .iter()
             .find(|(name, _)| property.is_empty() || *name == property)
             .ok_or_else(|| ApiError::invalid(format!("cannot sort by {property:?}")))?;
-        let search = TextSearch::new(link.text_search.as_deref());
+        let search = TextSearch::new(paging.text_search.as_deref());
         Ok(Self { size, page, ranking, search, key: *key, kept: Vec::new(), total: 0 })
     }
 
@@ -176,12 +177,12 @@ mod tests {
 
     const SORTABLE: &Sortable<u64> = &[("number", |number| SortKey::Number(*number))];
 
-    fn link(size: usize, page: usize, order: &str) -> PageLink {
-        PageLink {
+    fn paging(size: usize, page: usize, order: &str) -> PageParams {
+        PageParams {
             page_size: Some(size),
             page: Some(page),
             sort_order: Some(order.into()),
-            ..PageLink::default()
+            ..PageParams::default()
         }
     }
 
@@ -192,7 +193,7 @@ mod tests {
             ("DESC", 1, vec![9996, 9995, 9994]),
             ("ASC", 3333, vec![9999]),
         ] {
-            let mut pager = Pager::new(&link(3, page, order), SORTABLE).expect("the page is valid");
+            let mut pager = Pager::new(&paging(3, page, order), SORTABLE).expect("the page is valid");
             for number in (0..10_000_u64).map(|n| n * 7919 % 10_000) {
                 pager.push(String::new(), number);
                 assert!(pager.kept.len() <= (page + 1) * 3);
@@ -207,11 +208,11 @@ mod tests {
     #[test]
     fn page_sizes_are_limited() {
         for bad in
-            [link(0, 0, "ASC"), link(1001, 0, "ASC"), link(1000, 100, "ASC"), link(1, 0, "x")]
+            [paging(0, 0, "ASC"), paging(1001, 0, "ASC"), paging(1000, 100, "ASC"), paging(1, 0, "x")]
         {
             assert!(Pager::new(&bad, SORTABLE).is_err(), "{bad:?}");
         }
-        let huge = link(1000, usize::MAX, "ASC");
+        let huge = paging(1000, usize::MAX, "ASC");
         assert!(Pager::new(&huge, SORTABLE).is_err());
     }
 }

@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, ScanPage, SortKey, entry_name};
+use super::page::{PageData, PageParams, Pager, ScanPage, SortKey, entry_name};
 use super::{Api, blocking};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -84,12 +84,12 @@ struct TopicParams {
 
 /// Lists retained messages. With `topicName`, returns the message of this topic.
 #[utoipa::path(get, path = "/api/retained-msg", tag = "retained messages",
-    params(PageLink, RetainedQuery),
+    params(PageParams, RetainedQuery),
     responses((status = 200, body = PageData<RetainedBody>), (status = 404, body = ErrorBody)))]
 async fn list_or_show(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<RetainedQuery>,
 ) -> Result<Response, ApiError> {
     api.sessions.wait_for_retained().await;
@@ -101,17 +101,17 @@ async fn list_or_show(
             body.payload = Some(STANDARD.encode(found.view().payload));
             Json(body).into_response()
         }
-        None => Json(page(api, &link, query.topic_filter).await?).into_response(),
+        None => Json(page(api, &paging, query.topic_filter).await?).into_response(),
     })
 }
 
 async fn page(
     api: Arc<Api>,
-    link: &PageLink,
+    paging: &PageParams,
     filter: Option<String>,
 ) -> Result<PageData<RetainedBody>, ApiError> {
     let mut pager = Pager::<MessageRef>::new(
-        link,
+        paging,
         &[
             ("topicName", |message| SortKey::text(message.view().topic)),
             ("createdTime", |message| SortKey::Number(message.batch().received_at_ms())),

@@ -20,7 +20,7 @@ use super::Api;
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
 use super::api::blocking;
 use super::error::{ApiError, ErrorBody};
-use super::page::{PageData, PageLink, Pager, SortKey};
+use super::page::{PageData, PageParams, Pager, SortKey};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -193,12 +193,12 @@ async fn save(
 
 /// Lists shared subscriptions. With `topic`, returns the one with this topicFilter.
 #[utoipa::path(get, path = "/api/app/shared/subs", tag = "shared subscriptions",
-    params(PageLink, ByTopic),
+    params(PageParams, ByTopic),
     responses((status = 200, body = PageData<ShareView>), (status = 404, body = ErrorBody)))]
 async fn list(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(link): QueryParams<PageLink>,
+    QueryParams(paging): QueryParams<PageParams>,
     QueryParams(by): QueryParams<ByTopic>,
 ) -> Result<Response, ApiError> {
     let all = api.sessions.shares();
@@ -208,13 +208,13 @@ async fn list(
             let found = found.ok_or_else(|| ApiError::not_found("shared subscription"))?;
             Json(ShareView::from(&**found)).into_response()
         }
-        None => Json(page(&all, &link)?).into_response(),
+        None => Json(page(&all, &paging)?).into_response(),
     })
 }
 
-fn page(all: &[Arc<SharedSubscription>], link: &PageLink) -> Result<PageData<ShareView>, ApiError> {
+fn page(all: &[Arc<SharedSubscription>], paging: &PageParams) -> Result<PageData<ShareView>, ApiError> {
     let mut pager = Pager::<&Arc<SharedSubscription>>::new(
-        link,
+        paging,
         &[
             ("createdTime", |share| SortKey::Number(share.created_ms)),
             ("name", |share| SortKey::Text(share.name.clone())),
@@ -286,9 +286,9 @@ async fn remove_topics(
 }
 
 /// Returns a page of the shared groups of all nodes.
-pub(super) async fn groups(api: Arc<Api>, link: PageLink) -> Result<PageData<GroupBody>, ApiError> {
+pub(super) async fn groups(api: Arc<Api>, paging: PageParams) -> Result<PageData<GroupBody>, ApiError> {
     let mut pager = Pager::<GroupView>::new(
-        &link,
+        &paging,
         &[
             ("topicFilter", |group| SortKey::Text(group.filter.plain().to_owned())),
             ("shareName", |group| SortKey::Text(group.filter.to_string())),

@@ -20,7 +20,7 @@ pub(super) enum Incomplete {
     Import,
 }
 
-/// Looks for the marker while a node loads the settings, and passes all other rows on.
+/// Looks for the marker while a node loads the settings table. Passes all other rows to `others`.
 pub(super) struct IncompleteMarker {
     incomplete: Mutex<Option<Incomplete>>,
     others: Arc<dyn TableObserver>,

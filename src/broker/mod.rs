@@ -253,8 +253,8 @@ impl Broker {
         BoxError::from(format!("the cluster has excluded this node: {reason}"))
     }
 
-    /// Runs until `shutdown` resolves. Then stops the listeners, the connections, the dispatcher,
-    /// the storage engine and the admin server, in this order.
+    /// Runs until `shutdown` resolves. Then stops the listeners, the integrations, the connections,
+    /// the dispatcher, the storage engine and the admin server, in this order.
     async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), BoxError> {
         tokio::select! {
             biased;

@@ -1,4 +1,5 @@
-//! A node without its storage engine and listeners. The broker runs it, and so does the simulation.
+//! A node without its storage engine and listeners. Both the broker and the simulation tests run
+//! it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -27,7 +27,8 @@ const EVENT_BYTES: u64 = 250;
 // authentication service.
 const _: () = assert!(STATE_FILES + ADMIN_CONNECTIONS + 180 <= RESERVED_FILES);
 
-/// Returns the problem, if there is one.
+/// A function that describes the current problem of a component, or returns `None` if it is
+/// healthy.
 pub(super) type HealthCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 pub(super) fn name(engine: EngineKind) -> &'static str {
@@ -128,7 +129,7 @@ impl StorageEngine {
     pub(super) fn backups(&self, config: &Config, node: &Node) -> BackupSource {
         match self {
             StorageEngine::Embedded(embedded) => {
-                BackupSource::Node(embedded.backups(&config.storage.embedded.path))
+                BackupSource::Embedded(embedded.backups(&config.storage.embedded.path))
             }
             #[cfg(feature = "cluster")]
             StorageEngine::Cluster(cluster) => BackupSource::Cluster(cluster.backups(config, node)),

@@ -48,7 +48,8 @@ pub(super) fn encode_message(queued: &QueuedMessage, packet_id: Option<PacketId>
     })
 }
 
-/// Returns the message with the sequence number 0, and its packet id if it may have been sent.
+/// Returns the message, and its packet id if it may have been sent. `seq` is always 0, because a
+/// backup does not store it.
 pub(crate) fn decode_message(
     value: &[u8],
 ) -> Result<(QueuedMessage, Option<PacketId>), StorageError> {

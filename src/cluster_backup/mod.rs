@@ -23,7 +23,7 @@ pub(crate) use self::message::{decode_message, decode_queue};
 use self::message::{encode_message, encode_queue};
 
 /// The tables that do not belong to sessions.
-pub const TABLES: [Table; 5] =
+pub const NON_SESSION_TABLES: [Table; 5] =
     [Table::Credentials, Table::Blocked, Table::Settings, Table::Integrations, Table::Retained];
 
 /// How long a backup waits for a node that is behind.
@@ -34,7 +34,7 @@ const PARALLEL_QUEUES: usize = 32;
 
 /// The queue and the incarnation of each session.
 type SessionQueues = HashMap<ClientId, (QueueKey, u64)>;
-/// The backlog of each shared group, by the number of the group.
+/// The backlog of each shared group, by [`group_number`].
 type GroupQueues = HashMap<u64, QueueKey>;
 
 /// Makes backups of a cluster.
@@ -75,18 +75,18 @@ impl ClusterBackups {
         returned: &ReturnedMessages,
     ) -> Result<(), BackupError> {
         self.wait_until_queued()?;
-        // Messages of shared groups pass through the log a second time.
+        // Wait again, because messages of shared groups pass through the log a second time.
         let mut queued_below = self.wait_until_queued()?;
         let backlogs = self.backlogs.queues();
         if !backlogs.is_empty() {
             backlogs.chunks(PARALLEL_QUEUES).try_for_each(|chunk| self.write_queues(out, chunk))?;
-            // Messages that have left a backlog must have arrived in the queues of the members.
+            // Wait until the messages that have left a backlog are in the members' queues.
             queued_below = self.wait_until_queued()?;
         }
         let sessions = self.write_sessions(out, queued_below)?;
         let mut groups = self.write_subscriptions(out, &sessions)?;
         groups.extend(backlogs.into_iter().map(|(queue, _)| (group_number(queue.name()), queue)));
-        for table in TABLES {
+        for table in NON_SESSION_TABLES {
             self.write_table(out, table, |_, _| Ok(true))?;
         }
         for chunk in Vec::from_iter(sessions.into_values()).chunks(PARALLEL_QUEUES) {
@@ -119,6 +119,7 @@ impl ClusterBackups {
         Ok(end)
     }
 
+    /// Waits until `node_behind` returns `None`. Otherwise, it names a node that is still behind.
     fn wait_for(&self, node_behind: impl Fn() -> Option<String>) -> Result<(), StorageError> {
         let deadline = Instant::now() + PROCESSING_TIMEOUT + self.replica_lag;
         while let Some(node) = node_behind() {
@@ -161,8 +162,8 @@ impl ClusterBackups {
         let mut sessions = SessionQueues::new();
         self.write_table(out, Table::Sessions, |key, value| {
             let session = OfflineSession::from_row(value)?;
-            // An earlier release of `sluice import` assigned incarnations beyond the end of the
-            // log.
+            // The range has an upper end because an earlier release of `sluice import` assigned
+            // incarnations beyond the end of the log. Such sessions are not new.
             let is_new = (below..self.export.read_to()).contains(&session.incarnation);
             if is_new || session.expiry_s == Some(0) {
                 return Ok(false);

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_cgroup_it_is_the_machines_memory() {
+    fn without_a_cgroup_the_limit_is_the_machines_memory() {
         assert_eq!(detected_bytes("", &[]), Some(MACHINE));
         assert_eq!(bytes(Path::new("nowhere")), None);
     }

@@ -18,7 +18,7 @@ const ANONYMOUS: [(&str, Anonymous); 3] = [
     ("false", Anonymous::Refused),
 ];
 const YEAR_S: u64 = 365 * 24 * 3600;
-/// The key that signs tokens must have at least the length of the signature's hash.
+/// The key that signs tokens must be at least as long as the output of the HMAC's hash function.
 const SIGNING_KEY_BYTES: usize = 64;
 
 pub(super) fn read(r: &mut Reader<'_>) -> Config {
@@ -51,7 +51,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
             ),
         },
         accounts: accounts(r),
-        unauthorized: r.flag("security.unauth-clients.enabled"),
+        record_unauthorized: r.flag("security.unauth-clients.enabled"),
         expired_blocks_ttl: Duration::from_secs(expired_blocks_min * 60),
     }
 }

@@ -27,7 +27,8 @@ pub struct StorageConfig {
     pub engine: EngineKind,
     pub kafka: KafkaConfig,
     pub embedded: EmbeddedConfig,
-    /// Only for the cluster engine. Other settings contain the limits of queues and token buckets.
+    /// Only for the cluster engine. The broker fills in the queue limits and the rate limits from
+    /// other settings when it opens Redis.
     pub redis: RedisSettings,
     /// Maximum number of messages in the queue of a DEVICE client (DEV-5). Above it, the oldest are
     /// dropped.

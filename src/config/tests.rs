@@ -75,7 +75,7 @@ fn the_defaults_apply_without_a_file_and_variables() {
 /// Without OpenSSL, a configuration with TLS or SCRAM for Kafka is rejected at startup.
 #[cfg(all(feature = "cluster", not(feature = "kafka-tls")))]
 #[test]
-fn tls_to_kafka_requires_its_feature() {
+fn tls_to_kafka_requires_the_cargo_feature() {
     let key = "TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG";
     let cluster = ("STORAGE_TYPE", "cluster");
     for pair in ["security.protocol:SASL_SSL", "sasl.mechanism:SCRAM-SHA-256"] {
@@ -238,7 +238,7 @@ fn all_errors_are_reported_together() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_named() {
+fn the_error_names_a_file_that_cannot_be_read() {
     let missing = load(Some("/nowhere/sluice.yml".as_ref()), &Env::new()).unwrap_err().to_string();
     assert!(missing.contains("/nowhere/sluice.yml"), "{missing}");
     assert!(errors("a: [", &[])[0].contains("line"), "the error contains the line");
@@ -290,7 +290,7 @@ fn values(loaded: &Loaded) -> Config {
 }
 
 #[test]
-fn short_and_long_rate_limit_keys_are_read() {
+fn rate_limit_keys_are_read_with_and_without_the_mqtt_prefix() {
     let tail = "rate-limits:\n    incoming-publish:\n      enabled: true\n      \
                 client-config: \"5:1\"\n";
     let short = valid(&tail.replace("\n    ", "\n  ").replace("\n      ", "\n    "), &[]);
@@ -393,7 +393,7 @@ fn contradictory_settings_are_rejected() {
 
 #[cfg(not(feature = "cluster"))]
 #[test]
-fn a_cluster_requires_its_feature() {
+fn a_cluster_requires_the_cargo_feature() {
     assert_error("", &[("STORAGE_TYPE", "cluster")], &["storage.type", "--features cluster"]);
 }
 

@@ -1,4 +1,5 @@
-//! Plans: signed tokens (JWT with EdDSA) that limit the throughput and the sessions of a cluster.
+//! A plan is a license: a signed token (JWT with EdDSA) that limits the throughput and the sessions
+//! of a cluster.
 //!
 //! A plan is verified with the public key that the program was built with. There is no default key,
 //! and no network connection is needed. The broker reads the plan at startup; `sluice plan` shows

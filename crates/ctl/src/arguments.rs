@@ -142,7 +142,7 @@ pub(crate) enum ClientsCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct ClientListArgs {
-    /// Only client IDs that contain this text.
+    /// Only clients whose ID, user name, IP address or node contains this text.
     pub(crate) search: Option<String>,
     /// Only connected clients.
     #[arg(long, conflicts_with = "offline")]
@@ -387,7 +387,7 @@ pub(crate) struct CreateIntegrationArgs {
     /// Address of an HTTP service.
     #[arg(long, required_unless_present = "file")]
     pub(crate) target_url: Option<String>,
-    /// Type of the target, if it is described in a file.
+    /// Type of the target. Types other than HTTP need --file.
     #[arg(long, default_value = "HTTP")]
     pub(crate) r#type: String,
     /// JSON file with the configuration.

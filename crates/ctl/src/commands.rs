@@ -507,12 +507,12 @@ fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
     };
     // As soon as there is a rule, everything that no rule allows is denied. An operation without
     // filters therefore needs an explicit `#`.
-    let all =
+    let or_all_topics =
         |filters: Vec<String>| if filters.is_empty() { vec!["#".to_owned()] } else { filters };
     let restricted = !args.publish.is_empty() || !args.subscribe.is_empty();
     let rules: Option<Vec<Value>> = restricted.then(|| {
-        let publish = all(args.publish).into_iter().map(|filter| allow("publish", &filter));
-        let subscribe = all(args.subscribe).into_iter().map(|filter| allow("subscribe", &filter));
+        let publish = or_all_topics(args.publish).into_iter().map(|filter| allow("publish", &filter));
+        let subscribe = or_all_topics(args.subscribe).into_iter().map(|filter| allow("subscribe", &filter));
         publish.chain(subscribe).collect()
     });
     let rules = rules.map(|rules| json!({ "rules": rules }));

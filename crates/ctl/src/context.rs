@@ -1,4 +1,5 @@
-//! The stored logins, in `$XDG_CONFIG_HOME/sluice/ctl.json` or `~/.config/sluice/ctl.json`.
+//! A *context* is a named, stored login. All contexts are in `$XDG_CONFIG_HOME/sluice/ctl.json` or
+//! `~/.config/sluice/ctl.json`.
 
 use std::collections::BTreeMap;
 use std::fs;

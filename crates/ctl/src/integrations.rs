@@ -34,17 +34,17 @@ pub(crate) fn integrations(
             output.value(&result, |output| show_json(&result["example"], output))
         }
         IntegrationsCommand::Pause { name } => {
-            control(client, &name, "/pause", &json!({}))?;
+            post_action(client, &name, "/pause", &json!({}))?;
             output.done("paused")
         }
         IntegrationsCommand::Resume { name } => {
-            control(client, &name, "/resume", &json!({}))?;
+            post_action(client, &name, "/resume", &json!({}))?;
             output.done("resumed")
         }
         IntegrationsCommand::Rewind { name, period } => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let since = now.checked_sub(period).unwrap_or(Duration::ZERO).as_millis() as u64;
-            control(client, &name, "/rewind", &json!({ "since": since }))?;
+            post_action(client, &name, "/rewind", &json!({ "since": since }))?;
             output.done("rewound")
         }
         IntegrationsCommand::DeadLetters { name, send, delete } => {
@@ -69,7 +69,7 @@ fn find(client: &mut Client, name: &str) -> Result<Value> {
     found.cloned().ok_or_else(|| CtlError::NotFound(format!("integration {name} not found")))
 }
 
-fn control(client: &mut Client, name: &str, action: &str, body: &Value) -> Result<Value> {
+fn post_action(client: &mut Client, name: &str, action: &str, body: &Value) -> Result<Value> {
     let path = path_of(&find(client, name)?);
     client.post(&format!("{path}{action}"), body)
 }
@@ -78,6 +78,7 @@ fn list(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
     let mut load = || client.get("/api/integrations", &[("pageSize", &limit.limit.to_string())]);
     let earlier = load()?;
     output.value(&earlier, |output| {
+        // Load the list again after one second, to calculate the messages sent per second.
         thread::sleep(Duration::from_secs(1));
         show_list(&load()?, &earlier, output)
     })

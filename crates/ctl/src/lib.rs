@@ -53,7 +53,7 @@ pub fn download(connection: &ConnectionArgs, path: &str) -> Result<impl Read, Ct
     Ok(client.stream(path, &[])?.into_body().into_reader())
 }
 
-/// Reads from the REST API of any broker. The login is not stored.
+/// Lets `sluice import` read from the REST API of another broker. The login is not stored.
 pub struct RestClient(Client);
 
 impl RestClient {

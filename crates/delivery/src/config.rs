@@ -17,8 +17,8 @@ pub struct Config {
     pub v3_receive_maximum: u16,
     /// How many QoS 1 and 2 messages of one session without a durable queue may wait in memory
     /// while the client's Receive Maximum is reached or its socket is not writable (RM-2). Further
-    /// messages are dropped as
-    /// `Inflight window exceeded`, or as `Channel not writable` if the client does not read.
+    /// messages are dropped as `Inflight window exceeded`, or as `Channel not writable` if the
+    /// client does not read.
     pub delayed_messages: usize,
     /// The same limit in bytes.
     pub delayed_bytes: usize,

@@ -1,4 +1,4 @@
-//! Runs two dispatchers, the session and the writer task of one outbox in thousands of
+//! Runs two dispatcher threads, the session and the writer task of one outbox in thousands of
 //! interleavings. Shuttle chooses which thread continues whenever one takes the lock or uses the
 //! socket. This finds lost wake-ups, writer tasks that are not started or run twice, and bytes out
 //! of order.

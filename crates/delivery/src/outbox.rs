@@ -292,10 +292,10 @@ impl Outbox {
         self.state.lock().was_sent_live(topic)
     }
 
-    /// Waits until there is buffer space for a retained message, and credit if it has QoS 1 or 2.
+    /// Waits until there is buffer space for a retained message, and credit if `needs_ack` is set.
     /// Returns `false` if the outbox is closed. Cancel safe: yes.
-    pub async fn ready(&self, acknowledged: bool) -> bool {
-        self.wait_until(|state| state.closing || state.accepts_retained(acknowledged)).await;
+    pub async fn ready(&self, needs_ack: bool) -> bool {
+        self.wait_until(|state| state.closing || state.accepts_retained(needs_ack)).await;
         !self.state.lock().closing
     }
 

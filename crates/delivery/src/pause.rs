@@ -1,4 +1,5 @@
-//! Pauses a persistent session after congestion (DEV-2, DEV-3, docs/decisions/017). This is a pure
+//! After congestion, pauses delivery from a session's queue until the client has acknowledged the
+//! messages in flight, or for about 30 seconds (DEV-2, DEV-3, docs/decisions/017). This is a pure
 //! state machine; the timer runs in the writer task.
 
 use std::time::Duration;
@@ -132,7 +133,7 @@ mod tests {
 
     /// DEV-3: the pause ends when no message is in flight.
     #[test]
-    fn an_empty_window_ends_the_pause() {
+    fn the_pause_ends_when_no_message_is_in_flight() {
         let now = Instant::now();
         let mut pause = Pause::default();
         pause.writable(1, now, 0);

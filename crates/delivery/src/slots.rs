@@ -47,6 +47,7 @@ type Claim = (Arc<str>, u64);
 /// A snapshot of a session.
 #[derive(Clone, Default)]
 pub struct SlotView {
+    /// 0 in the default view, which stands for a session that has ended.
     pub incarnation: u64,
     /// QoS 1 and 2 messages are stored in the session's queue.
     pub persistent: bool,
@@ -69,9 +70,10 @@ impl Slot {
         self.state.lock().clone()
     }
 
-    /// Returns the session if it began before [`session_count`] returned `count`. Otherwise, the
-    /// slot or its number has since been reused, and this returns the view of an ended session.
-    /// This keeps a session from receiving a message that was matched for an earlier one.
+    /// Like [`Self::view`], if the session began before [`session_count`] returned `count`.
+    /// Otherwise, the slot or its number has since been reused, and this returns the view of an
+    /// ended session. This keeps a session from receiving a message that was matched for an earlier
+    /// one.
     pub fn view_of_session(&self, count: u64) -> SlotView {
         let state = self.state.lock();
         match self.session_number.load(Ordering::Relaxed) <= count {

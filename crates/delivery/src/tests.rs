@@ -82,7 +82,7 @@ struct Fixture {
     queue: QueueKey,
     socket: DuplexStream,
     unread: Vec<u8>,
-    log: u64,
+    last_offset: u64,
     memory: Memory,
 }
 
@@ -98,7 +98,7 @@ impl Fixture {
         let writing = Arc::clone(&outbox);
         task::spawn("writer", super::write(writing, broker_end, Weak::<NoOwner>::new()));
         outbox.attach_queue(queue.clone(), &state);
-        Self { outbox, queues, queue, socket, unread: Vec::new(), log: 0, memory }
+        Self { outbox, queues, queue, socket, unread: Vec::new(), last_offset: 0, memory }
     }
 
     /// Stores messages in the queue and offers them, as the dispatcher does.
@@ -108,8 +108,8 @@ impl Fixture {
 
     async fn publish_at(&mut self, qos: QoS, count: usize) {
         let batch = batch(count, qos, false);
-        self.log += 1;
-        let position = Position { partition: 0, offset: self.log };
+        self.last_offset += 1;
+        let position = Position { partition: 0, offset: self.last_offset };
         let entry = |index| QueueEntry {
             source: SourceId { incarnation: 1, position, index: index as u32 },
             message: MessageRef::new(Arc::clone(&batch), index),

@@ -12,14 +12,14 @@ use super::Outgoing;
 /// The shared group that a copy belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCopy {
-    /// The number of the group.
+    /// The number that identifies the group: the hash of its filter.
     pub group: u64,
     /// The message comes from the group's backlog. If the client is congested, it goes back there
     /// instead of being dropped.
     pub from_backlog: bool,
 }
 
-/// A message that goes back to its shared group, and the number of the group.
+/// A message that goes back to its shared group, and the group's [`GroupCopy::group`] number.
 pub type ReturnedMessage = (MessageRef, u64);
 
 /// Bounded by Receive Maximum. No allocation while it is empty.

@@ -53,7 +53,7 @@ pub(super) struct WriteState {
     pub(super) writing: bool,
     /// There is no writer task. [`Self::socket`] can start one.
     pub(super) writer_stopped: bool,
-    /// The writer task has ended for good.
+    /// The write side has ended, and no writer task will start again.
     pub(super) closed: bool,
     /// A task is waiting for this state to change. Code that changes the state clears the flag and
     /// wakes the task.
@@ -226,8 +226,8 @@ impl WriteState {
         config: &Config,
         limits: &mut SendLimits<'_>,
     ) -> bool {
-        let acknowledged = copy.delivery.qos.is_acknowledged();
-        let group = copy.group.filter(|_| acknowledged);
+        let needs_ack = copy.delivery.qos.is_acknowledged();
+        let group = copy.group.filter(|_| needs_ack);
         if self.closing {
             if group.is_some() {
                 return false;
@@ -236,7 +236,7 @@ impl WriteState {
             return true;
         }
         // A message must not overtake those that are already delayed.
-        let must_wait = acknowledged && !self.has_capacity();
+        let must_wait = needs_ack && !self.has_capacity();
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
         let writable = self.watermark.is_writable();
         let is_full = must_wait && permit.is_none() || !writable;

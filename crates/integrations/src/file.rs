@@ -1,8 +1,8 @@
 //! Writes messages to files, as lines of JSON.
 //!
-//! Each integration has a folder. A file has the suffix `.part` until it is complete. After a crash,
-//! the unfinished last line of such a file is removed: its message was not confirmed, so it is
-//! written again.
+//! Each integration has a folder. A file has the suffix `.part` until it is complete. After a
+//! crash, the unfinished last line of such a file is removed: its message was not confirmed, so it
+//! is written again.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, BufRead, BufReader, Write};
@@ -87,6 +87,7 @@ impl FileTarget {
         Ok(())
     }
 
+    /// Completes the file when it reaches its maximum age, unless it is complete by then.
     fn complete_later(&self, path: PathBuf) {
         let (writer, max_file_age) = (Arc::downgrade(&self.writer), self.max_file_age);
         task::spawn("complete a file", async move {
@@ -142,6 +143,7 @@ impl Writer {
                 complete(&entry.path())?;
             }
         }
+        // Count the new file with the size that it can reach.
         let mut total_bytes = new_bytes.max(self.max_file_bytes);
         for entry in fs::read_dir(&self.folder)? {
             total_bytes += entry?.metadata().map_or(0, |metadata| metadata.len());

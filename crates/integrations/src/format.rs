@@ -116,7 +116,7 @@ impl Format {
         self.condition.as_ref().map_or(Ok(true), |condition| condition.is_true(view))
     }
 
-    /// Whether [`Format::body`] returns the payload.
+    /// Whether the payload is sent unchanged, rather than as part of a JSON object.
     pub(crate) fn is_payload(&self) -> bool {
         self.only_payload && self.fields.is_empty()
     }
@@ -127,6 +127,7 @@ impl Format {
         if !self.is_payload() {
             return Ok(self.json(view)?.into());
         }
+        // Only checks that the payload is of the configured type.
         self.payload(view)?;
         Ok(view.message.payload.clone())
     }

@@ -35,7 +35,8 @@ const DELIVERY_TIMEOUT_MS: &str = "30000";
 
 pub(crate) struct KafkaTarget {
     config: ClientConfig,
-    /// Replaced after a fatal error. Created by the first batch, because it starts threads.
+    /// Created only when the first batch is sent, because a producer starts threads. Replaced after
+    /// a fatal error.
     producer: Mutex<Option<Arc<DeliveryProducer>>>,
     topic: Template,
     key: Template,
@@ -249,7 +250,7 @@ impl KafkaTarget {
         (std::mem::take(&mut results.outcomes), results.error.take())
     }
 
-    /// Loads the list of topics. This blocks.
+    /// Tests the connection by fetching metadata, and checks that `topic` exists. This blocks.
     fn test(config: &ClientConfig, topic: Option<String>) -> Result<(), FieldError> {
         let error = |field: &str, error: KafkaError| FieldError {
             field: field.into(),
@@ -301,7 +302,7 @@ fn check_topic(name: &str) -> Result<(), String> {
 fn headers(settings: &mut Fields<'_>) -> Vec<(String, Template)> {
     let mut headers = Vec::new();
     for (name, value) in settings.pairs(HEADERS) {
-        // An empty value removes a secret header. Omitting it would keep its previous value.
+        // An empty value removes a secret header, because `keep_secrets` restores an omitted one.
         if value.is_empty() && is_secret(name) {
             continue;
         }

@@ -1,8 +1,8 @@
 //! Sends messages to other systems, and receives messages from other MQTT brokers.
 //!
 //! [`Target::deliver`] sends messages once, and reports which of them have arrived. The caller
-//! stores the messages until then, sends them again after a [`TemporaryError`], and keeps those that
-//! the target has rejected.
+//! stores the messages until they have arrived, sends them again after a [`TemporaryError`], and
+//! keeps those that the target has rejected.
 
 mod batch;
 mod credentials;
@@ -47,7 +47,8 @@ pub type IsStopped<'a> = &'a (dyn Fn() -> bool + Sync);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Delivered,
-    /// The settings exclude this message.
+    /// The settings exclude this message. An MQTT bridge also skips messages that have expired or
+    /// have already crossed it.
     Skipped,
     /// The target will never accept this message, for this reason.
     Rejected(String),

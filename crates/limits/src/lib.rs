@@ -3,6 +3,9 @@
 //! test compares their defaults with the `DEFAULT_` constants here, so that the sum below stays
 //! correct.
 //!
+//! Hexadecimal numbers are MQTT 5 reason codes. "(v3: 3)" is the CONNACK return code that MQTT 3
+//! clients get instead.
+//!
 //! # Memory of one connection (built-in settings)
 //!
 //! | what | bytes | constant |
@@ -265,7 +268,7 @@ pub const PAGED_ENTRIES_MAX: usize = 100_000;
 /// REST list requests that are processed concurrently. Further requests wait.
 pub const LISTS_AT_ONCE: usize = 2;
 
-/// The sum of the table above.
+/// The sum of the table in the crate's documentation.
 pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES
     + DEFAULT_MAX_PACKET_BYTES
     + DEFAULT_WRITE_BUFFER_HIGH_BYTES

@@ -46,7 +46,8 @@ impl RateWindows {
         windows.0.iter().all(|window| window.unit == Unit::Messages).then_some(windows)
     }
 
-    /// One window for messages. Both numbers are raised to at least 1.
+    /// One window for messages. Both numbers are raised to at least 1, and `seconds` is limited to
+    /// a year.
     pub fn of_messages(limit: u64, seconds: u64) -> RateWindows {
         let (limit, seconds) = (limit.max(1), seconds.clamp(1, SECONDS_MAX));
         RateWindows(Arc::from([RateWindow { limit, seconds, unit: Unit::Messages }]))

@@ -54,7 +54,8 @@ pub struct BenchArgs {
     /// MQTT version: 4 for MQTT 3.1.1, or 5.
     #[arg(long = "mqtt-version", alias = "v", default_value_t = 4, value_parser = clap::value_parser!(u8).range(4..=5))]
     pub version: u8,
-    /// Use persistent sessions for subscribers. They are deleted after the run.
+    /// Use persistent sessions for subscribers and idle connections. They are deleted after the
+    /// run.
     #[arg(long)]
     pub persistent: bool,
     /// Seconds of load before the measurement.

@@ -11,7 +11,7 @@ const RETRY_DELAY_NS: u64 = 10_000_000;
 pub(super) struct Churn {
     /// Disconnected clients. The last one connects next.
     free: Vec<u32>,
-    /// Clients that had an error, and when they can connect again.
+    /// Clients that had an error: when each can connect again, and its index.
     failed: Vec<(u64, u32)>,
     end_ns: u64,
     /// `None`: clients connect again immediately.
@@ -46,6 +46,7 @@ impl Churn {
     ) {
         self.end_ns = timeline.window_to_ns;
         (self.thread, self.threads) = (thread, threads);
+        // The pacer treats each thread as one publisher, so the threads take turns to connect.
         self.schedule =
             schedule.map(|schedule| (schedule, Pacer::new(schedule, vec![thread], threads)));
     }

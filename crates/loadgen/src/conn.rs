@@ -39,7 +39,7 @@ pub(super) enum Client {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadResult {
     Nothing,
-    /// The number of bytes in the buffer, including the rest of the previous read.
+    /// The number of bytes in the buffer, including an incomplete packet from the previous read.
     Bytes(usize),
     End,
 }
@@ -197,15 +197,15 @@ impl Conn {
     /// Sends unsent bytes, and then `bytes`. Keeps those that the socket does not accept.
     pub(super) fn write(&mut self, bytes: &[u8], now_ns: u64) -> io::Result<()> {
         if self.unsent.is_empty() {
-            let taken = self.push(bytes, now_ns)?;
+            let taken = self.try_write(bytes, now_ns)?;
             self.unsent.extend_from_slice(&bytes[taken..]);
             return Ok(());
         }
         self.unsent.extend_from_slice(bytes);
         let unsent = std::mem::take(&mut self.unsent);
-        let pushed = self.push(&unsent[self.unsent_at..], now_ns);
+        let written = self.try_write(&unsent[self.unsent_at..], now_ns);
         self.unsent = unsent;
-        self.unsent_at += pushed?;
+        self.unsent_at += written?;
         if self.unsent_at == self.unsent.len() {
             self.unsent.clear();
             self.unsent_at = 0;
@@ -216,7 +216,8 @@ impl Conn {
         Ok(())
     }
 
-    fn push(&mut self, bytes: &[u8], now_ns: u64) -> io::Result<usize> {
+    /// Writes once, if the socket may be writable. Returns how many of `bytes` were accepted.
+    fn try_write(&mut self, bytes: &[u8], now_ns: u64) -> io::Result<usize> {
         let Some(wire) = &mut self.wire else { return Ok(bytes.len()) };
         if !self.writable || (bytes.is_empty() && !wire.has_unsent()) {
             return Ok(0);

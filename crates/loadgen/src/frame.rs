@@ -8,9 +8,10 @@ use super::plan::Version;
 /// Each payload starts with run tag, publisher, sequence number and send time.
 pub(super) const STAMP_BYTES: usize = 24;
 pub(super) const PINGREQ: [u8; 2] = [0xC0, 0];
-/// The short form, which clients can use in both versions.
+/// A DISCONNECT without a reason code, which is valid in MQTT 3.1.1 and 5.
 pub(super) const DISCONNECT: [u8; 2] = [0xE0, 0];
 
+// Packet types.
 pub(super) const CONNACK: u8 = 2;
 pub(super) const PUBLISH: u8 = 3;
 pub(super) const PUBACK: u8 = 4;
@@ -79,6 +80,7 @@ pub(super) enum Malformed {
 /// A complete packet in the read buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame<'a> {
+    /// The first byte: packet type and flags.
     pub(super) first: u8,
     pub(super) body: &'a [u8],
     /// The entire packet, including the fixed header.

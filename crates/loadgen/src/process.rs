@@ -58,7 +58,7 @@ impl WatchedProcess {
         Ok(WatchedProcess { pid, before, from: before, to: before, rss_max_bytes })
     }
 
-    /// Returns the last sample if the process has ended.
+    /// Takes a sample. If the process has ended, returns `self.to` instead.
     pub(super) fn sample(&mut self) -> Sample {
         let sample = sample(self.pid).unwrap_or(self.to);
         self.rss_max_bytes = self.rss_max_bytes.max(sample.rss_bytes);

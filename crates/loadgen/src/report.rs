@@ -205,17 +205,17 @@ impl Report {
 }
 
 impl Process {
-    fn new(seen: &WatchedProcess, secs: u64, delivered: u64, connections: Option<u64>) -> Process {
-        let cpu_us = seen.to.cpu_us.saturating_sub(seen.from.cpu_us) as f64;
-        let rss_growth = seen.to.rss_bytes as f64 - seen.before.rss_bytes as f64;
+    fn new(watched: &WatchedProcess, secs: u64, delivered: u64, connections: Option<u64>) -> Process {
+        let cpu_us = watched.to.cpu_us.saturating_sub(watched.from.cpu_us) as f64;
+        let rss_growth = watched.to.rss_bytes as f64 - watched.before.rss_bytes as f64;
         Process {
-            pid: seen.pid,
-            generator: seen.pid == std::process::id(),
+            pid: watched.pid,
+            generator: watched.pid == std::process::id(),
             cores: cpu_us / 1e6 / secs as f64,
             cpu_us_per_message: (delivered > 0).then(|| cpu_us / delivered as f64),
-            rss_before_bytes: seen.before.rss_bytes,
-            rss_bytes: seen.to.rss_bytes,
-            rss_max_bytes: seen.rss_max_bytes,
+            rss_before_bytes: watched.before.rss_bytes,
+            rss_bytes: watched.to.rss_bytes,
+            rss_max_bytes: watched.rss_max_bytes,
             rss_bytes_per_connection: connections
                 .filter(|count| *count > 0)
                 .map(|count| rss_growth / count as f64),

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// Maximum number of gaps. If there are more, the oldest is removed. The missing messages then
-/// count as lost, and as duplicates if they arrive later.
+/// Maximum number of gaps to remember. If there are more, the oldest is forgotten. Its missing
+/// messages then count as lost, and as duplicates if they arrive later.
 const GAPS_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn at_qos_1_a_duplicate_needs_dup() {
+    fn at_qos_1_a_duplicate_is_allowed_only_with_the_dup_flag() {
         let mut fixture = Fixture::new();
         fixture.publish(0x32, stamp(3, 0), 3_000);
         fixture.publish(0x3A, stamp(3, 0), 3_000);

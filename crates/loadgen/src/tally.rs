@@ -15,7 +15,9 @@ pub(super) fn latency_histogram() -> Histogram<u64> {
 /// The phases of a run, in nanoseconds since its start. All zero before they are known.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timeline {
+    /// The start of the warm-up.
     pub(super) start_ns: u64,
+    /// The measurement window. Counters with `window` in their name cover only this period.
     pub(super) window_from_ns: u64,
     pub(super) window_to_ns: u64,
 }

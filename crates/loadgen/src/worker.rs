@@ -20,7 +20,7 @@ use super::tally::{Latencies, Tally, Timeline};
 const READ_BYTES: usize = 256 * 1024;
 /// Maximum size of a PUBLISH, excluding its payload. Brokers can add properties.
 const PACKET_OVERHEAD: usize = 128 * 1024;
-const KEEP_ALIVE_INTERVAL_NS: u64 = 1_000_000_000;
+const KEEP_ALIVE_CHECK_INTERVAL_NS: u64 = 1_000_000_000;
 
 /// Buffers and results that all connections of the thread share.
 #[derive(Debug)]
@@ -239,7 +239,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Reads and answers packets, and then publishes. An error closes the connection.
+    /// Reads and answers packets, and then publishes. Returns whether more messages are ready to
+    /// send. After an error, the caller closes the connection.
     fn read_and_write(&mut self, id: u32, now_ns: u64) -> Result<bool, String> {
         let conn = &mut self.conns[id as usize];
         self.state.out.clear();
@@ -369,9 +370,10 @@ impl<'a> Worker<'a> {
             (Stage::AwaitConnack, frame::CONNACK) => {
                 let limits = handshake::connack(plan.version, frame.whole)?;
                 let keep_alive = u64::from(limits.keep_alive.unwrap_or(plan.args.keep_alive));
+                // 70 % of the Keep Alive, in nanoseconds.
                 conn.ping_after_ns = keep_alive * 700_000_000;
-                let in_run = self.pace.is_none_or(|pace| pace.timeline.in_window(conn.opened_ns));
-                if in_run {
+                let is_measured = self.pace.is_none_or(|pace| pace.timeline.in_window(conn.opened_ns));
+                if is_measured {
                     let took_ns = now_ns.saturating_sub(conn.opened_ns);
                     self.state.latencies.connect.saturating_record(took_ns);
                 }
@@ -430,7 +432,7 @@ impl<'a> Worker<'a> {
                 self.opening -= 1;
                 self.run.report_error(|| reason.to_owned());
             }
-            // The broker may close the connection or reset it.
+            // This end is expected, whether the broker closes the connection or resets it.
             Stage::Disconnecting => {
                 self.opening -= 1;
                 let in_window = self.pace.is_some_and(|pace| pace.timeline.in_window(now_ns));
@@ -448,7 +450,7 @@ impl<'a> Worker<'a> {
 
     /// Sends PINGREQ on connections that have not sent anything for some time.
     fn keep_alive(&mut self, now_ns: u64) {
-        self.next_keep_alive_ns = now_ns + KEEP_ALIVE_INTERVAL_NS;
+        self.next_keep_alive_ns = now_ns + KEEP_ALIVE_CHECK_INTERVAL_NS;
         for id in 0..self.conns.len() {
             let conn = &mut self.conns[id];
             let silent_ns = now_ns.saturating_sub(conn.last_write_ns);
@@ -466,7 +468,7 @@ impl<'a> Worker<'a> {
         let now_ns = self.run.now_ns();
         for conn in &mut self.conns {
             if conn.stage == Stage::Ready && conn.write(&frame::DISCONNECT, now_ns).is_err() {
-                // The next line closes it anyway.
+                // The error does not matter, because the connection is closed anyway.
                 conn.ended = true;
             }
             conn.close();

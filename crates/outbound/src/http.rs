@@ -92,7 +92,8 @@ impl HttpClient {
         })
     }
 
-    /// Sends a request for `path`, with headers in addition to the configured ones. Cancel safe: yes.
+    /// Sends a request for `path`, with headers in addition to the configured ones.
+    /// Cancel safe: yes.
     pub async fn request(
         &self,
         method: Method,
@@ -207,7 +208,7 @@ fn headers(config: &HttpClientConfig, authority: &str) -> Result<HeaderMap, &'st
     Ok(headers)
 }
 
-/// Splits a URL into the part up to the host, and the path with the query.
+/// Splits a URL into the server (scheme, host and port) and the path with the query.
 pub fn split_url(url: &str) -> (&str, String) {
     let scheme_end = url.find("://").filter(|at| !url[..*at].contains(['/', '?', '#']));
     let host = scheme_end.map_or(0, |at| at + 3);
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_split_after_its_own_host() {
+    fn a_url_is_split_into_server_and_path() {
         for (url, server, path) in [
             ("https://a", "https://a", "/"),
             ("https://a:1?b#c", "https://a:1", "/?b"),

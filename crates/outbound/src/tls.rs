@@ -45,7 +45,8 @@ impl Pem {
         key.map_err(|error| self.error(&error))
     }
 
-    /// An error with the name of the file. Errors never contain the text, which may be a secret.
+    /// An error with the name of the file. Errors never contain the PEM text, which may be a
+    /// secret.
     fn error(&self, error: &dyn std::fmt::Display) -> String {
         match self {
             Pem::File(path) => format!("{}: {error}", path.display()),

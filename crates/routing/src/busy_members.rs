@@ -15,6 +15,7 @@ use tokio::time::Instant;
 const MESSAGES: usize = 16;
 /// After returning a message, a member gets nothing for this long, and then one message at a time.
 const PAUSE: Duration = Duration::from_millis(100);
+/// This long after returning a message, a member gets [`MESSAGES`] at a time again.
 const SINGLE_MESSAGES_UNTIL: Duration = Duration::from_millis(300);
 /// If the table reaches this size, it is cleared and fills up again as messages are returned.
 const MAX_ENTRIES: usize = 10_000;

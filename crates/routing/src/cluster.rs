@@ -21,8 +21,8 @@ use sluice_storage::{
     QueueKey,
 };
 
-/// The maximum number of pending picks. Above this, the oldest are discarded: if their coordinator
-/// fails, no member gets these messages.
+/// The maximum number of [`PendingPick`]s. Above this, the oldest are discarded: if their
+/// coordinator fails, no member gets these messages.
 const MAX_PENDING_PICKS: usize = 100_000;
 
 /// This node's cluster routing state.
@@ -136,7 +136,7 @@ impl ClusterRouting {
     }
 
     /// Whether this node counts messages without subscribers. All nodes notice them, but only one
-    /// must count them.
+    /// may count them.
     pub(super) fn counts_unmatched(&self) -> bool {
         let state = self.state.lock();
         state.members.table_writer().is_none_or(|node| self.is_this_node(node))
@@ -159,7 +159,7 @@ impl ClusterRouting {
         let queues: Vec<QueueKey> = copies.by_queue.keys().cloned().collect();
         tracing::info!(
             sessions = queues.len(),
-            "other nodes are slow, storing messages for their sessions"
+            "other nodes lag behind; this node now stores the messages for their sessions"
         );
         queues.into_iter().flat_map(|queue| copies.take(queue)).collect()
     }
@@ -209,9 +209,11 @@ impl ClusterRouting {
         let membership_changed = state.members.changed() != members.changed();
         state.members = Arc::clone(members);
         state.joined |= members.is_active(self.peers.run());
+        // No node has an empty name, so this is the lowest commit of all nodes.
         taken_over.decided_below = members.min_commit_except("").or(taken_over.decided_below);
         self.update_pending_picks(state, membership_changed, taken_over);
-        // A new coordinator needs the decisions about these messages, or it would decide again.
+        // Keep the decisions about messages that are still pending: without them, a new coordinator
+        // would pick a member a second time.
         for pick in state.pending_picks.front().into_iter().chain(&taken_over.picks) {
             let offset = pick.decision.position.offset;
             taken_over.decided_below = taken_over.decided_below.min(Some(offset));

@@ -41,7 +41,7 @@ pub(super) fn client_number(client_id: &ClientId) -> u64 {
 struct PossibleDuplicate {
     /// The position of the last append, which was successful.
     last: Position,
-    /// An earlier copy was found.
+    /// The dispatcher has read an earlier record with this decision.
     found: bool,
 }
 
@@ -51,6 +51,7 @@ struct PossibleDuplicate {
 pub(super) struct StoredDecisions {
     /// The log offset and the index of each message, and its group.
     seen: Vec<(u64, u32, u64)>,
+    /// The hash of the old queue and the sequence number of each moved entry.
     moves: Vec<(u64, u64)>,
 }
 
@@ -166,7 +167,7 @@ impl Decisions {
         }
         let Some(duplicate) = self.possible_duplicates.get_mut(decision) else { return true };
         if position < duplicate.last {
-            // There may be several earlier copies.
+            // There may be several earlier records with this decision.
             return !std::mem::replace(&mut duplicate.found, true);
         }
         let found = duplicate.found;

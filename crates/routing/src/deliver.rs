@@ -144,7 +144,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the copies that are stored in the session's queue, unless another node stores them.
+    /// Returns the write that stores these copies in the session's queue. For a session of another
+    /// node, returns the result of [`Self::keep_remote`] instead.
     fn queue_writes(
         &self,
         batch: &LogBatch,
@@ -384,7 +385,7 @@ impl Dispatcher {
             results[at] = result;
             let append = &writes[at].append;
             if !session_exists(append) {
-                // The session ended in the meantime. Its queue was deleted before we recreated it.
+                // The session has ended in the meantime, so delete the recreated queue.
                 self.queues.remove(&append.queue, append.incarnation);
             }
         }

@@ -20,8 +20,8 @@ use super::queue_fences::Fence;
 use super::subscriptions::SubscriptionEntry;
 use super::{Group, Subscriber};
 
-/// Marks the sequence number of a copy that returns to its group without having been in a queue. No
-/// entry of a queue has such a number.
+/// This bit is set in the sequence number of a copy that returns to its group without having been
+/// in a queue. No entry of a queue has such a number.
 pub(super) const NOT_DELIVERED: u64 = 1 << 63;
 /// Like [`NOT_DELIVERED`], but also tells the other nodes that the member is not allowed to receive
 /// the topic.
@@ -62,6 +62,7 @@ impl Dispatcher {
                 self.process_refusals(messages, copies, *position, decisions);
                 continue;
             }
+            // A record without copies fences a client's queue, or deletes a group's backlog.
             if copies.is_empty() {
                 if to.client().is_some() {
                     let fence = Fence::decode(messages);

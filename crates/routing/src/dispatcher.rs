@@ -46,7 +46,7 @@ pub struct Dispatcher {
     pub log: Arc<dyn PublishLog>,
     pub queues: Arc<dyn DurableQueues>,
     pub progress: Arc<Progress>,
-    /// Used only if the queues are stored by another process (Redis).
+    /// In a cluster, stores the copies in their queues.
     pub queue_writer: Arc<QueueWriter>,
     pub backlogs: Arc<GroupBacklogs>,
     pub limits: Arc<RateLimits>,
@@ -217,8 +217,9 @@ impl Dispatcher {
         };
         match (view.kind, view.packet_id) {
             (Kind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
-                // A later connection may have repeated and finished this exchange. If it has not,
-                // the client will repeat it, because it never got a PUBREC.
+                // A late PUBLISH is ignored, because a later connection may have repeated and
+                // finished this exchange. Otherwise, the client will repeat the PUBLISH, because it
+                // never got a PUBREC.
                 let is_late = slot().is_some_and(|slot| slot.finished_epoch() > publisher.epoch);
                 !is_late && self.dedup.admit_publish(publisher, id)
             }

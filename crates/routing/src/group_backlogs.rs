@@ -35,6 +35,8 @@ const STATE_WITH_MESSAGES: u8 = 0x81;
 
 /// The backlogs of all shared groups. There is at most one per group, and the backlog of a group
 /// without members is removed.
+///
+/// This also holds the remaining state of shared groups: fences, moves, and members to skip.
 #[derive(Debug, Default)]
 pub struct GroupBacklogs {
     /// Keyed by the group's topic filter.
@@ -163,7 +165,7 @@ impl GroupBacklogs {
     }
 
     /// Applies a log record for a group's backlog. Returns the queue and its incarnation. The first
-    /// record begins the backlog and determines its kind.
+    /// record creates the backlog and determines its kind.
     pub(super) fn add_record(
         &self,
         filter: &Arc<str>,
@@ -194,7 +196,7 @@ impl GroupBacklogs {
         }
         let queue = queue_key(filter, backlog.application);
         if backlog.end == APPENDING {
-            // The message that is being appended will begin a new backlog.
+            // The message that is being appended will create a new backlog.
             backlog.incarnation = None;
             backlog.is_open = false;
             backlog.denied_to = 0;

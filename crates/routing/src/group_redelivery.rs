@@ -645,8 +645,9 @@ impl MovePlan {
     }
 }
 
-/// Whether a member has to return a message. A message that may have been sent stays in the
-/// member's queue until its session ends. At QoS 2, it is never returned (MQTT 4.8.2).
+/// Whether a member has to return a message. A message that may have been sent at QoS 1 stays in
+/// the member's queue until its session ends. A message that may have been sent at QoS 2 is never
+/// returned (MQTT 4.8.2).
 fn must_return(message: &QueuedMessage, sent_below: u64, session_ended: bool) -> bool {
     let was_sent = message.seq < sent_below;
     let may_return_sent = session_ended && message.delivery.qos == QoS::AtLeastOnce;

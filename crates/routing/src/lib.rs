@@ -4,6 +4,14 @@
 //! remove subscriptions. This crate also chooses the next member of a shared group and finds the
 //! retained messages for a new subscription. It never waits for a slow client. The index structures
 //! use neither Tokio nor a clock (INV-8).
+//!
+//! Start with `dispatcher`, then read `matching` and `deliver`. These terms are used throughout:
+//!
+//! * A *copy* is one message for one recipient.
+//! * A *direct copy* is a copy that is written to the log, addressed to one queue.
+//! * An *item* is one record of a `LogBatch`: the messages of one publisher, or direct copies.
+//! * A *backlog* is the queue in which the messages of a shared group wait for a member.
+//! * The *number* of a shared group is the hash of its filter.
 
 /// The tests measure allocations with jemalloc's statistics.
 #[cfg(test)]

@@ -95,7 +95,7 @@ impl MessageCopy {
         self
     }
 
-    /// Stores the copy in the recipient's queue even if the message has QoS 0.
+    /// Raises QoS 0 to 1, so that the copy is stored in the recipient's queue.
     #[must_use]
     pub(super) fn queued(mut self) -> Self {
         self.delivery.qos = self.delivery.qos.max(QoS::AtLeastOnce);
@@ -146,8 +146,9 @@ impl SubscriptionIds {
                     all.push(id);
                 }
             }
-            // A client can have 100,000 identifiers. The same identifier may be sent several times
-            // (MQTT 5 section 3.3.4), so duplicates are removed only when the list is full.
+            // A client can have 100,000 identifiers, so searching the list each time would be slow.
+            // A PUBLISH may repeat an identifier (MQTT 5 section 3.3.4), so duplicates are removed
+            // only when the list is full.
             Self::Many(all) => {
                 if all.len() == all.capacity() {
                     all.sort_unstable();

@@ -254,8 +254,8 @@ impl Dispatcher {
         }
         let unsent = || {
             let slot = self.slots.by_id(member)?;
-            let log = QueueKey::of(slot.client_id(), true);
-            Some(self.queues.depth(&log).saturating_sub(u64::from(outbox.in_flight())))
+            let queue = QueueKey::of(slot.client_id(), true);
+            Some(self.queues.depth(&queue).saturating_sub(u64::from(outbox.in_flight())))
         };
         !outbox.is_writable() || unsent().unwrap_or(0) > MAX_APPLICATION_UNSENT
     }

@@ -24,11 +24,11 @@ use super::deliver::QueueWrite;
 use super::dispatcher::Dispatcher;
 use super::progress::Progress;
 
-/// Size limits, so that one request occupies the server for only a few milliseconds.
+/// Size limits, so that one request occupies Redis for only a few milliseconds.
 const MAX_QUEUES_PER_REQUEST: usize = 512;
 const MAX_COPIES_PER_REQUEST: usize = 4096;
-/// Writes to one queue are merged up to this many copies, because the server runs nothing else
-/// during an append. A single larger write is not split.
+/// Writes to one queue are merged up to this many copies, because Redis runs nothing else during an
+/// append. A single larger write is not split.
 const MAX_COPIES_PER_QUEUE: usize = 512;
 /// The buffer limit while the store is available. It is enough to keep the store busy, and more
 /// would only add latency.
@@ -58,7 +58,7 @@ struct State {
     shards: HashMap<usize, VecDeque<QueueKey>>,
     /// Batches that are not completely stored, oldest first.
     batches: VecDeque<PendingBatch>,
-    /// The number of the first entry of `batches`.
+    /// Batches are numbered consecutively. This is the number of the oldest one in `batches`.
     first: u64,
     bytes: usize,
 }
@@ -69,7 +69,9 @@ struct Pending {
     /// The pending writes, each with the number of its batch.
     writes: VecDeque<(u64, QueueWrite)>,
     write_in_progress: bool,
+    /// How many writes were added to `writes` so far.
     accepted: u64,
+    /// How many of them are stored.
     stored: u64,
     /// Tasks that wait until `stored` reaches their number.
     waiting: Vec<(u64, oneshot::Sender<()>)>,
@@ -243,7 +245,8 @@ impl State {
         is_idle
     }
 
-    /// Returns the next request to a shard, or `None` if nothing is pending; then its task must end.
+    /// Returns the next request to a shard, or `None` if nothing is pending. In that case, the
+    /// shard's task must end.
     fn next_request(&mut self, shard: usize) -> Option<Request> {
         let mut request = Request::default();
         let queues = self.shards.get_mut(&shard)?;

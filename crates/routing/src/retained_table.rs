@@ -261,10 +261,10 @@ impl RetainedTable {
         (page, next)
     }
 
-    /// Removes expired messages, and returns the rows that delete them from the table. They must be
-    /// appended in the same call of [`Self::append_other`]. An expired message is kept while a new
-    /// message for its topic is pending. Otherwise, the deletion would follow the new message in
-    /// the log, and delete it as well.
+    /// Removes expired messages, and returns the rows that delete them from the table. Call this
+    /// and append the rows within one call of [`Self::append_other`]. An expired message is kept
+    /// while a new message for its topic is pending. Otherwise, the deletion would follow the new
+    /// message in the log, and delete it as well.
     pub fn expire(&self) -> Vec<Row> {
         let mut inner = self.inner.write();
         let pending = self.pending.lock();
@@ -309,7 +309,7 @@ impl TableObserver for RetainedTable {
     }
 
     /// Ignores a message if the retained one is from a later connection of the same client. A
-    /// deletion always takes effect, because it does not contain its publisher.
+    /// deletion always takes effect, because its row does not name the publisher.
     fn accept(&self, position: Position, row: &Row) -> bool {
         let Some(Ok(message)) = row.value.as_ref().map(retained_message) else {
             self.apply(position, row);

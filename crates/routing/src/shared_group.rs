@@ -9,7 +9,7 @@
 //!   connected but not writable: then its queue stores the message, or the message is dropped and
 //!   counted.
 //! * If no member is available, a member whose queue can store the message is picked, preferably a
-//!   connected one.
+//!   connected one. The dispatcher then stores the message in the group's backlog.
 //! * If there is no such member either, the caller drops the message and counts it.
 //!
 //! This module uses neither Tokio nor a clock, and takes no locks.
@@ -131,7 +131,8 @@ impl<'a, K, E> Best<'a, K, E> {
 pub enum Pick<'a, K, E> {
     /// A connected member.
     Deliver(&'a Subscriber<K, E>),
-    /// No member is available. This member's queue can store the message.
+    /// No member is available, but this member has a queue, so the message can wait in the group's
+    /// backlog.
     Enqueue(&'a Subscriber<K, E>),
     Nobody,
 }
@@ -148,9 +149,9 @@ pub struct Group<K, E> {
     /// The earliest join offset among members whose sessions have ended, or `u64::MAX` if none has.
     /// Such a member leaves at once, even if messages that were stored for it are not routed yet.
     pub(super) ended_members_since: u64,
-    /// Where the next pick starts. Atomic, because matching holds only a read lock. If two
-    /// dispatchers pick the same member at the same time, the distribution is slightly uneven, but
-    /// no message is lost.
+    /// Where the next pick starts. Atomic, because matching holds only a read lock. If two tasks
+    /// pick the same member at the same time, the distribution is slightly uneven, but no message
+    /// is lost.
     next: AtomicUsize,
 }
 

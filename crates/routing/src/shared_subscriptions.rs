@@ -18,7 +18,8 @@ use super::shared_group::Policy;
 
 const KEY_PREFIX: &str = "shared-subscription/";
 
-/// The settings for one or more groups. TBMQ calls this an "application shared subscription".
+/// The settings for one or more groups. The TBMQ broker calls this an "application shared
+/// subscription".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedSubscription {
     /// Derived from the filter, so that there is only one entity per filter.

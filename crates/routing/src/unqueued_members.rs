@@ -1,9 +1,9 @@
 //! Tracks the unacknowledged messages of shared group members that have no durable queue.
 //!
 //! When such a member disconnects, its messages go back to their groups. To make this also work
-//! after a crash, a single node stores them in the dispatcher's state, together with its log
-//! position. Messages above this position are routed again. In a cluster, the state is a Kafka
-//! record, which is too small for them.
+//! after a crash, a single node stores them in the dispatcher's state, which is committed together
+//! with a log position. Messages above this position are routed again. In a cluster, the state is a
+//! Kafka record, which is too small for them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

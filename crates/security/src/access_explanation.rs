@@ -72,8 +72,8 @@ impl Security {
         Ok(answer)
     }
 
-    /// The stored credential that this client would use. Candidates are tried in the order of the
-    /// providers.
+    /// The stored credential that this client would use. Candidates are tried in the order of
+    /// `providers/basic.rs`, followed by SCRAM credentials.
     fn credential_of(&self, query: &AccessQuery<'_>) -> Option<Arc<Credential>> {
         let client_id = query.client_id.to_owned();
         let username = query.username.map(str::to_owned);

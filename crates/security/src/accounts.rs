@@ -35,6 +35,7 @@ pub enum Role {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
     pub username: String,
+    /// The password hash.
     pub(super) password: String,
     pub role: Role,
     pub created_ms: u64,
@@ -72,6 +73,7 @@ struct Claims {
 pub(super) struct Accounts {
     accounts: RwLock<BTreeMap<String, Arc<Account>>>,
     signing_key: RwLock<Option<Arc<[u8]>>>,
+    /// The number of failures, and when the first of them occurred (in milliseconds).
     failed_logins: Mutex<HashMap<LoginSource, (u32, u64), ahash::RandomState>>,
 }
 
@@ -177,7 +179,8 @@ impl Accounts {
     }
 
     /// Returns the account of a valid token. `None`: the token is forged or expired, or the account
-    /// has changed since.
+    /// has changed since it was issued. `refresh` says whether a refresh token or an access token
+    /// is expected.
     pub(super) fn verify_token(
         &self,
         config: &AccountsConfig,

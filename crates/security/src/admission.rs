@@ -41,7 +41,7 @@ impl Security {
         Err(AuthError::new(ReasonCode::Banned, "the client is blocked"))
     }
 
-    /// Whether a block applies to this client.
+    /// Whether a block applies to this client. If so, counts the client as refused.
     pub fn is_blocked(
         &self,
         client_id: &str,
@@ -88,7 +88,8 @@ impl Security {
         }
         let has_login = attempt.username.is_some() || attempt.password.is_some();
         let has_no_credentials = !has_login && attempt.peer.certificate.is_none();
-        // This is checked last, because a stored credential may consist of the client id alone.
+        // Check anonymous access last, because a client without a user name or password may match a
+        // credential that consists of the client id alone.
         if has_no_credentials
             && !is_rejected
             && !is_unavailable
@@ -156,7 +157,7 @@ impl Security {
     }
 
     pub(super) fn record_rejection(&self, attempt: &ConnectAttempt<'_>, error: &AuthError) {
-        if self.config.unauthorized {
+        if self.config.record_unauthorized {
             self.unauthorized.record(attempt, &error.detail, clock::wall_ms());
         }
         let (client, detail) = (attempt.client_id, &error.detail);

@@ -206,7 +206,7 @@ impl Blocked {
             .then_some("the maximum number of blocks with regular expressions is reached")
     }
 
-    /// Returns rows that delete blocks which expired longer than `kept_ms` ago.
+    /// Returns tombstones for up to 1000 blocks that expired at least `kept_ms` ago.
     pub(super) fn purge(&self, now_ms: u64, kept_ms: u64) -> Vec<Row> {
         let inner = self.inner.read();
         let is_outdated = |block: &&Arc<Block>| {

@@ -25,7 +25,7 @@ pub struct Config {
     pub hashing: HashingConfig,
     pub accounts: AccountsConfig,
     /// Whether rejected clients are recorded for the administrator.
-    pub unauthorized: bool,
+    pub record_unauthorized: bool,
     /// How long expired blocks remain in the list.
     pub expired_blocks_ttl: Duration,
 }
@@ -44,6 +44,7 @@ pub enum Anonymous {
     Loopback,
     /// All clients if no provider is enabled; otherwise clients that send no credentials.
     Allowed,
+    /// No client.
     Refused,
 }
 
@@ -93,7 +94,7 @@ impl Default for Config {
                 token_ttl: Duration::from_secs(60),
                 refresh_ttl: Duration::from_secs(60),
             },
-            unauthorized: true,
+            record_unauthorized: true,
             expired_blocks_ttl: Duration::from_secs(60),
         }
     }

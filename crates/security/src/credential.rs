@@ -41,6 +41,7 @@ pub struct Credential {
     pub proof: Proof,
 }
 
+/// How a client proves its identity, and the topic rules that then apply to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proof {
     Basic(Basic),
@@ -123,9 +124,15 @@ impl Scram {
 pub enum CredentialKey {
     ClientId(String),
     Username(String),
-    Both { username: String, client_id: String },
+    Both {
+        username: String,
+        client_id: String,
+    },
+    /// The user name, and the name of the hash function.
     Scram(String, String),
+    /// The common name of a certificate.
     Cn(String),
+    /// A regular expression for common names.
     CnExpression(String),
 }
 
@@ -297,7 +304,7 @@ impl ScramHash {
     }
 }
 
-/// The default name of a credential.
+/// The default name of a credential: `username@client_id`, or whichever of the two is given.
 pub(super) fn default_name(username: &Option<String>, client_id: &Option<String>) -> String {
     let names: Vec<&str> =
         [username, client_id].into_iter().flatten().map(String::as_str).collect();

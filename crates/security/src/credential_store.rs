@@ -123,7 +123,8 @@ impl CredentialStore {
         self.inner.read().by_id.get(id).cloned()
     }
 
-    /// Returns the credential with this key. If several have it, the oldest one is used.
+    /// Returns the credential with this key. If several have it, returns the one that this node
+    /// loaded or updated least recently.
     pub(super) fn find(&self, key: &CredentialKey) -> Option<Arc<Credential>> {
         self.inner.read().by_key.get(key).and_then(|same| same.first()).cloned()
     }
@@ -140,7 +141,7 @@ impl CredentialStore {
         found.map(|expression| Arc::clone(&expression.credential))
     }
 
-    pub(super) fn expressions(&self) -> usize {
+    pub(super) fn expression_count(&self) -> usize {
         self.inner.read().expressions.len()
     }
 
@@ -155,6 +156,7 @@ impl CredentialStore {
         let Some(id) = grant.credential() else { return };
         let mut grants = self.grants.lock();
         let watched = grants.entry(Arc::clone(id)).or_default();
+        // Before the list grows, remove the grants of closed connections.
         if watched.len() == watched.capacity() {
             watched.retain(|weak| weak.strong_count() > 0);
         }

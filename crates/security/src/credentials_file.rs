@@ -1,5 +1,5 @@
 //! Imports credentials from a YAML file at every startup. An entry replaces the existing credential
-//! for the same client. Credentials that were created with the REST API remain.
+//! for the same client. All other credentials remain.
 
 use std::path::Path;
 

@@ -42,7 +42,7 @@ pub(super) struct Pool {
     argon2: Argon2<'static>,
     /// Passwords that were recently found correct, as keyed hashes.
     verified: Mutex<HashMap<[u8; 32], Instant, ahash::RandomState>>,
-    /// A secret that makes cached checks useless outside of this process.
+    /// The random key for the hashes in `verified`, which makes them useless outside this process.
     pepper: [u8; 32],
     /// A hash that passwords of unknown users are checked against, so that this takes as long as
     /// for known users.
@@ -336,7 +336,7 @@ pub(super) fn hash_error(hash: &str) -> Option<String> {
     }
     let Some(params) = argon2_params(hash) else {
         return Some(
-            "the password hash is neither an Argon2 hash in PHC format nor one of a known broker"
+            "the password hash is neither Argon2 in PHC format nor a known format of another broker"
                 .into(),
         );
     };

@@ -246,8 +246,8 @@ impl Grant {
         self.revoked.store(true, Ordering::Release);
     }
 
-    /// Whether the connection has to end, because its credential was deleted or its authentication
-    /// has expired.
+    /// Whether the connection has to end, because its credential was deleted or changed, or its
+    /// authentication has expired.
     pub fn has_ended(&self, now_ms: u64) -> bool {
         let expires_at_ms = self.expires_at_ms.load(Ordering::Relaxed);
         self.revoked.load(Ordering::Acquire) || (expires_at_ms != 0 && expires_at_ms <= now_ms)

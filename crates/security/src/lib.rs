@@ -3,7 +3,7 @@
 //! At CONNECT and AUTH, a session passes in what is known about the client and its connection. It
 //! receives a [`Grant`] or an error with the reason code, and checks the grant for each published
 //! message and each subscription. Credentials, blocks and accounts are in tables, which
-//! administrators change through this module. Administrators log in here and receive tokens.
+//! administrators change through this crate. Administrators log in here and receive tokens.
 //!
 //! No password, token or key appears in a log line, a metric or a response. Passwords are never
 //! hashed on a network thread. This crate does not use the sockets of clients.
@@ -87,7 +87,7 @@ pub struct Security {
     scram_secret: [u8; 32],
     /// Held during a change through the REST API, so that each change is based on the previous one.
     writes: Mutex<()>,
-    /// Notifies the task that checks existing connections again.
+    /// Signals that existing connections must be rechecked.
     permissions_changed: watch::Sender<()>,
 }
 
@@ -95,6 +95,7 @@ pub struct Security {
 struct SettingsObserver {
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
+    /// The observer for settings that belong to other crates.
     others: Arc<dyn TableObserver>,
 }
 

@@ -52,7 +52,8 @@ pub struct CredentialDraft {
     pub id: Option<String>,
     pub name: String,
     pub client_type: ClientType,
-    /// How the client authenticates. It contains no password, and usually no keys derived from one.
+    /// How the client authenticates. Its password hash or SCRAM keys are computed from `password`.
+    /// For SCRAM, the caller can supply the keys instead.
     pub proof: Proof,
     /// The plain password, which is not stored. `None` keeps the existing one. An empty string
     /// removes it from a [`Proof::Basic`].
@@ -143,7 +144,7 @@ impl Security {
             return conflict("another credential has the same name");
         }
         let expression = matches!(credential.key(), CredentialKey::CnExpression(_));
-        if expression && self.credentials.expressions() >= limits::CN_EXPRESSIONS {
+        if expression && self.credentials.expression_count() >= limits::CN_EXPRESSIONS {
             return conflict(
                 "the maximum number of credentials with regular expressions is reached",
             );
@@ -180,6 +181,7 @@ impl Security {
                 {
                     *scram = Scram { rules: scram.rules.clone(), ..old.clone() };
                 }
+                // The caller has supplied the derived keys instead of a password.
                 (None, _) if !scram.stored_key.is_empty() => {}
                 (None, _) => return Err(ManageError::Invalid("password is required".into())),
             },
@@ -326,6 +328,7 @@ impl Security {
         Ok(account)
     }
 
+    /// Exchanges a valid refresh token for new tokens.
     pub fn refresh(&self, token: &str) -> Option<Tokens> {
         let account = self.accounts.verify_token(&self.config.accounts, token, true)?;
         self.accounts.tokens(&self.config.accounts, &account)
@@ -407,13 +410,13 @@ impl Security {
         if self.config.accounts.signing_key.is_none() && !self.accounts.has_key() {
             self.store(vec![signing_key_row(&random::<64>())]).await.map_err(security_error)?;
         }
-        self.first_administrator(show).await.map_err(security_error)?;
+        self.ensure_administrator(show).await.map_err(security_error)?;
         self.load_credentials_file().await
     }
 
-    /// If the operator configures a password, it is set at every start. This also restores access
-    /// if the password was lost.
-    async fn first_administrator(&self, show: fn(&FirstAdministrator)) -> Result<(), ManageError> {
+    /// Creates the initial administrator if there is none. A configured password is applied at
+    /// every start, which also restores access if the password was lost.
+    async fn ensure_administrator(&self, show: fn(&FirstAdministrator)) -> Result<(), ManageError> {
         let accounts = &self.config.accounts;
         let username = accounts.username.to_string();
         let role = Role::Administrator;

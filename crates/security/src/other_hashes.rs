@@ -4,12 +4,14 @@
 //! ```text
 //! $6$SALT$HASH                              Mosquitto: SHA-512 of the password and the salt
 //! $7$ITERATIONS$SALT$HASH                   Mosquitto: PBKDF2 with SHA-512
-//! $emqx-sha256$POSITION$SALT$HASH           EMQX: prefix, suffix or disable; also sha512
-//! $emqx-pbkdf2-sha256$ITERATIONS$SALT$HASH  EMQX: also sha512
+//! $emqx-sha256$POSITION$SALT$HASH           EMQX: salted SHA-256; also sha512
+//! $emqx-pbkdf2-sha256$ITERATIONS$SALT$HASH  EMQX: PBKDF2; also sha512
 //! $2b$COST$…                                bcrypt (EMQX, TBMQ); also $2a$ and $2y$
 //! ```
 //!
-//! Mosquitto encodes salt and hash in Base64. EMQX stores the salt as it is, and the hash in hexadecimal.
+//! Mosquitto encodes salt and hash in Base64. EMQX stores the salt as it is, and the hash in
+//! hexadecimal. `POSITION` says where EMQX adds the salt to the password: `prefix`, `suffix` or
+//! `disable` (no salt).
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;

@@ -54,6 +54,7 @@ pub struct ProviderState {
 pub(super) struct ProviderSelection {
     /// All providers that can be enabled, in the order of the settings.
     configured: Vec<ConfiguredProvider>,
+    /// The providers that the settings enable.
     by_default: Arc<EnabledProviders>,
     enabled: RwLock<Arc<EnabledProviders>>,
     changed: watch::Sender<()>,

@@ -2,8 +2,8 @@
 //! for one client.
 //!
 //! The ordered rules are checked first, and the first match wins. Then the regular expressions are
-//! checked, and any match allows the topic. If there is any list, even an empty one, all other
-//! topics are denied (ACL-7). If there is no list, everything is allowed.
+//! checked, and any match allows the topic. All other topics are denied, even if the lists are
+//! empty (ACL-7). If both lists are absent for an operation, all topics are allowed.
 //!
 //! The topics of client events below `$SYS` contain the ids of other clients. Only rules whose text
 //! contains `$SYS` apply to them, so that a rule like `.*` does not reveal them.
@@ -125,6 +125,7 @@ impl AuthRules {
             return Some(format!("rules has more than {} entries", limits::RULES_PER_LIST));
         }
         rules.iter().find_map(|rule| filter_error(&rule.filter)).or_else(|| {
+            // Compile with long sample values, to check that the rules stay within the size limit.
             let long = "x".repeat(64);
             let values =
                 PlaceholderValues { client_id: &long, username: Some(&long), cn: Some(&long) };
@@ -139,10 +140,10 @@ fn sample(text: &str) -> Result<String, String> {
 }
 
 impl PlaceholderValues<'_> {
-    /// Returns the text for one client. Fails if a value is missing, or contains `/`, `+`, `#` or
-    /// NUL (ACL-5).
-    fn fill(&self, text: &str, write: impl Fn(&str) -> String) -> Result<String, String> {
-        Template::parse(text, &PLACEHOLDERS)?.fill(|name| Ok(write(self.get(name)?)))
+    /// Replaces the placeholders in `text` with this client's values. Fails if a value is missing,
+    /// or contains `/`, `+`, `#` or NUL (ACL-5).
+    fn fill(&self, text: &str, escape: impl Fn(&str) -> String) -> Result<String, String> {
+        Template::parse(text, &PLACEHOLDERS)?.fill(|name| Ok(escape(self.get(name)?)))
     }
 
     fn get(&self, placeholder: &str) -> Result<&str, String> {

@@ -49,7 +49,9 @@ pub struct ScramExchange {
     /// `None`: the user is unknown. The client only learns at the end that authentication has
     /// failed.
     credential: Option<Arc<Credential>>,
+    /// The GS2 header of the client's first message.
     header: String,
+    /// The rest of that message (`client-first-message-bare` in RFC 5802).
     first_bare: String,
     server_first: String,
     nonce: String,
@@ -79,6 +81,8 @@ impl<'m> ClientFirst<'m> {
     }
 }
 
+/// Decodes `=2C` and `=3D` in a user name. NUL temporarily stands for a decoded `=`, so that any
+/// other `=` can be rejected.
 fn unescape(name: &str) -> Option<String> {
     let plain = name.replace("=2C", ",").replace("=3D", "\0");
     (!plain.contains('=') && !name.is_empty()).then(|| plain.replace('\0', "="))

@@ -9,6 +9,8 @@
 //! * [`listing`] searches and sorts long lists, for operators
 //! * [`monitoring`] collects the state and load of all nodes, for operators
 //! * [`system_topics`] publishes client events and broker state under `$SYS`
+//!
+//! Tags in comments, such as IN-4, refer to docs/requirements.md.
 
 pub mod history;
 

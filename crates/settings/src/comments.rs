@@ -1,5 +1,6 @@
-//! Reads the descriptions of the settings from the comments in `config/sluice.yml`. A test reads
-//! all of them, so this cannot fail in a running broker.
+//! Reads the descriptions of the settings from the comments in `config/sluice.yml`. A malformed
+//! comment causes a panic. The file is compiled in and a test parses all its comments, so this
+//! cannot happen in a running broker.
 
 use super::load::DEFAULTS;
 use super::placeholders::variables;

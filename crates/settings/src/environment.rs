@@ -25,8 +25,8 @@ pub(super) const TYPO_DISTANCE: usize = 2;
 /// program, such as `REDIS_HOSTS`.
 const TYPO_MIN_LEN: usize = 16;
 
-/// The environment of this process. Bytes that are not UTF-8 are replaced: no setting accepts them,
-/// and the error can show the value.
+/// The environment of this process, without the service addresses that Kubernetes adds. Bytes that
+/// are not UTF-8 are replaced with U+FFFD, so that an error can show the value.
 pub fn process_env() -> Env {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));

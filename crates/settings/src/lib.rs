@@ -2,7 +2,7 @@
 //!
 //! [`load`] finds the text of every setting. [`Reader`] turns it into a typed value. Both collect
 //! all errors instead of stopping at the first. Which setting belongs to which module is defined in
-//! `config`, except for the authentication providers, which read their own settings.
+//! `src/config`, except for the authentication providers, which read their own settings.
 
 mod comments;
 mod environment;

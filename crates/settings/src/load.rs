@@ -45,8 +45,8 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// Loads all settings. `file` contains those that differ from the defaults. Only a file that cannot
-/// be read is an immediate error.
+/// Loads all settings. `file` contains those that differ from the defaults. Fails only if the file
+/// cannot be read or parsed; all other errors are collected in the result.
 pub fn load(file: Option<&Path>, env: &Env) -> Result<Settings, ConfigErrors> {
     let defaults = yaml::entries(DEFAULTS).expect("the built-in defaults are valid");
     let entries = file.map_or(Ok(Vec::new()), read)?;
@@ -107,7 +107,8 @@ impl Settings {
         self.warnings.extend(tbmq_compat::warning(&unused));
     }
 
-    /// Whether `key` is a section. All its keys may be commented out, so that it has no value.
+    /// Whether `key` is a section. A section whose keys are all commented out looks like a key
+    /// without a value.
     fn is_section(&self, key: &str) -> bool {
         self.key_in_section(key).is_some() || tbmq_compat::is_unused(key)
     }

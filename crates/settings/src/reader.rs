@@ -19,6 +19,7 @@ pub struct Reader<'a> {
     pub formats: BTreeMap<String, String>,
     pub errors: Vec<String>,
     pub warnings: Vec<String>,
+    /// The keys whose values could not be parsed.
     invalid: BTreeSet<String>,
 }
 
@@ -127,6 +128,7 @@ impl<'a> Reader<'a> {
         })
     }
 
+    /// Reads a socket address from two settings. `address` and `port` are their keys.
     pub fn socket(&mut self, address: &str, port: &str) -> SocketAddr {
         let address = self.read(address, "IP address", |text| {
             let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));

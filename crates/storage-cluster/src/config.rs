@@ -79,11 +79,12 @@ pub struct Topics {
     pub blocked: TopicConfig,
     pub settings: TopicConfig,
     pub integrations: TopicConfig,
-    /// Commits of the nodes, and properties that are fixed at the first start.
+    /// The log position that each node has committed, and properties that are fixed at the
+    /// cluster's first start.
     pub state: TopicConfig,
     /// The logs of APPLICATION clients. `name` is the prefix of their topic names.
     pub application: TopicConfig,
-    /// The logs of APPLICATION groups, named in the same way.
+    /// The logs of shared subscription groups of APPLICATION clients, named in the same way.
     pub application_shared: TopicConfig,
 }
 

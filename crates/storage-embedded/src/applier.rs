@@ -125,7 +125,8 @@ impl Applier for FrameApplier {
 }
 
 /// Applies a frame during recovery. Messages are skipped: the consumer reads them from its last
-/// commit on.
+/// commit on. `applied` means that the last checkpoint covers the frame, so only rows of the
+/// routing tables can be missing from the projection.
 pub(super) fn replay(
     tables: &Tables,
     queues: &Queues,

@@ -54,9 +54,10 @@ enum Urgency {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CheckpointKind {
-    /// Changes become durable. Messages stay in memory, because subscribers that are slightly
-    /// behind still need them.
+    /// Stores the changes, but keeps queued messages in memory, because subscribers that are
+    /// slightly behind still need them.
     Early,
+    /// Also evicts the messages that the previous regular checkpoint has stored.
     Regular,
     /// The last checkpoint before a clean shutdown.
     Final,
@@ -150,12 +151,14 @@ pub(super) struct Checkpointer {
     pub(super) progress: Mutex<Progress>,
 }
 
+/// The state that one checkpoint passes to the next.
 #[derive(Debug)]
 pub(super) struct Progress {
     pub(super) last: Checkpoint,
     pub(super) synced: Instant,
     /// The synced projection covers the log up to this offset.
     pub(super) synced_to: u64,
+    /// The projection has changed since the last sync.
     pub(super) unsynced: bool,
     pub(super) retention: Retention,
 }
@@ -164,12 +167,13 @@ pub(super) struct Progress {
 struct WrittenQueue {
     key: QueueKey,
     number: u64,
+    /// The batch covers the entries below this sequence number.
     below: u64,
     deleted: Vec<Chunk>,
 }
 
 impl Checkpointer {
-    /// Writes one checkpoint, and updates `problem` with the result.
+    /// Writes one checkpoint. Sets `problem` if it fails, and clears it if it succeeds.
     pub(super) fn write(&self, kind: CheckpointKind) -> Result<(), StorageError> {
         let started = Instant::now();
         let mut progress = self.progress.lock();

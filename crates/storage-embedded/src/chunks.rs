@@ -15,7 +15,8 @@ use sluice_storage::{FieldReader, StorageError, put_varint};
 use super::format::{put_difference, read_difference};
 use super::ranges::Ranges;
 
-/// A chunk with this many entries is closed.
+/// A chunk with this many entries is closed. In a very long queue, this limit and the next one rise
+/// to the number of chunks, which keeps the list of chunks short.
 const FULL_ENTRIES: usize = 512;
 /// A checkpoint closes the open chunk if it has this many entries. Otherwise, the next checkpoint
 /// would write all of them again.
@@ -68,7 +69,7 @@ struct ClosedChunk {
     bytes: Bytes,
     /// The projection may contain an earlier version.
     maybe_stored: bool,
-    /// The chunk is part of the batch that is being written.
+    /// A checkpoint is writing this chunk to the projection.
     in_batch: bool,
 }
 
@@ -235,7 +236,7 @@ impl Chunks {
     /// chunks that a crash could restore.
     pub(super) fn pointing_into(&self, from: u64, to: u64) -> Option<(u64, u64)> {
         let deleted = self.deleted.iter().filter(|chunk| chunk.min_offset < to);
-        // Pointers never decrease within a queue, so no entry points above the first entry of the
+        // Pointers never decrease within a queue, so no entry points above the `min_offset` of the
         // next chunk.
         let start = self.list.partition_point(|chunk| chunk.min_offset < from).saturating_sub(1);
         let end = self.list.partition_point(|chunk| chunk.min_offset < to);
@@ -286,8 +287,8 @@ impl Chunks {
         std::mem::take(&mut self.changed)
     }
 
-    /// Finishes a batch. `stored` is `false` if it failed; `deleted` are the chunks that it should
-    /// have deleted.
+    /// Finishes a write to the projection. `stored` is `false` if the write failed; `deleted` are
+    /// the chunks that it should have deleted.
     pub(super) fn finish_batch(&mut self, stored: bool, deleted: Vec<Chunk>) {
         if stored {
             self.closed.retain(|body| !body.in_batch);
@@ -319,7 +320,7 @@ struct OpenChunk {
     next: u64,
     previous: Previous,
     maybe_stored: bool,
-    /// How many bytes of the body are in the projection, and how many in the current batch.
+    /// How many bytes of the body are in the projection, and how many a checkpoint is writing.
     stored_bytes: usize,
     in_batch_bytes: usize,
 }

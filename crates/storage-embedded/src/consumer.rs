@@ -35,6 +35,7 @@ pub(super) struct Consumer {
     pub(super) state_encoded_at: Instant,
 }
 
+/// A batch that is read from the log files, because the feed no longer has it in memory.
 #[derive(Default)]
 struct ReadBack {
     items: Vec<(Position, LogItem)>,
@@ -94,6 +95,7 @@ impl ReadBack {
                 self.items.push((Position { partition: 0, offset }, item));
             }
             FrameKind::Rows => {
+                // This only validates the metadata: relaxed rows are applied, too.
                 read_relaxed_flag(metadata)?;
                 let mut rows = read_rows(&body)?;
                 rows.retain(|row| row.table == Table::Retained);

@@ -7,7 +7,7 @@
 /// Expiry times may be out of order by this much without causing a search. Small differences are
 /// normal, because publishers are handled in parallel.
 const TOLERANCE_MS: u64 = 1000;
-/// A full queue is searched again once new entries amount to an eighth of its limit.
+/// A full queue is searched again after it has received an eighth of its limit in new entries.
 const SEARCH_DIVISOR: u64 = 8;
 
 #[derive(Clone, Copy, Debug)]

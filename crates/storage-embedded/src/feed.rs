@@ -170,7 +170,7 @@ impl Feed {
         }
     }
 
-    /// Continues at `at` after a batch was read from the log.
+    /// Continues at `at` after a batch was read from the log. `first` is that batch's first item.
     pub(super) fn read_back(&self, first: Option<&LogItem>, at: u64) {
         let mut state = self.state.lock();
         state.next = at;

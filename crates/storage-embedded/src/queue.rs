@@ -3,8 +3,8 @@
 //! An entry is *hot* while its message is in memory. It is *cold* when only a *chunk* (a packed
 //! block of entries, see `chunks`) contains it, usually as a pointer into the log. `meta.unacked`
 //! contains the sequence numbers of both kinds. Checkpoints write chunks; an entry that is
-//! acknowledged before the next checkpoint is never written. The
-//! *projection* is the fjall database that checkpoints write to.
+//! acknowledged before the next checkpoint is never written. The *projection* is the fjall database
+//! that checkpoints write to.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -58,14 +58,14 @@ pub(super) struct Queue {
     /// The log contains a request to remove this queue, which is not applied yet.
     pub(super) closing: bool,
     /// The size limit, if this queue belongs to an integration. Such a queue keeps entries after
-    /// they were sent, so that the integration can rewind; all its entries are its *history*.
-    /// `meta.sent_below` is the integration's position.
+    /// they were sent, so that the integration can rewind. Sent and unsent entries together are its
+    /// *history*. `meta.sent_below` is the integration's position.
     history_bytes: Option<u64>,
     /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
 }
 
-/// An empty queue keeps a buffer for this many entries.
+/// An empty queue frees its buffer if the capacity exceeds this many entries.
 const KEPT_CAPACITY: usize = 4096;
 /// When memory is short, each queue may keep this many bytes of messages in memory.
 const HOT_BYTES_UNDER_PRESSURE: usize = 16 << 10;
@@ -126,8 +126,8 @@ impl Queue {
     }
 
     /// Called after a crash. It is unknown which of the reserved packet ids were used, so all of
-    /// them count as used. Returns `true` if this invalidates the stored `sent_below_exact`, so
-    /// that the queue must be written again.
+    /// them count as used. Returns `true` if this clears `sent_below_exact`, in which case the
+    /// queue must be written again.
     pub(super) fn recover(&mut self) -> bool {
         self.sent_floor = self.meta.id_ranges.back().map_or(0, range_end);
         std::mem::replace(&mut self.meta.sent_below_exact, false)
@@ -262,7 +262,7 @@ impl Queue {
     }
 
     /// How many entries the queue may keep. Expired entries must not push out valid ones. So if
-    /// there may be expired ones, the queue may grow to twice its limit until a checkpoint removes
+    /// some may have expired, the queue may grow to twice its limit until a checkpoint removes
     /// them.
     fn max_depth(&mut self, now_ms: u64, limit: u64) -> u64 {
         if self.depth() <= limit || !self.expiries.may_hide_expired(now_ms) {
@@ -300,6 +300,7 @@ impl Queue {
         true
     }
 
+    /// Removes an entry without counting it. Returns `false` if the queue does not contain it.
     fn forget(&mut self, seq: u64, effect: &mut CounterDelta) -> bool {
         if !self.meta.unacked.remove(seq) {
             return false;

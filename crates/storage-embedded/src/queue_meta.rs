@@ -20,10 +20,11 @@ pub(super) struct QueueMeta {
     pub(super) next_seq: u64,
     /// The sender's last reported position. Entries below were sent.
     pub(super) sent_below: u64,
-    /// Set if nothing above `sent_below` was sent, because the connection reported this position
+    /// Set if nothing from `sent_below` on was sent, because the connection reported this position
     /// after its last reservation of packet ids.
     pub(super) sent_below_exact: bool,
-    /// The last source of each partition. Older ones are already in the queue.
+    /// The source of the newest entry from each partition. `append` skips entries up to it as
+    /// duplicates.
     pub(super) last_sources: Vec<SourceId>,
     pub(super) id_ranges: VecDeque<PacketIdRange>,
     pub(super) unacked: Ranges,
@@ -49,6 +50,7 @@ pub(super) struct CounterDelta {
     pub(super) damaged: u64,
 }
 
+/// The expiry time of one entry, as collected by a search for expired entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Expiry {
     pub(super) seq: u64,

@@ -35,7 +35,7 @@ const ACKED_DIVISOR: u64 = 32;
 const ACKED_MAX: u64 = 300;
 /// A search for expired entries reads this many at a time.
 const SEARCH_PAGE: usize = 16_384;
-/// Fixed seeds make simulations reproducible. Knowing them hardly helps an attacker, because each
+/// Fixed seeds make simulations reproducible. They hardly make hash flooding easier, because each
 /// colliding client ID needs a persistent session of its own.
 const SEEDS: (u64, u64, u64, u64) = (0x51_u64, 0x1c, 0xe5, 0x0a);
 
@@ -87,6 +87,7 @@ impl Shard {
 /// Where the messages of a page are.
 #[derive(Debug)]
 pub(super) enum PagePlan {
+    /// The messages, which were in memory, and the queue's `next_seq`.
     Hot(Vec<QueuedMessage>, u64),
     /// The entries must be read from disk.
     Cold {
@@ -149,6 +150,7 @@ impl Queues {
         u64::try_from(self.packed.load(Ordering::Relaxed)).unwrap_or(0) > self.settings.hot_bytes
     }
 
+    /// Applies `effect` to the memory counters and to the metrics of dropped messages.
     pub(super) fn count(&self, key: &QueueKey, effect: CounterDelta) {
         if effect.hot != 0 {
             self.hot.fetch_add(effect.hot as i64, Ordering::Relaxed);
@@ -340,7 +342,8 @@ impl Queues {
         Some(())
     }
 
-    /// Finds the messages above `after`. The connection has sent nothing above `sent_to`.
+    /// Locates the page of messages above `after`. The connection has sent nothing above `sent_to`,
+    /// so trimmed entries above it are counted as dropped.
     pub(super) fn plan(
         &self,
         key: &QueueKey,
@@ -531,8 +534,8 @@ impl Queues {
         all
     }
 
-    /// Changes the queue with this number, if it still exists. If `change` returns `true`, the next
-    /// checkpoint visits the queue again.
+    /// Changes the queue with this number, if it still exists. If the second result of `change` is
+    /// `true`, the next checkpoint visits the queue again.
     pub(super) fn update(
         &self,
         key: &QueueKey,

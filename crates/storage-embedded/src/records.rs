@@ -25,7 +25,7 @@ pub(super) struct Checkpoint {
     /// The consumer's last commit, and the dispatcher's state at that offset.
     pub(super) committed: u64,
     pub(super) state: Vec<u8>,
-    /// Written by a clean shutdown. Nothing was sent after it.
+    /// Set by a clean shutdown: no message was sent to a client after this checkpoint.
     pub(super) clean: bool,
 }
 
@@ -99,6 +99,7 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     }
     out.put_u32_le(meta.received.len() as u32);
     meta.received.iter().for_each(|seq| out.put_u64_le(*seq));
+    // `supported_from`: see `read_queue`.
     out.put_u64_le(0);
     match has_short_list(chunks) {
         true => {

@@ -28,8 +28,8 @@ use super::wal::SegmentInfo;
 /// The number of bytes that one checkpoint may relocate. It may relocate more if the log is far
 /// above its limit.
 const COPY_BYTES: u64 = 2 << 20;
-/// Each checkpoint removes at least a sixteenth of the excess, so that the log does not grow faster
-/// than it shrinks.
+/// If the log is far above its limit, a checkpoint may relocate a sixteenth of the excess, so that
+/// the log does not grow faster than it shrinks.
 const EXCESS_DIVISOR: u64 = 16;
 /// Relocated messages are swept when their size has doubled since the last sweep, and has grown by
 /// at least this many bytes.

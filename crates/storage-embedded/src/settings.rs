@@ -17,7 +17,7 @@ pub struct EmbeddedSettings {
     /// log.
     pub feed_bytes: usize,
     pub feed_items: usize,
-    /// Approximate limits for one batch.
+    /// Approximate limits for one batch that the dispatcher reads.
     pub batch_bytes: usize,
     pub batch_messages: usize,
     /// `mqtt.persistent-session.device.persisted-messages.limit` (DEV-5).

@@ -30,8 +30,8 @@ use super::tables::{EmbeddedTables, Tables};
 use super::wal::{Disk, FolderLock, FrameKind, RealDisk, Wal};
 use super::{Driver, Embedded, EmbeddedSettings, format_file};
 
-/// The pause after a checkpoint is the checkpoint's duration times this factor. With many busy
-/// queues, checkpoints need a lot of CPU time.
+/// The pause after a checkpoint is the checkpoint's duration times this factor. This limits the CPU
+/// time that checkpoints use when many queues are busy.
 const PAUSE_FACTOR: u32 = 9;
 /// The maximum pause. After a crash, everything since the last checkpoint is routed again before
 /// clients can connect.
@@ -221,8 +221,8 @@ fn recover(
         if offset < applied && kind != FrameKind::Rows {
             return Ok(());
         }
-        // The projection contains everything from the frames that it covers, except possibly rows
-        // of the routing tables.
+        // The projection already contains the rows below `applied`, except possibly those of the
+        // routing tables.
         let is_applied = offset < applied;
         replay(&tables, &queues, offset, kind, &metadata, &body, is_applied)
     })?;

@@ -19,7 +19,7 @@ struct Shared {
     read: AtomicU64,
 }
 
-/// Logs until it is dropped. The default value does not log.
+/// Periodically logs the current step until it is dropped. `StartupProgress::default()` never logs.
 #[derive(Debug, Default)]
 pub(super) struct StartupProgress {
     shared: Arc<Shared>,

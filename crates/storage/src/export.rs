@@ -29,16 +29,16 @@ pub trait ClusterExport: Send + Sync {
     /// A counter that increases whenever this node notices a restart or failover of Redis.
     fn redis_terms(&self) -> usize;
 
-    /// Visits the unacknowledged messages of each queue and incarnation in order, up to the end
-    /// that the queue had at its first read. A queue that does not exist is empty. One page of each
-    /// queue can be in memory at the same time. Blocks.
+    /// Visits the unacknowledged messages of each queue (given by key and incarnation) in order.
+    /// Messages added after the queue's first page was read are omitted. A queue that does not
+    /// exist is empty. One page of each queue can be in memory at the same time. Blocks.
     fn read_queues(
         &self,
         queues: &[(QueueKey, u64)],
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError>;
 
-    /// Collects returned messages from the log until the collector is dropped. Returns `None` if
+    /// Collects [`ReturnedMessages`] from the log until the collector is dropped. Returns `None` if
     /// another collector is still active.
     fn collect_returned(&self) -> Option<Arc<ReturnedMessages>>;
 }

@@ -34,7 +34,7 @@ pub struct Peers {
 
 impl Peers {
     /// `members` is the state at the position where this node starts to read the log. An earlier
-    /// run has routed everything below `decided_below`.
+    /// run of this node has routed everything below `decided_below`.
     pub fn new(
         node: &str,
         run: u64,
@@ -177,6 +177,7 @@ impl Peers {
         others.into_iter().filter(|(_, run)| failed.contains(run)).collect()
     }
 
+    /// Records the offsets of a stored commit, which the next heartbeat reports.
     pub fn set_durable(&self, commit: u64, tables: u64) {
         self.commit.fetch_max(commit, Ordering::Release);
         self.tables.fetch_max(tables, Ordering::Release);

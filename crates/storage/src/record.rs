@@ -37,9 +37,9 @@ const EXPIRES: u8 = 0b0010_0000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publisher {
     pub client_id: ClientId,
-    /// Identifies the session. It is the position of the claim that created it.
+    /// Identifies the session. It is the log position of the claim that created the session.
     pub incarnation: u64,
-    /// Identifies the connection. It is the position of its claim.
+    /// Identifies the connection. It is the log position of the connection's claim.
     pub epoch: u64,
 }
 
@@ -166,7 +166,7 @@ impl Batch {
         self.body.slice(at..at + entry.payload_len as usize)
     }
 
-    /// The memory that a reference to the payload keeps in use: the payload's share of the batch,
+    /// The memory to account to a reference to the payload: the payload's share of the batch,
     /// including the overhead of the allocator.
     pub fn payload_memory(&self, index: usize) -> usize {
         let payload = self.entries[index].payload_len as usize;

@@ -41,7 +41,8 @@ pub enum StorageError {
 }
 
 /// A position in one partition of the log. Positions only increase, even across restarts. An engine
-/// that has removed a torn tail continues above it, so no offset is used twice in one incarnation.
+/// that has removed a torn tail (an incomplete last write) continues above it, so no offset is used
+/// twice in one incarnation.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
 )]
@@ -83,9 +84,10 @@ pub enum AppendOutcome {
 
 /// Receives the outcomes of appends. An append *settles* when its sink receives the outcome.
 ///
-/// The engine calls it from its own thread. It must not block, and must not call back into the
-/// store that invoked it. One sink serves many appends, which are distinguished by their tickets,
-/// so an append does not allocate memory for its outcome.
+/// The engine calls the sink from one of its own threads, or directly if it rejects the append at
+/// once. The sink must not block, and must not call back into the store that invoked it. One sink
+/// serves many appends, which are distinguished by their tickets, so an append does not allocate
+/// memory for its outcome.
 pub trait AppendSink: Send + Sync {
     fn settled(&self, ticket: u64, outcome: AppendOutcome);
 }
@@ -131,7 +133,7 @@ pub struct LogBatch {
 pub enum ClusterChange {
     /// The nodes that are alive from here on, and how far each of them has routed.
     Nodes(Arc<Members>),
-    /// From here on, this node owns the session.
+    /// From here on, the node `by` owns the client's session.
     Claimed { client: ClientId, by: Arc<str> },
 }
 
@@ -169,9 +171,9 @@ pub trait PublishLog: Send + Sync {
         ticket: u64,
     );
 
-    /// Whether [`Self::append_retaining`] is supported. Otherwise, a retained message and its table
-    /// row are two records, and the caller must ensure that no other record for that topic comes
-    /// between them.
+    /// Whether [`Self::append_retaining`] is supported. If it is not, a retained message and its
+    /// table row are two records, and the caller must ensure that no other record for that topic
+    /// comes between them.
     fn supports_retained(&self) -> bool {
         false
     }
@@ -389,7 +391,7 @@ pub struct QueueAppend {
     pub entries: Vec<QueueEntry>,
 }
 
-/// A message of a [`LogBatch`], to be added to a queue.
+/// Refers to a message of a [`LogBatch`] that is to be added to a queue.
 #[derive(Clone, Copy, Debug)]
 pub struct QueuePointer {
     /// The index of the item in the log batch.
@@ -434,8 +436,9 @@ pub struct QueueState {
 }
 
 impl QueueState {
-    /// Returns the newest packet id reservation if queued messages need it and it may not be
-    /// durable yet. A reservation is known to be durable once a connection has reported using it.
+    /// Returns the newest range of reserved packet ids, if queued messages need it and it may not
+    /// be durable yet. A range is known to be durable once a connection has reported a `sent_below`
+    /// above its start.
     pub fn unconfirmed_range(&self, reported_sent_below: u64) -> Option<PacketIdRange> {
         let unsent = reported_sent_below..self.next_seq;
         self.id_ranges.last().copied().filter(|range| unsent.contains(&range.first_seq))
@@ -594,13 +597,13 @@ pub trait DurableQueues: Send + Sync {
     /// too large for the client.
     ///
     /// `sent_below` is the sender's position, which determines the messages that are later resent
-    /// with DUP=1. A call without `seqs` is the sender's last one: nothing above `sent_below` was
+    /// with DUP=1. A call without `seqs` is the sender's last one: nothing from `sent_below` on was
     /// sent. Without such a call, and after a crash, all reserved packet ids count as sent.
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64);
 
     /// Removes entries that were moved to another queue or dropped. Unlike [`Self::ack`], the
     /// caller need not be the connection that uses the queue, and the sender's position does not
-    /// change. The call is as durable as an append, and ignores unknown sequence numbers.
+    /// change. The removal is as durable as an append, and ignores unknown sequence numbers.
     fn remove_entries(
         &self,
         queue: &QueueKey,
@@ -655,8 +658,8 @@ pub trait DurableQueues: Send + Sync {
         Box::pin(async { Err(unsupported()) })
     }
 
-    /// Sets the position of an integration: all messages below `next_seq` were sent. It can also
-    /// move back. A crash may undo the last changes.
+    /// Sets the position of an integration: all messages below `next_seq` were sent. The position
+    /// can also move back. A crash may undo the last changes.
     fn set_position(&self, _queue: &QueueKey, _incarnation: u64, _next_seq: u64) {}
 
     /// Waits until a crash can no longer undo the last [`Self::set_position`]. This can force a

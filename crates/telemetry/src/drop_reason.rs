@@ -7,6 +7,7 @@ use super::named_values::named_values;
 
 named_values! {
     /// Why a message was not delivered, or not delivered to one of its subscribers (MET-3).
+    /// `docs/metrics.md` explains each reason.
     pub enum DropReason {
         NoSubscribers = "No subscribers",
         RateLimits = "Rate limits",
@@ -18,6 +19,7 @@ named_values! {
         MessageExpired = "Message expired",
         SessionEnded = "Session ended",
         DeliveryFailed = "Delivery failed",
+        /// An MQTT bridge's incoming message has no valid topic.
         ProcessingGiveUp = "Processing give up",
         InternalError = "Internal error",
         /// The publisher or the subscriber is not authorized.

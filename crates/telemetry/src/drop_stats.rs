@@ -5,8 +5,8 @@
 //! (`connection_drops`). Once a second, a task adds these counts to one table. The work for a
 //! dropped message therefore depends neither on the size of the table nor on the clock. Drops
 //! without a row of their own (because they have no client and topic, a limit was reached, or they
-//! are too old) are counted in rows without client and topic. The sum of all rows is always equal
-//! to the metric `droppedMsgs_total`.
+//! are too old) are counted in rows without client and topic. Unless [`clear`] was called, the sum
+//! of all rows is equal to the metric `droppedMsgs_total`.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

@@ -16,6 +16,7 @@ mod armed {
         name: String,
         /// The fail point triggers only after it has been reached this many times.
         passes: u64,
+        /// The fail point triggers only while this file exists.
         trigger: PathBuf,
         passed: AtomicU64,
     }

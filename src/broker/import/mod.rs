@@ -153,11 +153,11 @@ async fn store(
     let users: HashSet<String> =
         credentials.iter().filter_map(|credential| credential.username.clone()).collect();
     let mut writer = Writer::new(config, stores, users);
-    // This can refuse the import, so it must come before the marker.
+    // This can refuse the import, so it must run before the marker is stored.
     writer.process_log().await?;
     writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
     let names: Vec<String> = credentials.iter().map(|one| name_of(one).to_owned()).collect();
-    let report = security.import_credentials(None, credentials, false).await.map_err(incomplete)?;
+    let report = security.import_credentials(None, credentials, false).await.map_err(add_advice)?;
     if let Some((index, error)) = report.errors.first() {
         // Nothing was stored, so the broker can start.
         if !is_repeated {
@@ -165,7 +165,7 @@ async fn store(
         }
         return Err(format!("user {}: {error}", names[*index]).into());
     }
-    store_access(&security, other_credentials, blocks).await.map_err(incomplete)?;
+    store_credentials_and_blocks(&security, other_credentials, blocks).await.map_err(add_advice)?;
     writer.process_log().await?;
     for messages in retained.chunks(CHUNK_SIZE) {
         writer.store_retained(messages).await?;
@@ -176,8 +176,8 @@ async fn store(
     writer.finish(IncompleteMarker::deletion()).await
 }
 
-/// Adds advice to an error after which the marker remains.
-fn incomplete(error: impl Display) -> String {
+/// Tells the operator what to do about an error that leaves the [`IncompleteMarker`] in storage.
+fn add_advice(error: impl Display) -> String {
     format!(
         "{error}; Sluice does not start until an import has succeeded: repeat the command, and if \
          the error remains, correct or delete this entry in the old broker first"
@@ -202,7 +202,7 @@ fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(
     Ok(())
 }
 
-async fn store_access(
+async fn store_credentials_and_blocks(
     security: &Security,
     other_credentials: Vec<CredentialDraft>,
     blocks: Vec<Block>,

@@ -18,13 +18,13 @@ use super::writer::{Writer, retained_without_epoch};
 use super::{CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores};
 use crate::broker::BoxError;
 use crate::broker::incomplete_marker::{Incomplete, IncompleteMarker};
-use crate::cluster_backup::{TABLES, decode_message, decode_queue};
+use crate::cluster_backup::{NON_SESSION_TABLES, decode_message, decode_queue};
 use crate::config::Config;
 
 /// A backup without its messages.
 #[derive(Default)]
 struct BackupTables {
-    /// The rows of [`TABLES`].
+    /// The rows of [`NON_SESSION_TABLES`].
     rows: Vec<Row>,
     sessions: Vec<(ClientId, OfflineSession)>,
     /// The subscriptions of each client, with the keys of their rows.
@@ -84,9 +84,10 @@ pub fn restore_cluster(
             ensure_empty(&stores)?;
         }
         let mut writer = Writer::new(config, stores.clone(), HashSet::new());
+        // Cluster backups of earlier releases contain no sessions and no queues.
         if !has_sessions {
             writer.process_log().await?;
-            return replace_tables(&mut writer, &stores, &TABLES, loaded.rows).await;
+            return replace_tables(&mut writer, &stores, &NON_SESSION_TABLES, loaded.rows).await;
         }
         let restored = replace_all(&mut writer, &stores, loaded, file).await;
         let advice = "the restore is incomplete, repeat it with --overwrite";
@@ -144,7 +145,7 @@ async fn replace_all(
     let backlogs: Vec<_> = groups.map(|key| (key.clone(), writer.next_incarnation())).collect();
     writer.replace_backlogs(&backlogs)?;
     queues.create(&backlogs).await?;
-    // Sessions get higher incarnations than the backlogs.
+    // Advance the log, so that the sessions get higher incarnations than the backlogs.
     writer.advance_log().await?;
     for sessions in loaded.sessions.chunks(CHUNK_SIZE) {
         queues.create(&store_sessions(writer, sessions, &loaded).await?).await?;
@@ -163,8 +164,8 @@ async fn store_sessions(
 ) -> Result<Vec<(QueueKey, u64)>, BoxError> {
     // The ID of an integration's message contains the incarnation. If the old incarnation were
     // reused, the target could discard new messages as duplicates.
-    let repeats_ids = |(number, (id, old)): (u64, &(ClientId, OfflineSession))| {
-        is_integration(id.as_str()) && number == old.incarnation
+    let repeats_ids = |(incarnation, (id, old)): (u64, &(ClientId, OfflineSession))| {
+        is_integration(id.as_str()) && incarnation == old.incarnation
     };
     let mut first = writer.next_incarnation();
     while (first..).zip(sessions).any(repeats_ids) {

@@ -53,7 +53,7 @@ impl RestoredQueues {
     pub(super) async fn create(&mut self, queues: &[(QueueKey, u64)]) -> Result<(), BoxError> {
         for chunk in queues.chunks(PARALLEL_QUEUES) {
             let opened =
-                chunk.iter().map(|(key, number)| self.store.open_as(key, *number, *number));
+                chunk.iter().map(|(key, incarnation)| self.store.open_as(key, *incarnation, *incarnation));
             match try_join_all(opened).await {
                 Ok(states) if states.iter().all(|state| state.next_seq == 1) => {}
                 Ok(_) | Err(StorageError::Fenced) => {
@@ -68,7 +68,8 @@ impl RestoredQueues {
                     self.store.apply_retention(&key, incarnation, KEEP_EVERYTHING).await?;
                 }
                 if key.is_application() {
-                    // This empty acknowledgement makes the store stop fetching from the topic.
+                    // An empty acknowledgement means that the reader is done, so the store stops
+                    // fetching from the queue's Kafka topic.
                     self.store.ack(&key, incarnation, &[], 0);
                 }
                 self.queues.insert(key, Queue { incarnation, length: 0, in_flight: Vec::new() });

@@ -39,7 +39,7 @@ pub(super) struct Writer {
     /// The imported users, who own their sessions.
     users: HashSet<String>,
     consumer: Box<dyn LogConsumer>,
-    /// The state of the dispatcher. Only a restore changes it.
+    /// The encoded dispatcher state that each commit stores. Only a restore changes it.
     state: Vec<u8>,
     /// All records before this position have been processed.
     position: Position,
@@ -135,6 +135,7 @@ impl Writer {
         self.skip_until(|| queues.safe_before().is_some_and(|safe| safe >= written)).await
     }
 
+    /// Reads and commits the log without processing it, until `is_done` returns true.
     async fn skip_until(&mut self, is_done: impl Fn() -> bool) -> Result<(), BoxError> {
         let deadline = Instant::now() + DURABLE_TIMEOUT;
         while !is_done() {
@@ -167,13 +168,15 @@ impl Writer {
         self.put_now(Vec::new()).await
     }
 
-    /// The first of the consecutive incarnations for [`Self::put_sessions`].
+    /// The incarnation for the next session: the offset of the end of the log. The sessions of one
+    /// [`Self::put_sessions`] call get consecutive incarnations, starting with this one.
     pub(super) fn next_incarnation(&self) -> u64 {
         self.stores.log.end(0).offset.max(1)
     }
 
-    /// Stores rows of sessions and subscriptions. Each session gets its own record, so that the end
-    /// of the log is above all incarnations: Kafka's offsets count records.
+    /// Stores rows of sessions and subscriptions. Afterwards, the end of the log must be above all
+    /// their incarnations. A Kafka offset increases by one per record, so each session gets its own
+    /// record.
     pub(super) async fn put_sessions(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (sessions, others): (Vec<Row>, _) =
             rows.into_iter().partition(|row| row.table == Table::Sessions);
@@ -230,22 +233,22 @@ impl Writer {
     pub(super) async fn store_sessions(&mut self, sessions: &[Session]) -> Result<(), BoxError> {
         let first = self.next_incarnation();
         let numbered: Vec<(u64, &Session)> = (first..).zip(sessions).collect();
-        let rows_of = |(number, session): &(u64, &Session)| self.session_rows(*number, session);
+        let rows_of = |(incarnation, session): &(u64, &Session)| self.session_rows(*incarnation, session);
         let rows = numbered.iter().flat_map(rows_of).collect();
         self.put_sessions(rows).await?;
 
         let queues = Arc::clone(&self.stores.queues);
         let keys: Vec<QueueKey> = sessions.iter().map(queue_key).collect();
-        let opened = numbered.iter().zip(&keys).map(|((number, _), key)| queues.open(key, *number));
+        let opened = numbered.iter().zip(&keys).map(|((incarnation, _), key)| queues.open(key, *incarnation));
         try_join_all(opened).await?;
 
         let mut pending = PendingAppends::default();
-        for (number, session) in &numbered {
+        for (incarnation, session) in &numbered {
             for (batch, copies) in queue_batches(&session.queue, self.now_ms) {
                 let (sink, append) = pending_append();
                 pending.bytes += batch.body().len();
                 pending.appends.push(append);
-                self.stores.log.append_direct(queue_key(session), *number, batch, copies, sink, 0);
+                self.stores.log.append_direct(queue_key(session), *incarnation, batch, copies, sink, 0);
                 if pending.bytes > PENDING_BYTES {
                     pending.stored().await?;
                     self.process_log().await?;
@@ -255,12 +258,12 @@ impl Writer {
         pending.stored().await?;
         self.process_log().await?;
 
-        for (number, session) in &numbered {
+        for (incarnation, session) in &numbered {
             let in_flight: Vec<InFlight> =
                 session.queue.iter().map_while(|one| one.in_flight).collect();
-            restore_packet_ids(&*queues, &queue_key(session), *number, &in_flight, &mut pending);
+            restore_packet_ids(&*queues, &queue_key(session), *incarnation, &in_flight, &mut pending);
             if !session.unreleased.is_empty() {
-                self.unreleased.push(self.unreleased_batch(*number, session));
+                self.unreleased.push(self.unreleased_batch(*incarnation, session));
             }
         }
         pending.stored().await

@@ -233,6 +233,7 @@ impl HttpTarget {
     fn is_rejection(&self, status: u16) -> bool {
         match status {
             400 | 409 | 413 | 414 | 415 | 422 | 431 => true,
+            // If the path contains expressions, the message has selected the missing resource.
             404 | 410 => self.path.has_expressions(),
             _ => false,
         }
@@ -299,7 +300,8 @@ fn parse_path(path: &str) -> Result<Template, String> {
 
 fn headers(settings: &mut Fields<'_>) -> Vec<(HeaderName, Template)> {
     let mut headers = Vec::new();
-    // An empty value removes the header. Omitting a secret header would keep its previous value.
+    // An empty value removes the header. This is the only way to remove a secret header, because
+    // `keep_secrets` restores those that are omitted.
     for (name, value) in settings.pairs(HEADERS).into_iter().filter(|pair| !pair.1.is_empty()) {
         let parsed = name.parse::<HeaderName>().map_err(|_| "invalid header name".to_owned());
         match parsed.and_then(|name| Ok((name, Template::parse(value)?))) {

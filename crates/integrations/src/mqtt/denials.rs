@@ -1,4 +1,4 @@
-//! Tells a topic that the other broker denies from a bridge that has lost all its permissions.
+//! Decides whether the other broker denies only certain topics, or everything from this bridge.
 //!
 //! Messages with a denied topic must be rejected, or they would block all others. But if the broker
 //! denies everything, rejecting them would discard the whole backlog.
@@ -6,7 +6,8 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-/// When this many topics are remembered, all of them are forgotten. A batch is never larger.
+/// The limit for remembered topics; when it is reached, all are forgotten. It is large enough for
+/// the topics of the largest batch.
 const MAX_TOPICS: usize = 10_000;
 
 #[derive(Debug, Default)]

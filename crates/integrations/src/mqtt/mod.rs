@@ -68,11 +68,11 @@ impl MqttTarget {
         if !use_message_topic && topic.is_none() {
             settings.error(TOPIC, "required, for example plant-1/${topic}");
         }
-        let qos = settings.value("clientConfiguration.qos").is_some();
-        let use_message_qos = settings.flag("clientConfiguration.useMsgQoS", !qos);
+        let has_qos = settings.value("clientConfiguration.qos").is_some();
+        let use_message_qos = settings.flag("clientConfiguration.useMsgQoS", !has_qos);
         let qos = settings.number("clientConfiguration.qos", 1, 0..=2) as u8;
-        let retain = settings.value("clientConfiguration.retained").is_some();
-        let use_message_retain = settings.flag("clientConfiguration.useMsgRetain", !retain);
+        let has_retain = settings.value("clientConfiguration.retained").is_some();
+        let use_message_retain = settings.flag("clientConfiguration.useMsgRetain", !has_retain);
         let retain = settings.flag("clientConfiguration.retained", false);
         let format = Format::read_for_mqtt(settings);
         let receiver = Receiver::read(settings);
@@ -180,17 +180,17 @@ impl MqttTarget {
     }
 
     /// Sends a PINGREQ regularly, until the target is dropped.
-    fn keep_alive(&self, mut pause: Duration) {
+    fn keep_alive(&self, mut interval: Duration) {
         let session = Arc::downgrade(&self.session);
         task::spawn("MQTT bridge keep-alive", async move {
             loop {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(interval).await;
                 let Some(session) = session.upgrade() else { return };
                 let mut shared = session.lock().await;
                 if let Some(mut current) = shared.take()
                     && current.ping().await.is_ok()
                 {
-                    pause = current.ping_interval;
+                    interval = current.ping_interval;
                     *shared = Some(current);
                 }
             }
@@ -270,7 +270,8 @@ impl Target for MqttTarget {
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
         Box::pin(async {
             let mut connect = self.broker.connect.clone();
-            // The broker would close the connection of a running integration with the same client ID.
+            // With the same client ID, the check would take over the connection of the running
+            // integration.
             connect.client_id.push_str("-check");
             let error = match self.broker.connect_as(&connect).await {
                 Ok(mut session) => {

@@ -30,8 +30,8 @@ const TOPIC: &str = "clientConfiguration.receiveTopicName";
 
 /// The user property that prevents loops. A bridge adds it to every message, using
 /// [`Broker::origin_id`] as the value. On outgoing messages, a two-way bridge adds a second one
-/// whose value is its client ID. A bridge ignores messages that carry its own origin ID or client
-/// ID.
+/// whose value is its client ID. A bridge never sends a message that already carries its origin ID,
+/// and ignores received messages that carry its origin ID or client ID.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while this one is down.
@@ -43,7 +43,8 @@ pub(super) struct Receiver {
     filters: Vec<TopicFilter>,
     /// If `None`, each message keeps the topic that it has on the other broker.
     topic: Option<Template>,
-    /// QoS 2 messages that are stored here, but may be sent again after the connection has failed.
+    /// The packet IDs of QoS 2 messages that are stored, but whose PUBREL has not arrived. The
+    /// other broker may send these messages again after a connection failure.
     unreleased: Mutex<HashSet<PacketId>>,
 }
 
@@ -98,7 +99,7 @@ impl Receiver {
         loop {
             let mut pending = Vec::new();
             while let Some(packet) =
-                session.next(|packet| self.accept(&packet, &mut unreleased, broker, inbox))?
+                session.next(|packet| self.handle(&packet, &mut unreleased, broker, inbox))?
             {
                 pending.push(packet);
             }
@@ -143,8 +144,9 @@ impl Receiver {
         }
     }
 
-    /// Begins to store a message, so that messages are stored in the order in which they arrive.
-    fn accept(
+    /// Handles one packet. A PUBLISH goes to the inbox at once, so that messages are stored in the
+    /// order in which they arrive.
+    fn handle(
         &self,
         packet: &Packet<'_>,
         unreleased: &mut HashSet<PacketId>,

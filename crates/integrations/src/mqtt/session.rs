@@ -124,7 +124,7 @@ impl Session {
             }
             session.read().await?;
         };
-        session.accept(&connack)?;
+        session.apply_connack(&connack)?;
         let keep_alive_s = connack.properties.server_keep_alive_s.unwrap_or(connect.keep_alive_s);
         if keep_alive_s > 0 {
             let keep_alive = Duration::from_secs(keep_alive_s.into());
@@ -133,7 +133,7 @@ impl Session {
         Ok(session)
     }
 
-    fn accept(&mut self, connack: &Connack) -> Result<(), SessionError> {
+    fn apply_connack(&mut self, connack: &Connack) -> Result<(), SessionError> {
         if connack.code != 0 {
             return Err(SessionError::Refused(match ReasonCode::from_byte(connack.code) {
                 Some(reason) if self.version.is_v5() => reason.text().to_owned(),

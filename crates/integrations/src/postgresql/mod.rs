@@ -153,7 +153,7 @@ impl PostgresqlTarget {
         let session = async {
             let stream = self.open_stream().await?;
             let (client, connection) = self.config.connect_raw(stream, NoTls).await?;
-            // The client reports connection errors.
+            // The result can be ignored, because calls on `client` also report connection errors.
             let connection =
                 task::spawn("PostgreSQL connection", async move { drop(connection.await) });
             Ok(Session { client, connection })
@@ -256,7 +256,8 @@ impl Target for PostgresqlTarget {
 
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
         Box::pin(async {
-            // PostgreSQL checks privileges only when it executes a statement.
+            // Insert zero rows, because PostgreSQL checks privileges only when it executes a
+            // statement.
             self.insert("[]").await.map_err(|error| vec![field_error(&error)])
         })
     }

@@ -12,6 +12,7 @@ const DURATION: Duration = Duration::from_secs(300);
 
 static LOG: Throttle = Throttle::per_minute();
 
+/// When the alert was raised, as an `Instant` and as Unix time in milliseconds.
 #[derive(Debug, Default)]
 pub struct ThroughputAlert(Mutex<Option<(Instant, u64)>>);
 

@@ -1,5 +1,5 @@
-//! The task that talks to the bucket. No other task does, so there is never more than one draw at a
-//! time (QUO-6).
+//! The task that draws tokens from the bucket. No other task waits for the bucket, so there is
+//! never more than one draw at a time (QUO-6).
 
 use std::sync::atomic::Ordering;
 
@@ -108,8 +108,8 @@ impl Quota {
         }
     }
 
-    /// Returns unused tokens (QUO-7). A node that has drawn since the last return keeps up to half
-    /// a block.
+    /// Returns unused tokens (QUO-7). A node that has drawn since the last return keeps them if
+    /// they amount to half a block or less.
     async fn return_unused(&self, has_drawn: bool) {
         if self.is_unavailable() {
             return;

@@ -3,7 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The minimum count is the number of tokens that were never needed and can be returned (QUO-7).
+/// The minimum shows how many tokens were not needed since the last return, and can be returned now
+/// (QUO-7).
 #[derive(Debug, Default)]
 pub(super) struct Lease(AtomicU64);
 

@@ -69,7 +69,8 @@ impl TlsLayer {
         Ok(())
     }
 
-    /// Decrypts buffered bytes, and then bytes from the socket, until `out` is full.
+    /// Decrypts buffered bytes, and then bytes from the socket, until `out` is full. Sets `drained`
+    /// to whether the last read emptied the socket's receive buffer.
     pub(super) fn read(
         &mut self,
         socket: &TcpStream,

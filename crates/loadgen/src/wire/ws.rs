@@ -13,7 +13,8 @@ pub(super) const CLOSE: [u8; 8] = [0x88, MASKED | 2, 0, 0, 0, 0, 0x03, 0xE8];
 /// Maximum size of the response to the upgrade request.
 const RESPONSE_MAX: usize = 16 * 1024;
 
-/// Encodes the header of a binary frame, and returns its length.
+/// Returns the header of a binary frame with a payload of `length` bytes, and the size of that
+/// header.
 pub(super) fn head(length: usize) -> ([u8; 14], usize) {
     let mut head = [0; 14];
     head[0] = BINARY;
@@ -35,7 +36,7 @@ pub(super) fn head(length: usize) -> ([u8; 14], usize) {
 enum Stage {
     /// Contains the start of the response to the upgrade request.
     Upgrade(Vec<u8>),
-    /// Contains the start of a frame header, and its length.
+    /// The bytes of a frame header that have arrived so far, and their number.
     Head([u8; 10], usize),
     /// The remaining payload bytes of a data frame.
     Payload(u64),

@@ -52,10 +52,10 @@ pub(super) enum PacketType {
 /// the whole fixed header yet.
 ///
 /// Reads at most five bytes, so that calling it after each small read is cheap. `version` is `None`
-/// before CONNECT. Invalid packets are rejected as early as possible. The first byte shows whether
-/// the first packet is not a CONNECT (CON-7), a CONNECT is repeated (CON-8), this peer must not
-/// send the packet (PAR-3), or reserved bits are set (for CONNECT, this depends on the version in
-/// its body). The next bytes show whether the length is malformed (PAR-1) or larger than
+/// before CONNECT. Invalid packets are rejected as early as possible. The first byte is enough to
+/// reject a first packet that is not a CONNECT (CON-7), a repeated CONNECT (CON-8), a packet that
+/// this peer must not send (PAR-3), and reserved flags (except in a CONNECT, whose version is still
+/// unknown). The next bytes are enough to reject a length that is malformed (PAR-1) or larger than
 /// `max_packet_size` (0x95).
 #[inline]
 pub fn frame_length(
@@ -84,7 +84,7 @@ pub fn frame_length(
         if index == 3 {
             return Err(DecodeError::malformed("Remaining Length has five bytes (MQTT-1.5.5-1)"));
         }
-        // Another byte follows, and it is not 0.
+        // Another byte follows. It cannot be 0, which gives a lower bound for the length.
         min_remaining = 128 << (7 * index);
     }
     if min_remaining > max_packet_size { Err(too_large()) } else { Ok(None) }
@@ -213,8 +213,9 @@ fn check_sender(
     }
 }
 
-/// Mosquitto bridges set this bit in the protocol level (option `try_private`). The bridge retries
-/// without the bit if the server rejects it with a CONNACK of the underlying MQTT version.
+/// Mosquitto bridges set this bit in the protocol level (option `try_private`). Sluice rejects such
+/// a CONNECT. The bridge then retries without the bit, provided that the CONNACK has the format of
+/// its MQTT version.
 const BRIDGE: u8 = 0x80;
 
 /// Returns the protocol level of a rejected CONNECT, without the bridge bit. If it is 5 or

@@ -62,7 +62,8 @@ impl<'a> PropertyReader<'a> {
     }
 
     /// Returns the identifier of the next property, or `None` at the end. Rejects duplicates,
-    /// except for User Properties and Subscription Identifiers. The caller must check the latter.
+    /// except for User Properties and Subscription Identifiers. Where only one Subscription
+    /// Identifier is allowed, the caller must check this.
     #[inline]
     pub(super) fn next_id(&mut self) -> Result<Option<u8>> {
         if self.reader.is_empty() {

@@ -121,12 +121,13 @@ impl<'a> Reader<'a> {
         if bytes.contains(&0) { Err(NUL) } else { Ok(()) }
     }
 
-    /// Reads a topic name. The caller must check whether it can be empty.
+    /// Reads a topic name. Accepts an empty one, which the caller must reject where it is not
+    /// allowed.
     #[inline]
     pub(super) fn topic(&mut self) -> Result<&'a str> {
         let bytes = self.binary()?;
         let text = utf8(bytes)?;
-        // One loop for all three forbidden bytes is faster than two.
+        // One loop for all three forbidden bytes is faster than separate searches.
         let (mut nul, mut wildcard) = (false, false);
         for byte in bytes {
             nul |= *byte == 0;

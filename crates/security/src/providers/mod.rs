@@ -136,8 +136,8 @@ fn read(providers: &[Provider], settings: &mut Reader<'_>) -> Vec<ConfiguredProv
     configured.into_iter().map(|(_, provider)| provider).collect()
 }
 
-/// Reports an error in the settings of an enabled provider. For a disabled one, it only means that
-/// the provider cannot be enabled while the broker runs.
+/// Reports an error in the settings of an enabled provider. For a disabled provider, the error is
+/// not reported, but the provider cannot be enabled while the broker runs.
 fn checked<T>(
     settings: &mut Reader<'_>,
     enabled: bool,

@@ -52,7 +52,8 @@ impl<E: Event> EventList<E> {
         }
     }
 
-    /// Returns up to `limit` events that match and precede a position, the newest first.
+    /// Returns up to `limit` matching events, the newest first. If `before` is set, only events at
+    /// lower positions are returned.
     pub fn find(
         &self,
         before: Option<u64>,

@@ -1,4 +1,4 @@
-//! Integrations send messages to other systems.
+//! Integrations send messages to other systems, called *targets*.
 //!
 //! An integration is a subscriber with a durable queue, like a persistent APPLICATION client
 //! (docs/decisions/025). Its [`worker`] reads the queue, and the position in the queue moves only
@@ -113,7 +113,7 @@ struct Running {
 }
 
 impl Running {
-    /// Waits for requests in progress, for a limited time.
+    /// Stops the integration. Requests in progress get [`STOP_TIMEOUT`] to finish.
     async fn stop(mut self) {
         self.stop.cancel();
         if tokio::time::timeout(STOP_TIMEOUT, &mut self.task).await.is_err() {
@@ -175,8 +175,8 @@ impl Integrations {
         }
     }
 
-    /// Deletes the dead letters of deleted integrations. A target can reject messages until its
-    /// integration has stopped.
+    /// Deletes the dead letters of deleted integrations. They can appear after the deletion,
+    /// because a target can still reject messages until its integration has stopped.
     async fn delete_orphans(&self) {
         if let Err(error) = self.store.delete_orphans().await {
             tracing::warn!(%error, "cannot delete dead letters; will retry at the next start");

@@ -211,7 +211,8 @@ impl Worker {
         self.sender.status.set_next_seq(next_seq);
         self.pending.next_seq = next_seq;
         if messages.is_empty() {
-            // Storage has skipped the rest, for example duplicates after the failure of a node.
+            // The remaining sequence numbers have no messages, for example because storage skips
+            // the duplicates that a failed node has written.
             self.pending.read_to = after.max(next_seq.saturating_sub(1));
         }
         let read = messages.len();

@@ -21,7 +21,7 @@ pub struct Config {
     /// SO_SNDBUF (OUT-1). `None` keeps the default of the operating system.
     pub so_send_buffer_bytes: Option<usize>,
     /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
-    /// `None` means no limit, but the broker derives a limit from the open file limit.
+    /// `None` means no limit. At startup, the broker caps this value to fit the open file limit.
     pub max_connections: Option<usize>,
     /// Maximum number of connections from one address to all listeners. Further ones are closed.
     pub max_connections_per_address: Option<usize>,

@@ -82,7 +82,7 @@ impl ListenerLimit {
         Self { listener, limits, connections: semaphore(limit) }
     }
 
-    /// Waits until this listener may accept another connection.
+    /// Waits until this listener may accept another connection, and takes a permit for it.
     pub(super) async fn ready(&self) {
         acquire(&self.connections).await;
     }

@@ -334,7 +334,7 @@ async fn open_stream(
             }
         }
         (None, Some(ws)) => Box::new(accept_ws(context, ws, peer, stream).await?),
-        // `serve_tcp` serves plain TCP.
+        // This cannot happen: plain TCP connections go to `serve_tcp`.
         (None, None) => return Err(RejectReason::Closed.into()),
     };
     if address_follows {

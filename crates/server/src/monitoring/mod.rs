@@ -81,7 +81,8 @@ impl Monitoring {
         store.set_drained(&node.node_id, draining.then_some(node.started_at)).await
     }
 
-    /// Returns the nodes that do not accept clients, or soon will not, and when they were started.
+    /// Returns the id and start time of each node that an administrator has asked to drain. Always
+    /// empty on a single node.
     pub async fn drained(&self) -> Result<Vec<(String, u64)>, StorageError> {
         match &self.store {
             Some(store) => store.drained().await,

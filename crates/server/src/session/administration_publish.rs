@@ -105,7 +105,7 @@ impl Sessions {
         if is_retained && !context.retained.admit(&client_id, topic, bytes) {
             return Err(PublishError::QuotaExceeded);
         }
-        if !wills::is_within_quota(context, &batch) {
+        if !wills::try_charge_quota(context, &batch) {
             if is_retained {
                 context.retained.abandon(topic);
             }

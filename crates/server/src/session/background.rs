@@ -23,7 +23,7 @@ const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Offline sessions are stored again only if the wall clock has jumped by at least this much.
 const MIN_CLOCK_CHANGE_MS: u64 = 60_000;
-/// After such a change, this many sessions are stored at a time, with a pause after each page.
+/// After such a jump, this many sessions are stored at a time, with a pause after each page.
 /// Otherwise, publishers would wait until a million sessions are stored.
 const CLOCK_CHECK_PAGE: usize = 1000;
 const CLOCK_CHECK_PAUSE: Duration = Duration::from_millis(100);
@@ -73,6 +73,8 @@ async fn check_clock(context: Arc<Context>) {
         let forward_ms = clock::wall_offset_ms();
         if forward_ms.abs_diff(stored_forward_ms) < MIN_CLOCK_CHANGE_MS {
             if changed.elapsed() > context.max_message_ttl {
+                // All messages from before the last jump have expired, so message expiry can follow
+                // the wall clock again.
                 clock::accept_forward_jump(forward_ms);
             }
             continue;

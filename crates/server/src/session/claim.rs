@@ -239,7 +239,7 @@ fn application_permit(
 }
 
 /// Stores the claim on a single node, which knows all sessions. Returns the previous session, the
-/// new row, and whether this row stays in the table.
+/// new row, and the value for [`Session::stored`].
 async fn store_claim(
     context: &Arc<Context>,
     locked: &mut Locked<'_>,
@@ -318,8 +318,8 @@ async fn store_rows(
     }
 }
 
-/// Opens the session's queue before CONNACK if the queue is on another server, where this can fail.
-/// All changes by the previous connection are complete by now.
+/// In a cluster, opens the session's queue before CONNACK: the queue is on another server, so
+/// opening it can fail. The previous connection has finished its changes to the queue by now.
 ///
 /// The queue is opened only once: opening it again would treat all reserved packet ids as used.
 /// Returns `None` if there is no queue, or if it is to be opened after CONNACK.

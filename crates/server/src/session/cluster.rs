@@ -43,7 +43,8 @@ pub(super) async fn run(context: Arc<Context>) {
         }
         let latest = Arc::clone(&members.borrow_and_update());
         let previous = std::mem::replace(&mut known, latest);
-        // True after every heartbeat, which may show that a node has read a claim.
+        // Every heartbeat replaces the member list. The new list may show whether the node of a
+        // displaced connection has read the claim, or has failed.
         if !Arc::ptr_eq(&previous, &known) {
             for lost in directory.displaced.take_lost(&known) {
                 context.record_lost_connection(&lost.client_id, &lost.row, lost.displaced_ms);

@@ -94,6 +94,7 @@ pub(super) async fn claim_offline(
         withdraw(context, client_id, locked, before, now);
         return None;
     }
+    // An integration has no connection, so its session is offline.
     abandon(context, client_id, locked, before, now);
     Some(())
 }
@@ -103,9 +104,9 @@ pub(super) async fn claim_offline(
 /// A claim has no effect if another one overtakes it. It is then retried, unless its CONNECT has
 /// been refused by then. So the claim of a refused CONNECT never displaces a newer connection.
 ///
-/// A member of shared groups returns its messages before a claim ends its session, because a crash
-/// afterwards would lose them. To make that possible, a preliminary claim moves the session to this
-/// node.
+/// If the claim ends the session of a member of shared groups, the member's messages must go back
+/// to the groups first, because a crash after the claim would lose them. In that case, a
+/// preliminary claim moves the session to this node, which then returns the messages.
 async fn store_claim(
     context: &Arc<Context>,
     directory: &Directory,
@@ -199,9 +200,9 @@ async fn wait_for_disconnect(
     }
 }
 
-/// Returns the messages of the `ended` session to their shared groups. `now` is the claim that
-/// ended it. This must happen before the new session uses the queue. Messages that are not returned
-/// in time are counted as lost.
+/// Moves the messages of the `ended` session back to their shared groups. `now` is the claim that
+/// ended the session. This must happen before the new session uses the queue. Messages that are not
+/// returned in time are counted as lost.
 async fn return_group_messages(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -262,8 +263,8 @@ pub(super) fn session_of_other_node(
     session
 }
 
-/// Abandons a stored claim whose connection has failed. The session belongs to this node, and its
-/// client is offline.
+/// Completes a stored claim without a connection, for example because the CONNECT has failed. The
+/// session then belongs to this node, and its client is offline.
 fn abandon(
     context: &Arc<Context>,
     client_id: &ClientId,

@@ -72,7 +72,7 @@ pub struct Config {
     /// Throughput quota of the whole cluster (QUO-1).
     pub total_rate: TotalRate,
     /// Wall-clock time in milliseconds after which new sessions are refused with 0x97 (v3: 3),
-    /// because the plan has expired. `None` if there is no expiry.
+    /// because the signed plan (see `src/plan`) has expired. `None` if there is no expiry.
     pub new_sessions_until_ms: Option<u64>,
     /// Maximum number of log lines per minute about disconnected clients. With `None`, these events
     /// are not logged.

@@ -271,7 +271,8 @@ impl Conn {
         self.wait_for(|| is_completed().then_some(())).await;
     }
 
-    /// The end of the connection has been applied to the session, which completes all requests.
+    /// Completes all catch-up requests. Call this after the end of the connection has been applied
+    /// to the session.
     pub(super) fn complete_all_catch_ups(&self) {
         self.complete_catch_ups(self.catch_up_requests.load(Ordering::SeqCst));
     }
@@ -282,7 +283,8 @@ impl Conn {
         }
     }
 
-    /// Reads once, unless the connection has to end.
+    /// Reads once, unless the connection has to end. `frame` is the length of the current packet,
+    /// or 0 if it is not known yet.
     pub(super) fn poll_read(
         &self,
         cx: &mut Context<'_>,

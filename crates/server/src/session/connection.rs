@@ -1,6 +1,6 @@
 //! The session task reads and handles the packets of one connection; the outbox does the writing.
-//! The task of a plain TCP connection ends while the client is idle, and the listener starts a new
-//! one when it is needed.
+//! A plain TCP connection *hibernates* while its client is idle: its task ends, and the listener
+//! starts a new one when it is needed.
 //!
 //! ```text
 //! handshake ──CONNACK──▶ connected ──DISCONNECT, or another reason──▶ ended
@@ -44,7 +44,8 @@ const EXPIRY_NOT_ALLOWED: DecodeError = DecodeError::protocol(
 const UNEXPECTED: DecodeError =
     DecodeError::protocol("client sent a packet that is not allowed in this state");
 
-/// A client that pings at shorter intervals keeps its task, which is cheaper than resuming it.
+/// A client that pings at shorter intervals keeps its task, which is cheaper than waking the
+/// connection from hibernation for each ping.
 const RAPID_PING_MS: u64 = 500;
 
 /// A client that was accepted, and the read side of its connection.
@@ -113,7 +114,7 @@ where
     let mut stream = HandshakeStream { read, write, buffer, max_packet_bytes };
     let (conn, tracker_token) = handshake::accept(&context, &mut stream, *incoming).await?;
     metrics::CONNECTION_ACCEPTED.inc();
-    context.history.clients.record(context.event_of(ClientEventKind::Connected, &conn));
+    context.history.clients.record(context.connection_event(ClientEventKind::Connected, &conn));
     let HandshakeStream { read, write, buffer, .. } = stream;
     start_writing(&conn, write, socket);
     let is_encrypted = conn.peer.tls.is_some();
@@ -178,7 +179,8 @@ impl SessionTask {
         read: &mut (impl AsyncRead + Unpin),
         until: Until,
     ) -> Result<(), EndReason> {
-        // A resumed connection must read at least once, or it would be resumed again immediately.
+        // A connection that wakes from hibernation must read at least once, or it would be woken
+        // again immediately.
         let mut has_read = false;
         // It must also read before it checks whether to pause. Otherwise, a full outbox would keep
         // it from reading a DISCONNECT that has just arrived.
@@ -482,7 +484,7 @@ fn log_disconnect(context: &Context, conn: &Conn, end: EndReason) {
     let Conn { client_id, peer, .. } = conn;
     let reason = Some(end.to_string().into());
     let reason_code = end.reason().map(|reason| reason.byte());
-    let event = context.event_of(ClientEventKind::Disconnected, conn);
+    let event = context.connection_event(ClientEventKind::Disconnected, conn);
     context.history.clients.record(ClientEvent { reason, reason_code, ..event });
     match end {
         EndReason::ProtocolError(_) => metrics::CONNECTION_ERROR.inc(),

@@ -166,7 +166,7 @@ impl Context {
     }
 
     /// Creates a history event for a connected client.
-    pub(super) fn event_of(&self, kind: ClientEventKind, conn: &Conn) -> ClientEvent {
+    pub(super) fn connection_event(&self, kind: ClientEventKind, conn: &Conn) -> ClientEvent {
         let username = conn.grant.as_ref().and_then(|grant| grant.username());
         ClientEvent {
             mqtt_version: Some(conn.version.level()),
@@ -202,12 +202,12 @@ impl Context {
     /// Stores the row of a session without waiting for the result. If that fails in a cluster, the
     /// session is stored again. A single node only logs the failure, because it does not read the
     /// row until it restarts.
-    pub(super) fn put_session(&self, client_id: &ClientId, row: Row, about: UnstoredRow) {
+    pub(super) fn put_session(&self, client_id: &ClientId, row: Row, retry_info: UnstoredRow) {
         if self.directory.is_none() {
             return self.put(vec![row], "a session's row");
         }
         let unstored = Arc::clone(&self.unstored_sessions);
-        let sink = SessionRowSink { unstored, client_id: client_id.clone(), row: about };
+        let sink = SessionRowSink { unstored, client_id: client_id.clone(), row: retry_info };
         self.tables.put(vec![row], Durability::Durable, Arc::new(sink), 0);
     }
 
@@ -260,7 +260,7 @@ impl Context {
         end.max(last.unwrap_or_else(|last| last) + 1)
     }
 
-    /// Records an epoch of an earlier run.
+    /// Records an epoch from an earlier run, so that new epochs are higher.
     pub(super) fn observe_epoch(&self, epoch: u64) {
         self.last_epoch.fetch_max(epoch, Ordering::Relaxed);
     }

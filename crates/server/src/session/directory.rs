@@ -18,7 +18,9 @@ use super::session_index::{ExceededLimit, SessionIndex};
 /// The result of a successful claim by this node.
 #[derive(Debug)]
 pub(super) struct ClaimResult {
+    /// The session's row before the claim.
     pub(super) before: Option<SessionRow>,
+    /// The session's row after the claim.
     pub(super) now: SessionRow,
     /// The claim has ended a session that was a member of shared groups.
     pub(super) was_member: bool,

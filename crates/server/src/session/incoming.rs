@@ -27,8 +27,9 @@ pub struct Peer {
     /// The client's own address, even behind a load balancer that forwards it. `None` for a UNIX
     /// socket.
     pub address: Option<SocketAddr>,
-    /// The client may be on another host although `address` is local: it is a web page from another
-    /// site in a browser on this machine, or it uses a proxy that forwards no address.
+    /// The client may be on another host although `address` is local: a browser on this machine
+    /// runs a web page from another site, or a proxy has forwarded the connection without an
+    /// address that proves it local.
     pub may_be_remote: bool,
     /// `None` if the connection is not encrypted.
     pub tls: Option<Arc<TlsPeer>>,

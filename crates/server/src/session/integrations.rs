@@ -154,7 +154,7 @@ impl Sessions {
             return Ok(());
         }
         let (sink, mut settled) = pending_append();
-        // This must not be written between a retained message and its row.
+        // In the log, these rows must not come between a retained PUBLISH and its table row.
         context.retained.append_other(|| {
             context.tables.put(rows, Durability::Durable, sink, 0);
         });

@@ -17,6 +17,15 @@
 //! context, registry, directory                       state that all sessions share
 //! conn, request, rows, inbound_state                 data types
 //! ```
+//!
+//! In addition to the terms in ARCHITECTURE.md, this module uses these:
+//!
+//! * The *registry* contains the sessions of this node. In a cluster, the *directory* contains the
+//!   rows of the sessions of all nodes. A single node has no directory.
+//! * A session has three kinds of *owner*: the identity (such as a user) that may resume it, the
+//!   node that manages it, and the connection that may append its messages to the log.
+//! * A *grant* contains the permissions of an authenticated client.
+//! * The *read-ahead* limits how many messages and bytes of one connection may wait for the log.
 
 mod administration_publish;
 mod authentication;

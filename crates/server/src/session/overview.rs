@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionView {
     pub client_id: ClientId,
-    /// Changes with each connection.
+    /// The epoch of the newest connection, so it changes whenever the client connects.
     pub session_id: u64,
     pub node: Arc<str>,
     pub connected: bool,
@@ -84,8 +84,8 @@ impl Sessions {
         }
     }
 
-    /// Visits every session of the cluster, except those of integrations, in the order of the client
-    /// ids. Needs a thread that may block, like [`Self::view_blocking`].
+    /// Visits every session of the cluster, except those of integrations, in the order of the
+    /// client ids. Needs a thread that may block, like [`Self::view_blocking`].
     ///
     /// `subscriptions` is 0 and `lag` is `None`, because looking them up for every session is slow.
     pub fn each_summary(&self, visit: &mut dyn FnMut(SessionView)) {
@@ -370,8 +370,8 @@ impl Sessions {
 
     // === retained messages ===
 
-    /// Waits until the retained messages include those that were acknowledged before this call.
-    /// They take effect when they are routed. If routing lags far behind, this gives up.
+    /// Waits until all retained messages that were acknowledged before this call are visible. They
+    /// become visible when they are routed. Gives up if routing is far behind.
     pub async fn wait_for_retained(&self) {
         const TIMEOUT: Duration = Duration::from_secs(2);
         let routed = self.context.progress.wait_routed(self.context.log.end(0).offset);
@@ -400,7 +400,7 @@ impl Sessions {
         let key = bytes::Bytes::copy_from_slice(topic.as_bytes());
         let row = Row { table: Table::Retained, key, value: None };
         let (sink, mut settled) = pending_append();
-        // This must not be written between a retained message and its row.
+        // In the log, the deletion must not come between a retained PUBLISH and its table row.
         self.context.retained.append_other(|| {
             self.context.tables.put(vec![row], Durability::Durable, sink, 0);
         });

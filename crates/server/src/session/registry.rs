@@ -35,7 +35,8 @@ pub(super) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
 /// previous connection. Only a client that keeps sending, or an overloaded node, needs that long.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
-/// A CONNECT that has spent [`CATCH_UP_WAIT`] queuing behind earlier ones still waits this long.
+/// The previous connection gets at least this long, even if the CONNECT has already used up
+/// [`CATCH_UP_WAIT`] in the queue behind earlier CONNECTs.
 const MIN_CATCH_UP_WAIT: Duration = Duration::from_millis(250);
 
 /// The maximum time that a CONNECT waits for the end of a previous connection to another node. The
@@ -150,7 +151,7 @@ impl Session {
         .owned_by(self.owner.clone())
     }
 
-    /// Updates the counted memory, which depends on the Will.
+    /// Updates the session's memory use for `mqtt.sessions-max-bytes`. It depends on the Will.
     pub(super) fn count_bytes(&self, client_id: &ClientId) {
         self.permit.set_bytes(memory_of(client_id, self.will.as_deref()));
     }

@@ -296,9 +296,9 @@ fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
     Some(SessionRow { command: Some(command), ..known })
 }
 
-/// Decides whether a row that a node has written is valid, and what it becomes. A claim is valid
-/// unless the session belongs to another identity, or another claim has overtaken it. Any other
-/// row is valid only if it belongs to the newest claim.
+/// Validates a row from the log against the previous one, and returns the row to store, or `None`
+/// if it is invalid. A claim is valid unless the session belongs to another identity, or another
+/// claim has overtaken it. Any other row is valid only if it belongs to the newest claim.
 ///
 /// A claim does not check whether the session has expired, because the clocks of the nodes may
 /// differ. The node that owns the session deletes it when it expires.

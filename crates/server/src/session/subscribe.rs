@@ -36,8 +36,8 @@ type Filters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
 struct Allowance {
     subscriptions: usize,
     bytes: u64,
-    /// Whether retained messages may be requested. They may not while too many earlier requests are
-    /// waiting.
+    /// Whether the client may request retained messages. `false` while too many of its earlier
+    /// requests are waiting.
     replays: bool,
 }
 
@@ -235,8 +235,8 @@ impl Subscriber<'_> {
             rows = rows.into_iter().map(|row| SubscriptionRow::with_epoch(row, epoch)).collect();
         }
         let (sink, mut settled) = pending_append();
-        // This must not be written between a retained message and its row: the subscription would
-        // be too late to receive the message live, and its replay would miss the row.
+        // In the log, a subscription must not come between a retained PUBLISH and its table row: it
+        // would be too late to receive the message live, and its replay would miss the row.
         self.context.retained.append_other(|| {
             self.context.tables.put(rows, self.durability(), sink, 0);
         });

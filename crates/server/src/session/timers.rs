@@ -46,7 +46,7 @@ impl Timers {
     pub(super) async fn next(&self) -> ClientId {
         loop {
             let now_ms = clock::steady_ms();
-            if let Some(client_id) = self.due(now_ms) {
+            if let Some(client_id) = self.pop_due(now_ms) {
                 return client_id;
             }
             let wait_ms = self.first_ms().map_or(u64::MAX, |due_ms| due_ms.saturating_sub(now_ms));
@@ -58,7 +58,7 @@ impl Timers {
         }
     }
 
-    fn due(&self, now_ms: u64) -> Option<ClientId> {
+    fn pop_due(&self, now_ms: u64) -> Option<ClientId> {
         let mut due = self.due.lock();
         due.first().filter(|(due_ms, _)| *due_ms <= now_ms)?;
         due.pop_first().map(|(_, client_id)| client_id)
@@ -85,10 +85,10 @@ mod tests {
             timers.set(&mut at_one, Some(due_ms), &one);
         }
         assert_eq!(timers.due.lock().len(), 2);
-        assert_eq!(timers.due(499), None);
-        assert_eq!(timers.due(500), Some(other));
+        assert_eq!(timers.pop_due(499), None);
+        assert_eq!(timers.pop_due(500), Some(other));
         assert_eq!(timers.first_ms(), Some(700));
         timers.set(&mut at_one, None, &one);
-        assert_eq!((timers.first_ms(), timers.due(u64::MAX)), (None, None));
+        assert_eq!((timers.first_ms(), timers.pop_due(u64::MAX)), (None, None));
     }
 }

@@ -81,7 +81,7 @@ pub(super) fn publish(
     let batch = will.batch(Arc::new(publisher));
     let mut appends = Vec::new();
     let mut retained = None;
-    if is_within_quota(context, &batch) {
+    if try_charge_quota(context, &batch) {
         retained = will.retained(&context.retained, &batch);
         metrics::WILLS_PUBLISHED.inc();
         appends = append(context, &batch, retained.as_ref(), identity);
@@ -100,11 +100,11 @@ pub(super) fn publish(
     }
 }
 
-/// Wills count towards the throughput quota like other messages (QUO-2). A Will beyond the quota is
-/// dropped and counted.
-pub(super) fn is_within_quota(context: &Context, will: &Batch) -> bool {
+/// Charges a Will or an administrator's message to the throughput quota, like any other message
+/// (QUO-2). If the quota is exhausted, counts the message as dropped and returns `false`.
+pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
     let Some(quota) = &context.limits.throughput else { return true };
-    let (view, publisher) = (will.view(0), &will.publisher().client_id);
+    let (view, publisher) = (batch.view(0), &batch.publisher().client_id);
     let cost = 1 + context.subscriptions.fan_out(view.topic, view.qos, publisher);
     let charged = quota.take_now(cost).is_some();
     if !charged {

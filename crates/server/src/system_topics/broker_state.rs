@@ -69,7 +69,7 @@ impl BrokerState {
         ]
     }
 
-    /// The load of the whole cluster per minute, averaged over 1, 5 and 15 minutes.
+    /// The load of the whole cluster per minute, averaged over the last `minutes`.
     fn load(&self, minutes: u64) -> Vec<(String, String)> {
         let found = self.monitoring.series(Duration::from_secs(minutes * 60));
         let value = |(measure, values): (Measure, Vec<Option<f32>>)| {

@@ -338,8 +338,7 @@ impl TopicAdmin {
     }
 }
 
-/// Whether a topic's setting is safe from data loss. A message size limit above the expected one is
-/// fine.
+/// Whether a topic's setting has the expected value. The message size limit may also be higher.
 fn is_sufficient(setting: &str, value: &str, expected: &str) -> bool {
     let number = |text: &str| text.parse::<u64>().ok();
     value == expected || setting == MAX_MESSAGE_BYTES && number(value) > number(expected)
@@ -366,7 +365,8 @@ fn cannot_create(topic: &str, code: RDKafkaErrorCode) -> StorageError {
 
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
-/// Compact within minutes, so that a starting node need not read the rows of many short sessions.
+/// These make Kafka compact a topic within minutes, so that a starting node need not read the rows
+/// of many short-lived sessions.
 const COMPACTION_SETTINGS: [(&str, &str); 4] = [
     ("segment.bytes", "33554432"),
     ("delete.retention.ms", "300000"),

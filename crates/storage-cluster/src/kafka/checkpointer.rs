@@ -59,16 +59,16 @@ pub(super) struct Checkpointer {
 /// State that only the thread uses.
 struct ThreadState {
     commit_writer: TransactionalWriter,
-    /// `None` unless this node is the one that writes rows.
+    /// `None` unless this node is the table writer: the one node that writes the table topics.
     row_writer: Option<TransactionalWriter>,
     /// The newest durable commit.
     committed: Commit,
     /// Positions below which no node needs the log, each with the time at which this became true.
     unneeded_below: VecDeque<(Instant, u64)>,
     last_maintenance: Instant,
-    /// Nodes that have a commit in the state topic.
+    /// The cluster members at the last maintenance, to detect nodes that have left since.
     committed_nodes: BTreeSet<String>,
-    /// The last error, which is logged only once.
+    /// The last error, kept so that it is not logged repeatedly.
     last_error: Option<String>,
 }
 
@@ -149,8 +149,8 @@ impl Checkpointer {
         }
     }
 
-    /// Writes the pending commit, and the rows that can be written. After an error, the thread
-    /// tries again.
+    /// Writes the pending commit, and then the rows that are ready. After an error, it schedules
+    /// another attempt.
     fn checkpoint(&self, thread: &mut ThreadState, cancelled: &dyn Fn() -> bool) {
         let commit = self.pending.lock().commit.take();
         let mut written = match commit {

@@ -43,8 +43,8 @@ enum Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the batch contains messages that move between queues: they must be checked against
-    /// the owner at their own position.
+    /// Only if the batch contains direct copies. These may move out of a session's queue, and must
+    /// be checked against the connection that owned the session at their position in the log.
     AfterMoves,
     Always,
 }
@@ -110,7 +110,7 @@ impl ConsumerQueue {
         self.advance(inner, offset);
     }
 
-    /// Adds the retained rows of a record without messages, possibly none.
+    /// Adds a record without messages. `retained` are its retained rows, and may be empty.
     pub(super) fn push_retained(&self, offset: u64, retained: Vec<Row>) {
         let mut inner = self.inner.lock();
         if !retained.is_empty() {
@@ -265,8 +265,9 @@ pub(super) struct KafkaLogConsumer {
     pub(super) retained: Option<(Position, Vec<Row>)>,
 }
 
-/// Records the cluster members for a later commit. A heartbeat replaces the entry before it, so the
-/// list stays short even if there is no commit for a long time.
+/// Records the cluster members for a later commit. A record that does not change the membership,
+/// such as a heartbeat, replaces the last entry, so the list stays short even if there is no commit
+/// for a long time.
 fn remember_members(list: &mut VecDeque<(u64, Arc<Members>)>, offset: u64, members: &Arc<Members>) {
     match list.back_mut().filter(|(_, last)| last.changed() == members.changed()) {
         Some((_, last)) => *last = Arc::clone(members),

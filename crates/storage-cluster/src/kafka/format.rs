@@ -42,18 +42,22 @@ const HEADER_BYTES: usize = 18;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordKind {
+    /// Messages that were published.
     Publishes = 1,
-    /// Copies for one queue, made by a node.
+    /// Copies of messages that a node has addressed directly to one queue: retained messages for a
+    /// new subscription, or messages of a shared group.
     Direct = 2,
+    /// The rows of one `TableStore::put`, in the log.
     Rows = 3,
     /// A row in its table's topic.
     TableRow = 4,
+    /// A record of the state topic.
     State = 5,
-    /// Rows that a restart may forget: they are applied, but not copied to their table's topic.
+    /// Rows that may be lost in a restart: they are applied, but not copied to their table's topic.
     RelaxedRows = 6,
     /// A node's report on its own status or that of another node.
     Membership = 7,
-    /// Publishes that set or delete retained messages.
+    /// Like `Publishes`, but some of the messages set or delete a retained message.
     Retaining = 8,
     /// Direct copies that move from other queues.
     Moved = 9,

@@ -26,7 +26,7 @@ pub(super) struct KafkaLog {
     pub(super) health: Arc<KafkaHealth>,
     /// The commit that this node started from.
     pub(super) committed: Commit,
-    /// Decisions for shared groups that the log contained after that commit.
+    /// The shared group members that were already chosen for messages after that commit.
     pub(super) decided: Vec<(Position, GroupDecision)>,
     /// The end of the log when this node started.
     pub(super) end_at_start: u64,

@@ -95,10 +95,10 @@ impl StoredState {
     }
 }
 
-/// The key of the record that this run writes at the first start. Each run uses its own key,
-/// because compaction keeps only the last record per key. With a shared key, nodes that start later
-/// would read a different incarnation from the running nodes. Queues would then accept the same
-/// messages twice.
+/// The key of the [`PinnedProperties`] that this run writes at the cluster's first start. Each run
+/// uses its own key, because compaction keeps only the last record per key. With a shared key,
+/// nodes that start later would read a different incarnation from the running nodes. Queues would
+/// then accept the same messages twice.
 fn pinned_key(run: u64) -> String {
     format!("{PINNED_KEY}/{run:016x}")
 }
@@ -167,7 +167,8 @@ fn deadline_check(deadline: Instant) -> impl Fn() -> bool {
 struct LogTail {
     /// The end of the log when it was read.
     end: u64,
-    /// Decisions for shared groups, which must not be taken again.
+    /// The shared group members that were already chosen for messages. The replay must not choose
+    /// again.
     decided: Vec<(Position, GroupDecision)>,
     /// The cluster members at the end.
     members: Members,
@@ -322,8 +323,8 @@ impl Startup {
         // Setting the lowest bit ensures that the incarnation is not 0.
         let pinned = PinnedProperties { incarnation: random() | 1, partitions };
         self.write_state(pinned_key(self.run), encode_state(&pinned))?;
-        // Another node may have written its record first. After a commit, the records take a moment
-        // to become readable.
+        // Another node may have written its record first. A record that was just written can take a
+        // moment to become readable.
         let is_late = deadline_check(Instant::now() + self.settings.config.command_timeout);
         loop {
             if let Some(pinned) = self.read_state()?.pinned {
@@ -411,7 +412,8 @@ impl Startup {
             tail.end = tail.end.max(at.offset + 1);
             let is_after_commit = at.offset >= committed.position;
             let is_new_row = at.offset >= committed.tables;
-            // Below the commit, it is no longer known which nodes were alive.
+            // Records of dead nodes have no effect. Below the commit, it is no longer known which
+            // nodes were alive, so all records count as valid.
             let is_valid = !is_after_commit || tail.members.is_active(record.header.writer);
             match kind {
                 RecordKind::Membership if is_after_commit => {

@@ -39,7 +39,7 @@ pub(super) struct PendingAppends {
     /// Held while sinks are called, so that outcomes stay in order across threads. Appending does
     /// not need it.
     settling: Mutex<()>,
-    /// Higher than every position reported to a caller.
+    /// One past the highest position that was reported to a caller.
     end: AtomicU64,
 }
 

@@ -174,7 +174,8 @@ pub(super) struct Tables {
     health: Arc<KafkaHealth>,
     writer: Arc<LogWriter>,
     observers: Mutex<Observers>,
-    /// `put` has been called. From then on, rows are not kept for observers that register later.
+    /// Set by the first `put`, which marks the end of startup. From then on, rows are not kept for
+    /// observers that register later.
     has_puts: AtomicBool,
     /// The node has loaded its tables, so rows may be written to the table topics.
     is_loaded: AtomicBool,
@@ -229,7 +230,8 @@ impl Tables {
         self.unwritten.lock().push(position, rows);
     }
 
-    /// Applies the rows of a put. `durable` rows are also copied to their table topics.
+    /// Applies the rows of a put, and returns the session claims among them. `durable` rows are
+    /// also copied to their table topics.
     pub(super) fn apply(&self, position: u64, rows: Vec<Row>, durable: bool) -> Vec<Claim> {
         // Hold the lock throughout, so that a concurrent `observe` or `load` sees each row once.
         let mut observers = self.observers.lock();
@@ -261,7 +263,7 @@ impl Tables {
         claims
     }
 
-    /// The node has loaded its tables: from now on, rows are written to their topics.
+    /// Records that the node has loaded its tables. From now on, rows are written to their topics.
     pub(super) fn set_loaded(&self) {
         self.is_loaded.store(true, Ordering::Release);
     }

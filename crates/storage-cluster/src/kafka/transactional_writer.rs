@@ -1,8 +1,8 @@
 //! Writes records and waits until they are durable.
 //!
-//! Commits and heartbeats have one writer each. Rows can have several: the node that writes them
-//! changes, and the old one may not know yet. So rows are written in transactions, and opening the
-//! writer fences all earlier ones (docs/decisions/019).
+//! Each node writes its own commits and heartbeats, so these need no transactions. Only one node at
+//! a time may write table rows, but a node that has lost this role may not know it yet. So rows are
+//! written in transactions, and opening the writer fences all earlier ones (docs/decisions/019).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

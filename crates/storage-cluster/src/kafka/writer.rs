@@ -28,7 +28,7 @@ const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
 /// With more unrouted bytes than this, the node is behind on the log, and the accumulator lingers
 /// longer. This is a few tens of milliseconds of traffic at full load.
 const READ_BACKLOG_BYTES: u64 = 2 << 20;
-/// The `linger.ms` of librdkafka: long enough to hand over all records of a request.
+/// The `linger.ms` of librdkafka: long enough to pass all records of a request to it.
 const HANDOVER_TIME: Duration = Duration::from_micros(50);
 /// Estimated size of a record's header, key length and so on in a request.
 const RECORD_OVERHEAD: usize = 128;
@@ -170,7 +170,7 @@ impl LogWriter {
         max_record_bytes: usize,
         health: Arc<KafkaHealth>,
     ) -> Result<Self, StorageError> {
-        // Lets librdkafka validate `linger.ms` before it is replaced.
+        // Let librdkafka validate `linger.ms` before the value is overwritten below.
         config
             .create_native_config()
             .map_err(|error| unavailable("cannot create a Kafka producer", &error))?;

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Numbers are little endian. Lengths, counts and ids have a variable length, with seven bits per
-//! byte. When a PUBREC arrives, a script sets the first bit of the flags. Fields that only the
+//! byte. When a PUBREC arrives, a script sets the lowest bit of the flags. Fields that only the
 //! dispatcher needs, such as the packet id, are not included.
 
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const RETAIN: u8 = 1 << 3;
 /// Identifies this version of the format.
 const VERSION: u8 = 1 << 4;
 const VERSION_BITS: u8 = 0b1101_0000;
-/// The number of a shared group follows the subscription ids.
+/// The ID of a shared group follows the subscription ids.
 const HAS_GROUP: u8 = 1 << 5;
 
 const MESSAGE_RETAIN: u8 = 1 << 2;

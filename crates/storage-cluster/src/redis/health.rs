@@ -12,7 +12,7 @@ use super::connection::Term;
 
 #[derive(Debug)]
 pub(super) struct RedisHealth {
-    /// The time window in which Redis may still lose a write.
+    /// For how long after executing a write Redis may still lose it.
     replica_lag: Duration,
     inner: Mutex<Inner>,
 }

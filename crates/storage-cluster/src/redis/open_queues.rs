@@ -19,11 +19,12 @@ pub(super) struct OpenQueue {
     /// The sequence number of the next entry.
     pub(super) next_seq: u64,
     pub(super) epoch: u64,
-    /// The cursor of the previous connection, until this one sends something.
+    /// The final send position of the previous connection, until the current one sends something.
     pub(super) unused_cursor: Option<UnusedCursor>,
 }
 
-/// The final send position of a queue's previous connection.
+/// The cursor (final send position) of a queue's previous connection. It is still valid, because
+/// nothing has been sent since.
 #[derive(Clone, Debug)]
 pub(super) struct UnusedCursor {
     pub(super) queue: QueueKey,
@@ -79,7 +80,8 @@ impl OpenQueues {
         self.part(tag).lock().get(&tag).map(|queue| queue.next_seq)
     }
 
-    /// The epoch with which this node has opened the queue. 0 does not fence other connections.
+    /// The epoch with which this node has opened the queue, or 0 if it has not. A call with epoch 0
+    /// is never fenced, and fences no one.
     pub(super) fn epoch(&self, tag: u128) -> u64 {
         self.part(tag).lock().get(&tag).map_or(0, |queue| queue.epoch)
     }

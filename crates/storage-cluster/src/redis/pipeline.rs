@@ -60,7 +60,7 @@ pub(super) enum Waiter {
 pub(super) enum Cursor {
     /// The connection is still open and may already have sent more.
     Provisional,
-    /// The connection has ended: nothing above the position was sent.
+    /// The connection has ended: nothing was sent from the position on.
     Final,
     /// The position is unaffected: the entries were not acknowledged, but moved to another queue or
     /// dropped.
@@ -95,7 +95,7 @@ pub(super) enum Operation {
     Restore {
         next_seq: u64,
     },
-    /// Describes the queue for an administrator.
+    /// Returns the queue's depth and the time of its oldest message, for an administrator.
     Backlog,
     /// Does nothing. The reply arrives once all earlier calls have been executed.
     Barrier,
@@ -111,7 +111,7 @@ pub(super) struct CallPipeline {
 #[derive(Default)]
 struct WaitingCalls {
     calls: VecDeque<Call>,
-    /// The number of calls taken so far, which is also the index of the first waiting call.
+    /// The number of calls taken so far, which is also the number of the first waiting call.
     first: u64,
     /// For each queue whose last call is an acknowledgement, the number of that call. The next
     /// acknowledgement is merged into it.
@@ -467,7 +467,7 @@ async fn execute(
 }
 
 impl RecentWrite {
-    /// Returns the write, or `None` if it has changed nothing.
+    /// Returns the write, or `None` if Redis returned an error or refused to open the queue.
     fn if_executed(self, reply: &Value) -> Option<Self> {
         match (reply, self.queue) {
             (Value::ServerError(_), _) => None,

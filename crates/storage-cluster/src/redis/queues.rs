@@ -76,7 +76,8 @@ impl RedisQueues {
         receive(self.call(keys, incarnation, epoch, operation)).await
     }
 
-    /// Opens a queue for the connection that holds `epoch`; 0 does not fence.
+    /// Opens a queue for the connection that holds `epoch`, and fences earlier connections. With
+    /// epoch 0, there is no fencing.
     pub(super) async fn open_as(
         &self,
         queue: QueueKey,

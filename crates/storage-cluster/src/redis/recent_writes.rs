@@ -30,10 +30,11 @@ static DISCARDED: Throttle = Throttle::per_minute();
 pub(super) struct RecentWrite {
     pub(super) keys: Arc<RedisKeys>,
     pub(super) command: Cmd,
-    /// The session's incarnation, and the next sequence number of the queue before this write.
+    /// For an open or an append: the session's incarnation, and the next sequence number of the
+    /// queue before this write.
     pub(super) queue: Option<(u64, u64)>,
-    /// The number of entries, if the queue already contained all of them. In that case, their
-    /// sequence numbers cannot be derived from the queue's next one.
+    /// For an append whose entries were all in the queue already, their number; otherwise 0. The
+    /// reply to such an append does not show which sequence numbers the entries have.
     pub(super) repeated: u64,
     /// Whether the write removes entries that have moved to other queues.
     pub(super) removes_entries: bool,
@@ -43,7 +44,7 @@ pub(super) struct RecentWrite {
 /// The recent writes of one master. Above [`RECENT_WRITES_BYTES`], the oldest are discarded.
 #[derive(Debug)]
 pub(super) struct RecentWrites {
-    /// The time window in which Redis may still lose a write (`redis.replica-lag-ms`).
+    /// For how long after executing a write Redis may still lose it (`redis.replica-lag-ms`).
     window: Duration,
     inner: Mutex<Inner>,
 }

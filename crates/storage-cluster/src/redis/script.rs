@@ -18,7 +18,8 @@ pub(super) enum Script {
     DeliveryState,
 }
 
-/// Concatenates the prelude shared by all queue scripts with the given parts.
+/// Builds a script from `core.lua` and the given parts. A part that does not return continues in
+/// the next one, which sees its local variables.
 macro_rules! queue_script {
     ($($part:literal),+) => {
         concat!(include_str!("lua/core.lua"), $("\n", include_str!($part)),+)

@@ -55,8 +55,8 @@ pub(super) struct Shard {
     address: Option<RedisAddress>,
     /// One for each [`Purpose`].
     connections: [ConnectionCell; 3],
-    /// The current master. Replies from other servers are rejected. `None` while recent writes are
-    /// replayed on a new master.
+    /// The current master. Writes that another server has executed count as failed. `None` while
+    /// recent writes are replayed on a new master.
     master: Mutex<Option<Master>>,
     recent_writes: RecentWrites,
     /// Held while recent writes are replayed. The master is not used until the replay is complete.
@@ -317,6 +317,7 @@ impl Shards {
         let safe_before = |shard: Arc<Shard>| {
             let master = (*shard.master.lock())?;
             let safe_before = master.last_reply.checked_sub(replica_lag)?;
+            // Writes that were replayed on this master count as executed at `since`.
             (safe_before >= master.since || replica_lag.is_zero()).then_some(safe_before)
         };
         let all: Option<Vec<Instant>> = self.masters().into_iter().map(safe_before).collect();

@@ -173,8 +173,8 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     while batch.items.is_empty() {
         batch = consumer.next().await.expect("reads");
     }
-    // The log applies the frame and the dispatcher adds an entry, directly after the batch with the
-    // rows.
+    // Right after the checkpoint has written the table rows, the hook opens the queue for a new
+    // incarnation and adds an entry, as the log and the dispatcher would.
     let metadata = crate::format::queue_frame(&client("c"), 1);
     let frame = crate::wal::Frame {
         kind: crate::wal::FrameKind::QueueOpen,

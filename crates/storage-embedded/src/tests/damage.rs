@@ -120,7 +120,8 @@ async fn failed_checkpoints_are_reported_and_repeated() {
     );
 }
 
-/// INV-5: the number of rows in memory is limited. Above the limit, further rows are rejected.
+/// INV-5: the size of the unsaved rows in memory is limited. Above the limit, further rows are
+/// rejected.
 #[tokio::test]
 async fn rows_are_rejected_while_too_many_are_unsaved() {
     let mut settings = settings();

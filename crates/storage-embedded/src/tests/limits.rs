@@ -225,7 +225,7 @@ async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
     engine.route().await;
     // Do not read here: a read from the start means that nothing is in flight.
     engine.stores.queues.ack(&engine.queue, 1, &[1], 3);
-    // This must not count sequence 2.
+    // Querying the backlog must not count entry 2 as dropped.
     engine.stores.queues.backlog(&engine.queue, 1).await.expect("the queue exists");
     // Other tests change the counter, too, so only a lower bound is possible.
     let before = count();

@@ -16,7 +16,7 @@
 //! durable when the frame was written. An unreadable frame counts as damaged if a later frame says
 //! that it was durable. Otherwise, it is a torn tail.
 
-/// Size of the header block. Frames are never written to this page.
+/// Size of the header block. Frames start after it, so writing them cannot tear the header.
 pub(super) const HEADER_BLOCK: u64 = 4096;
 /// The start of the first segment. No frame has offset 0.
 pub(super) const FIRST_BASE: u64 = 4096;
@@ -46,7 +46,7 @@ pub(super) fn base_of(name: &str) -> Option<u64> {
     (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok()).flatten()
 }
 
-/// Frames are aligned to 8 bytes, which makes the search for them faster.
+/// Frames are aligned to 8 bytes, which speeds up recovery's search for frames after a damaged one.
 pub(super) fn padded(len: usize) -> usize {
     len.next_multiple_of(8)
 }
@@ -164,7 +164,7 @@ impl FrameHeader {
     /// Returns `None` if no frame starts here.
     pub(super) fn decode(bytes: &[u8], offset: u64, incarnation: u64) -> Option<Self> {
         let bytes = bytes.get(..FRAME_HEADER)?;
-        // The search tries every multiple of 8, so the fast checks come first.
+        // Recovery's search for frames tries every multiple of 8, so the fast checks come first.
         if bytes[24] == 0 || bytes[25..FRAME_HEADER] != [0; 7] || u64_at(bytes, 8) > offset {
             return None;
         }

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 /// After an unproductive wait, the log backs off: it skips waiting for up to this many syncs.
 const BACK_OFF_MAX: u32 = 1024;
-/// A wait counts as unproductive if it collects fewer durable frames than this.
+/// A wait counts as unproductive if it collects fewer durable frames than this, or if none arrives
+/// in the last quarter of the interval.
 const FRAMES_MIN: usize = 3;
 
 #[derive(Debug)]

@@ -108,7 +108,7 @@ impl NextSegment {
         self.in_background = true;
     }
 
-    /// Starts creating the next segment. Errors are reported by `take`.
+    /// Starts creating the next segment. If this fails, `take` tries again and returns any error.
     pub(super) fn request(&mut self, header: SegmentHeader) {
         if !self.in_background {
             return;

@@ -1,9 +1,10 @@
 //! Recovers the log: checks and replays its segments, removes a torn tail, and creates a new
 //! segment above all offsets that were ever used.
 //!
-//! An unreadable frame counts as a torn tail only if no later frame says that it was durable.
-//! Otherwise, the log refuses to open and reports file and offset. Replayed frames are synced
-//! first, because after a process crash they may exist only in the page cache.
+//! An unreadable frame counts as a torn tail (a write that a crash has interrupted) only if no
+//! later frame says that it was durable. Otherwise, the log refuses to open and reports file and
+//! offset. Replayed frames are synced before the log opens, because after a process crash they may
+//! exist only in the page cache.
 
 use std::io;
 use std::sync::Arc;
@@ -182,7 +183,7 @@ fn link_segments(
 }
 
 /// Replays all segments from the one that contains `replay_from`, and moves invalid ones to
-/// `abandoned`. Returns the end of the last segment, or `None` if it is empty.
+/// `abandoned`. Returns the end of the last valid frame, or `None` if the log has no segments.
 fn replay_segments(
     valid: &mut Vec<SegmentReader>,
     abandoned: &mut Vec<SegmentReader>,

@@ -12,9 +12,13 @@ use sluice_storage::{Batch, LogItem, Row};
 #[repr(u8)]
 pub enum FrameKind {
     Publishes = 1,
+    /// Copies addressed to one queue ([`LogItem::Direct`]).
     Direct = 2,
+    /// Table rows.
     Rows = 3,
+    /// Marks queue entries whose PUBREC has arrived.
     Received = 4,
+    /// Reserves packet ids for queue entries.
     PacketIdRange = 5,
     QueueOpen = 6,
     QueueRemove = 7,
@@ -58,8 +62,8 @@ pub enum Decoded {
 
 /// Processes frames after they are written.
 ///
-/// The log calls it in order of the offsets, before it settles the frames' sinks. It must not
-/// block.
+/// The log passes the frames in order of their offsets, before it settles their sinks. An applier
+/// must not block.
 pub trait Applier: Send {
     fn apply(&mut self, offset: u64, frame: &Frame);
 

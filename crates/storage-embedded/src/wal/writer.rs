@@ -24,7 +24,8 @@ use super::segments::Segments;
 use super::staging::{Staging, WriteFailed};
 use super::types::{Applier, Frame, SyncMode, WalConfig};
 
-/// The maximum size of one write. A larger group is written in several steps.
+/// The maximum size of one write. A larger group is split into several *runs* of frames, each with
+/// its own write and sync.
 const RUN_BYTES_MAX: u64 = 8 << 20;
 /// Space reserved at the end of a segment for the frame that ends it.
 const SEAL_BYTES: u64 = FRAME_HEADER as u64;
@@ -351,7 +352,7 @@ impl Writer {
     fn abandon_segment(&mut self, what: &str, error: &io::Error) {
         let always = self.config.sync == SyncMode::Always;
         if what == "write" && always && self.synced < self.active.at {
-            // Earlier relaxed frames may not be durable yet. If this fails, too, they are lost.
+            // Earlier relaxed frames may not be durable yet. If this sync fails, they are lost.
             if self.active.file.sync().is_ok() {
                 self.synced = self.active.at;
             }

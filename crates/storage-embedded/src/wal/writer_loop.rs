@@ -35,7 +35,8 @@ struct Waiting {
     /// The number of submissions that need a sync, and when the last one arrived.
     durable: usize,
     last_arrival: Option<Instant>,
-    /// The group is full, or contains a frame that a session or the dispatcher waits for.
+    /// The group is full, or contains a frame other than `Publishes`: a session or the dispatcher
+    /// may be waiting for it.
     urgent: bool,
     /// Whether the loop is asleep or about to sleep, and must be woken.
     sleeping: bool,

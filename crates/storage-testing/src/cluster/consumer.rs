@@ -28,7 +28,7 @@ enum Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the batch contains messages that move between queues.
+    /// Only if the batch contains direct copies, which may move between queues.
     AfterMoves,
     Always,
 }

@@ -35,7 +35,7 @@ impl Link {
         self.changed.notify_waiters();
     }
 
-    /// The node has lost power: nothing it does from now on has any effect.
+    /// Simulates a power failure: nothing that the node does from now on has any effect.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
     }
@@ -72,6 +72,7 @@ impl Link {
         timeout_at(deadline, self.transfer()).await.map_err(|_| Unreachable)
     }
 
+    /// Returns a random delay below `max`.
     pub(super) fn draw_delay(&self, max: Duration) -> Duration {
         let max_micros = u64::try_from(max.as_micros()).unwrap_or(u64::MAX);
         match max_micros {
@@ -80,6 +81,7 @@ impl Link {
         }
     }
 
+    /// Returns a random number below `bound`.
     pub(super) fn draw(&self, bound: u64) -> u64 {
         self.state.lock().rng.below(bound)
     }

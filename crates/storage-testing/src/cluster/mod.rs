@@ -12,8 +12,8 @@
 //! calls of DurableQueues ─▶ Pipeline ─▶ QueueServer
 //! ```
 //!
-//! Like the engine for a single node, this one is deterministic: it uses Tokio's clock and seeded
-//! random generators, and has no threads.
+//! Like the in-memory engine for a single node, this one is deterministic: it uses Tokio's clock
+//! and seeded random generators, and has no threads.
 
 mod consumer;
 mod journal;
@@ -42,7 +42,7 @@ use self::queues::NodeQueues;
 use self::shared_log::SharedLog;
 use crate::memory::Rng;
 
-/// How long the queues can lose a write (`redis.replica-lag-ms`).
+/// For how long after executing a write the queues may still lose it (`redis.replica-lag-ms`).
 pub const REPLICA_LAG: Duration = Duration::from_secs(5);
 
 /// Faults to inject between a node and the services. By default, there are none.
@@ -104,7 +104,7 @@ impl Cluster {
         self.queues.stop_replication();
     }
 
-    /// The replica has caught up.
+    /// Lets the replica catch up.
     pub fn resume_replication(&self) {
         self.queues.resume_replication();
     }
@@ -179,7 +179,7 @@ impl ClusterNode {
         });
     }
 
-    /// Shuts down cleanly. The node has stopped using its storage.
+    /// Shuts down cleanly. The node must have stopped using its storage.
     pub async fn stop(self) {
         self.queues.drain().await;
         self.log.leave().await;

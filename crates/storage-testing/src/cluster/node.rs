@@ -42,7 +42,7 @@ pub(super) struct NodeLog {
     pub(super) end_at_start: u64,
     /// Higher than every position reported to a caller.
     known_end: AtomicU64,
-    /// Records of the next request, with their numbers.
+    /// The records for the next request, each with the number of its append.
     unsent: Mutex<Unsent>,
     has_unsent: Notify,
     messages: PendingAppends,
@@ -174,7 +174,7 @@ impl NodeLog {
         }
     }
 
-    /// The decisions for shared groups that the log contains after the commit.
+    /// The shared group members that were already chosen for messages after the commit.
     fn decided(&self) -> Vec<(Position, GroupDecision)> {
         let from = self.committed.position;
         let mut decided = Vec::new();
@@ -313,7 +313,7 @@ pub(super) async fn write_commits(node: Arc<NodeLog>) {
 
 // === impl PublishLog ===
 
-/// The stores of a node that are based on the log.
+/// Implements `PublishLog` and `TableStore` for a node.
 pub(super) struct LogStores(pub(super) Arc<NodeLog>);
 
 impl PublishLog for LogStores {

@@ -46,7 +46,7 @@ struct RecentWrite {
     write: Write,
     /// The next sequence number of the queue before this write.
     next_seq: Option<u64>,
-    /// The number of entries, if the queue already contained all of them.
+    /// For an append whose entries were all in the queue already, their number; otherwise 0.
     repeated: u64,
 }
 
@@ -219,7 +219,7 @@ impl NodeQueues {
         self.sessions.push(Call { request, on_reply: Box::new(drop), deadline: None });
     }
 
-    /// Sends a call whose outcome a session waits for.
+    /// Sends a call, and tells the sink when a replica has the write.
     fn send_durable(&self, request: Request, sink: Arc<dyn AppendSink>, ticket: u64) {
         let on_reply: OnReply =
             Box::new(move |_| sink.settled(ticket, AppendOutcome::Stored(Position::default())));

@@ -35,7 +35,7 @@ pub(super) enum Record {
         item: LogItem,
         retained: Vec<Row>,
     },
-    /// A restart forgets rows that are not durable.
+    /// Rows that are not durable are lost in a restart.
     Rows {
         rows: Vec<Row>,
         is_durable: bool,
@@ -178,8 +178,8 @@ impl SharedLog {
 
     // === tables ===
 
-    /// The rows of a table that have taken effect below `end`, in log order. `resolve` decides what
-    /// happens to those that no node has read yet.
+    /// The rows of a table that have taken effect below `end`, in log order. Rows that no node has
+    /// read yet are passed to `resolve`, which returns `None` if they have no effect.
     pub(super) fn table(
         &self,
         table: Table,

@@ -92,6 +92,7 @@ impl RecordedRows {
     }
 }
 
+/// The key of a DEVICE client's queue.
 pub fn client(name: &str) -> QueueKey {
     QueueKey::Device(ClientId::new(name))
 }
@@ -116,6 +117,7 @@ pub fn batch_of(publisher: &str, texts: &[&str], expiry_s: Option<u32>) -> Arc<B
     builder.finish()
 }
 
+/// The payload of a message.
 pub fn text(message: &MessageRef) -> String {
     String::from_utf8_lossy(message.view().payload).into_owned()
 }
@@ -338,7 +340,7 @@ impl Harness {
         within_timeout("a page", read).await.expect("a healthy backend reads")
     }
 
-    /// Reads the whole queue, page by page.
+    /// Reads the whole queue, page by page. Returns the sequence number and text of each message.
     pub async fn queue(&self, queue: &QueueKey, incarnation: u64) -> Vec<(u64, String)> {
         let (mut after, mut all) = (0, Vec::new());
         loop {

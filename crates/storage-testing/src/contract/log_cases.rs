@@ -156,8 +156,8 @@ pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
     }
 }
 
-/// Decisions for shared groups after the commit are returned when the consumer opens, with the
-/// positions of the copies. Earlier ones are not.
+/// When the consumer opens, it learns which shared group members were chosen for messages after the
+/// commit, and the positions of their copies. Earlier decisions are not returned.
 pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     assert_eq!(harness.committed.decided, []);

@@ -57,9 +57,9 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     let found: Vec<(u64, String)> =
         page.messages.iter().map(|one| (one.seq, text(&one.message))).collect();
     assert_eq!(found, [(1, "a".into()), (2, "b".into()), (3, "c".into())]);
-    let (one, was) = (&page.messages[2], &entries[0]);
-    assert_eq!((one.delivery, one.received), (was.delivery, false));
-    assert_eq!(one.subscription_ids, was.subscription_ids);
+    let (stored, original) = (&page.messages[2], &entries[0]);
+    assert_eq!((stored.delivery, stored.received), (original.delivery, false));
+    assert_eq!(stored.subscription_ids, original.subscription_ids);
     assert_eq!(harness.queue(&group, 1).await, [(1, "c".to_owned())]);
     let depths = [&queue, &group, &client("nobody")].map(|key| harness.stores.queues.depth(key));
     assert_eq!(depths, [3, 1, 0]);
@@ -111,7 +111,7 @@ pub async fn messages_can_be_acknowledged_in_any_order(factory: &dyn Factory) {
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [3, 5]);
     assert_eq!(harness.stores.queues.depth(&queue), 2);
     let state = harness.open(&queue, 1).await;
-    assert_eq!((state.next_seq, state.sent_below), (6, 5), "the cursor is kept for DUP");
+    assert_eq!((state.next_seq, state.sent_below), (6, 5), "the send position is kept for DUP");
 }
 
 pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory) {
@@ -275,7 +275,7 @@ pub async fn packet_ids_are_returned_until_acknowledged(factory: &dyn Factory) {
     );
 }
 
-/// Messages above the sender's last reported position were not sent, so they are not marked as
+/// Messages beyond the last reported send position were not sent, so they are not marked as
 /// duplicates.
 pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
@@ -287,8 +287,8 @@ pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory)
     assert_eq!(harness.open(&queue, 1).await.sent_below, 3);
 }
 
-/// SHR-5: entries have the number of their shared group. Moved entries leave the queue, and the
-/// sender's position does not change.
+/// SHR-5: entries keep the ID of their shared group. Moved entries leave the queue, and the send
+/// position does not change.
 pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");

@@ -90,7 +90,7 @@ pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
     }
 }
 
-/// A clean restart keeps acknowledgements, the sender's position and the commit.
+/// A clean restart keeps acknowledgements, the send position and the commit.
 pub async fn acknowledgements_survive_a_clean_restart(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");

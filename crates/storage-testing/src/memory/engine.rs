@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use super::queue::MemoryQueue;
 use super::{Faults, MemoryConfig};
 
-/// The number of snapshots.
+/// How many snapshots are kept.
 const SNAPSHOTS: usize = 4;
 
 #[derive(Clone, Debug)]
@@ -50,6 +50,7 @@ pub(super) type Queues = BTreeMap<QueueKey, Arc<MemoryQueue>>;
 /// The commit, the queues and the rows at one moment.
 #[derive(Clone, Debug)]
 struct Snapshot {
+    /// The snapshot includes all records below this offset.
     applied: u64,
     commit: (u64, Vec<u8>),
     queues: Queues,
@@ -95,7 +96,9 @@ pub(super) struct State {
     pub(super) next: u64,
     /// The end of the last batch.
     pub(super) batch_end: u64,
+    /// The consumer has finished with the records below this offset. The others count as lag.
     pub(super) processed: u64,
+    /// The offset of the last commit, and the consumer's state.
     pub(super) commit: (u64, Vec<u8>),
     pub(super) rows: Arc<Rows>,
     /// Subscriptions and retained messages as of the last commit.
@@ -173,7 +176,7 @@ impl Engine {
         }
     }
 
-    pub(super) fn end(&self) {
+    pub(super) fn stop(&self) {
         let mut state = self.state.lock();
         state.stopped = true;
         state.pending.clear();
@@ -355,6 +358,7 @@ impl State {
         }
     }
 
+    /// Returns the state in which the engine starts after a crash.
     pub(super) fn crash(&mut self) -> State {
         if self.faults.rollback {
             self.store_some_pending();
@@ -392,7 +396,7 @@ impl State {
         }
     }
 
-    /// Removes any number of records after the last durable one.
+    /// Removes a random number of records after the last durable one.
     fn lose_tail(&mut self) {
         let durable = self.log.iter().rposition(|logged| logged.durable).map_or(0, |at| at + 1);
         let keep = durable as u64 + self.rng.below((self.log.len() - durable) as u64 + 1);

@@ -121,7 +121,7 @@ impl Memory {
 impl Drop for Memory {
     fn drop(&mut self) {
         self.writer.abort();
-        self.engine.end();
+        self.engine.stop();
     }
 }
 

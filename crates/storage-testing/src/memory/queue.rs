@@ -10,7 +10,7 @@ use sluice_telemetry::{Direction, DropReason, dropped};
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryQueue {
     pub(crate) incarnation: u64,
-    /// The newest connection. Only used if several nodes share the queue.
+    /// The epoch of the newest connection. Only used if several nodes share the queue.
     epoch: u64,
     next_seq: u64,
     entries: BTreeMap<u64, QueueEntry>,
@@ -21,9 +21,11 @@ pub(crate) struct MemoryQueue {
     /// Entries removed by the queue limit while they may have been in flight.
     trimmed: BTreeSet<u64>,
     pub(crate) sent_below: u64,
+    /// The connection has ended after it reported `sent_below`, so no later entry was sent.
     sent_below_exact: bool,
     /// After a crash, all entries below this sequence number count as sent.
     sent_floor: u64,
+    /// The queue's removal was requested, but is not stored yet.
     pub(crate) closing: bool,
 }
 
@@ -73,6 +75,7 @@ impl MemoryQueue {
         dropped(DropReason::SessionEnded, Direction::Outbound, lost as u64);
     }
 
+    /// Called after a crash or a failover: all entries with reserved packet ids now count as sent.
     pub(crate) fn recovered(&mut self) {
         self.sent_below_exact = false;
         self.sent_floor = self.id_ranges.values().map(end).max().unwrap_or(0);
@@ -96,6 +99,7 @@ impl MemoryQueue {
         Appended::Added { first_seq, skipped }
     }
 
+    /// Drops the oldest entry that may be dropped. Returns `false` if there is none.
     fn trim(&mut self) -> bool {
         // Entries that were sent stay, because their exchange continues on the next connection.
         let mut unsent = self.entries.range(self.sent_below..).map(|(seq, _)| *seq);
@@ -109,7 +113,7 @@ impl MemoryQueue {
         true
     }
 
-    fn floor(&self) -> u64 {
+    fn lowest_unacked(&self) -> u64 {
         self.entries.keys().next().copied().unwrap_or(self.next_seq)
     }
 
@@ -120,8 +124,8 @@ impl MemoryQueue {
         }
         self.sent_below = self.sent_below.max(sent_below);
         self.sent_below_exact = seqs.is_empty();
-        let floor = self.floor();
-        self.id_ranges.retain(|_, range| end(range) > floor);
+        let lowest = self.lowest_unacked();
+        self.id_ranges.retain(|_, range| end(range) > lowest);
         let (entries, next) = (&self.entries, self.next_seq);
         self.received.retain(|seq| *seq >= next || entries.contains_key(seq));
     }
@@ -139,12 +143,13 @@ impl MemoryQueue {
     }
 
     pub(crate) fn reserve(&mut self, range: PacketIdRange) {
-        if range.count > 0 && end(&range) > self.floor() {
+        if range.count > 0 && end(&range) > self.lowest_unacked() {
             self.id_ranges.entry(range.first_seq).or_insert(range);
             self.sent_below_exact = false;
         }
     }
 
+    /// Opens the queue for a new connection. Trimmed entries now count as dropped.
     pub(crate) fn attach(&mut self) -> QueueState {
         let lost = std::mem::take(&mut self.trimmed).len() as u64;
         dropped(DropReason::QueueLimitExceeded, Direction::Outbound, lost);

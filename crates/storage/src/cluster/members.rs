@@ -16,8 +16,8 @@ pub enum MembershipRecord {
     Left { node: String },
     /// The node has sent no heartbeat for too long. Only the first such record for a run counts.
     Failed { node: String, run: u64 },
-    /// The node is alive. It has routed everything below `commit`. If it writes the table topics,
-    /// they contain everything below `tables`.
+    /// The node is alive. It has routed everything below `commit`. If it is the table writer, the
+    /// table topics contain all rows below the offset `tables`.
     Heartbeat { node: String, commit: u64, tables: u64 },
 }
 
@@ -26,6 +26,7 @@ pub struct Member {
     pub run: u64,
     /// The position of the node's `Joined` record.
     pub joined: u64,
+    /// `commit` and `tables` are the offsets reported in [`MembershipRecord::Heartbeat`].
     pub commit: u64,
     pub tables: u64,
     /// The position at which the node left or failed.
@@ -139,7 +140,8 @@ impl Members {
         self.nodes.contains_key(node)
     }
 
-    /// The node that writes the table topics and deletes old records.
+    /// The node that copies table rows from the log to the table topics (compacted Kafka topics),
+    /// and deletes old records.
     pub fn table_writer(&self) -> Option<&str> {
         self.alive().next().map(|(name, _)| name)
     }

@@ -1,5 +1,5 @@
 //! The metric `authentications_total` of the authentication providers. Each provider adds its own
-//! series here, so that the catalogue does not have to name them.
+//! series here, so that the catalogue in `mod.rs` does not have to list the providers.
 
 use parking_lot::Mutex;
 

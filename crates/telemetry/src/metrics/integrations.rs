@@ -1,5 +1,5 @@
-//! The metrics of integrations. Administrators create integrations at run time, so the catalogue
-//! cannot contain their series.
+//! The metrics of integrations. Administrators create integrations at run time, so the catalogue in
+//! `mod.rs` cannot contain their series.
 
 use parking_lot::Mutex;
 

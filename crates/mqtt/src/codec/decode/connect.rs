@@ -69,7 +69,7 @@ fn version(reader: &mut Reader<'_>) -> Result<ProtocolVersion> {
         (b"MQIsdp", 3) => Ok(ProtocolVersion::V31),
         (b"MQTT", 4) => Ok(ProtocolVersion::V311),
         (b"MQTT", 5) => Ok(ProtocolVersion::V5),
-        // `peek_protocol_level` determines the format of the CONNACK.
+        // The caller chooses the format of the CONNACK with `peek_protocol_level`.
         (b"MQTT" | b"MQIsdp", _) => Err(unsupported.with_connack_v3(UNACCEPTABLE_VERSION)),
         _ => Err(DecodeError::protocol("unknown protocol name (MQTT-3.1.2-1)")
             .with_reason(ReasonCode::UnsupportedProtocolVersion)),

@@ -95,6 +95,7 @@ fn topic_filter(
         TopicError::MultiLevel | TopicError::SingleLevel if version.is_v5() => {
             return Ok(Err(error));
         }
+        // Only v3.x reaches these two arms, so they cite the rule numbers of v3.1.1.
         TopicError::MultiLevel => "invalid position of '#' in a topic filter (MQTT-4.7.1-2)",
         TopicError::SingleLevel => "invalid position of '+' in a topic filter (MQTT-4.7.1-3)",
         TopicError::Empty => "topic filter is empty (MQTT-4.7.3-1)",

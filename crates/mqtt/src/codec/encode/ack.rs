@@ -60,6 +60,7 @@ pub(super) fn encode(
 }
 
 impl AckProperties {
+    /// Whether nothing is left to encode with `Diagnostics::All` or `Diagnostics::ReasonString`.
     fn is_empty_with(&self, diagnostics: Diagnostics) -> bool {
         let no_users = self.user_properties.is_empty() || diagnostics != Diagnostics::All;
         self.reason_string.is_none() && no_users

@@ -140,7 +140,8 @@ impl<'a> PublishHeader<'a> {
     }
 }
 
-/// Returns 4 for lengths that MQTT cannot encode. [`PublishHeader::encode`] rejects them.
+/// The size of `len` as a Variable Byte Integer. Returns 4 for lengths that MQTT cannot encode,
+/// which [`PublishHeader::encode`] rejects.
 fn length_of_length(len: usize) -> usize {
     u32::try_from(len).map_or(4, varint_len)
 }

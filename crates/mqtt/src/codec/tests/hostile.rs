@@ -282,7 +282,7 @@ fn v31_fields_can_be_missing_although_their_flag_is_set() {
     assert_eq!(connect(0xc2, &[0, 1, b'u', 0]), Err(DecodeErrorKind::Malformed));
     // Will QoS and Will Retain are ignored without a Will.
     assert_eq!(connect(0x3a, &[]), Ok((None, None)));
-    // Flag 0 is not used.
+    // v3.1 ignores bit 0, which later versions reserve.
     assert_eq!(connect(0x03, &[]), Ok((None, None)));
 }
 

@@ -299,7 +299,7 @@ fn mqttbytes_publish(publish: &Publish<'_>) -> v5::Publish {
     }
 }
 
-/// `mqttbytes` cannot decode a DISCONNECT without properties.
+/// Tests only one direction, because `mqttbytes` cannot decode a DISCONNECT without properties.
 #[test]
 fn a_disconnect_from_mqttbytes_is_decoded() {
     let theirs = v5::Disconnect {

@@ -105,6 +105,7 @@ struct HttpAuthenticator {
     /// Recent decisions, by a keyed hash of the client's data.
     cache: Mutex<HashMap<[u8; 32], (Instant, Decision), ahash::RandomState>>,
     cache_ttl: Duration,
+    /// The random key for the hashes in `cache`.
     pepper: [u8; 32],
     circuit_breaker: Mutex<CircuitBreaker>,
 }
@@ -213,7 +214,7 @@ impl HttpAuthenticator {
             Ok(request) => request,
             Err(reason) => return Ok(AuthOutcome::Skipped(reason)),
         };
-        let waiting_client = self.wait(attempt.peer.address).ok_or(Busy)?;
+        let waiting_client = self.enqueue(attempt.peer.address).ok_or(Busy)?;
         let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
         let permit = timeout(max_wait, self.permits.acquire()).await;
         // The semaphore is never closed.
@@ -282,7 +283,7 @@ impl HttpAuthenticator {
     }
 
     /// Adds a waiting client. `None`: too many clients are waiting, in total or from this address.
-    fn wait(&self, address: Option<IpAddr>) -> Option<WaitingClient<'_>> {
+    fn enqueue(&self, address: Option<IpAddr>) -> Option<WaitingClient<'_>> {
         let address = address.map(limits::source_of);
         let mut waiting = self.waiting.lock();
         let own = waiting.by_address.get(&address).copied().unwrap_or(0);
@@ -331,8 +332,8 @@ impl HttpAuthenticator {
     }
 }
 
-/// Interprets a response like TBMQ: an HTTP error means that the provider is skipped, and an empty
-/// body accepts the client. In addition, an invalid body rejects it.
+/// Interprets a response like TBMQ: a status other than 2xx skips this provider, and an empty body
+/// accepts the client. In addition, Sluice rejects the client if the body is invalid.
 fn decision(response: &HttpResponse) -> Decision {
     if !(200..300).contains(&response.status) {
         return Decision::Skipped(format!("the service responded with status {}", response.status));
@@ -447,7 +448,7 @@ mod tests {
             ..HttpConfig::default()
         };
         let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
-        let wait = |address: &str| provider.wait(Some(address.parse().expect("an address")));
+        let wait = |address: &str| provider.enqueue(Some(address.parse().expect("an address")));
         let waiting: Vec<_> = (0..limits::SERVICE_QUEUE / 2).map(|_| wait("2001:db8::1")).collect();
         assert!(wait("2001:db8::2").is_none());
         assert!(wait("2001:db8:0:1::1").is_some());

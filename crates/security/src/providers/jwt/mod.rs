@@ -166,7 +166,7 @@ impl JwtAuthenticator {
                 identity.cn = attempt.cn().map(str::to_owned);
                 AuthOutcome::Success(Box::new(identity), None)
             }
-            // The set may contain the key once it can be loaded.
+            // The key set has not been loaded yet, and may contain the key for this token.
             Err(error) if is_unavailable => AuthOutcome::Unavailable(error),
             Err(error) => AuthOutcome::Failure(error),
         })
@@ -219,7 +219,7 @@ impl JwtKeys {
         username: Option<&str>,
     ) -> Result<Identity, String> {
         let header = decode_header(token).map_err(|error| format!("JWT: {error}"))?;
-        let claims = self.verified(set, token, &header)?;
+        let claims = self.verified_claims(set, token, &header)?;
         let matches = |claim: &Option<Arc<str>>, value: Option<&str>| match claim {
             Some(claim) => claims.get(&**claim).and_then(Value::as_str) == value,
             None => true,
@@ -262,7 +262,7 @@ impl JwtKeys {
 
     /// Returns the claims if one of the keys verifies the signature. The configured keys are tried
     /// first, then the matching keys of the set.
-    fn verified(
+    fn verified_claims(
         &self,
         set: &[JwksKey],
         token: &str,
@@ -310,8 +310,8 @@ impl JwtKeys {
         }
     }
 
-    /// Reads the rules. If a claim is missing, everything is allowed. If it is not a list of
-    /// strings, the token is rejected.
+    /// Reads the rules. If a claim is missing, all topics are allowed for its operation. If a claim
+    /// is not a list of strings, the token is rejected.
     fn rules(&self, claims: &Map<String, Value>) -> Result<AuthRules, String> {
         let list = |claim: &Option<Arc<str>>| {
             let Some(value) = claim.as_deref().and_then(|name| claims.get(name)) else {

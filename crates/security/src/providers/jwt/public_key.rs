@@ -55,7 +55,7 @@ fn rsa(der: &[u8]) -> Result<PublicKey, &'static str> {
     let numbers = Vec::<UintRef<'_>>::from_der(der).map_err(|_| UNSUPPORTED)?;
     let [modulus, exponent] = numbers[..] else { return Err(UNSUPPORTED) };
     if modulus.as_bytes().len() * 8 < MIN_RSA_BITS {
-        return Err("contains an RSA key with less than 2048 bits");
+        return Err("contains an RSA key with fewer than 2048 bits");
     }
     Ok((RSA, DecodingKey::from_rsa_raw_components(modulus.as_bytes(), exponent.as_bytes())))
 }

@@ -51,7 +51,7 @@ pub(super) struct Ws<S> {
     /// Control frames to send. The first `control_at` bytes have already been written.
     control: Vec<u8>,
     control_at: usize,
-    close_is_sent: bool,
+    close_is_queued: bool,
     /// The write half waits for the socket. If the read half wrote now, it would replace the write
     /// half's waker.
     writer_waits: bool,
@@ -78,7 +78,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             frame: OutgoingFrame::default(),
             control: Vec::new(),
             control_at: 0,
-            close_is_sent: false,
+            close_is_queued: false,
             writer_waits: false,
         };
         Ok((ws, address, may_be_remote))
@@ -98,7 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
     /// Queues a pong, replacing any unsent one. If an earlier pong is partly sent, this ping goes
     /// unanswered, and the client can send another.
     fn queue_pong(&mut self, ping: &[u8]) {
-        if self.control_at == 0 && !self.close_is_sent {
+        if self.control_at == 0 && !self.close_is_queued {
             self.control = frame::pong(ping);
         }
     }
@@ -162,10 +162,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
 
     /// Queues a close frame, unless one was already queued.
     fn queue_close(&mut self) {
-        if self.close_is_sent {
+        if self.close_is_queued {
             return;
         }
-        self.close_is_sent = true;
+        self.close_is_queued = true;
         let payload = match self.end.take() {
             Some(End::Closed(payload)) => payload,
             Some(End::Error(code)) => code.to_be_bytes().to_vec(),

@@ -63,8 +63,8 @@ pub(super) struct Inbound {
     limiter: PublishLimiter,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
-    /// Another node may still store a PUBLISH of an earlier connection of this session. If set, a
-    /// release record for the packet id precedes each new QoS 2 message.
+    /// Another node may still store a PUBLISH of an earlier connection of this session. If this is
+    /// set, each new QoS 2 message is preceded in the log by a PUBREL for its packet id.
     releases_ids: bool,
 }
 
@@ -83,6 +83,7 @@ struct CurrentRead {
     batch: Option<BatchBuilder>,
     acks: Vec<AckOut>,
     durable: bool,
+    /// The indexes of the retained messages in the batch.
     retained: Vec<usize>,
     /// States of QoS 2 exchanges after this batch, the newest last. They take effect when the batch
     /// is passed to the log. A batch that never gets there therefore changes nothing.
@@ -106,6 +107,7 @@ impl Inbound {
 
     fn new(context: &Arc<Context>, conn: &Arc<Conn>) -> Self {
         let (incarnation, epoch) = (conn.incarnation, conn.epoch);
+        // The incarnation of a session is the epoch of its first connection.
         let resumed = incarnation != epoch;
         let resends = if resumed { context.config.receive_maximum } else { 0 };
         let window = AckWindow::new(context, conn);
@@ -335,7 +337,7 @@ impl Inbound {
         current.acks.push(AckOut { kind, id, reason });
     }
 
-    /// Handles PUBREL. The end of the exchange is a log record, too (docs/decisions/015).
+    /// Handles PUBREL, which is stored in the log like the PUBLISH (docs/decisions/015).
     pub(super) fn release(&mut self, id: PacketId) {
         let state = self.exchange_state(id);
         let reason = match state {
@@ -357,8 +359,8 @@ impl Inbound {
         current.acks.push(AckOut { kind: AckKind::Pubcomp, id, reason });
     }
 
-    /// Appends the batch of this read to the log if the node's budget has enough memory now. Fails
-    /// if a newer connection owns the session.
+    /// Appends the batch of this read to the log. Returns `false` and keeps the batch if the node's
+    /// budget does not have enough memory now. Fails if a newer connection owns the session.
     pub(super) fn try_flush(&mut self) -> Result<bool, EndReason> {
         let bytes = self.batch().map(BatchBuilder::bytes);
         let has_memory = bytes.is_none_or(|bytes| self.context.budget.try_take(bytes));

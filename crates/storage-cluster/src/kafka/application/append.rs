@@ -125,9 +125,9 @@ impl Inner {
     }
 }
 
-/// A rewind searches by Kafka timestamp, so an integration's records are stamped with the time the
-/// message was received. Otherwise, a rewind could begin at a duplicate that another node has
-/// appended later, and send it with a new ID.
+/// An integration can be rewound to a point in time. That searches by Kafka timestamp, so its
+/// records are stamped with the time at which the message was received. Otherwise, a rewind could
+/// begin at a duplicate that another node has appended later, and send it with a new ID.
 fn log_record(log: &ApplicationLog, entry: &QueueEntry) -> LogRecord {
     let received_ms = i64::try_from(entry.message.batch().received_at_ms()).ok();
     let time_ms = received_ms.filter(|_| log.queue.is_integration());

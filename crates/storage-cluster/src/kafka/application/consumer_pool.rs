@@ -72,8 +72,8 @@ impl ConsumerPool {
         })
     }
 
-    /// Handles the events of one Kafka client; each has its own thread. Records bypass this loop
-    /// and go to their log's queue.
+    /// Handles the events of the Kafka client with this index; runs on its own thread. Records
+    /// bypass this loop and go to their log's queue.
     pub(super) fn serve(&self, client: usize, health: &KafkaHealth, stopped: &dyn Fn() -> bool) {
         let client = self.consumers.get(client).unwrap_or(&self.control);
         while !stopped() {
@@ -119,7 +119,8 @@ impl ConsumerPool {
         }
     }
 
-    /// The position that the consumer group has committed, as a sequence number.
+    /// The position that the consumer group has committed, as a sequence number. Returns 1 if there
+    /// is none, or if it cannot be read.
     fn committed(&self, topic: &str) -> u64 {
         let mut list = TopicPartitionList::new();
         list.add_partition(topic, 0);
@@ -145,7 +146,7 @@ impl ConsumerPool {
         Ok(metadata.topics().iter().map(|topic| topic.name().to_owned()).collect())
     }
 
-    /// The topics with this prefix, with the offsets that the consumer group has committed.
+    /// Lists the topics with this prefix, and the offsets that the consumer group has committed.
     pub(super) fn committed_offsets(
         &self,
         prefix: &str,

@@ -28,10 +28,11 @@ pub(super) struct DeliveryState {
     acked: BTreeSet<u64>,
     /// Sequence numbers whose PUBREC has arrived.
     received: BTreeSet<u64>,
+    /// The packet ids that are reserved for messages from `acked_below` on.
     id_ranges: VecDeque<PacketIdRange>,
-    /// The send position that the connection last reported.
+    /// The connection last reported that it had sent the messages below this sequence number.
     sent_below: u64,
-    /// The connection has ended after it reported `sent_below`, so nothing above it was sent.
+    /// The connection has ended after it reported `sent_below`, so no later message was sent.
     sent_below_exact: bool,
 }
 
@@ -139,6 +140,7 @@ impl DeliveryState {
         }
     }
 
+    /// Moves `acked_below` past acknowledged records and duplicates.
     fn advance(&mut self) {
         while let Some(front) = self.window.front() {
             if let Some(source) = *front {
@@ -153,6 +155,7 @@ impl DeliveryState {
         self.remove_old_marks();
     }
 
+    /// Removes the packet id ranges and PUBREC marks below `acked_below`.
     fn remove_old_marks(&mut self) {
         let acked_below = self.acked_below;
         while self.id_ranges.pop_front_if(|range| end_of(range) <= acked_below).is_some() {}

@@ -33,7 +33,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to poll a stream, in case a notification was missed.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A caller that waits until a change is saved.
+/// The sink and ticket of a caller that waits until a change is saved.
 type Waiter = (Arc<dyn AppendSink>, u64);
 
 #[derive(Default)]
@@ -60,6 +60,7 @@ pub(super) struct ApplicationLog {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
     pub(super) topic: String,
+    /// The epoch of the last connection that opened the log on this node, or 0 if none has.
     pub(super) epoch: AtomicU64,
     /// The sequence number of the next record, as far as this node knows.
     end: AtomicU64,
@@ -76,7 +77,7 @@ pub(super) struct ApplicationLog {
     /// The number and the size of all messages that were read, to estimate the size of unread ones.
     read_messages: AtomicU64,
     read_bytes: AtomicU64,
-    /// The limits of an integration that were applied to the topic.
+    /// For an integration, the retention limits that were last applied to the topic.
     pub(super) limits: Mutex<Option<RetentionLimits>>,
 }
 
@@ -147,7 +148,7 @@ impl ApplicationLog {
         self.stream.lock().clone()
     }
 
-    /// Replaces the stream of the previous connection, and closes it. Blocks.
+    /// Sets the stream, and closes the previous one. Blocks.
     pub(super) fn set_stream(&self, stream: Option<Arc<LogStream>>) {
         let previous = std::mem::replace(&mut *self.stream.lock(), stream);
         if let Some(previous) = previous {

@@ -1,5 +1,5 @@
-//! The logs of APPLICATION clients and groups: one Kafka topic per session or group
-//! (docs/decisions/009).
+//! The logs of APPLICATION clients and of their shared subscription groups: one Kafka topic per
+//! session or group (docs/decisions/009). Integrations store their messages in such logs, too.
 //!
 //! [`ApplicationLogs`] implements `DurableQueues` for them, and forwards the calls for all other
 //! queues to the store that it wraps. Messages stay in Kafka: a connection reads them in pages. The
@@ -249,7 +249,7 @@ impl Inner {
         .await?;
         let mut state = state.unwrap_or_else(DeliveryState::new);
         // If Redis has lost the state, the consumer group still knows the client's approximate
-        // position.
+        // position. An integration's stored position takes precedence, because it can move back.
         if is_new || !log.queue.is_integration() {
             state.discard_below(bounds.committed.min(bounds.end));
         }
@@ -272,7 +272,8 @@ impl Inner {
         Ok(queue_state)
     }
 
-    /// Applies the limits of an integration to its topic, and describes its content.
+    /// Applies the retention limits of an integration to its topic. Returns the topic's bounds and
+    /// the integration's position in it.
     async fn apply_retention(
         self: &Arc<Self>,
         queue: QueueKey,

@@ -153,7 +153,7 @@ pub(super) struct ApplicationProducer {
     config: ClientConfig,
     health: Arc<KafkaHealth>,
     producer: RwLock<Option<BaseProducer<DeliveryReports>>>,
-    /// The number of the current producer.
+    /// Increases each time the producer is replaced.
     generation: AtomicU64,
     /// The generation of the last producer that failed because a topic rejected a record.
     rejected_generation: AtomicU64,

@@ -1,6 +1,7 @@
--- ARGV: identity, incarnation, limit, source, positions (offset I8 and index I4 of each entry),
--- entries. Returns the first sequence number, the number of entries skipped as duplicates, the
--- depth, and the number of entries dropped. Returns 0 if there is no queue.
+-- ARGV: identity, incarnation, limit, source (log incarnation I8 and partition I4), positions
+-- (offset I8 and index I4 of each entry), entries. Returns the first sequence number, the number of
+-- entries skipped as duplicates, the depth, and the number of entries dropped. Returns 0 if there
+-- is no queue. The slow path continues in `append_trim.lua`.
 local m = load(false)
 if not m then return 0 end
 local limit, source, positions, count = tonumber(ARGV[3]), ARGV[4], ARGV[5], #ARGV - 5

@@ -53,6 +53,8 @@ if m.depth > limit then
       end
     end
   end
+  -- Drop the oldest entries without a PUBREC. The first `gone` elements can be cut off the list.
+  -- Behind an entry that is kept, dropped entries are replaced by empty strings.
   local at, length, kept, gone = 0, m.next - m.base, false, 0
   while m.depth > limit and at < length do
     for _, entry in ipairs(call('LRANGE', KEYS[2], at, at + math.min(m.depth - limit, 1000) - 1)) do

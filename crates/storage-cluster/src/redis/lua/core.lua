@@ -11,12 +11,16 @@
 --   the numbers H of last sources, id ranges, early PUBRECs and trimmed entries, the length H of
 --   the identity;
 --   the identity;
---   for each partition, the last source that was appended: c12, offset I8, index I4;
+--   for each partition, the last source that was appended: log incarnation and partition c12,
+--   offset I8, index I4;
 --   ranges of reserved packet ids: first sequence number I6, first id H, count H;
 --   entries whose PUBREC arrived before they were appended: I6;
 --   entries that were trimmed while in flight: I6.
--- The final term is the master's term (see `connection.rs`) in which the last connection reported
--- its final send position, called the cursor.
+-- "Sent below" is the send position: a connection has reported that it sent the entries below this
+-- sequence number. When it ends, it reports its final position, called the cursor. The final term
+-- is the master's term (see `connection.rs`) in which that happened. The depth is the number of
+-- unacknowledged entries, including parked ones. A source is the position of a message in the
+-- publish log. An entry is trimmed if it is removed because the queue is over its limit.
 -- ARGV[1] is the identity, ARGV[2] the incarnation.
 -- Functions that are rarely needed are defined after the common case: defining one costs time in
 -- every call.

@@ -35,7 +35,7 @@ local function lowest_unacked(m)
   return parked(m)[1] or m.base
 end
 
--- Searches a list of 6-byte sequence numbers.
+-- Returns the position of `seq` in a string of 6-byte sequence numbers, or nil.
 local function find(list, seq)
   for at = 1, #list, 6 do
     if unpack_at('<I6', list, at) == seq then return at end
@@ -51,7 +51,7 @@ local function with_received_bit(entry)
   return string.char(string.byte(entry) + 1) .. sub(entry, 2)
 end
 
--- The first bit of an entry is set when its PUBREC has arrived.
+-- The lowest bit of an entry's first byte is set when its PUBREC has arrived.
 local function is_received(entry)
   return string.byte(entry) % 2 == 1
 end

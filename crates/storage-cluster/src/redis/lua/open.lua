@@ -1,8 +1,10 @@
 -- ARGV: identity, incarnation, epoch, term, the full id if the identity is a hash (else empty),
--- whether nodes may still replay writes after a failover. Returns 1, how many entries of an earlier
--- session were deleted, how many trimmed entries are lost, next, sent below, depth, whether the
--- last cursor was final, reserved packet ids, sent below as last reported;
--- or 0 if the caller is fenced.
+-- whether nodes may still replay writes after a failover. Returns { 0 } if the caller is fenced.
+-- Otherwise, returns in this order:
+--   1, how many entries of an earlier session were deleted, how many trimmed entries are lost;
+--   next, the sequence number below which entries may have been sent, depth;
+--   whether the last connection reported its cursor in this term;
+--   the reserved packet ids, and the send position that was last reported.
 local m = load(true)
 local epoch, term, deleted = ARGV[3], ARGV[4], 0
 if m and fenced(m, epoch) then return { 0 } end

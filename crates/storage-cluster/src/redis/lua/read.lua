@@ -1,7 +1,10 @@
 -- ARGV: identity, incarnation, epoch, after, maximum number of messages, approximate maximum size.
--- Returns next, depth, dropped, the number of parked entries, the sequence number and entry of
--- each, the sequence number of the first entry of the list, and the entries from there on (empty if
--- acknowledged). Returns 0 if there is no queue or the caller is fenced.
+-- Returns, in this order:
+--   next, depth, the number of dropped entries, the number of parked entries in this page;
+--   the sequence number and content of each of these parked entries;
+--   a sequence number, and the entries of the list from there on (empty if acknowledged).
+-- Returns 0 if there is no queue or the caller is fenced. The slow path continues in
+-- `read_parked.lua`.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
 local after, max_messages, max_bytes = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])

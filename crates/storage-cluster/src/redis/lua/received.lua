@@ -6,8 +6,8 @@ local seqs = ARGV[4]
 for at = 1, #seqs, 6 do
   local seq = unpack_at('<I6', seqs, at)
   if seq >= m.next then
-    -- The entry was lost in a failover, and a node will replay it. A client has at most 65 535 in
-    -- flight.
+    -- The entry was lost in a failover, and a node will replay it. A client has at most 65 535
+    -- messages in flight.
     if not find(m.early_pubrecs, seq) and #m.early_pubrecs < 6 * 65535 then
       m.early_pubrecs = m.early_pubrecs .. sub(seqs, at, at + 5)
     end
