@@ -1,6 +1,6 @@
 //! Decodes random bytes as packets of all versions, from clients and servers. The codec must not
-//! panic, must encode each decoded packet so that it decodes to the same one, and must reject
-//! incomplete packets.
+//! panic, and must reject incomplete packets. Each decoded packet must survive a round trip through
+//! the encoder and the decoder.
 //!
 //! `cargo +nightly fuzz run decoder`
 

@@ -297,7 +297,7 @@ fn join_group(mut client: Client) -> Client {
 }
 
 /// SHR-1, ACL-1: a message for a shared group goes to a member that may read its topic, at every
-/// QoS, with every processing type, and for both kinds of sessions.
+/// QoS, with every strategy for picking a member, and for both kinds of sessions.
 #[test]
 fn shared_groups_skip_members_without_permission() {
     for policy in ["ROUND_ROBIN", "STICKY", "HASH_TOPIC", "LEAST_INFLIGHT"] {

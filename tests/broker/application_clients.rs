@@ -326,7 +326,8 @@ fn no_message_is_lost_when_the_client_type_changes() {
 }
 
 /// QTA-5: above the limit, new persistent APPLICATION clients are rejected with 0x97 (v3: 3).
-/// Known clients and other kinds of clients are not. Removing a session frees its slot.
+/// Clients that already have a session, and other kinds of clients, are accepted. After a session
+/// is removed, a new client can connect.
 #[test]
 fn the_number_of_application_clients_is_limited() {
     let start = operator::start_basic().env("MQTT_APPLICATION_CLIENTS_LIMIT", 2);

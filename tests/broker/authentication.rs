@@ -205,7 +205,7 @@ fn credentials_can_be_imported() {
     a.ping();
     b.expect_refusal(&[0x87]);
 
-    // A hash of "password", from the tests of the reference implementation.
+    // A hash of "password", from the tests of the Argon2 reference implementation.
     let hash =
         "$argon2id$v=19$m=256,t=2,p=1$c29tZXNhbHQ$nf65EOgLrQMR/uIPnA4rEsF5h7TKyQwu9U1bMCHGi/4";
     let hashed = ["NAME", "CLIENT_ID", "PASSWORD_HASH", "CLIENT_TYPE"];

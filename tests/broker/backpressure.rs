@@ -27,8 +27,9 @@ fn slow_subscriber(broker: &Broker, connect: &Connect, qos: u8) -> Client {
     client
 }
 
-/// Publishes and receives message 0. From then on, packet IDs are reserved, and the broker sends
-/// messages from memory until the connection is unwritable.
+/// Publishes and receives message 0, which makes the broker reserve packet IDs for the session
+/// (docs/decisions/016). It can then send later messages at once, without reading them from the
+/// queue, until the connection is unwritable.
 fn take_first(client: &mut Client, publisher: &mut Client) {
     publish_large(publisher, 0..1, 1);
     assert_eq!(number(&client.take().payload()), 0);

@@ -247,7 +247,8 @@ fn damage_payload(broker: &Broker, payload: &str) {
     panic!("the log does not contain {payload}");
 }
 
-/// STO-13: damage fails a backup only if the restored broker could not start.
+/// STO-13: a damaged log makes a backup fail only if the damage would keep the restored broker from
+/// starting.
 #[test]
 fn a_backup_that_could_not_be_restored_fails() {
     let start = operator::start()
@@ -263,7 +264,7 @@ fn a_backup_that_could_not_be_restored_fails() {
     for _ in 0..25 {
         publisher.publish("device/0", "x".repeat(100_000), 1);
     }
-    // Afterwards, a checkpoint covers the old segments.
+    // After the restart, a checkpoint covers the old segments.
     broker.restart();
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("device/0", "in the active segment", 1);
@@ -305,7 +306,7 @@ fn a_restore_does_not_replace_a_linked_folder() {
     broker.start_again();
 }
 
-/// The service does not run as root.
+/// The broker does not run as root, so it could not use files that belong to root.
 #[test]
 fn data_that_root_restores_belongs_to_the_owner_of_the_folder() {
     if !rustix::process::geteuid().is_root() {
@@ -373,13 +374,13 @@ fn a_backup_needs_an_administrator() {
 fn a_backup_shows_its_progress_in_a_terminal() {
     let broker = operator::start_basic().start();
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-    let screen = openpt(flags).unwrap();
-    unlockpt(&screen).unwrap();
-    let terminal = ioctl_tiocgptpeer(&screen, flags).unwrap();
+    let master = openpt(flags).unwrap();
+    unlockpt(&master).unwrap();
+    let terminal = ioctl_tiocgptpeer(&master, flags).unwrap();
     let file = broker.folder().join("backup");
     succeeds(&backup_command(&broker, &file).stderr(terminal).output().unwrap());
     let mut shown = String::new();
     // Reading from a closed terminal ends with an error.
-    drop(fs::File::from(screen).read_to_string(&mut shown));
+    drop(fs::File::from(master).read_to_string(&mut shown));
     assert!(shown.contains("MB of about"), "{shown:?}");
 }

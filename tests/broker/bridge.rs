@@ -137,8 +137,8 @@ fn an_integration_sends_and_receives_without_loops() {
     while local.take().payload() != "while Sluice was down" {}
 }
 
-/// INT-6: a sender has crashed during a QoS 2 exchange. If the next one continued this session, the
-/// other broker would mistake its first message for a duplicate, and discard it.
+/// INT-6: a bridge has crashed during a QoS 2 exchange with the other broker. If it resumed that
+/// session, the other broker would mistake its first new message for a duplicate, and discard it.
 #[test]
 fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     let other = Broker::start();
@@ -158,8 +158,8 @@ fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     assert_eq!(remote.take().payload(), "new");
 }
 
-/// While clients move from one broker to another, a Mosquitto with two bridges exchanges all
-/// messages (docs/migration.md). Each message arrives once.
+/// While clients move from one broker to another, a Mosquitto with a bridge to each can forward all
+/// messages between them (docs/migration.md). Each message arrives once.
 #[test]
 fn mosquitto_connects_two_brokers() {
     let (old, new) = (Broker::start(), Broker::start());
@@ -213,8 +213,8 @@ fn restricted_broker() -> (Broker, Value) {
     (broker, client)
 }
 
-/// INT-3: a denied message waits while the other broker accepts nothing. The messages behind it are
-/// neither blocked nor sent twice.
+/// INT-3: a message that the other broker denies is retried until that broker accepts a different
+/// one. Then it counts as rejected. The messages behind it are neither blocked nor sent twice.
 #[test]
 fn a_denied_message_is_rejected_when_others_are_accepted() {
     let (_other, client) = restricted_broker();
@@ -234,7 +234,8 @@ fn a_denied_message_is_rejected_when_others_are_accepted() {
     assert_eq!(status("sent"), 1);
 }
 
-/// INT-5: a denied subscription is reported on saving, and in the status even while sending works.
+/// INT-5: a denied subscription is reported when the integration is saved. The status shows it,
+/// too, even while sending works.
 #[test]
 fn a_denied_subscription_is_reported() {
     let (_other, mut client) = restricted_broker();

@@ -184,7 +184,8 @@ fn certificates_of_tbmq_keep_their_permissions() {
     assert_eq!(tls.connack(Some(&stranger), &Connect::v5("x")), Some(0x87));
 }
 
-/// Such clients cannot be told apart, so they could take over each other's sessions.
+/// Clients without a common name cannot be told apart, so they could take over each other's
+/// sessions.
 #[test]
 fn a_certificate_without_a_common_name_is_refused() {
     let tls = TlsBroker::start("required", |start, _| start);

@@ -114,7 +114,8 @@ fn the_address_from_the_proxy_protocol_is_used_everywhere() {
     }
 }
 
-/// The address in X-Forwarded-For is used in the same way, if the proxy's network is trusted.
+/// The address in X-Forwarded-For is used like the one in a PROXY header, if the proxy's network is
+/// trusted.
 #[test]
 fn the_address_from_x_forwarded_for_is_used_everywhere() {
     let start = operator::start_basic()

@@ -97,6 +97,7 @@ fn a_clock_that_is_set_forward_ends_no_session() {
     assert!(client.session_present);
     assert_eq!(client.take().payload(), "m");
 
+    // Three days are about 259 000 seconds.
     broker.eventually("the change is noticed", |broker| broker.log().contains("forward_s=259"));
     // Once this message is acknowledged, the corrected expiry times have been stored, too.
     publisher.publish("t", "m", 1);

@@ -1,5 +1,5 @@
 //! Behaviour that popular client software relies on: home automation hubs, Sparkplug, Tasmota
-//! and AWS IoT (CLI).
+//! and AWS IoT (requirements CLI-1 … CLI-5).
 
 use std::time::Duration;
 

@@ -167,8 +167,8 @@ fn metrics_are_available_as_a_stream() {
     assert!(sessions.take(5).any(|count| count == 1));
 }
 
-/// ADM-4: an administrator can publish messages with all properties. The response says whether a
-/// client has subscribed.
+/// ADM-4: an administrator can publish messages with all properties. The response says whether the
+/// topic has subscribers.
 #[test]
 fn messages_can_be_published_through_the_rest_api() {
     let broker = operator::start().start();
@@ -240,7 +240,7 @@ fn the_live_stream_ends_when_the_account_is_deleted() {
 fn the_live_stream_ends_when_the_token_expires() {
     let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
     let mut operator = Operator::login(&broker);
-    // The broker's own tokens are valid for at least a minute.
+    // The broker's own tokens are valid for at least a minute, so sign one that expires sooner.
     let secret = b"secret".repeat(12);
     let (token, key) = (operator.token.take().unwrap(), DecodingKey::from_secret(&secret).unwrap());
     let decoded = jsonwebtoken::decode::<Value>(&token, &key, &Validation::new(Algorithm::HS512));
@@ -258,7 +258,8 @@ fn the_live_stream_ends_when_the_token_expires() {
     assert!(stream.join().unwrap());
 }
 
-/// ADM-10: other sites cannot embed a page or use a login, and browsers do not cache API responses.
+/// ADM-10: other sites cannot embed a page or act as the logged-in user (no cookies, no CORS), and
+/// browsers do not cache API responses.
 #[test]
 fn all_responses_have_security_headers() {
     let broker = operator::start().start();

@@ -294,9 +294,9 @@ fn ctl_reports_errors_with_exit_codes() {
 /// the result, and what the terminal has shown.
 fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY;
-    let keyboard = openpt(flags).unwrap();
-    unlockpt(&keyboard).unwrap();
-    let terminal = ioctl_tiocgptpeer(&keyboard, flags).unwrap();
+    let master = openpt(flags).unwrap();
+    unlockpt(&master).unwrap();
+    let terminal = ioctl_tiocgptpeer(&master, flags).unwrap();
     // Tests that a shell has started in the background inherit an ignored SIGINT.
     let child = Command::new("env")
         .args(["-i", "--default-signal=INT"])
@@ -309,21 +309,21 @@ fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
         .process_group(0)
         .spawn()
         .unwrap();
-    let mut keyboard = File::from(keyboard);
+    let mut master = File::from(master);
     let mut shown = Vec::new();
     while !shown.ends_with(b": ") {
         let mut byte = [0];
-        keyboard.read_exact(&mut byte).unwrap();
+        master.read_exact(&mut byte).unwrap();
         shown.extend(byte);
     }
-    keyboard.write_all(input.as_bytes()).unwrap();
+    master.write_all(input.as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
     assert!(
         tcgetattr(&terminal).unwrap().local_modes.contains(LocalModes::ECHO | LocalModes::ISIG)
     );
     drop(terminal);
     // Reading from a closed terminal ends with an error.
-    let _closed = keyboard.read_to_end(&mut shown);
+    let _closed = master.read_to_end(&mut shown);
     (output, String::from_utf8(shown).unwrap())
 }
 

@@ -70,7 +70,8 @@ fn other_users_cannot_read_a_new_data_folder() {
 fn the_broker_starts_after_it_was_killed_during_its_first_start() {
     let folder = tempfile::TempDir::new().unwrap();
     let start = Start::new().env("STORAGE_EMBEDDED_PATH", folder.path().display());
-    // The system kills the broker when the state database allocates its first journal.
+    // The state database's first journal exceeds this file size limit, so the kernel kills the
+    // broker.
     assert!(start.clone().ulimit("-f 1024").try_start().is_err());
     start.start();
 }

@@ -107,7 +107,8 @@ fn duplicate_and_unknown_acks_add_no_credit() {
         let mut in_flight: Vec<Publish> = Vec::new();
         let mut next = 0;
         while next < 60 {
-            // With a message in flight, the next one may only come after an acknowledgement.
+            // While a message is in flight, the broker may be waiting for its acknowledgement, so
+            // wait only briefly for the next one.
             let wait = |in_flight: &[Publish]| match in_flight {
                 [] => TIMEOUT,
                 _ => Duration::from_millis(15),

@@ -7,7 +7,8 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire}
 /// Longer than the silence after which an active connection hibernates.
 const SILENCE: Duration = Duration::from_secs(11);
 
-/// Most other tests cover connections that hibernate before their first message.
+/// Active connections hibernate after a silence. New ones hibernate at once, which most other tests
+/// already cover.
 #[test]
 fn connections_work_after_a_long_silence() {
     let mut broker = Broker::start();

@@ -77,8 +77,8 @@ fn status(operator: &Operator, path: &str, field: &str) -> Value {
     operator.get(path).ok()["status"][field].clone()
 }
 
-/// INT-1: every message arrives even though the service fails at random and is down for some time,
-/// and the broker crashes twice. Messages of one publisher and topic arrive in order.
+/// INT-1: every message arrives even though the service fails every third request and is down for
+/// some time, and the broker crashes twice. Messages of one publisher and topic arrive in order.
 #[test]
 fn integrations_lose_nothing_in_crashes() {
     const ROUNDS: usize = 8;
@@ -272,7 +272,7 @@ fn rejected_messages_are_written_to_the_same_folder() {
     let broker = operator::start().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
     let operator = Operator::login(&broker);
     let mut draft = file_integration();
-    // `*` needs a JSON object.
+    // `*` selects all fields of a JSON object, so a payload of plain text is rejected.
     draft["configuration"]["fields"] = json!({ "*": "payload" });
     let path = create(&operator, &draft);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
@@ -287,7 +287,8 @@ fn rejected_messages_are_written_to_the_same_folder() {
     assert_eq!(sent["count"], 1);
 }
 
-/// INT-4: messages beyond the limit are dropped and counted, oldest first. All others arrive.
+/// INT-4: messages beyond the retention limit are dropped and counted, oldest first. All others
+/// arrive.
 #[test]
 fn a_limit_keeps_a_dead_target_from_filling_the_disk() {
     const MESSAGES: usize = 40;
@@ -312,7 +313,7 @@ fn a_limit_keeps_a_dead_target_from_filling_the_disk() {
     assert_eq!(first, Ok(dropped));
 }
 
-/// INT-4: the limit also applies to an integration that cannot run.
+/// INT-4: the retention limit also applies to an integration that cannot run.
 #[test]
 fn a_failed_integration_does_not_fill_the_disk() {
     let files = TempDir::new().unwrap();

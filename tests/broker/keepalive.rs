@@ -1,7 +1,7 @@
 //! Keep alive, and timeouts for connections without a complete CONNECT (KAL).
 //!
-//! The tests check the minimum times exactly. The maximum times are longer than specified, because
-//! other tests may slow down the machine.
+//! The tests check strictly that no connection is closed too early. They tolerate a late close,
+//! because other tests may slow down the machine.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

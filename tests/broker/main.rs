@@ -1,7 +1,7 @@
 //! Black-box tests. Each test starts the real `sluice` program with its own data folder and ports,
-//! and connects as a client. The ids in doc comments (such as TKO-1) refer to
-//! docs/requirements.md. The test client checks the format of every packet that the broker sends
-//! (CON-14).
+//! and connects as a client. Ids such as TKO-1, and prefixes such as TKO, refer to
+//! docs/requirements.md. Ids such as MQTT-3.1.2-8, and section numbers, refer to the MQTT
+//! specification. The test client checks the format of every packet that the broker sends (CON-14).
 
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is an assertion")]
 #![allow(clippy::print_stderr, reason = "the log of a failed broker goes to the test's output")]

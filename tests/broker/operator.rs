@@ -24,7 +24,7 @@ pub(crate) struct Operator {
     pub(crate) token: Option<String>,
 }
 
-/// A broker whose administrator has a known password.
+/// Settings for a broker whose administrator has a known password.
 pub(crate) fn start() -> Start {
     Start::new().env("SECURITY_ADMIN_PASSWORD", PASSWORD)
 }

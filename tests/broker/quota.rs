@@ -145,7 +145,8 @@ fn wills_are_charged() {
     let mut beyond = 0;
     let wills = |broker: &Broker| broker.metric("publishedWills_total").unwrap_or(0.0) as usize;
     while broker.dropped("Rate limits") == beyond {
-        // The broker remembers for a second that the quota is used up.
+        // After a refused PUBLISH, the broker remembers for a second that the quota is used up.
+        // Retry if the Will comes later than that.
         beyond += 1;
         assert_eq!(publish(&mut publisher, "t/x", 1), [0x97]);
         disconnect_with_will(&format!("beyond {beyond}"));
@@ -244,14 +245,14 @@ fn copies_into_persistent_queues_are_rate_limited() {
     broker.kill_and_restart();
     // Because of that record, the replay after the restart does not queue the refused copies.
     publish(&mut Client::connect(&broker, &Connect::v5("p")), "end", 1);
-    let second = connects.into_iter().filter(|connect| {
+    let with_two = connects.into_iter().filter(|connect| {
         let mut client = Client::connect(&broker, &connect.clone().resume());
         assert_eq!(client.take().payload, b"0");
         let more = client.drain(Duration::from_secs(1));
         assert!(more.len() <= 1 && more.iter().all(|one| one.payload == b"1"), "{more:?}");
         !more.is_empty()
     });
-    assert_eq!(second.count(), 2);
+    assert_eq!(with_two.count(), 2);
 }
 
 #[test]
@@ -262,8 +263,10 @@ fn rest_messages_above_the_quota_do_not_count_as_retained() {
         let message = json!({ "topic": number.to_string(), "payload": "m", "retain": true });
         operator.post("/api/mqtt/publish", &message).status != 202
     };
-    // The number varies, because the node admits messages on credit while it draws tokens.
+    // The number varies: while the node fetches tokens from the bucket, it accepts messages and
+    // charges them later.
     let refused = (0..40).filter(is_refused).count();
-    // All refusals come from the quota, although the limit for retained messages is checked first.
+    // All refusals come from the quota. If refused messages counted as retained, the limit of 30,
+    // which is checked first, would cause some of them.
     assert_eq!(broker.metric("rateLimited_total"), Some(refused as f64));
 }

@@ -129,7 +129,7 @@ impl RandomTest {
                 }
             }
             quiet = if received > 0 { 0 } else { quiet + 1 };
-            assert!(quiet < 400, "messages are missing: {}", self.difference());
+            assert!(quiet < 400, "messages are missing: {}", self.describe());
         }
         self.compare();
     }
@@ -138,21 +138,21 @@ impl RandomTest {
     /// exactly those of the groups.
     fn compare(&mut self) {
         let mut remaining: BTreeMap<String, usize> = BTreeMap::new();
-        let difference = self.difference();
+        let state = self.describe();
         for peer in &mut self.peers {
             for due in peer.expected.drain(..) {
                 let at = peer.received.iter().position(|payload| *payload == due);
-                let at = at.unwrap_or_else(|| panic!("{due} is missing: {difference}"));
+                let at = at.unwrap_or_else(|| panic!("{due} is missing: {state}"));
                 peer.received.swap_remove(at);
             }
             peer.received.drain(..).for_each(|payload| *remaining.entry(payload).or_default() += 1);
         }
         self.shared.retain(|_, count| *count > 0);
-        assert_eq!(remaining, self.shared, "messages for shared groups: {difference}");
+        assert_eq!(remaining, self.shared, "messages for shared groups: {state}");
         self.shared.clear();
     }
 
-    fn difference(&self) -> String {
+    fn describe(&self) -> String {
         let line = |(number, peer): (usize, &Peer)| {
             format!(
                 "{number}: {:?} expected {:?} received {:?}",

@@ -8,7 +8,7 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, S
 const BURST: u16 = 100;
 
 /// Starts a broker with these limits for each publisher. The tests use windows of an hour, which do
-/// not end during a test on a slow machine.
+/// not end during a test, even on a slow machine.
 fn start_limited(windows: &str) -> Broker {
     Start::new()
         .env("MQTT_INCOMING_RATE_LIMITS_ENABLED", true)
@@ -120,6 +120,7 @@ fn reconnecting_does_not_reset_the_limit() {
 fn messages_and_bytes_are_limited_together() {
     let broker = start_limited("100:3600,bytes:1000:3600");
     let mut client = Client::connect(&broker, &Connect::v5("p"));
+    // The mask turns 0x10 (no subscribers) into 0, and 0x97 (quota exceeded) into 0x87.
     let codes =
         [400, 400, 400, 1, 400, 150].map(|n| client.publish("t/x", "m".repeat(n), 1) & 0x87);
     assert_eq!(codes, [0, 0, 0x87, 0, 0x87, 0], "each topic counts as 3 bytes");
@@ -148,7 +149,7 @@ fn resent_messages_are_not_limited() {
     assert_eq!(
         client.acknowledged(AckKind::Puback, 4),
         0x97,
-        "DUP counts only before the first new message"
+        "DUP exempts a message from the limit only until the first new message"
     );
 }
 

@@ -227,8 +227,8 @@ fn session_expiry_continues_after_a_stop() {
 }
 
 /// WIL-11, section 3.1.2.5: after a crash, if a client does not reconnect, the broker publishes its
-/// Will exactly once. A second crash does not delay it. Sessions without a client expire in time,
-/// however often the broker crashes.
+/// Will exactly once, after a grace period of 10 s. A second crash does not restart that period.
+/// Offline sessions expire in time, however often the broker crashes.
 #[test]
 fn wills_are_published_and_sessions_expire_after_a_kill() {
     let mut broker = Broker::start();

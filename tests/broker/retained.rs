@@ -60,8 +60,8 @@ fn live_messages_keep_retain_only_with_retain_as_published() {
 }
 
 /// RET-2, MQTT-3.3.1-8: retained messages are sent with RETAIN=1, in every protocol version and
-/// QoS, whatever Retain As Published says. RET-17, MQTT-3.3.1-5: existing subscriptions receive it
-/// as an ordinary live message.
+/// QoS, whatever Retain As Published says. RET-17, MQTT-3.3.1-5: existing subscriptions receive
+/// them as ordinary live messages.
 #[test]
 fn retained_messages_are_sent_with_the_retain_flag() {
     let broker = Broker::start();

@@ -60,7 +60,9 @@ pub(crate) fn publish(
 pub(crate) struct Received {
     /// The received numbers for each member and topic, in order of arrival.
     by_member: BTreeMap<(usize, String), Vec<usize>>,
+    /// How often each topic and number was received.
     pub(crate) all: BTreeMap<(String, usize), usize>,
+    /// The number of messages with DUP.
     repeated: usize,
 }
 
@@ -452,7 +454,6 @@ fn constantly_reconnecting_members_lose_nothing() {
         publish(&mut publisher, "t", 1, from..from + 20);
         let id = if round % 2 == 0 { "a" } else { "b" };
         let old = std::mem::replace(&mut members[round % 2], slow(id));
-        // Some connections are taken over, others resume a session without a connection.
         drop(old);
     }
     got.collect(&mut members, MESSAGES);

@@ -219,6 +219,7 @@ impl Seen {
 /// The number of dropped messages of each client.
 type Losses = BTreeMap<&'static str, usize>;
 
+/// Runs one round, adds to `losses`, and returns the number of published QoS 1 messages.
 fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usize {
     let round = Round {
         broker,

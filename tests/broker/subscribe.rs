@@ -306,7 +306,7 @@ fn malformed_subscribe_packets_end_the_connection() {
     for level in Level::ALL {
         let subscribe = wire::subscribe(level, 7, &[], &[(b"t", 0)]);
         let unsubscribe = wire::unsubscribe(level, 7, &[b"t"]);
-        // MQTT 3.1 checks only the QoS bits.
+        // In MQTT 3.1, the broker checks only the QoS bits.
         let flags: &[u8] = if level == Level::V31 { &[1, 5] } else { &[0, 1, 3, 0xA, 0xF] };
         for bits in flags {
             let with = |packet: &[u8]| wire::concat(&[&[packet[0] & 0xF0 | bits], &packet[1..]]);

@@ -280,7 +280,8 @@ fn the_last_message_before_a_takeover_is_delivered() {
         drop(std::mem::replace(&mut client, next));
         assert_eq!(client.take().payload(), payload);
         assert_eq!(publisher.acknowledged(AckKind::Puback, id), 0);
-        // No other message is expected, whether or not the old connection received this one.
+        // Make sure that the broker has read the PUBACK, or the next round would get this message
+        // again.
         client.ping();
     }
 }

@@ -114,8 +114,8 @@ fn mqttjs_works_over_tls_and_websocket() {
 
 const VERSIONS: [&str; 3] = ["mqttv31", "mqttv311", "mqttv5"];
 
-/// A broker for mosquitto_pub and mosquitto_sub.
-struct Mosquitto {
+/// Runs mosquitto_pub and mosquitto_sub against a Sluice broker.
+struct MosquittoClients {
     broker: Broker,
 }
 
@@ -123,11 +123,11 @@ fn is_installed(program: &str) -> bool {
     Command::new(program).arg("--help").output().is_ok()
 }
 
-impl Mosquitto {
+impl MosquittoClients {
     /// Returns `None` if the clients are not installed.
-    fn new() -> Option<Mosquitto> {
+    fn new() -> Option<MosquittoClients> {
         if is_installed("mosquitto_pub") && is_installed("mosquitto_sub") {
-            return Some(Mosquitto { broker: Broker::start() });
+            return Some(MosquittoClients { broker: Broker::start() });
         }
         skipped("mosquitto-clients");
         None
@@ -193,7 +193,7 @@ impl Drop for MosquittoSub {
 /// QoS 0, 1 and 2 with mosquitto_pub and mosquitto_sub.
 #[test]
 fn mosquitto_clients_publish_and_subscribe() {
-    let Some(mosquitto) = Mosquitto::new() else { return };
+    let Some(mosquitto) = MosquittoClients::new() else { return };
     for version in VERSIONS {
         for qos in ["0", "1", "2"] {
             let arguments = ["-t", "m/#", "-q", qos, "-C", "4", "-F", "%t %q %p"];
@@ -210,7 +210,7 @@ fn mosquitto_clients_publish_and_subscribe() {
 /// Retained messages are received and can be deleted.
 #[test]
 fn mosquitto_clients_receive_retained_messages() {
-    let Some(mosquitto) = Mosquitto::new() else { return };
+    let Some(mosquitto) = MosquittoClients::new() else { return };
     for version in VERSIONS {
         mosquitto.publish(version, &["-t", "r", "-q", "1", "-r", "-m", "kept"]);
         let arguments = ["-W", "15", "-t", "r", "-C", "1", "-F", "%r %p"];
@@ -226,7 +226,7 @@ fn mosquitto_clients_receive_retained_messages() {
 /// SYS-1: mosquitto_sub can read the `$SYS` topics.
 #[test]
 fn mosquitto_sub_receives_the_state_of_the_broker() {
-    let Some(mosquitto) = Mosquitto::new() else { return };
+    let Some(mosquitto) = MosquittoClients::new() else { return };
     for version in VERSIONS {
         let arguments = ["-W", "15", "-t", "$SYS/broker/version", "-C", "1"];
         let lines = mosquitto.spawn(version, &arguments).lines();
@@ -237,7 +237,7 @@ fn mosquitto_sub_receives_the_state_of_the_broker() {
 /// WIL-1: Wills in every protocol version.
 #[test]
 fn the_will_of_a_killed_mosquitto_sub_is_published() {
-    let Some(mosquitto) = Mosquitto::new() else { return };
+    let Some(mosquitto) = MosquittoClients::new() else { return };
     let mut subscriber = Client::connect(&mosquitto.broker, &Connect::v311("subscriber"));
     subscriber.subscribe("will", 1);
     for version in VERSIONS {
@@ -251,7 +251,7 @@ fn the_will_of_a_killed_mosquitto_sub_is_published() {
 /// the broker.
 #[test]
 fn mosquitto_sub_resumes_its_session() {
-    let Some(mut mosquitto) = Mosquitto::new() else { return };
+    let Some(mut mosquitto) = MosquittoClients::new() else { return };
     for version in VERSIONS {
         let v5: &[&str] = if version == "mqttv5" { &["-x", "300"] } else { &[] };
         let session = [&["-c", "-i", version, "-q", "2", "-t", "s"], v5].concat();
@@ -271,7 +271,7 @@ fn mosquitto_sub_resumes_its_session() {
 /// Content type, response topic, correlation data and user properties.
 #[test]
 fn mosquitto_clients_exchange_properties() {
-    let Some(mosquitto) = Mosquitto::new() else { return };
+    let Some(mosquitto) = MosquittoClients::new() else { return };
     let publish = [
         "-t",
         "p",

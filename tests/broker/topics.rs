@@ -260,7 +260,7 @@ fn topics_with_many_levels_use_little_memory() {
     assert!(grown < 160 * 1024, "40 deep topics used {grown} KiB");
 }
 
-/// Subscribes, publishes a retained message, and unsubscribes. The broker can refuse each step.
+/// Subscribes, publishes a retained message, and unsubscribes. The broker may refuse any step.
 fn use_topic(broker: &Broker, topic: &[u8]) {
     let mut client = Client::connect(broker, &Connect::v5("deep"));
     client.send(&wire::subscribe(Level::V5, 1, &[], &[(topic, 0)]));

@@ -199,7 +199,7 @@ fn shared_subscription_entities_are_the_same_on_every_node() {
     });
 }
 
-/// TBMQ-195: a block also disconnects the clients of other nodes.
+/// TBMQ-195: blocking a client disconnects it, whichever node it is connected to.
 #[test]
 fn a_block_disconnects_clients_of_every_node() {
     let Some(nodes) = nodes_with(2, &ADMIN, &[]) else { return };

@@ -106,7 +106,8 @@ fn the_tables_of_a_cluster_can_be_restored() {
     assert_eq!(other.take().payload(), "new");
 }
 
-/// The nodes and commands that share a prefix in Kafka and Redis.
+/// The settings for the nodes and commands of one cluster, which has its own prefix in Kafka and
+/// Redis.
 struct Cluster(Vec<(String, String)>);
 
 impl Cluster {

@@ -158,6 +158,7 @@ fn a_session_that_moves_before_a_copy_is_rejected_gets_it() {
     publisher.publish("t", "0", 1);
     publisher.publish("end", "the only token is gone", 1);
     watcher.take();
+    // At the fail point, the first node now deletes the file and suspends itself.
     std::fs::write(&trigger, "stop").unwrap();
     publisher.publish("t", "1", 1);
     nodes[1].eventually("the node is suspended", |_| !trigger.exists());

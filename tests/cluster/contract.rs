@@ -1,5 +1,5 @@
-//! The contract tests of all storage traits on a real Kafka and a real Redis. A crash drops all
-//! clients without stopping them.
+//! The contract tests of all storage traits on a real Kafka and a real Redis. To simulate a crash,
+//! they drop the Kafka and Redis clients without a clean shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;

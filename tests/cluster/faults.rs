@@ -300,7 +300,8 @@ impl Run {
         self.set_addresses_without(None);
     }
 
-    /// Causes each kind of fault once, then random ones, and checks all clients at the end.
+    /// Injects `faults` faults: first those in `kinds` in order, then random ones of these kinds.
+    /// Checks all clients at the end.
     fn run_with_faults(mut self, kinds: &[Fault], faults: usize) {
         for round in 0..faults {
             std::thread::sleep(Duration::from_millis(500 + self.random.below(2000) as u64));

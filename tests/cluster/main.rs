@@ -1,4 +1,5 @@
-//! Tests of the cluster engine, with a real Kafka and a real Redis.
+//! Tests of the cluster engine, with a real Kafka and a real Redis. The ids in doc comments (such
+//! as CLU-1) refer to docs/requirements.md.
 //!
 //! `tests/services` starts both once for this binary. If it cannot, the tests print a notice and
 //! pass, or fail if `SLUICE_TESTS_REQUIRE_ALL=1` is set. Tests that need only Redis start their own

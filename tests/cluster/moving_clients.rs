@@ -94,10 +94,10 @@ fn connect_briefly(node: &Broker, random: &mut Random) {
 #[test]
 fn every_node_resumes_the_same_session() {
     let Some(nodes) = nodes(2, &[]) else { return };
-    let older = Connect::v311("older");
+    let v311 = Connect::v311("v311");
     let connects = [(true, false), (true, true), (false, false), (true, false)];
     for (round, (resumes, present)) in connects.into_iter().enumerate() {
-        let connect = if resumes { older.clone().persistent() } else { older.clone() };
+        let connect = if resumes { v311.clone().persistent() } else { v311.clone() };
         let found = Client::connect(&nodes[round % 2], &connect);
         assert_eq!(found.session_present, present, "round {round}");
         found.disconnect();
@@ -125,7 +125,7 @@ fn every_node_resumes_the_same_session() {
     nodes[0].eventually("the sessions expire", |_| {
         let sum = |name| nodes.iter().filter_map(|node| node.metric(name)).sum::<f64>();
         // The number of sessions is updated twice a second, so it may be outdated. Three sessions
-        // remain: `older`, `publisher`, and `lasts`, whose DISCONNECT has set 300 s.
+        // remain: `v311`, `publisher`, and `lasts`, whose DISCONNECT has set 300 s.
         sum("sessionsExpired_total") == 2.0 && sum("allClientSessions") == 3.0
     });
     assert!(Client::connect(&nodes[0], &lasts.resume()).session_present);
@@ -215,10 +215,10 @@ fn retained_messages_are_the_same_on_every_node() {
     publisher.retain("t", "one");
     let got = live.take();
     assert!(!got.retain && got.payload() == "one");
-    let mut older = Client::connect(&nodes[1], &Connect::v311("older"));
+    let mut v311 = Client::connect(&nodes[1], &Connect::v311("v311"));
     for _ in 0..2 {
-        older.subscribe("t", 1);
-        let kept = older.take();
+        v311.subscribe("t", 1);
+        let kept = v311.take();
         assert!(kept.retain && kept.payload() == "one");
     }
     let mut other = client(&nodes[1], "other");

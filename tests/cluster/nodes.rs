@@ -8,7 +8,8 @@ use crate::services::services;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 /// Starts nodes `a`, `b`, … on one Kafka and one Redis. Returns `None` if these services are
-/// unavailable.
+/// unavailable. A warning or error in the log of a node fails the test, unless it contains one of
+/// the texts in `allowed`.
 pub(crate) fn nodes(count: usize, allowed: &[&str]) -> Option<Vec<Broker>> {
     nodes_with(count, &[], allowed)
 }

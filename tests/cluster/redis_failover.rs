@@ -1,5 +1,5 @@
-//! Redis masters change while messages are appended: by Sentinel, in a Redis Cluster, and when
-//! slots move. No message is lost or duplicated.
+//! Queues move to another Redis master while messages are appended: in a Sentinel failover, in a
+//! Redis Cluster failover, and when hash slots are resharded. No message is lost or duplicated.
 
 use std::sync::Arc;
 use std::time::Duration;

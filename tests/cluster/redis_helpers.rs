@@ -12,6 +12,7 @@ use sluice_storage_testing::contract::{batch_of, text};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The queue key of a DEVICE client.
 pub(crate) fn client(id: &str) -> QueueKey {
     QueueKey::Device(ClientId::new(id))
 }
@@ -84,6 +85,7 @@ pub(crate) async fn append(queues: &dyn DurableQueues, records: &[QueueAppend]) 
     }
 }
 
+/// One append for each offset in `from..to`, to the queues in turn. The payload is the offset.
 pub(crate) fn records(queues: &[QueueKey], from: u64, to: u64) -> Vec<QueueAppend> {
     let queue = |offset: u64| &queues[offset as usize % queues.len()];
     (from..to).map(|offset| copy(queue(offset), offset, &offset.to_string())).collect()

@@ -64,7 +64,7 @@ async fn recent_writes_are_restored_after_redis_restarts_empty() {
     assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
 }
 
-/// A node that takes over a session repeats the writes of its predecessor. If the predecessor is gone
+/// A node that takes over a session repeats the writes of the previous node. If that node is gone
 /// when Redis restarts empty, the messages still get the same sequence numbers.
 #[tokio::test]
 async fn repeated_writes_restore_the_sequence_numbers() {
@@ -91,7 +91,8 @@ async fn repeated_writes_restore_the_sequence_numbers() {
 }
 
 /// After a pause, a node repeats writes that its successor has made long ago. It cannot know their
-/// sequence numbers, so when it replays them, it appends them to the end of the queue.
+/// sequence numbers, so when it replays them, it appends them to the end of the queue. Here, Redis
+/// has kept exactly the entries before them, so they get their original numbers.
 #[tokio::test]
 async fn late_writes_keep_their_sequence_numbers() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);

@@ -115,6 +115,7 @@ impl RedisServer {
     /// failover.
     pub(crate) fn replace(&mut self, other: &Self) {
         self.port = other.port;
+        // Remove `--replicaof` and its arguments.
         self.options.truncate(4);
         self.run();
     }
@@ -256,7 +257,7 @@ impl RedisCluster {
         RedisSettings { kind, ..RedisSettings::default() }
     }
 
-    /// Moves slots with their keys from one master to another.
+    /// Moves hash slots with their keys from one master to another.
     pub(crate) fn reshard(&self, from: usize, to: usize, slots: usize) {
         let id = |node: usize| self.nodes[node].command(&["CLUSTER", "MYID"]);
         let moved = Command::new("redis-cli")

@@ -65,8 +65,8 @@ fn fill(nodes: &[Broker], name: &str, limit: usize) -> Vec<Session> {
 }
 
 /// QTA-5: `mqtt.sessions-limit` counts the sessions of all nodes exactly, however many clients
-/// connect at once. A client with a session is never rejected. A session that ends frees a slot on
-/// every node, and the sessions of a failed node count until they end.
+/// connect at once. A client with a session is never rejected. When a session ends, any node can
+/// accept a new one. The sessions of a failed node count until they end.
 #[test]
 fn the_session_limit_applies_to_the_whole_cluster() {
     let limit = [("MQTT_SESSIONS_LIMIT", "12")];

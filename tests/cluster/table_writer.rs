@@ -75,6 +75,7 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     client.retain("k", "first");
     let topic = format!("{prefix}tbmq.msg.retained");
     wait_until("the first node writes rows", || is_last(&topic, "k", "first"));
+    // At the fail point, the first node now deletes the file and suspends itself.
     std::fs::write(&trigger, "stop").unwrap();
     client.retain("k", "older");
     wait_until("it is suspended", || !trigger.exists());

@@ -1,4 +1,5 @@
-//! The roles of the Kafka brokers of `docker-compose.yml`. Brokers are identified by their node IDs.
+//! Finds and moves the roles (controller, partition leader) of the Kafka brokers in
+//! `docker-compose.yml`. Brokers are identified by their node IDs.
 
 use std::time::Duration;
 

@@ -14,6 +14,7 @@ pub(crate) enum ConnectionEnd {
     /// The broker shuts down or drains, or its storage is unavailable. Another node may accept the
     /// client.
     Unavailable,
+    /// The broker sent a packet that is malformed or fails a check of the client.
     Malformed(String),
 }
 

@@ -11,6 +11,7 @@ pub(crate) struct Entry {
     pub(crate) change: Change,
 }
 
+/// One operation of the broker. A sync covers the entries with sequence numbers up to `through`.
 #[derive(Debug)]
 pub(crate) enum Change {
     Written(Written),

@@ -14,7 +14,7 @@ use crate::support::{Broker, Client, Connect, Level, Random, Start};
 const PUBLISHERS: usize = 4;
 const SUBSCRIBERS: [(Level, u8); 4] =
     [(Level::V311, 1), (Level::V5, 1), (Level::V311, 2), (Level::V5, 2)];
-/// The clients must finish within this time after the last kill.
+/// After the last kill, deliveries must not stall for longer than this.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A broker that is killed again and again, and its clients.

@@ -138,6 +138,8 @@ impl Disk {
 
     // --- contents
 
+    /// The shim's folder, with its journal, its control file, and the files that the broker has
+    /// removed or replaced.
     fn side(&self) -> PathBuf {
         self.folder.join("side")
     }
@@ -227,6 +229,7 @@ impl Disk {
 #[derive(Clone, Debug)]
 pub(crate) struct Written {
     pub(crate) inode: u64,
+    /// The offset in the file.
     pub(crate) at: u64,
     pub(crate) length: u64,
     pub(crate) old_size: u64,
@@ -251,7 +254,8 @@ impl Written {
     }
 }
 
-/// The changes of each file that no successful sync covers, oldest first.
+/// For each inode, the changes that no successful sync covers, with their sequence numbers, oldest
+/// first.
 fn unsynced_writes(journal: &[Entry]) -> HashMap<u64, Vec<(u64, &Written)>> {
     let mut open: HashMap<u64, Vec<(u64, bool, &Written)>> = HashMap::new();
     for Entry { sequence, change } in journal {
@@ -279,8 +283,9 @@ fn unsynced_writes(journal: &[Entry]) -> HashMap<u64, Vec<(u64, &Written)>> {
     open.into_iter().map(|(inode, changes)| (inode, without_mark(changes))).collect()
 }
 
-/// Applies a successful sync. It covers all earlier changes except those of a failed sync, unless
-/// the same sectors were written again.
+/// Removes the changes that a successful sync has made durable: all up to `through`, except those
+/// marked as part of a failed sync. A marked change is removed only if all its sectors were written
+/// again.
 fn sync(changes: &mut Vec<(u64, bool, &Written)>, through: u64) {
     let rewritten: Vec<(u64, u64, u64)> = changes
         .iter()
@@ -301,6 +306,7 @@ fn sync(changes: &mut Vec<(u64, bool, &Written)>, through: u64) {
 fn undo(path: &Path, changes: &[(u64, &Written)], loss: Loss, random: &mut Random) -> usize {
     let Some((first, _)) = changes.first() else { return 0 };
     let last = changes.last().map_or(*first, |(at, _)| *at);
+    // Chooses the first sequence number whose change is lost.
     let mut lost_from = || match loss {
         Loss::Nothing => u64::MAX,
         Loss::Everything => 0,

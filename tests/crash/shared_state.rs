@@ -65,7 +65,7 @@ pub(crate) struct SharedState {
 }
 
 impl SharedState {
-    #[allow(dead_code, reason = "a cluster has several addresses")]
+    #[allow(dead_code, reason = "the cluster tests use only `set_addresses`")]
     pub(crate) fn set_address(&self, address: Option<SocketAddrV4>) {
         self.set_addresses(address.into_iter().collect());
     }

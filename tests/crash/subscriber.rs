@@ -92,6 +92,7 @@ impl Subscriber {
         self.unsent_acks.clear();
         loop {
             match self.state.phase() {
+                // Drop the connection now and then.
                 Phase::Load if self.random.below(400) == 0 => return Err(ConnectionEnd::Closed),
                 Phase::Load => {}
                 Phase::Finish => {
@@ -183,7 +184,7 @@ impl Subscriber {
         let send_count = self.state.send_count(series, number);
         let expected = if series.qos == 2 { send_count.min(1) } else { send_count };
         if counts[number].1 > expected {
-            return Err(format!("{} copies with DUP=0 of {expected} messages", counts[number].1));
+            return Err(format!("{} copies with DUP=0, {expected} allowed", counts[number].1));
         }
         Ok(())
     }

@@ -16,9 +16,9 @@ pub(crate) enum Step {
     /// In milliseconds.
     Wait(u64),
     AwaitListening(Target),
-    /// Deletes the data of a stopped Redis.
+    /// Deletes the data of a killed Redis.
     EmptyRedis,
-    /// Removes the last one to two seconds from the journal of a stopped Redis.
+    /// Removes the last one to two seconds from the append-only file of a killed Redis.
     CutRedisJournal,
     /// All publishers and subscribers reconnect once per second, each time to another node.
     ReconnectAll(usize),

@@ -233,7 +233,7 @@ impl Cluster {
         ended
     }
 
-    /// Deletes the data of a stopped Redis.
+    /// Deletes the data of a killed Redis.
     pub(crate) fn empty_redis(&self) {
         fs::remove_dir_all(self.journal()).unwrap();
     }

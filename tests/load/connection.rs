@@ -124,6 +124,7 @@ fn packet(bytes: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
+/// Reads a Two Byte Integer, such as a packet id.
 pub(crate) fn number(bytes: &[u8]) -> u16 {
     u16::from_be_bytes([bytes[0], bytes[1]])
 }

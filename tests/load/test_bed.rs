@@ -75,11 +75,11 @@ impl TestBed {
             runtimes: Some(runtimes),
             cluster,
         };
-        assert!(test_bed.all_connected(), "clients cannot connect to a new cluster");
+        assert!(test_bed.await_clients(), "clients cannot connect to a new cluster");
         test_bed
     }
 
-    fn all_connected(&self) -> bool {
+    fn await_clients(&self) -> bool {
         wait_until(RECOVERY_TIMEOUT, || self.shared.missing_connections() == 0)
     }
 
@@ -132,7 +132,7 @@ impl TestBed {
         let mut report = Report { name: case.name, rate, ..Report::default() };
         self.shared.reconnect_all(0);
         std::thread::sleep(Duration::from_millis(300));
-        self.all_connected();
+        self.await_clients();
         self.prepare(case);
         let begin = self.shared.now();
         self.shared.begin();
@@ -192,7 +192,7 @@ impl TestBed {
         }
     }
 
-    /// Returns when the fault began, and when it ended.
+    /// Runs the steps of a case. Returns the times at which the fault began and ended.
     fn run_steps(&mut self, case: &Case, report: &mut Report) -> (Ticks, Ticks) {
         let mut fault = None;
         for step in case.steps {

@@ -128,7 +128,8 @@ pub(crate) async fn open(
     }
 }
 
-/// Sends CONNECT once. Returns `None` if the connection was not accepted.
+/// Sends CONNECT once, on a new connection that buffers `pipe` bytes. Returns `None` if the
+/// connection was not accepted.
 pub(crate) async fn try_open(
     sim: &Simulation,
     name: &str,

@@ -18,6 +18,7 @@ pub(crate) type SessionNo = usize;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
+    /// The publisher has received no response so far.
     Open,
     Acknowledged,
     /// The broker reported an error, and the message was sent only once.
@@ -233,8 +234,9 @@ impl History {
         if count.without_dup > max_count || once && count.all > 1 {
             return Err(format!("{:?} was received too often: {count:?}, {message:?}", got.key));
         }
-        // A paused node can store a message that its publisher has repeated on another node. This may
-        // be the only copy that a subscriber gets, if it has subscribed in between.
+        // A paused node can store a message late, after its publisher has repeated it on another
+        // node. The late copy may be the only one that a subscriber gets, if it has subscribed in
+        // between.
         let may_be_late = self.has_several_nodes && message.attempts.len() > 1;
         // There is no order between Wills of different connections.
         if count.all > 1 || got.key.0 >= WILLS_FROM || is_shared || may_be_late {

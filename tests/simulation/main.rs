@@ -4,10 +4,15 @@
 //!
 //! * `SLUICE_SIMULATION_SEED=7 cargo test --test simulation seeds -- --nocapture` runs one seed and
 //!   prints all events.
-//! * `SLUICE_SIMULATION_SEEDS=1000 cargo test --test simulation seeds` runs this many seeds, beginning
-//!   at `SLUICE_SIMULATION_FIRST_SEED`.
+//! * `SLUICE_SIMULATION_SEEDS=1000 cargo test --test simulation seeds` runs this many seeds,
+//!   beginning at `SLUICE_SIMULATION_FIRST_SEED`.
 //!
 //! With `cluster` instead of `seeds`, these commands simulate several nodes.
+//!
+//! The first letter of a client id shows the client's role: `p` is a publisher, `k` a subscriber
+//! with a persistent session, and `q` a subscriber without one. `g` and `h` are members of the
+//! shared subscription with and without a persistent session. `m` has a Will, and `v` connects only
+//! once.
 //!
 //! Threads, sockets, fjall, Kafka and Redis are not simulated. A map in memory replaces fjall, and
 //! `sluice_storage_testing::cluster` replaces Kafka and Redis.

@@ -1,4 +1,5 @@
-//! Clients that try to connect only once. No later CONNECT replaces a session that they leave behind.
+//! Clients that try to connect only once. If such an attempt leaks a session, no later CONNECT
+//! replaces it, so the final checks find it.
 
 use std::sync::Arc;
 

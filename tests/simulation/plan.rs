@@ -41,7 +41,9 @@ pub(crate) struct Plan {
     pub(crate) members: u32,
     /// Members whose sessions end with their connections.
     pub(crate) temporary_members: u32,
+    /// The maximum number of messages per publisher.
     pub(crate) messages: u32,
+    /// The high watermark of each connection's write buffer.
     pub(crate) high_bytes: usize,
     pub(crate) config: Config,
 }

@@ -44,6 +44,7 @@ pub(crate) struct Publisher {
 enum Leave {
     Done,
     Drop,
+    /// Leaves the connection open and unused for a while, so that the next one may take over.
     KeepOpen,
     Disconnect,
     Lost(ConnectionEnd),

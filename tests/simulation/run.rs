@@ -55,13 +55,17 @@ pub(crate) struct Simulation {
     pub(crate) temporary: Mutex<BTreeSet<String>>,
     /// The services that all nodes of a cluster share.
     pub(crate) cluster: OnceLock<Cluster>,
+    /// Each Will, what must happen to it, and when it became due or was cancelled, in milliseconds.
     pub(crate) wills: Mutex<Vec<(Key, ExpectedWill, u64)>>,
+    /// The times at which a node stopped, restarted or was paused, in milliseconds.
     pub(crate) outages: Mutex<Vec<u64>>,
     /// Requests a crash soon. A client signals it after an action that a crash could partly undo.
     pub(crate) crash_soon: Notify,
     phase: AtomicU8,
     phase_changed: Notify,
+    /// The number of subscribers that have made their initial subscriptions.
     ready: AtomicU32,
+    /// The number of publishers that have finished.
     done: AtomicU32,
 }
 

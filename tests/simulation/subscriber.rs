@@ -55,6 +55,7 @@ struct Request {
 /// How the client ends a connection.
 enum Leave {
     Drop,
+    /// Leaves the connection open and unused for a while, so that the next one may take over.
     KeepOpen,
     Disconnect,
     Lost(ConnectionEnd),

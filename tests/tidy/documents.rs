@@ -224,9 +224,8 @@ pub(crate) fn has_test(file: &Source, name: &str, files: &[Source]) -> bool {
 /// This file contains the name of each case twice: in `use` and in the suite.
 const CONTRACT: &str = "crates/storage-testing/src/contract/mod.rs";
 
-/// The ids that must have a row: requirements that can be tested on one node without TLS or
-/// WebSocket, the test vectors of the codec, and the invariants in ARCHITECTURE.md that the
-/// compiler does not check.
+/// The ids that must have a row: requirements that can be tested on one node, the test vectors of
+/// the codec, and the invariants in ARCHITECTURE.md that the compiler does not check.
 fn required_ids() -> Vec<String> {
     const IDS: [(&str, &[u8]); 27] = [
         ("TKO", &[1, 2, 4, 6, 7, 8]),

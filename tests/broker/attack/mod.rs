@@ -163,7 +163,8 @@ fn simultaneous_attacks_gain_no_access() {
     eprintln!("memory in KiB, open files: {usage:?}");
     assert!(target.counts.iter().all(|count| count.load(Ordering::Relaxed) > 0), "{counts:?}");
     assert_eq!(broker.metric("taskPanics_total"), Some(0.0));
-    // In a long run, the tables of rejected clients and logins are full after the first half.
+    // Compare memory only over the second half: in a long run, the tables of rejected clients and
+    // logins grow during the first.
     let (before, after) = (usage[(usage.len() - 1) / 2].0, usage[usage.len() - 1].0);
     let grown = after.saturating_sub(before);
     assert!(grown < before / 5 + 24 * 1024, "from {before} to {after} KiB");

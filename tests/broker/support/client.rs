@@ -161,11 +161,14 @@ impl Client {
         self.publish_with(topic, payload, qos << 1, &[])
     }
 
+    /// Publishes a retained message at QoS 1.
     #[track_caller]
     pub(crate) fn retain(&mut self, topic: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) -> u8 {
         self.publish_with(topic, payload, 1 << 1 | 1, &[])
     }
 
+    /// Like `publish`, with properties. `flags` are as in the fixed header: 1 is RETAIN, 2 is
+    /// QoS 1, 4 is QoS 2, and 8 is DUP.
     #[track_caller]
     pub(crate) fn publish_with(
         &mut self,

@@ -110,7 +110,8 @@ pub(crate) mod wire {
         concat(&[&varint(properties.len()), properties])
     }
 
-    /// PUBLISH. The low bits of `flags` are DUP, QoS and RETAIN as in the fixed header.
+    /// PUBLISH. `flags` are as in the fixed header: 1 is RETAIN, 2 is QoS 1, 4 is QoS 2, and 8 is
+    /// DUP.
     pub(crate) fn publish(
         level: Level,
         flags: u8,

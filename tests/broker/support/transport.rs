@@ -32,7 +32,7 @@ impl Transport {
         }
     }
 
-    /// The part of the setting names that identifies its listener.
+    /// The name of this transport's listener in settings, as in `LISTENER_SSL_ENABLED`.
     fn name(self) -> Option<&'static str> {
         match self {
             Transport::Tcp => None,
