@@ -522,23 +522,35 @@ fn challenge(client: &mut Client) -> String {
     }
 }
 
+/// Returns the salt that the broker sends to `scram-user`.
+fn salt(broker: &Broker) -> String {
+    let data = prop::text(0x16, format!("n,,{FIRST}"));
+    let mut client = Client::open(broker, Level::V5);
+    client.send(&Connect::v5("c").with(prop::text(0x15, METHOD)).with(data).bytes());
+    let server_first = challenge(&mut client);
+    server_first.split(',').find(|part| part.starts_with("s=")).unwrap().to_owned()
+}
+
+/// A salt that changed would reveal that the user does not exist.
+#[test]
+fn an_unknown_scram_user_gets_the_same_salt_after_a_restart() {
+    let mut broker = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true").start();
+    let first = salt(&broker);
+    broker.restart();
+    assert_eq!(salt(&broker), first);
+}
+
 /// A new salt counts as a new password, which disconnects the user's clients on all nodes.
 #[test]
 fn an_unchanged_scram_entry_keeps_its_salt_after_a_restart() {
     let folder = tempfile::TempDir::new().unwrap();
     let path = folder.path().join("credentials.yml");
     let file = "credentials:\n\
-                - { userName: scram-user, password: pencil, credentialsType: SCRAM_SHA_256 }\n";
+                - { name: ' a ', userName: scram-user, password: pencil, \
+                credentialsType: SCRAM_SHA_256 }\n";
     std::fs::write(&path, file).unwrap();
     let start = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
     let mut broker = start.env("SECURITY_CREDENTIALS_FILE", path.display()).start();
-    let salt = |broker: &Broker| {
-        let data = prop::text(0x16, format!("n,,{FIRST}"));
-        let mut client = Client::open(broker, Level::V5);
-        client.send(&Connect::v5("c").with(prop::text(0x15, METHOD)).with(data).bytes());
-        let server_first = challenge(&mut client);
-        server_first.split(',').find(|part| part.starts_with("s=")).unwrap().to_owned()
-    };
     let first = salt(&broker);
     broker.restart();
     assert_eq!(salt(&broker), first);

@@ -151,12 +151,13 @@ impl Accounts {
         self.accounts.read().values().cloned().collect()
     }
 
-    pub(super) fn has_key(&self) -> bool {
-        self.signing_key.read().is_some()
+    /// The random key that all nodes share. It signs tokens, unless another key is configured.
+    pub(super) fn stored_key(&self) -> Option<Arc<[u8]>> {
+        self.signing_key.read().clone()
     }
 
     fn key(&self, config: &AccountsConfig) -> Option<Arc<[u8]>> {
-        config.signing_key.clone().or_else(|| self.signing_key.read().clone())
+        config.signing_key.clone().or_else(|| self.stored_key())
     }
 
     pub(super) fn tokens(&self, config: &AccountsConfig, account: &Account) -> Option<Tokens> {

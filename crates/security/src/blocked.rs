@@ -97,7 +97,8 @@ pub(super) struct Blocked {
 struct Inner {
     /// By [`Block::id`].
     all: BTreeMap<String, Arc<Block>>,
-    addresses: HashMap<IpAddr, Arc<Block>, ahash::RandomState>,
+    /// An address has several blocks if they spell it differently.
+    addresses: HashMap<IpAddr, Vec<Arc<Block>>, ahash::RandomState>,
     expressions: Arc<Vec<(Regex, Arc<Block>)>>,
 }
 
@@ -119,7 +120,11 @@ impl Blocked {
             BlockType::ClientId | BlockType::Username => {}
             BlockType::IpAddress => {
                 if let Ok(address) = block.value.parse::<IpAddr>() {
-                    inner.addresses.insert(address.to_canonical(), Arc::clone(&block));
+                    inner
+                        .addresses
+                        .entry(address.to_canonical())
+                        .or_default()
+                        .push(Arc::clone(&block));
                 }
             }
             BlockType::Regex => {
@@ -137,7 +142,10 @@ impl Blocked {
         let Some(old) = inner.all.remove(id) else { return };
         match old.kind {
             BlockType::ClientId | BlockType::Username => {}
-            BlockType::IpAddress => inner.addresses.retain(|_, block| !Arc::ptr_eq(block, &old)),
+            BlockType::IpAddress => inner.addresses.retain(|_, blocks| {
+                blocks.retain(|block| !Arc::ptr_eq(block, &old));
+                !blocks.is_empty()
+            }),
             BlockType::Regex => {
                 Arc::make_mut(&mut inner.expressions).retain(|(_, block)| block.id() != *id);
             }
@@ -162,7 +170,7 @@ impl Blocked {
         let exact = |kind, value| inner.all.get(&block_id(kind, None, value)).filter(is_active);
         let found = exact(BlockType::ClientId, client_id)
             .or_else(|| username.and_then(|name| exact(BlockType::Username, name)))
-            .or_else(|| address.and_then(|at| inner.addresses.get(&at)).filter(is_active));
+            .or_else(|| inner.addresses.get(&address?)?.iter().find(is_active));
         if let Some(found) = found {
             return Some(Arc::clone(found));
         }
@@ -279,6 +287,18 @@ mod tests {
             blocked.remove(&one.id());
         }
         assert!(find("x", Some("bad-1"), Some(address)).is_none() && blocked.all().is_empty());
+    }
+
+    #[test]
+    fn two_spellings_of_an_address_are_independent_blocks() {
+        let blocks =
+            ["10.1.2.3", "::ffff:10.1.2.3"].map(|ip| block(BlockType::IpAddress, ip, None));
+        for removed in &blocks {
+            let blocked = Blocked::default();
+            blocks.iter().for_each(|block| blocked.set(Arc::new(block.clone())));
+            blocked.remove(&removed.id());
+            assert!(blocked.find("c", None, Some(IpAddr::from([10, 1, 2, 3])), 5).is_some());
+        }
     }
 
     #[test]

@@ -73,7 +73,7 @@ impl Security {
     /// Whether the file's entry matches the stored credential. If so, the password is not rehashed,
     /// and clients stay connected.
     async fn is_unchanged(&self, draft: &CredentialDraft, old: &Credential) -> bool {
-        if old.client_type != draft.client_type || old.name != draft.name {
+        if old.client_type != draft.client_type || old.name != draft.name.trim() {
             return false;
         }
         let password = draft.password.as_deref().unwrap_or_default();

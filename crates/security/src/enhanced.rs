@@ -33,7 +33,10 @@ impl Security {
         }
         let key = CredentialKey::Scram(first.username.clone(), hash.name().into());
         let credential = self.credentials.find(&key);
-        Ok(ScramExchange::begin(hash, &first, credential, &self.scram_secret))
+        let Some(secret) = self.accounts.stored_key() else {
+            return Err(AuthError::new(ReasonCode::ServerUnavailable, "the broker is starting"));
+        };
+        Ok(ScramExchange::begin(hash, &first, credential, &secret))
     }
 
     /// Completes the exchange. Returns the grant, and the data that authenticates the server to the

@@ -22,6 +22,8 @@ mod enhanced;
 mod hashing;
 mod identity;
 mod management;
+#[cfg(test)]
+mod management_tests;
 mod other_hashes;
 mod provider_selection;
 mod providers;
@@ -43,6 +45,7 @@ use sluice_storage::{
 use sluice_telemetry::{clock, task};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use accounts::Accounts;
 use blocked::Blocked;
@@ -83,8 +86,6 @@ pub struct Security {
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
     unauthorized: Unauthorized,
-    /// The secret from which SCRAM salts for unknown user names are derived.
-    scram_secret: [u8; 32],
     /// Held during a change through the REST API, so that each change is based on the previous one.
     writes: Mutex<()>,
     /// Signals that existing connections must be rechecked.
@@ -131,7 +132,6 @@ impl Security {
             accounts: Arc::default(),
             providers: Arc::new(providers),
             unauthorized: Unauthorized::default(),
-            scram_secret: credential::random(),
             writes: Mutex::default(),
             permissions_changed,
             config,
@@ -180,13 +180,15 @@ impl Security {
     /// Applies changes to existing connections, including changes made on other nodes, and removes
     /// expired entries.
     async fn apply_changes(self: Arc<Self>) {
+        let mut purges = interval_at(Instant::now() + PURGE_INTERVAL, PURGE_INTERVAL);
+        purges.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = self.credentials.changes_added.notified() => {
                     self.apply_credential_changes().await;
                 }
                 () = self.blocked.added.notified() => self.recheck_connections(),
-                () = tokio::time::sleep(PURGE_INTERVAL) => self.purge(),
+                _ = purges.tick() => self.purge(),
             }
         }
     }

@@ -143,8 +143,13 @@ impl Security {
         if other(self.credentials.find_by_name(&credential.name)).is_some() {
             return conflict("another credential has the same name");
         }
-        let expression = matches!(credential.key(), CredentialKey::CnExpression(_));
-        if expression && self.credentials.expression_count() >= limits::CN_EXPRESSIONS {
+        let is_expression = |one: &Credential| matches!(one.key(), CredentialKey::CnExpression(_));
+        let is_counted =
+            self.credentials.get(&credential.id).is_some_and(|old| is_expression(&old));
+        if is_expression(credential)
+            && !is_counted
+            && self.credentials.expression_count() >= limits::CN_EXPRESSIONS
+        {
             return conflict(
                 "the maximum number of credentials with regular expressions is reached",
             );
@@ -407,7 +412,7 @@ impl Security {
     /// credentials file. Calls `show` if it generates the password of the administrator.
     pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), super::SecurityError> {
         let security_error = |error: ManageError| super::SecurityError(error.to_string());
-        if self.config.accounts.signing_key.is_none() && !self.accounts.has_key() {
+        if self.accounts.stored_key().is_none() {
             self.store(vec![signing_key_row(&random::<64>())]).await.map_err(security_error)?;
         }
         self.ensure_administrator(show).await.map_err(security_error)?;

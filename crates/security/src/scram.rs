@@ -90,8 +90,7 @@ fn unescape(name: &str) -> Option<String> {
 
 impl ScramExchange {
     /// Starts the exchange. The salt of an unknown user is derived from `secret`, so that repeated
-    /// attempts get the same salt, as they do for a known user. This holds only as long as `secret`
-    /// stays the same.
+    /// attempts get the same salt, as they do for a known user.
     pub(super) fn begin(
         hash: ScramHash,
         first: &ClientFirst<'_>,
@@ -103,7 +102,9 @@ impl ScramExchange {
         let (salt, iterations) = match known {
             Some(scram) => (STANDARD.encode(&scram.salt), scram.iterations),
             None => {
-                let derived = hash.hmac(secret, first.username.as_bytes());
+                // `secret` also signs tokens, so it must never sign text that a client chooses.
+                let salt_key = hash.hmac(secret, b"SCRAM salts");
+                let derived = hash.hmac(&salt_key, first.username.as_bytes());
                 (STANDARD.encode(&derived[..SALT_BYTES]), ITERATIONS)
             }
         };

@@ -19,8 +19,8 @@ fn settings_map(settings: &[(&str, &str)]) -> BTreeMap<String, Setting> {
     settings.iter().map(one).collect()
 }
 
-/// `fixed_token.rs` and its entry in the list of providers are all that a new provider needs: its
-/// settings, its place in the order and its metrics follow from them.
+/// `fixed_token.rs` and its entry in the list of providers are all the code that a new provider
+/// needs.
 #[tokio::test]
 async fn a_new_provider_is_one_file_and_its_registration() {
     let registered = &[basic::PROVIDER, fixed_token::PROVIDER];

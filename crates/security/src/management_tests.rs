@@ -1,0 +1,64 @@
+//! Changes to the credentials and blocks of a running [`Security`].
+
+use std::sync::Arc;
+
+use sluice_limits::CN_EXPRESSIONS;
+use sluice_storage::{Position, Row, TableObserver};
+use sluice_storage_testing::memory::{Memory, MemoryConfig};
+
+use super::blocked::{Block, BlockType};
+use super::credential::{Certificate, ClientType, Proof};
+use super::{Config, CredentialDraft, ManageError, PURGE_INTERVAL, Security};
+
+struct NoObserver;
+
+impl TableObserver for NoObserver {
+    fn apply(&self, _: Position, _: &Row) {}
+}
+
+fn loaded(storage: &Memory) -> Arc<Security> {
+    let security = Security::new(Config::default(), storage.stores().tables);
+    security.load(Arc::new(NoObserver)).expect("the tables are empty");
+    security
+}
+
+#[tokio::test]
+async fn a_credential_with_an_expression_can_be_changed_at_the_limit() {
+    let storage = Memory::new(MemoryConfig::default());
+    let security = loaded(&storage);
+    let save = |id, number: usize| {
+        let certificate =
+            Certificate { cn: number.to_string(), is_expression: true, rules: vec![] };
+        let (name, proof) = (number.to_string(), Proof::Certificate(certificate));
+        let client_type = ClientType::default();
+        security
+            .save_credential(None, CredentialDraft { id, name, client_type, proof, password: None })
+    };
+    let first = save(None, 0).await.expect("below the limit");
+    for number in 1..CN_EXPRESSIONS {
+        save(None, number).await.expect("below the limit");
+    }
+    assert!(matches!(save(None, CN_EXPRESSIONS).await, Err(ManageError::Conflict(_))));
+    save(Some(first.id.to_string()), CN_EXPRESSIONS).await.expect("the number stays the same");
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_blocks_are_removed_while_others_are_added() {
+    let storage = Memory::new(MemoryConfig::default());
+    let security = loaded(&storage);
+    let _tasks = security.start();
+    let block = |value: &str, expires_at_ms| Block {
+        kind: BlockType::ClientId,
+        value: value.into(),
+        target: None,
+        description: None,
+        expires_at_ms,
+        created_ms: 1,
+    };
+    security.block(block("expired", Some(2))).await.expect("the block is valid");
+    for value in ["a", "b", "c", "d"] {
+        tokio::time::sleep(PURGE_INTERVAL / 2).await;
+        security.block(block(value, None)).await.expect("the block is valid");
+    }
+    assert!(security.blocked.all().iter().all(|block| block.value != "expired"));
+}
