@@ -147,7 +147,7 @@ fn client_verifier(
         }
     };
     let roots = Arc::new(roots);
-    let anchors = TrustAnchors::new(&roots, provider);
+    let anchors = TrustAnchors::new(&roots, &crls, provider);
     let builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
         .with_crls(crls)
         // Accept certificates of authorities for which the file contains no revocation list.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, IsCa,
-    KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
+    IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, HandshakeKind, RootCertStore, version};
@@ -225,6 +225,29 @@ async fn client_certificates_are_verified() {
             assert_eq!(reject_reason(&error), RejectReason::Certificate, "{error}");
         }
     }
+}
+
+/// An intermediate authority has two certificates for one key, and one of them is revoked.
+#[tokio::test]
+async fn the_verified_chain_contains_no_revoked_certificate() {
+    let authority = TestAuthority::new();
+    let key = KeyPair::generate().unwrap().serialize_pem();
+    let [revoked, valid] = [7u64, 8].map(|serial| {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, "intermediate");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.serial_number = Some(serial.into());
+        Issuer::signed_by(params, KeyPair::from_pem(&key).unwrap(), &authority.authority).unwrap()
+    });
+    let key = KeyPair::generate().unwrap();
+    let own = CertificateParams::default().signed_by(&key, &valid).unwrap();
+    let cert = [own.pem(), revoked.pem(), valid.pem()].concat();
+    let device = SignedCertificate { cert, key, serial: 9.into() };
+    // A revocation list names only the serial number.
+    let config = authority.verifying_config(ClientAuth::Required, &[&authority.sign("any", 7)]);
+    let client = authority.client(Some(&device));
+    let peer = handshake(load(&config).unwrap(), &client, "localhost").await.0.unwrap();
+    assert!(peer.chain == [own.der().to_vec(), valid.der().to_vec()]);
 }
 
 /// Clients can resume a session with a ticket in both TLS versions, but not after a reload, which

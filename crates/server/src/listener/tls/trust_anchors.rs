@@ -5,23 +5,42 @@ use std::sync::Arc;
 
 use rustls::RootCertStore;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, UnixTime};
-use webpki::{EndEntityCert, KeyUsage};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use webpki::{
+    CertRevocationList, EndEntityCert, KeyUsage, OwnedCertRevocationList, RevocationOptionsBuilder,
+    UnknownStatusPolicy,
+};
 
 /// The authorities that are trusted to sign client certificates. By default, there are none.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TrustAnchors(Option<(Arc<RootCertStore>, WebPkiSupportedAlgorithms)>);
+pub(super) struct TrustAnchors(Option<Arc<Authorities>>);
+
+#[derive(Debug)]
+struct Authorities {
+    roots: Arc<RootCertStore>,
+    revocation_lists: Vec<CertRevocationList<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
 
 impl TrustAnchors {
-    pub(super) fn new(roots: &Arc<RootCertStore>, provider: &CryptoProvider) -> Self {
-        Self(Some((Arc::clone(roots), provider.signature_verification_algorithms)))
+    /// Skips invalid revocation lists: the handshake's verifier reports them.
+    pub(super) fn new(
+        roots: &Arc<RootCertStore>,
+        revocation_lists: &[CertificateRevocationListDer<'_>],
+        provider: &CryptoProvider,
+    ) -> Self {
+        let parsed = revocation_lists.iter().flat_map(|der| OwnedCertRevocationList::from_der(der));
+        Self(Some(Arc::new(Authorities {
+            roots: Arc::clone(roots),
+            revocation_lists: parsed.map(CertRevocationList::from).collect(),
+            algorithms: provider.signature_verification_algorithms,
+        })))
     }
 
     /// Returns the client's certificate, which the handshake has verified, and the intermediate
     /// certificates between it and a trusted authority, in DER format.
     pub(super) fn verified_chain(&self, sent: &[CertificateDer<'_>]) -> Vec<Vec<u8>> {
-        let (Some((roots, algorithms)), Some((client, others))) = (&self.0, sent.split_first())
-        else {
+        let (Some(authorities), Some((client, others))) = (&self.0, sent.split_first()) else {
             return Vec::new();
         };
         let mut chain = vec![client.to_vec()];
@@ -29,15 +48,17 @@ impl TrustAnchors {
             return chain;
         }
         let Ok(client) = EndEntityCert::try_from(client) else { return chain };
-        // Only the handshake checks for revoked certificates. If the client's certificates form
-        // several paths, this call may choose a different one than the handshake did.
+        // The certificates can form several paths, so apply the same checks as the handshake did.
+        let lists: Vec<_> = authorities.revocation_lists.iter().collect();
+        let revocation = RevocationOptionsBuilder::new(&lists)
+            .map(|options| options.with_status_policy(UnknownStatusPolicy::Allow).build());
         let verified = client.verify_for_usage(
-            algorithms.all,
-            &roots.roots,
+            authorities.algorithms.all,
+            &authorities.roots.roots,
             others,
             UnixTime::now(),
             KeyUsage::client_auth(),
-            None,
+            revocation.ok(),
             None,
         );
         if let Ok(verified) = verified {
