@@ -153,8 +153,7 @@ impl Writer {
                 "the folder has reached clientConfiguration.maxTotalSizeMb: move or delete files",
             ));
         }
-        let now = time::rfc3339(clock::wall_ms()).replace([':', '.'], "-");
-        let path = self.folder.join(format!("{now}.jsonl.{PART}"));
+        let path = unused_path(&self.folder, clock::wall_ms());
         let file = OpenOptions::new().append(true).create_new(true).open(&path)?;
         File::open(&self.folder)?.sync_all()?;
         Ok(CurrentFile { file, path, bytes: 0 })
@@ -193,6 +192,18 @@ fn check_writable(folder: &Path) -> io::Result<()> {
     // A concurrent check may have removed the file already.
     fs::remove_file(path).ok();
     Ok(())
+}
+
+/// Names a new file after the time, or after the next millisecond that no complete file uses.
+fn unused_path(folder: &Path, mut time_ms: u64) -> PathBuf {
+    loop {
+        let time = time::rfc3339(time_ms).replace([':', '.'], "-");
+        let path = folder.join(format!("{time}.jsonl.{PART}"));
+        if !path.with_extension("").exists() {
+            return path;
+        }
+        time_ms += 1;
+    }
 }
 
 /// Removes the suffix `.part`.
@@ -282,6 +293,18 @@ mod tests {
             (is_part, fs::read_to_string(path).expect("the file is UTF-8"))
         };
         paths.into_iter().map(read).collect()
+    }
+
+    /// The clock may have been set back, or two files may begin in the same millisecond.
+    #[test]
+    fn a_complete_file_is_never_replaced() {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        for text in ["1", "2"] {
+            let path = unused_path(dir.path(), 1_000);
+            fs::write(&path, text).expect("the folder is writable");
+            complete(&path).expect("the file exists");
+        }
+        assert_eq!(files(dir.path()), [(false, "1".into()), (false, "2".into())]);
     }
 
     #[tokio::test]
