@@ -4,7 +4,7 @@
 //! `cargo bench --bench matching -- report` prints results at full size: a million subscriptions
 //! (60 % exact, 15 % with `+`, 15 % with `#`, 10 % shared) and half a million retained topics.
 //!
-//! Memory in the report is the growth of resident memory with jemalloc, which returns free pages at
+//! Memory in the report is the growth of resident memory while the allocator returns free pages at
 //! once. It includes filters, nodes, tables and entries (24 bytes each), but not the sessions and
 //! their own lists of filters. A lookup visits all matching subscriptions of a random topic on one
 //! thread, and includes 20 to 40 ns for the clock, but no lock and no delivery. The rates of
@@ -17,11 +17,9 @@ use std::time::{Duration, Instant};
 
 use criterion::Criterion;
 use hdrhistogram::Histogram;
+use sluice_allocator as _;
 use sluice_mqtt::{QoS, SubscriptionOptions, TopicFilter};
 use sluice_routing::{Retained, SubscriptionIndex};
-
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The data that the broker stores for each subscription.
 #[derive(Clone, Copy, Debug)]
@@ -341,8 +339,8 @@ fn small(criterion: &mut Criterion) {
     });
 }
 
-/// jemalloc reads this variable when the process starts.
-const RETURN_PAGES: (&str, &str) = ("_RJEM_MALLOC_CONF", "dirty_decay_ms:0,muzzy_decay_ms:0");
+/// mimalloc reads this variable when the process starts.
+const RETURN_PAGES: (&str, &str) = ("MIMALLOC_PURGE_DELAY", "0");
 
 fn main() {
     if !std::env::args().any(|argument| argument == "report") {

@@ -7,7 +7,6 @@ use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::{Direction, DropReason, drop_stats, dropped_so_far};
-use tikv_jemalloc_ctl::thread;
 
 use super::credit::Credit;
 use super::tests::{batch, config, settings};
@@ -18,10 +17,7 @@ const ROUNDS: usize = 10_000;
 
 /// Returns the bytes that this thread allocates while it runs `work`.
 fn allocated(work: impl FnOnce()) -> u64 {
-    let allocated = thread::allocatedp::read().expect("jemalloc counts for every thread");
-    let before = allocated.get();
-    work();
-    allocated.get() - before
+    allocation_counter::measure(work).bytes_total
 }
 
 /// OUT-1, RM-2.

@@ -5,11 +5,6 @@
 //! order, as far as the client's credit and the watermarks allow. It does not decide who receives a
 //! message, and never waits for the task that reads from the client.
 
-/// The tests measure allocations with jemalloc's statistics.
-#[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 mod ack_timer;
 mod alias;
 mod client_acks;

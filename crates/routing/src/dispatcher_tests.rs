@@ -1,8 +1,11 @@
 //! Tests of the dispatcher with in-memory storage.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use sluice_delivery::{self as delivery, Outbox, Owner, SlotId, SlotView, Socket};
@@ -16,7 +19,6 @@ use sluice_storage::{
     Table, TableObserver, retained_row,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
-use tikv_jemalloc_ctl::thread;
 
 use super::decisions::Decisions;
 use super::dispatcher::ranges_by_kind;
@@ -253,6 +255,17 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(SlotId, Vec<Messa
     matches.iter().map(|recipient| (recipient.slot, recipient.copies.clone())).collect()
 }
 
+/// Returns the bytes that are allocated while `work` is polled.
+async fn allocated(work: impl Future<Output = ()>) -> u64 {
+    let (mut work, mut bytes) = (pin!(work), 0);
+    poll_fn(|context| {
+        let mut poll = Poll::Pending;
+        bytes += allocation_counter::measure(|| poll = work.as_mut().poll(context)).bytes_total;
+        poll.map(|()| bytes)
+    })
+    .await
+}
+
 /// After the first messages, routing a QoS 0 message to many subscribers allocates no memory.
 #[tokio::test]
 async fn steady_qos0_delivery_allocates_nothing() {
@@ -267,18 +280,14 @@ async fn steady_qos0_delivery_allocates_nothing() {
     }
     let log = Arc::new(log_batch("payload"));
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
-    let allocated = thread::allocatedp::read().expect("jemalloc counts for every thread");
-    let mut before = 0;
-    for round in 0..110 {
-        if round == 10 {
-            before = allocated.get();
-        }
-        for range in ranges_by_kind(&log) {
+    let mut route = async |rounds| {
+        for range in (0..rounds).flat_map(|_| ranges_by_kind(&log)) {
             dispatcher.match_messages(&log, range.clone(), Arc::make_mut(&mut matches), &decisions);
             dispatcher.deliver(&log, range, &matches, &mut decisions).await;
         }
-    }
-    assert_eq!(allocated.get() - before, 0, "bytes for {} copies", 100 * SUBSCRIBERS);
+    };
+    route(10).await;
+    assert_eq!(allocated(route(100)).await, 0, "bytes for {} copies", 100 * SUBSCRIBERS);
     let frame = 2 + 2 + 1 + "payload".len() as u64;
     assert_eq!(sink.0.load(Ordering::Relaxed), 110 * SUBSCRIBERS * frame);
 }

@@ -13,11 +13,6 @@
 //! * A *backlog* is the queue in which the messages of a shared group wait for a member.
 //! * The *number* of a shared group is the hash of its filter.
 
-/// The tests measure allocations with jemalloc's statistics.
-#[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 mod admission;
 mod busy_members;
 mod cluster;
