@@ -603,6 +603,10 @@ mqtt:
     # [ms, 1 to 600000, default 5000] Time allowed from CONNECT until the session is ready. If it
     # takes longer, the client is refused with 0x88 (MQTT 3.x: return code 3).
     claim-timeout-ms: "${MQTT_CONNECT_CLAIM_TIMEOUT_MS:5000}"
+    # [ms, 0 to 60000, default 500] In a cluster: how long a CONNECT waits if the client is still
+    # connected to another node, which may be about to store its DISCONNECT. After this time, or
+    # half of `claim-timeout-ms`, the session is taken over as if there had been no DISCONNECT.
+    disconnect-wait-ms: "${MQTT_CONNECT_DISCONNECT_WAIT_MS:500}"
   pre-connect-queue:
     # [packets, 0 to 65535, default 1000] Maximum number of packets that a client can send before it
     # receives CONNACK. Clients that send more are refused with 0x97 (MQTT 3.x: return code 3), and

@@ -203,7 +203,10 @@ async fn list_or_show_unauthorized(
     })
 }
 
-fn unauthorized_page(api: &Api, paging: &PageParams) -> Result<PageData<UnauthorizedView>, ApiError> {
+fn unauthorized_page(
+    api: &Api,
+    paging: &PageParams,
+) -> Result<PageData<UnauthorizedView>, ApiError> {
     let mut pager = Pager::<Arc<UnauthorizedClient>>::new(
         paging,
         &[

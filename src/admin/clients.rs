@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
 use super::page::{
-    PageData, PageParams, Pager, ScanParams, ScanPage, SortKey, TextSearch, contains, entry_name,
+    PageData, PageParams, Pager, ScanPage, ScanParams, SortKey, TextSearch, contains, entry_name,
     is_listed,
 };
 use super::shares::{self, GroupBody};

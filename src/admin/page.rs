@@ -193,7 +193,8 @@ mod tests {
             ("DESC", 1, vec![9996, 9995, 9994]),
             ("ASC", 3333, vec![9999]),
         ] {
-            let mut pager = Pager::new(&paging(3, page, order), SORTABLE).expect("the page is valid");
+            let mut pager =
+                Pager::new(&paging(3, page, order), SORTABLE).expect("the page is valid");
             for number in (0..10_000_u64).map(|n| n * 7919 % 10_000) {
                 pager.push(String::new(), number);
                 assert!(pager.kept.len() <= (page + 1) * 3);
@@ -207,9 +208,12 @@ mod tests {
 
     #[test]
     fn page_sizes_are_limited() {
-        for bad in
-            [paging(0, 0, "ASC"), paging(1001, 0, "ASC"), paging(1000, 100, "ASC"), paging(1, 0, "x")]
-        {
+        for bad in [
+            paging(0, 0, "ASC"),
+            paging(1001, 0, "ASC"),
+            paging(1000, 100, "ASC"),
+            paging(1, 0, "x"),
+        ] {
             assert!(Pager::new(&bad, SORTABLE).is_err(), "{bad:?}");
         }
         let huge = paging(1000, usize::MAX, "ASC");

@@ -212,7 +212,10 @@ async fn list(
     })
 }
 
-fn page(all: &[Arc<SharedSubscription>], paging: &PageParams) -> Result<PageData<ShareView>, ApiError> {
+fn page(
+    all: &[Arc<SharedSubscription>],
+    paging: &PageParams,
+) -> Result<PageData<ShareView>, ApiError> {
     let mut pager = Pager::<&Arc<SharedSubscription>>::new(
         paging,
         &[
@@ -286,7 +289,10 @@ async fn remove_topics(
 }
 
 /// Returns a page of the shared groups of all nodes.
-pub(super) async fn groups(api: Arc<Api>, paging: PageParams) -> Result<PageData<GroupBody>, ApiError> {
+pub(super) async fn groups(
+    api: Arc<Api>,
+    paging: PageParams,
+) -> Result<PageData<GroupBody>, ApiError> {
     let mut pager = Pager::<GroupView>::new(
         &paging,
         &[

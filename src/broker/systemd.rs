@@ -1,5 +1,5 @@
-//! Tells systemd when the broker is ready, that it is still running, and that it shuts down
-//! (`Type=notify` and `WatchdogSec=` of a service). Without systemd, this does nothing.
+//! Tells systemd that the broker is ready, is still running, or is shutting down (`Type=notify` and
+//! `WatchdogSec=` of a service). Without systemd, this does nothing.
 
 use std::env;
 use std::io;

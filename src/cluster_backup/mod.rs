@@ -34,7 +34,7 @@ const PARALLEL_QUEUES: usize = 32;
 
 /// The queue and the incarnation of each session.
 type SessionQueues = HashMap<ClientId, (QueueKey, u64)>;
-/// The backlog of each shared group, by [`group_number`].
+/// The backlog of each shared group, by [`group_hash`].
 type GroupQueues = HashMap<u64, QueueKey>;
 
 /// Makes backups of a cluster.
@@ -59,11 +59,12 @@ impl ClusterBackups {
     /// another backup is running on this node.
     pub fn start(self) -> Option<impl FnOnce(&mut dyn Write) -> Result<(), BackupError>> {
         let returned = self.export.collect_returned()?;
-        let redis_terms = self.export.redis_terms();
+        let redis_master_changes = self.export.redis_master_changes();
         Some(move |out: &mut dyn Write| {
             let mut out = ClusterBackupWriter::start(out)?;
-            let written =
-                self.write(&mut out, &returned).and_then(|()| self.check_redis(redis_terms));
+            let written = self
+                .write(&mut out, &returned)
+                .and_then(|()| self.check_redis(redis_master_changes));
             drop(returned);
             out.finish(written)
         })
@@ -85,7 +86,7 @@ impl ClusterBackups {
         }
         let sessions = self.write_sessions(out, queued_below)?;
         let mut groups = self.write_subscriptions(out, &sessions)?;
-        groups.extend(backlogs.into_iter().map(|(queue, _)| (group_number(queue.name()), queue)));
+        groups.extend(backlogs.into_iter().map(|(queue, _)| (group_hash(queue.name()), queue)));
         for table in NON_SESSION_TABLES {
             self.write_table(out, table, |_, _| Ok(true))?;
         }
@@ -99,8 +100,8 @@ impl ClusterBackups {
     }
 
     /// A new Redis master may have lost queues, and a lost queue looks like an empty one.
-    fn check_redis(&self, terms_at_start: usize) -> Result<(), BackupError> {
-        if self.export.redis_terms() == terms_at_start {
+    fn check_redis(&self, changes_at_start: usize) -> Result<(), BackupError> {
+        if self.export.redis_master_changes() == changes_at_start {
             return Ok(());
         }
         let text = "Redis has restarted or failed over during the backup; try again";
@@ -119,7 +120,8 @@ impl ClusterBackups {
         Ok(end)
     }
 
-    /// Waits until `node_behind` returns `None`. Otherwise, it names a node that is still behind.
+    /// Polls `node_behind`, which returns the name of a node that is still behind, until it returns
+    /// `None`. Fails after a timeout.
     fn wait_for(&self, node_behind: impl Fn() -> Option<String>) -> Result<(), StorageError> {
         let deadline = Instant::now() + PROCESSING_TIMEOUT + self.replica_lag;
         while let Some(node) = node_behind() {
@@ -187,7 +189,7 @@ impl ClusterBackups {
             let Some((queue, incarnation)) = sessions.get(&client_id) else { return Ok(false) };
             let is_current = SubscriptionRow::decode(value)?.incarnation == *incarnation;
             if is_current && filter.is_shared() {
-                let (number, name) = (group_number(filter.as_str()), filter.as_str().into());
+                let (number, name) = (group_hash(filter.as_str()), filter.as_str().into());
                 if queue.is_application() {
                     groups.insert(number, QueueKey::ApplicationGroup(name));
                 } else {
@@ -213,7 +215,7 @@ impl ClusterBackups {
     }
 }
 
-fn group_number(filter: &str) -> u64 {
+fn group_hash(filter: &str) -> u64 {
     xxh3_64(filter.as_bytes())
 }
 

@@ -71,6 +71,7 @@ fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
     let total_rate = r.message_rate("mqtt.rate-limits.total.config");
     session::Config {
         claim_timeout: r.millis("mqtt.connect.claim-timeout-ms", 1..=600_000),
+        disconnect_wait: r.millis("mqtt.connect.disconnect-wait-ms", 0..=60_000),
         pre_connect_packets: r.number("mqtt.pre-connect-queue.max-size", "packets", 0..=65_535),
         read_ahead_messages: r.number("listener.read_ahead", "messages", 1..=1_000_000),
         read_ahead_bytes: r.number("listener.read_ahead_bytes", "bytes", 1024..=1 << 30),
@@ -84,7 +85,7 @@ fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
         topic_alias_max: r.number("mqtt.topic.alias-max", "aliases", 0..=u16::MAX),
         allow_root_wildcard: r.flag("mqtt.subscription.allow-root-multi-level-wildcard"),
         shared_subscriptions: r.flag("mqtt.shared-subscriptions.enabled"),
-        app_shares_without_entity: r.flag("mqtt.shared-subscriptions.app-without-entity"),
+        allow_unregistered_app_shares: r.flag("mqtt.shared-subscriptions.app-without-entity"),
         max_subscriptions_per_client: r.limit(
             "mqtt.subscription.max-per-client",
             "subscriptions",

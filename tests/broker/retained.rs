@@ -401,17 +401,18 @@ fn pending_retained_lookups_are_limited() {
         client.send(&wire::subscribe(Level::V5, id, &[], &repeated));
     }
     client.send(&wire::subscribe(Level::V5, 5, &[], &[(b"other", 2 << 4)]));
+    client.send(&wire::subscribe(Level::V5, 6, &[], &[(b"$share/g/other", 0)]));
     // The client has not read anything yet, so all lookups are still pending.
     broker.eventually("the last SUBSCRIBE is processed", |broker| {
-        broker.metric("subscriptions") == Some(3.0)
+        broker.metric("subscriptions") == Some(4.0)
     });
     let mut reason_codes = Vec::new();
-    while reason_codes.len() < 5 {
+    while reason_codes.len() < 6 {
         if let Packet::Suback { codes, .. } = client.recv() {
             reason_codes.push(codes[0]);
         }
     }
-    assert_eq!(reason_codes, [0, 0, 0, 0x97, 0]);
+    assert_eq!(reason_codes, [0, 0, 0, 0x97, 0, 0], "the last two need no retained messages");
     broker.eventually("the client can subscribe again", |_| client.subscribe("nothing/+", 0) == 0);
 }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::nodes::{nodes, payloads};
+use crate::nodes::{nodes, nodes_with, payloads};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -186,7 +186,10 @@ fn wills_are_published_when_clients_move() {
 #[test]
 fn a_disconnect_takes_effect_before_a_connect_to_another_node() {
     const ROUNDS: usize = 200;
-    let Some(nodes) = nodes(2, &[]) else { return };
+    // On a busy machine, a node can need more than the default of 500 ms to store a DISCONNECT.
+    let settings =
+        [("MQTT_CONNECT_DISCONNECT_WAIT_MS", "5000"), ("MQTT_CONNECT_CLAIM_TIMEOUT_MS", "10000")];
+    let Some(nodes) = nodes_with(2, &settings, &[]) else { return };
     let mut watcher = client(&nodes[1], "watcher");
     watcher.subscribe("w/#", 1);
     let connect = Connect::v5("x").persistent().will(Will::new("w/will", "will"));

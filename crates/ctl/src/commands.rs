@@ -511,8 +511,10 @@ fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
         |filters: Vec<String>| if filters.is_empty() { vec!["#".to_owned()] } else { filters };
     let restricted = !args.publish.is_empty() || !args.subscribe.is_empty();
     let rules: Option<Vec<Value>> = restricted.then(|| {
-        let publish = or_all_topics(args.publish).into_iter().map(|filter| allow("publish", &filter));
-        let subscribe = or_all_topics(args.subscribe).into_iter().map(|filter| allow("subscribe", &filter));
+        let publish =
+            or_all_topics(args.publish).into_iter().map(|filter| allow("publish", &filter));
+        let subscribe =
+            or_all_topics(args.subscribe).into_iter().map(|filter| allow("subscribe", &filter));
         publish.chain(subscribe).collect()
     });
     let rules = rules.map(|rules| json!({ "rules": rules }));

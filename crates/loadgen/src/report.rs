@@ -205,7 +205,12 @@ impl Report {
 }
 
 impl Process {
-    fn new(watched: &WatchedProcess, secs: u64, delivered: u64, connections: Option<u64>) -> Process {
+    fn new(
+        watched: &WatchedProcess,
+        secs: u64,
+        delivered: u64,
+        connections: Option<u64>,
+    ) -> Process {
         let cpu_us = watched.to.cpu_us.saturating_sub(watched.from.cpu_us) as f64;
         let rss_growth = watched.to.rss_bytes as f64 - watched.before.rss_bytes as f64;
         Process {

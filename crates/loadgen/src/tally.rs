@@ -88,7 +88,7 @@ counters! {
     tls_resumed,
     /// Churn: connections completed during the measurement.
     cycles_window,
-    /// The largest difference between requested and granted QoS.
+    /// Not zero if the broker has granted a lower QoS than requested.
     downgrade,
 }
 

@@ -372,7 +372,8 @@ impl<'a> Worker<'a> {
                 let keep_alive = u64::from(limits.keep_alive.unwrap_or(plan.args.keep_alive));
                 // 70 % of the Keep Alive, in nanoseconds.
                 conn.ping_after_ns = keep_alive * 700_000_000;
-                let is_measured = self.pace.is_none_or(|pace| pace.timeline.in_window(conn.opened_ns));
+                let is_measured =
+                    self.pace.is_none_or(|pace| pace.timeline.in_window(conn.opened_ns));
                 if is_measured {
                     let took_ns = now_ns.saturating_sub(conn.opened_ns);
                     self.state.latencies.connect.saturating_record(took_ns);

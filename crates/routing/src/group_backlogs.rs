@@ -36,7 +36,8 @@ const STATE_WITH_MESSAGES: u8 = 0x81;
 /// The backlogs of all shared groups. There is at most one per group, and the backlog of a group
 /// without members is removed.
 ///
-/// This also holds the remaining state of shared groups: fences, moves, and members to skip.
+/// This also holds the remaining state of shared groups: queue fences, appends that move messages
+/// between queues, and members that are busy or may not receive a topic.
 #[derive(Debug, Default)]
 pub struct GroupBacklogs {
     /// Keyed by the group's topic filter.
@@ -100,13 +101,14 @@ struct State<'a> {
 struct StateWithMessages<'a> {
     #[serde(borrow)]
     state: State<'a>,
-    /// Each message with the number of its group.
+    /// Each message with the hash of its group's filter.
     #[serde(borrow)]
     unacknowledged: Vec<(u64, &'a [u8])>,
 }
 
-/// What a node needs after a restart to recognize late and repeated records. This row follows the
-/// [`State`], unless the log cannot contain such records.
+/// What a node needs after a restart to recognize late and repeated records. It is encoded after
+/// the [`State`]: always in a cluster, and on a single node only if the log may still contain a
+/// repeated move.
 #[derive(Serialize, Deserialize)]
 struct EarlierRecords {
     fences: QueueFences,

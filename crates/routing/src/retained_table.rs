@@ -27,7 +27,7 @@ pub struct RetainedTable {
     inner: RwLock<Retained<Encoded>>,
     pending: Mutex<PendingMessages>,
     publishers: Mutex<Publishers>,
-    /// See [`Self::append_message`] and [`Self::append_other`].
+    /// See [`Self::append_message`] and [`Self::append_in_order`].
     log_order: RwLock<()>,
     max_count: Option<DataLimit>,
     max_bytes: Option<DataLimit>,
@@ -203,7 +203,7 @@ impl RetainedTable {
     }
 
     /// Runs `append`, which writes a retained PUBLISH and then its row in the table. No record of
-    /// [`Self::append_other`] comes between them.
+    /// [`Self::append_in_order`] comes between them.
     pub fn append_message<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.read();
         append()
@@ -212,7 +212,7 @@ impl RetainedTable {
     /// Runs `append`, which writes records that must not come between a retained PUBLISH and its
     /// row: subscriptions, copies of retained messages, and deletions. So if a retained PUBLISH
     /// precedes such a record in the log, its row also precedes that record.
-    pub fn append_other<T>(&self, append: impl FnOnce() -> T) -> T {
+    pub fn append_in_order<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.write();
         append()
     }
@@ -262,7 +262,7 @@ impl RetainedTable {
     }
 
     /// Removes expired messages, and returns the rows that delete them from the table. Call this
-    /// and append the rows within one call of [`Self::append_other`]. An expired message is kept
+    /// and append the rows within one call of [`Self::append_in_order`]. An expired message is kept
     /// while a new message for its topic is pending. Otherwise, the deletion would follow the new
     /// message in the log, and delete it as well.
     pub fn expire(&self) -> Vec<Row> {

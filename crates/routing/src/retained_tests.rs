@@ -81,8 +81,8 @@ proptest! {
                         let due = model.remove(topic).and_then(|(_, _, due)| due);
                         prop_assert!(due.is_some_and(|due| due <= number));
                     }
-                    let late = model.values().filter_map(|(_, _, due)| *due).min();
-                    prop_assert!(gone.len() == 3 || late.is_none_or(|due| due > number));
+                    let next_expiry = model.values().filter_map(|(_, _, due)| *due).min();
+                    prop_assert!(gone.len() == 3 || next_expiry.is_none_or(|due| due > number));
                 }
                 _ => {
                     let due = (what % 2 == 0).then_some(number);
@@ -113,7 +113,7 @@ fn a_subtree_is_contiguous() {
 
 /// RET-9, MQTT-3.3.2-5.
 #[test]
-fn an_expired_value_is_not_returned_before_it_is_removed() {
+fn an_expired_value_is_hidden_even_while_still_stored() {
     let mut store = filled(["a/1"]);
     store.set("a/2", 0, 0, Some(1000));
     assert_eq!(read(&store, "a/+", 10, 999).0, ["a/1", "a/2"]);

@@ -90,12 +90,7 @@ pub(super) enum PagePlan {
     /// The messages, which were in memory, and the queue's `next_seq`.
     Hot(Vec<QueuedMessage>, u64),
     /// The entries must be read from disk.
-    Cold {
-        queue_number: u64,
-        seqs: Vec<u64>,
-        sources: PageSources,
-        next_seq: u64,
-    },
+    Cold { queue_number: u64, seqs: Vec<u64>, sources: PageSources, next_seq: u64 },
 }
 
 impl Queues {

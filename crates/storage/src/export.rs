@@ -27,7 +27,7 @@ pub trait ClusterExport: Send + Sync {
     fn read_to(&self) -> u64;
 
     /// A counter that increases whenever this node notices a restart or failover of Redis.
-    fn redis_terms(&self) -> usize;
+    fn redis_master_changes(&self) -> usize;
 
     /// Visits the unacknowledged messages of each queue (given by key and incarnation) in order.
     /// Messages added after the queue's first page was read are omitted. A queue that does not

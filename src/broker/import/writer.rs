@@ -233,13 +233,17 @@ impl Writer {
     pub(super) async fn store_sessions(&mut self, sessions: &[Session]) -> Result<(), BoxError> {
         let first = self.next_incarnation();
         let numbered: Vec<(u64, &Session)> = (first..).zip(sessions).collect();
-        let rows_of = |(incarnation, session): &(u64, &Session)| self.session_rows(*incarnation, session);
+        let rows_of =
+            |(incarnation, session): &(u64, &Session)| self.session_rows(*incarnation, session);
         let rows = numbered.iter().flat_map(rows_of).collect();
         self.put_sessions(rows).await?;
 
         let queues = Arc::clone(&self.stores.queues);
         let keys: Vec<QueueKey> = sessions.iter().map(queue_key).collect();
-        let opened = numbered.iter().zip(&keys).map(|((incarnation, _), key)| queues.open(key, *incarnation));
+        let opened = numbered
+            .iter()
+            .zip(&keys)
+            .map(|((incarnation, _), key)| queues.open(key, *incarnation));
         try_join_all(opened).await?;
 
         let mut pending = PendingAppends::default();
@@ -248,7 +252,14 @@ impl Writer {
                 let (sink, append) = pending_append();
                 pending.bytes += batch.body().len();
                 pending.appends.push(append);
-                self.stores.log.append_direct(queue_key(session), *incarnation, batch, copies, sink, 0);
+                self.stores.log.append_direct(
+                    queue_key(session),
+                    *incarnation,
+                    batch,
+                    copies,
+                    sink,
+                    0,
+                );
                 if pending.bytes > PENDING_BYTES {
                     pending.stored().await?;
                     self.process_log().await?;
@@ -261,7 +272,13 @@ impl Writer {
         for (incarnation, session) in &numbered {
             let in_flight: Vec<InFlight> =
                 session.queue.iter().map_while(|one| one.in_flight).collect();
-            restore_packet_ids(&*queues, &queue_key(session), *incarnation, &in_flight, &mut pending);
+            restore_packet_ids(
+                &*queues,
+                &queue_key(session),
+                *incarnation,
+                &in_flight,
+                &mut pending,
+            );
             if !session.unreleased.is_empty() {
                 self.unreleased.push(self.unreleased_batch(*incarnation, session));
             }

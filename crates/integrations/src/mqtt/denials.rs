@@ -1,7 +1,7 @@
 //! Decides whether the other broker denies only certain topics, or everything from this bridge.
 //!
-//! Messages with a denied topic must be rejected, or they would block all others. But if the broker
-//! denies everything, rejecting them would discard the whole backlog.
+//! Messages with a denied topic must become dead letters, or they would block all others. But if
+//! the broker denies everything, that would discard the whole backlog.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_accepted_message_settles_all_earlier_denials() {
+    fn one_accepted_message_makes_all_earlier_denials_final() {
         let mut denials = Denials::default();
         denials.denied("a");
         denials.denied("b");

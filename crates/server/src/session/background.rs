@@ -213,7 +213,7 @@ async fn expire_retained(context: Arc<Context>) {
     loop {
         tokio::time::sleep(period).await;
         loop {
-            let expired = context.retained.append_other(|| {
+            let expired = context.retained.append_in_order(|| {
                 let rows = context.retained.expire();
                 let has_expired = !rows.is_empty();
                 if has_expired {

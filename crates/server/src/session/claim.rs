@@ -35,7 +35,7 @@ pub(super) async fn claim(
     connack: Connack,
 ) -> Result<Arc<Conn>, ReasonCode> {
     let client_id = request.client_id.clone();
-    let deadlines = Deadlines::from_now(context.config.claim_timeout);
+    let deadlines = Deadlines::from_now(&context.config);
     let claimed = match timeout_at(deadlines.claim, context.claim_order.next(&client_id)).await {
         Ok(_turn) => claim_in_turn(context, request, connack, deadlines).await,
         Err(_) => Err(ReasonCode::ServerUnavailable),

@@ -10,6 +10,8 @@ pub struct Config {
     /// The maximum time from CONNECT until its claim is stored. After that, the client gets CONNACK
     /// 0x88 (v3: 3).
     pub claim_timeout: Duration,
+    /// The maximum time that a CONNECT waits for the client's connection to another node to end.
+    pub disconnect_wait: Duration,
     /// Packets that a client may send before CONNACK. If exceeded, the connection is closed, and
     /// the packets are counted as `Quota exceeded` (MET-3).
     pub pre_connect_packets: usize,
@@ -44,7 +46,7 @@ pub struct Config {
     pub shared_subscriptions: bool,
     /// Whether APPLICATION clients may use shared subscriptions that were not created with the REST
     /// API. If not, such a subscription is refused with 0x8F (v3: 0x80).
-    pub app_shares_without_entity: bool,
+    pub allow_unregistered_app_shares: bool,
     /// Maximum number of subscriptions of one client, if limited. Further subscriptions are refused
     /// with 0x97.
     pub max_subscriptions_per_client: Option<usize>,

@@ -103,7 +103,7 @@ impl Sessions {
                     None,
                 );
                 let row = row.with_application(true);
-                let deadlines = Deadlines::from_now(self.context.config.claim_timeout);
+                let deadlines = Deadlines::from_now(&self.context.config);
                 let claimed = cluster_claim::claim_offline(
                     &self.context,
                     directory,
@@ -155,7 +155,7 @@ impl Sessions {
         }
         let (sink, mut settled) = pending_append();
         // In the log, these rows must not come between a retained PUBLISH and its table row.
-        context.retained.append_other(|| {
+        context.retained.append_in_order(|| {
             context.tables.put(rows, Durability::Durable, sink, 0);
         });
         match tokio::time::timeout(context.config.append_timeout, settled.outcome()).await {

@@ -16,6 +16,7 @@ use sluice_telemetry::clock;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout_at};
 
+use super::config::Config;
 use super::conn::Conn;
 use super::inbound_state::InboundState;
 use super::rows::{NEVER, PendingWill, SessionRow, WillRow};
@@ -39,10 +40,6 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 /// [`CATCH_UP_WAIT`] in the queue behind earlier CONNECTs.
 const MIN_CATCH_UP_WAIT: Duration = Duration::from_millis(250);
 
-/// The maximum time that a CONNECT waits for the end of a previous connection to another node. The
-/// full time passes if the client has lost that connection without the other node noticing.
-const DISCONNECT_WAIT: Duration = Duration::from_millis(500);
-
 /// The deadlines for a CONNECT that takes over a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadlines {
@@ -55,10 +52,10 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    pub(super) fn from_now(claim_timeout: Duration) -> Self {
-        let now = Instant::now();
+    pub(super) fn from_now(config: &Config) -> Self {
+        let (now, claim_timeout) = (Instant::now(), config.claim_timeout);
         let catch_up = now + CATCH_UP_WAIT.min(claim_timeout / 2);
-        let disconnect = now + DISCONNECT_WAIT.min(claim_timeout / 2);
+        let disconnect = now + config.disconnect_wait.min(claim_timeout / 2);
         Self { catch_up, disconnect, claim: now + claim_timeout }
     }
 

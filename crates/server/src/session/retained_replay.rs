@@ -303,7 +303,7 @@ impl Replay {
         // The dispatcher checks that the copy is still the topic's retained message at its position
         // in the log. The copy must therefore not be written between a newer message and its
         // retained row.
-        self.context.retained.append_other(|| {
+        self.context.retained.append_in_order(|| {
             self.context.log.append_direct(to, self.conn.incarnation, batch, deliveries, sink, 0);
         });
         settled

@@ -168,7 +168,7 @@ impl Subscriber<'_> {
         if filter.is_shared() {
             self.check_share(filter)?;
         }
-        if !allowance.replays && requested.options.retain_handling != RetainHandling::DoNotSend {
+        if !allowance.replays && self.retained_filter(requested, filter, slot).is_some() {
             return Err(ReasonCode::QuotaExceeded);
         }
         // A filter that occurs twice in one packet is one subscription.
@@ -187,8 +187,9 @@ impl Subscriber<'_> {
         if !config.shared_subscriptions {
             return Err(ReasonCode::SharedSubscriptionsNotSupported);
         }
-        let needs_entity = self.conn.application.is_some() && !config.app_shares_without_entity;
-        if needs_entity && self.context.subscriptions.shared().find(filter).is_none() {
+        let needs_registration =
+            self.conn.application.is_some() && !config.allow_unregistered_app_shares;
+        if needs_registration && self.context.subscriptions.shared().find(filter).is_none() {
             return Err(ReasonCode::TopicFilterInvalid);
         }
         Ok(())
@@ -237,7 +238,7 @@ impl Subscriber<'_> {
         let (sink, mut settled) = pending_append();
         // In the log, a subscription must not come between a retained PUBLISH and its table row: it
         // would be too late to receive the message live, and its replay would miss the row.
-        self.context.retained.append_other(|| {
+        self.context.retained.append_in_order(|| {
             self.context.tables.put(rows, self.durability(), sink, 0);
         });
         let wait = tokio::time::timeout(self.context.config.append_timeout, settled.outcome());

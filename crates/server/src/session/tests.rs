@@ -31,6 +31,7 @@ const MAX_RETAINED: u64 = 100;
 pub(super) fn config(inbound_budget_bytes: usize) -> Config {
     Config {
         claim_timeout: Duration::from_secs(5),
+        disconnect_wait: Duration::from_millis(500),
         pre_connect_packets: 100,
         read_ahead_messages: 100,
         read_ahead_bytes: 1 << 16,
@@ -44,7 +45,7 @@ pub(super) fn config(inbound_budget_bytes: usize) -> Config {
         topic_alias_max: 0,
         allow_root_wildcard: true,
         shared_subscriptions: true,
-        app_shares_without_entity: true,
+        allow_unregistered_app_shares: true,
         max_subscriptions_per_client: None,
         sessions_limit: None,
         sessions_max_bytes: None,

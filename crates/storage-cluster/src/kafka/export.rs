@@ -28,7 +28,7 @@ impl ClusterExport for Export {
         self.log.queue.read_to()
     }
 
-    fn redis_terms(&self) -> usize {
+    fn redis_master_changes(&self) -> usize {
         self.devices.term_count()
     }
 

@@ -33,8 +33,8 @@ pub(super) struct RecentWrite {
     /// For an open or an append: the session's incarnation, and the next sequence number of the
     /// queue before this write.
     pub(super) queue: Option<(u64, u64)>,
-    /// For an append whose entries were all in the queue already, their number; otherwise 0. The
-    /// reply to such an append does not show which sequence numbers the entries have.
+    /// How many entries the append contained, if all of them were already in the queue; otherwise
+    /// 0. The reply to such an append does not show which sequence numbers the entries have.
     pub(super) repeated: u64,
     /// Whether the write removes entries that have moved to other queues.
     pub(super) removes_entries: bool,
@@ -61,7 +61,8 @@ impl RecentWrites {
     }
 
     /// Adds writes that the master has just executed, in order. Writes older than the window are
-    /// removed only here, because Redis can sync or replicate them only while it is running.
+    /// removed only here, when the master has just responded. A timer would also remove them during
+    /// an outage, when Redis cannot sync or replicate them.
     pub(super) fn add(&self, writes: impl IntoIterator<Item = RecentWrite>) {
         let now = Instant::now();
         let mut inner = self.inner.lock();
@@ -89,7 +90,7 @@ impl RecentWrites {
         }
     }
 
-    /// Removes and returns the writes to the selected slots, in order.
+    /// Removes and returns the writes to the selected Redis hash slots, in order.
     pub(super) fn take(&self, selects: impl Fn(u16) -> bool) -> Vec<(Instant, Arc<RecentWrite>)> {
         let mut inner = self.inner.lock();
         let all = std::mem::take(&mut inner.writes);
@@ -163,7 +164,7 @@ mod tests {
     /// A node that takes over a session repeats writes of its predecessor. After a failover, the
     /// entries must get the same sequence numbers as before.
     #[tokio::test]
-    async fn repeated_entries_precede_the_following_ones() {
+    async fn repeated_entries_keep_their_sequence_numbers_in_a_replay() {
         let appended = |next_seq, repeated| {
             (
                 Instant::now(),

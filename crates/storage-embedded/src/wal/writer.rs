@@ -24,9 +24,9 @@ use super::segments::Segments;
 use super::staging::{Staging, WriteFailed};
 use super::types::{Applier, Frame, SyncMode, WalConfig};
 
-/// The maximum size of one write. A larger group is split into several *runs* of frames, each with
-/// its own write and sync.
-const RUN_BYTES_MAX: u64 = 8 << 20;
+/// The maximum size of one write. A larger group is split into several writes, each with its own
+/// sync.
+const WRITE_BYTES_MAX: u64 = 8 << 20;
 /// Space reserved at the end of a segment for the frame that ends it.
 const SEAL_BYTES: u64 = FRAME_HEADER as u64;
 
@@ -147,8 +147,8 @@ impl Writer {
         let mut from = 0;
         while from < group.len() {
             if self.ensure_capacity(&group[from]) {
-                let to = from + self.stage_run(&group[from..]);
-                self.write_run(&mut group[from..to], applier);
+                let to = from + self.stage_frames(&group[from..]);
+                self.write_frames(&mut group[from..to], applier);
                 from = to;
             } else {
                 group[from].reply.settle(AppendOutcome::NotStored);
@@ -161,7 +161,7 @@ impl Writer {
     // === writing ===
 
     /// Stages at least one frame, and as many as one write can contain. Returns the count.
-    fn stage_run(&mut self, submissions: &[Submission]) -> usize {
+    fn stage_frames(&mut self, submissions: &[Submission]) -> usize {
         self.staging.clear();
         let incarnation = self.segments.incarnation();
         let mut at = self.active.at;
@@ -169,7 +169,7 @@ impl Writer {
             let header = submission.header(self.synced);
             let len = header.frame_len();
             let fits_segment = at + len + SEAL_BYTES <= self.active.header.capacity_end();
-            let fits_write = self.staging.bytes() + len <= RUN_BYTES_MAX;
+            let fits_write = self.staging.bytes() + len <= WRITE_BYTES_MAX;
             if index > 0 && !(fits_segment && fits_write && fits_format(&submission.frame)) {
                 return index;
             }
@@ -179,18 +179,18 @@ impl Writer {
         submissions.len()
     }
 
-    fn write_run(&mut self, run: &mut [Submission], applier: &mut dyn Applier) {
+    fn write_frames(&mut self, frames: &mut [Submission], applier: &mut dyn Applier) {
         let start = self.active.at;
-        for submission in run.iter_mut() {
+        for submission in frames.iter_mut() {
             submission.reply.unsettled = AppendOutcome::InDoubt;
         }
         let started = Instant::now();
-        let durable = run.iter().any(|one| one.durability == Durability::Durable);
+        let durable = frames.iter().any(|one| one.durability == Durability::Durable);
         if let Err(failed) = self.write_staged() {
             let outcome =
                 if failed.touched { AppendOutcome::InDoubt } else { AppendOutcome::NotStored };
             self.abandon_segment("write", &failed.error);
-            run.iter_mut().for_each(|submission| submission.reply.settle(outcome));
+            frames.iter_mut().for_each(|submission| submission.reply.settle(outcome));
             return;
         }
         let end = start + self.staging.bytes();
@@ -199,22 +199,24 @@ impl Writer {
             && let Err(error) = self.sync_to(end)
         {
             self.abandon_segment("sync", &error);
-            run.iter_mut().for_each(|submission| submission.reply.settle(AppendOutcome::InDoubt));
+            frames
+                .iter_mut()
+                .for_each(|submission| submission.reply.settle(AppendOutcome::InDoubt));
             return;
         }
         metrics::LOG_SYNC.observe(started.elapsed());
         metrics::LOG_APPENDED_BYTES.add(end - start);
-        tracing::trace!(step = 6, position = start, end, frames = run.len(), durable, "written");
+        tracing::trace!(step = 6, position = start, end, frames = frames.len(), durable, "written");
         self.active.at = end;
         self.segments.set_end(end);
         let mut offset = start;
-        for submission in run.iter() {
+        for submission in frames.iter() {
             applier.apply(offset, &submission.frame);
             offset += submission.header(0).frame_len();
         }
         applier.group_end(end);
         let mut offset = start;
-        for submission in run.iter_mut() {
+        for submission in frames.iter_mut() {
             let position = Position { partition: 0, offset };
             offset += submission.header(0).frame_len();
             submission.reply.settle(AppendOutcome::Stored(position));

@@ -116,7 +116,8 @@ pub async fn uncommitted_messages_are_replayed_with_the_same_identity(factory: &
     assert_eq!(text(&again[1].1), "two");
 }
 
-/// Direct copies are in log order, with their recipient and deliveries, even after a crash.
+/// Direct copies (messages addressed to one queue) are read in log order, with their recipient and
+/// delivery options unchanged, even after a crash.
 pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let copy = |ids: &[u32]| DirectCopy {

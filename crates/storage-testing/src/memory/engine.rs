@@ -89,7 +89,7 @@ pub(super) struct State {
     pub(super) log: VecDeque<LoggedRecord>,
     /// The offset of the next record.
     pub(super) end: u64,
-    /// The consumer sees records below this offset. Their sinks are settled.
+    /// The consumer sees records below this offset. Their appends have settled.
     pub(super) visible: u64,
     pub(super) consumer_opened: bool,
     /// The offset that the consumer reads next.
@@ -370,7 +370,7 @@ impl State {
         };
         let chosen = self.snapshots.len().checked_sub(back + 1);
         let snapshot = chosen.and_then(|chosen| self.snapshots.get(chosen)).cloned();
-        // While the log is complete, a crash can also restore the empty state.
+        // If the log still has its first record, recovery can also start from the empty state.
         let is_complete = self.log.front().map_or(self.end, |first| first.offset) == 1;
         let oldest = self.snapshots.front().cloned();
         let fallback = if is_complete { None } else { oldest };

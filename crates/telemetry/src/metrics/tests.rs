@@ -271,7 +271,8 @@ fn meaning(reason: DropReason) -> &'static str {
         DropReason::MessageExpired => "The message expired before it was delivered.",
         DropReason::SessionEnded => "The session ended while the message waited for its client.",
         DropReason::DeliveryFailed => {
-            "The topic is reserved or has too many levels, or Kafka rejected the message."
+            "The topic is reserved or has too many levels, Kafka rejected the message, or it was \
+             removed from an integration's full list of rejected messages."
         }
         DropReason::ProcessingGiveUp => "An MQTT bridge's incoming message has no valid topic.",
         DropReason::InternalError => "A QoS 0 message could not be stored.",

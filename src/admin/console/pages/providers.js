@@ -49,7 +49,7 @@ export function providers() {
 }
 
 function configured({ type, enabled: isOn }, enabled, select) {
-  const [title, description] = PROVIDERS[type];
+  const [title, description] = PROVIDERS[type] ?? [type, ''];
   const others = enabled.filter((other) => other !== type);
   const position = enabled.indexOf(type);
   const earlier = others.toSpliced(position - 1, 0, type);
@@ -63,7 +63,7 @@ function configured({ type, enabled: isOn }, enabled, select) {
 }
 
 const incomplete = (type) => {
-  const [title, description, section] = PROVIDERS[type];
+  const [title, description, section] = PROVIDERS[type] ?? [type, ''];
   return h('li', h('h2', title), badge('muted', 'Off'),
     h('p', description, prose(` To use it, set its values in \`${section}\` and restart the node.`)));
 };

@@ -341,7 +341,7 @@ fn other_v5_errors() {
         ("reserved option bits", Peer::Client, b"\x82\x07\0\x0a\0\0\x01a\x40", Malformed, 0x81),
         ("empty filter", Peer::Client, b"\x82\x06\0\x0a\0\0\0\0", Malformed, 0x81),
         (
-            "bad share to unsubscribe",
+            "invalid shared filter in unsubscribe",
             Peer::Client,
             b"\xa2\x0c\0\x01\0\0\x07$share/",
             Malformed,
@@ -363,7 +363,7 @@ fn other_v5_errors() {
         ("session expiry", Peer::Server, b"\xe0\x07\0\x05\x11\0\0\0\0", ProtocolError, 0x82),
         ("auth without method", Peer::Client, b"\xf0\x02\x18\0", ProtocolError, 0x82),
         ("auth data without method", Peer::Client, b"\xf0\x05\0\x03\x16\0\0", ProtocolError, 0x82),
-        ("auth without a block", Peer::Client, b"\xf0\x01\0", Malformed, 0x81),
+        ("auth without properties", Peer::Client, b"\xf0\x01\0", Malformed, 0x81),
         ("pubrel reason", Peer::Client, b"\x62\x03\0\x01\x10", Malformed, 0x81),
         ("suback without code", Peer::Server, b"\x90\x03\0\x01\0", Malformed, 0x81),
         ("session present", Peer::Server, b"\x20\x03\x01\x87\0", ProtocolError, 0x82),
@@ -374,7 +374,8 @@ fn other_v5_errors() {
     }
 }
 
-/// SUB-7: in v3.x, an invalid wildcard closes the connection.
+/// SUB-7: in v5, an invalid wildcard affects only its own filter. In v3.x, it makes the whole
+/// packet malformed.
 #[test]
 fn an_invalid_wildcard_in_v5_rejects_only_one_filter() {
     let frame = b"\x82\x0e\0\x0a\0\0\x03a#x\x01\0\x02ok\x02";
