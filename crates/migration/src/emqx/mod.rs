@@ -81,7 +81,7 @@ fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
     unknown.dedup();
     if !unknown.is_empty() {
         import.notes.push(format!(
-            "topic rules for user names or client IDs without a password: {}",
+            "topic rules for user names or client IDs without a password: {}; not imported",
             unknown.join(", ")
         ));
     }
@@ -99,8 +99,8 @@ fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
         }
     }
     import.notes.push(
-        "sessions and queued messages: EMQX does not export them; clients subscribe again when they \
-         connect"
+        "sessions and queued messages: EMQX does not export them; clients subscribe again when \
+         they connect"
             .into(),
     );
 }

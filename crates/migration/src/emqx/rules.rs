@@ -64,7 +64,7 @@ impl Rules {
                     rules.iter().for_each(|rule| translation.add(&Who::Everybody, rule));
                 }
                 (other, _) => notes.push(format!(
-                    "topic rules of type {other}: no counterpart; an HTTP service can return \
+                    "topic rules of type {other}: not imported; an HTTP service can return \
                      rules to Sluice (security.mqtt.http)"
                 )),
             }
@@ -78,10 +78,10 @@ impl Rules {
             );
             translation.add_table(archive.rows("emqx_acl"));
         }
-        if !translation.refused.is_empty() {
+        if !translation.unsupported.is_empty() {
             notes.push(format!(
-                "topic rules without a counterpart, so check who may use these topics: {}",
-                translation.refused.join("; ")
+                "topic rules that Sluice does not support, so check who may use their topics: {}",
+                translation.unsupported.join("; ")
             ));
         }
         let mut rules = BTreeMap::<_, Vec<_>>::new();
@@ -107,8 +107,8 @@ impl Rules {
         restricts.then_some(rules)
     }
 
-    /// Whether clients without a credential may use only some topics. `$SYS` does not count, because
-    /// EMQX denies it by default.
+    /// Whether clients without a credential may use only some topics. `$SYS` does not count,
+    /// because EMQX denies it by default.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
         let Some(rules) = self.of(None, None) else { return false };
         !rules
@@ -142,7 +142,7 @@ fn version(text: &str) -> (u32, u32) {
 struct Translation {
     rules: Vec<(Who, Rule)>,
     /// Rules that Sluice does not support, in `acl.conf` syntax.
-    refused: Vec<String>,
+    unsupported: Vec<String>,
 }
 
 impl Translation {
@@ -165,9 +165,9 @@ impl Translation {
         for rule in split_by_topic(rule) {
             match (translate(who, &rule), who) {
                 (Some(translated), _) => self.rules.push(translated),
-                (None, Who::Everybody) => self.refused.push(rule.to_string()),
+                (None, Who::Everybody) => self.unsupported.push(rule.to_string()),
                 (None, Who::Username(name) | Who::ClientId(name)) => {
-                    self.refused.push(format!("{rule} of {name}"));
+                    self.unsupported.push(format!("{rule} of {name}"));
                 }
             }
         }
@@ -217,9 +217,9 @@ fn translate(who: &Who, rule: &Term) -> Option<(Who, Rule)> {
         }
         _ => return None,
     };
-    let action_of_rule = if permission.is_atom("deny") { Action::Deny } else { Action::Allow };
+    let effect = if permission.is_atom("deny") { Action::Deny } else { Action::Allow };
     let operation = operation(action)?;
-    Some((who, Rule { action: action_of_rule, operation, filter: filter(topic)? }))
+    Some((who, Rule { action: effect, operation, filter: filter(topic)? }))
 }
 
 /// Reads an action such as `publish` or `{publish, [{qos, [0, 1, 2]}, {retain, all}]}`.
@@ -306,8 +306,8 @@ mod tests {
         assert_eq!(shown(rules.of(None, Some("c")))[0], "Deny Publish x");
         assert_eq!(notes.len(), 2, "{notes:?}");
         assert!(notes[0].contains("mysql"), "{notes:?}");
-        let refused = r#": {deny, {ipaddr, "10.0.0.0/8"}, all, all}; {deny, all, subscribe, "#;
-        assert!(notes[1].contains(refused), "{notes:?}");
+        let unsupported = r#": {deny, {ipaddr, "10.0.0.0/8"}, all, all}; {deny, all, subscribe, "#;
+        assert!(notes[1].contains(unsupported), "{notes:?}");
         assert_eq!(notes[1].matches("; ").count(), 3, "{notes:?}");
     }
 

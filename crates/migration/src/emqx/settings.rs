@@ -56,7 +56,7 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
                 names(value.as_object()).join(", ")
             ));
         } else if !SKIPPED_SECTIONS.contains(&key.as_str()) && key != "mqtt" && key != "listeners" {
-            import.notes.push(format!("{key}: no counterpart"));
+            import.notes.push(format!("{key}: Sluice has no such settings"));
         }
     }
 }
@@ -76,8 +76,8 @@ fn translate_listener(transport: &str, listener: &Value, import: &mut Import) {
     }
     if port == HTTP_PORT {
         import.notes.push(format!(
-            "listeners.{transport}.default: Sluice uses port {port} for HTTP; change one of the two \
-             (server.port)"
+            "listeners.{transport}.default: Sluice uses port {port} for HTTP; set server.port \
+             to another port"
         ));
     }
     if is_enabled(listener) && verifies_certificates(listener) {
@@ -91,8 +91,9 @@ fn translate_listener(transport: &str, listener: &Value, import: &mut Import) {
     }
     if listener["ssl_options"].is_object() {
         import.notes.push(format!(
-            "listeners.{transport}.default.ssl_options: copy the certificate and its key to files, \
-             and name them in listener.{transport}.config.credentials.pem"
+            "listeners.{transport}.default.ssl_options: the export does not contain the \
+             certificate and its key; copy them, and set their paths in \
+             listener.{transport}.config.credentials.pem"
         ));
     }
 }
@@ -178,7 +179,7 @@ mod tests {
             "settings under mqtt, not translated: max_mqueue_len",
             "listeners.ssl.default.ssl_options",
             "listeners.tcp.second",
-            "gateway: no counterpart",
+            "gateway: Sluice has no such settings",
             "rule_engine (rules)",
         ];
         for start in starts {

@@ -67,18 +67,18 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
         algorithm: &authenticator["password_hash_algorithm"],
         users_are_client_ids: authenticator["user_id_type"] == "clientid",
     };
-    let mut refused = Vec::new();
+    let mut skipped = Vec::new();
     for row in rows {
         match authenticator.credential(row, rules) {
             Ok(credential) => add(credential, import),
-            Err(name) => refused.push(name),
+            Err(name) => skipped.push(name),
         }
     }
-    if !refused.is_empty() {
+    if !skipped.is_empty() {
         import.notes.push(format!(
-            "users whose passwords Sluice cannot check, because their hashes are too weak or belong \
-             to a single listener: {}",
-            refused.join(", ")
+            "users whose passwords Sluice cannot check, because their hashes are too weak or \
+             belong to a single listener: {}",
+            skipped.join(", ")
         ));
     }
 }
@@ -152,7 +152,9 @@ pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
             Some(block) => import.blocks.push(block),
             None => {
                 let who = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
-                import.notes.push(format!("banned {who}: no counterpart; use a firewall"));
+                import
+                    .notes
+                    .push(format!("banned {who}: Sluice cannot block this; use a firewall"));
             }
         }
     }

@@ -42,7 +42,7 @@ pub fn read(
         Some(path) => credentials::read_file(path, &mut import)?,
         None => credentials::read(api, &mut import).map_err(ImportError::Api)?,
     }
-    read_others(api, now_s, &mut import).map_err(ImportError::Api)?;
+    read_rest_api(api, now_s, &mut import).map_err(ImportError::Api)?;
     credentials::note_wildcard_rules(&mut import);
     import.notes.push(
         "administrators and registered shared subscriptions: not imported; create the accounts in \
@@ -57,7 +57,7 @@ pub fn read(
     Ok(import)
 }
 
-fn read_others(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result<(), String> {
+fn read_rest_api(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result<(), String> {
     for block in pages::<BlockedClient>(api, "/api/blockedClient")? {
         let Some(block) = block.translate(now_s) else { continue };
         match block.invalid_reason() {
@@ -65,17 +65,17 @@ fn read_others(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result
             Some(problem) => import.notes.push(format!("blocked client: {problem}; not imported")),
         }
     }
-    let mut damaged = Vec::new();
+    let mut binary = Vec::new();
     for message in pages::<RetainedMessage>(api, "/api/retained-msg")? {
         match message.translate() {
             Ok(message) => import.retained.push(Arc::new(message)),
-            Err(topic) => damaged.push(topic),
+            Err(topic) => binary.push(topic),
         }
     }
-    if !damaged.is_empty() {
+    if !binary.is_empty() {
         import.notes.push(format!(
-            "retained messages with binary payloads, which TBMQ does not return correctly: {}",
-            damaged.join(", ")
+            "retained messages with binary payloads, which TBMQ corrupts, not imported: {}",
+            binary.join(", ")
         ));
     }
     note_integrations(api, import)?;
@@ -250,7 +250,10 @@ fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Stri
     set("security.allow-anonymous", allows_anonymous.to_string());
     if allows_anonymous {
         import.notes.push(
-            "anonymous access: TBMQ accepts clients without credentials, so the settings above do, too".into());
+            "anonymous access: TBMQ accepts clients without credentials, so the settings above \
+             do, too"
+                .into(),
+        );
     }
     for kind in providers {
         match kind.as_str() {
