@@ -80,10 +80,7 @@ fn main() -> ExitCode {
         Command::Health(args) => with_config(file(args), |loaded| health(&loaded.config)),
         Command::Ctl(args) => sluice_ctl::run(*args),
         Command::Bench(args) => sluice_loadgen::run(*args),
-        Command::Import(args) => {
-            let config = ConfigArgs { file: args.config.clone() };
-            with_config(file(config), |loaded| import::run(loaded, args))
-        }
+        Command::Import(args) => import::run(file(ConfigArgs { file: args.config.clone() }), &args),
         Command::Plan(args) => plan::run(args),
         Command::Backup(args) => backup::create_or_verify(&args),
         Command::Restore { args, config } => {

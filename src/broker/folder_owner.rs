@@ -10,10 +10,11 @@ use sluice_storage_embedded::wal::FolderLock;
 
 use super::BoxError;
 
+/// The user who runs the broker.
 #[derive(Clone, Copy)]
-struct Owner {
-    user: u32,
-    group: u32,
+pub struct Owner {
+    pub user: u32,
+    pub group: u32,
 }
 
 /// Runs `write`. If the process runs as root, it first switches to the user who owns the data
@@ -22,8 +23,7 @@ struct Owner {
 ///
 /// The switch affects only the current thread and the threads that it starts later.
 pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T, BoxError> {
-    let owner = if folder.exists() { Owner::of(folder) } else { Owner::sudo_user() };
-    let Some(owner) = owner.filter(|_| geteuid().is_root()) else { return Ok(write()) };
+    let Some(owner) = Owner::to_switch_to(folder) else { return Ok(write()) };
     let failed = |error: io::Error| {
         format!("cannot use {} as user {}: {error}", folder.display(), owner.user)
     };
@@ -42,6 +42,12 @@ pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T,
 }
 
 impl Owner {
+    /// Returns `None` unless this process runs as root and the broker does not.
+    pub fn to_switch_to(folder: &Path) -> Option<Self> {
+        let owner = if folder.exists() { Self::of(folder) } else { Self::sudo_user() };
+        owner.filter(|_| geteuid().is_root())
+    }
+
     /// Returns the owner of the folder, or else of its `LOCK` file, or `None` if both belong to
     /// root. In the container image, the folder belongs to root and is world-writable, so only
     /// `LOCK` shows which user runs the broker.

@@ -34,7 +34,7 @@ use crate::config::{Config, EngineKind};
 use startup::Startup;
 use storage::StorageEngine;
 
-pub use folder_owner::as_folder_owner;
+pub use folder_owner::{Owner, as_folder_owner};
 pub use import::{import, restore_cluster};
 pub use node::{LoadedNode, Node};
 

@@ -86,7 +86,15 @@ pub fn load_for_process(file: Option<&Path>) -> Result<Loaded, ConfigErrors> {
 /// Loads the configuration from the defaults, `env` and the optional `file`. Returns all errors at
 /// once.
 pub fn load(file: Option<&Path>, env: &Env) -> Result<Loaded, ConfigErrors> {
-    let settings = settings::load(file, env)?;
+    from_settings(settings::load(file, env)?)
+}
+
+/// Like [`load`], as if `file` contained `text`.
+pub fn load_text(file: &Path, text: &str, env: &Env) -> Result<Loaded, ConfigErrors> {
+    from_settings(settings::load_text(Some(file), text, env)?)
+}
+
+fn from_settings(settings: settings::Settings) -> Result<Loaded, ConfigErrors> {
     let mut reader = Reader::new(&settings.by_key);
     let mut config = modules::read(&mut reader);
     let errors = [settings.errors, reader.errors].concat();

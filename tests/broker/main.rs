@@ -48,6 +48,7 @@ mod metrics;
 mod migration;
 mod migration_from_emqx;
 mod migration_from_tbmq;
+mod migration_in_one_command;
 mod monitoring;
 mod mosquitto;
 mod openapi;

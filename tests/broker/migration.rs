@@ -15,7 +15,7 @@ use crate::third_party_clients::{skipped, text};
 /// The user and group ID of `nobody`.
 pub(crate) const NOBODY: u32 = 65_534;
 
-const ACL: &str = "topic read public/#
+pub(crate) const ACL: &str = "topic read public/#
 user pump
 topic deny plant/secret/#
 topic readwrite plant/#
@@ -25,7 +25,7 @@ pattern readwrite own/%u/%c/#
 ";
 
 /// Creates the users `pump` and `office`. Returns `false` if Mosquitto is not installed.
-fn create_users(folder: &Path) -> bool {
+pub(crate) fn create_users(folder: &Path) -> bool {
     let file = folder.join("passwd");
     fs::write(&file, "").unwrap();
     [("sha512", "pump", "s3cret"), ("sha512-pbkdf2", "office", "a b:c")].iter().all(
@@ -47,7 +47,7 @@ fn start_persistent(settings: &str) -> Option<Mosquitto> {
 }
 
 /// Writes a configuration with this password file and ACL file, and returns its path.
-fn write_config(folder: &Path, passwords: &str, acl: &str) -> PathBuf {
+pub(crate) fn write_config(folder: &Path, passwords: &str, acl: &str) -> PathBuf {
     let path = folder.display();
     let config = format!("password_file {path}/passwd\nacl_file {path}/acl\n");
     for (name, text) in [("passwd", passwords), ("acl", acl), ("mosquitto.conf", &config)] {
@@ -56,15 +56,15 @@ fn write_config(folder: &Path, passwords: &str, acl: &str) -> PathBuf {
     folder.join("mosquitto.conf")
 }
 
-fn valid_user() -> String {
+pub(crate) fn valid_user() -> String {
     format!("pump:$6$c2FsdA==${}==\n", "A".repeat(86))
 }
 
-fn pump(connect: Connect) -> Connect {
+pub(crate) fn pump(connect: Connect) -> Connect {
     connect.user("pump").password("s3cret")
 }
 
-fn office(connect: Connect) -> Connect {
+pub(crate) fn office(connect: Connect) -> Connect {
     connect.user("office").password("a b:c")
 }
 
@@ -72,7 +72,7 @@ fn import(broker: &Broker, mosquitto: &Mosquitto, options: &[&str]) -> Output {
     run_import(broker, "mosquitto", mosquitto.config_file(), options)
 }
 
-/// Runs `sluice import` with the storage of this broker.
+/// Runs `sluice import` with the storage of this broker, which ignores the new `sluice.yml`.
 pub(crate) fn run_import(
     broker: &Broker,
     source: &str,
@@ -83,6 +83,7 @@ pub(crate) fn run_import(
     command
         .env_clear()
         .envs(broker.storage_settings())
+        .current_dir(broker.folder())
         .args(["import", source])
         .arg(from)
         .args(options)
@@ -206,23 +207,15 @@ fn everything_is_imported_from_mosquitto() {
 }
 
 fn check_settings(shown: &str) {
-    let (settings, notes) = check_printed_settings(shown);
-    assert!(settings.contains("\n        limit: 5020\n"), "{settings}");
-    assert!(settings.contains("\n    ttl: 1209600\n"), "{settings}");
-    assert!(notes.contains("retain_available: no counterpart"), "{notes}");
+    let (settings, notes) = settings_and_notes(shown);
+    assert!(settings.contains(".limit: 5020\n"), "{settings}");
+    assert!(settings.contains(".ttl: 1209600\n"), "{settings}");
+    assert!(notes.contains("retain_available: Sluice has no such setting"), "{notes}");
 }
 
-/// Checks that the printed settings are a valid configuration file. Returns them and the notes.
-pub(crate) fn check_printed_settings(shown: &str) -> (&str, &str) {
-    let (_, rest) = shown.split_once("Sluice's configuration file:\n\n").unwrap();
-    let (settings, notes) = rest.split_once("\nDifferent in Sluice").unwrap();
-    let folder = TempDir::new().unwrap();
-    let file = folder.path().join("sluice.yml");
-    fs::write(&file, settings).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
-    let output = command.env_clear().args(["check-config", "--config"]).arg(file).output().unwrap();
-    assert!(output.status.success(), "{}", text(&output));
-    (settings, notes)
+/// Splits a report where its notes begin.
+pub(crate) fn settings_and_notes(shown: &str) -> (&str, &str) {
+    shown.split_once("\nDifferent in Sluice").unwrap()
 }
 
 fn check_access(broker: &Broker) {
@@ -286,14 +279,14 @@ fn the_session_of_a_connected_client_is_imported() {
     let mut broker = Broker::start();
     broker.stop();
     let shown = text(&import(&broker, &mosquitto, &[]));
-    for line in ["persistent sessions: 1\n", "queued messages: 30\n", " limit: 30\n"] {
+    for line in ["persistent sessions: 1\n", "queued messages: 30\n", ".limit: 30\n"] {
         assert!(shown.contains(line), "{line} is missing in: {shown}");
     }
     // The limit also covers a queue that is longer than the configuration allows.
     let config = fs::read_to_string(mosquitto.config_file()).unwrap();
     fs::write(mosquitto.config_file(), config + "max_queued_messages 1\n").unwrap();
-    let shown = text(&import(&broker, &mosquitto, &["--dry-run"]));
-    assert!(shown.contains(" limit: 30\n"), "{shown}");
+    let shown = text(&import(&broker, &mosquitto, &["--dry-run", "--config", "new.yml"]));
+    assert!(shown.contains(".limit: 30\n"), "{shown}");
     broker.start_again();
     let mut client = Client::connect(&broker, &connect);
     assert!(client.session_present);
@@ -321,6 +314,7 @@ fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -c 0 && ulimit -f 4096 && exec \"$0\" import mosquitto \"$1\""]);
     command.arg(env!("CARGO_BIN_EXE_sluice")).arg(mosquitto.config_file()).env_clear();
+    command.current_dir(broker.folder());
     command.envs(broker.storage_settings()).env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
     let output = command.output().unwrap();
     assert!(!output.status.success(), "{}", text(&output));
@@ -344,7 +338,7 @@ pub(crate) fn assert_owned_by_nobody(path: &Path) {
 
 /// The guide runs the import with `sudo`, and the broker without it.
 #[test]
-fn a_new_data_folder_belongs_to_the_user_who_ran_sudo() {
+fn new_files_belong_to_the_user_who_ran_sudo() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
@@ -357,10 +351,12 @@ fn a_new_data_folder_belongs_to_the_user_who_ran_sudo() {
         command.args(["import", "mosquitto"]).arg(write_config(folder.path(), &valid_user(), ""));
         command.env_clear().envs(["SUDO_UID", "SUDO_GID"].map(|name| (name, NOBODY.to_string())));
         command
+            .current_dir(folder.path())
             .env("STORAGE_EMBEDDED_PATH", &data)
             .env("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
         let output = command.output().unwrap();
         assert!(output.status.success(), "{}", text(&output));
         assert_owned_by_nobody(&data);
+        assert_owned_by_nobody(&folder.path().join("sluice.yml"));
     }
 }

@@ -5,7 +5,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::migration::{check_printed_settings, run_import};
+use crate::certificate_authority::Authority;
+use crate::migration::{run_import, settings_and_notes};
 use crate::support::{Broker, Client, Connect, Level, Start};
 use crate::third_party_clients::text;
 
@@ -173,7 +174,7 @@ fn everything_is_imported_from_an_emqx_export() {
     for line in ["users: 2", "blocked clients: 1", "retained messages: 1"] {
         assert!(shown.contains(line), "{line} is missing in: {shown}");
     }
-    let (settings, notes) = check_printed_settings(&shown);
+    let (settings, notes) = settings_and_notes(&shown);
     assert!(settings.contains("allow-anonymous: false"), "{settings}");
     assert!(settings.contains("ttl: 86400"), "{settings}");
     for note in ["API keys: 1", "rule_engine (rules)", "without a password: former", "sessions"] {
@@ -262,7 +263,7 @@ fn a_user_with_too_many_rules_is_listed_and_does_not_stop_the_import() {
 #[test]
 fn settings_with_the_value_zero_are_not_copied() {
     let (_, shown) = import("mqtt {max_mqueue_len = 0, session_expiry_interval = 0s}", &[]);
-    let (_, notes) = check_printed_settings(&shown);
+    let (_, notes) = settings_and_notes(&shown);
     assert!(notes.contains("max_mqueue_len, session_expiry_interval"), "{notes}");
 }
 
@@ -292,17 +293,34 @@ fn report_for_listeners(listeners: &str) -> String {
     import(&format!("listeners {{\n{listeners}\n}}"), &tables).1
 }
 
+/// The export does not contain the files of a TLS listener, so the operator has to name them.
 #[test]
 fn listeners_stay_disabled_and_keep_requiring_certificates() {
-    let shown = report_for_listeners(
-        "tcp {default = marked_for_deletion}
+    let config = "listeners {
+         tcp {default = marked_for_deletion}
          ws {default {enabled = false}}
-         ssl {default {ssl_options {verify = verify_peer, fail_if_no_peer_cert = true}}}",
-    );
-    for setting in ["tcp:\n    enabled: false", "ws:\n    enabled: false", "client_auth: "] {
-        assert!(shown.contains(setting), "{setting} is missing in: {shown}");
+         ssl {default {ssl_options {verify = verify_peer, fail_if_no_peer_cert = true}}}
+    }";
+    let mut broker = Broker::start();
+    broker.stop();
+    let archive = export(broker.folder(), &[("../cluster.hocon", config.as_bytes())]);
+    let output = run_import(&broker, "emqx", &archive, &[]);
+    let shown = text(&output);
+    assert!(output.status.code() == Some(2) && shown.contains("pem.cert_file: "), "{shown}");
+
+    let authority = Authority::new();
+    let files = [("cert", "server.pem"), ("key", "server_key.pem"), ("ca", "ca.pem")];
+    let lines = files.map(|(key, name)| {
+        format!("listener.ssl.config.credentials.pem.{key}_file: {:?}\n", authority.path(name))
+    });
+    let file = broker.folder().join("sluice.yml");
+    std::fs::write(&file, lines.concat()).unwrap();
+    let output = run_import(&broker, "emqx", &archive, &[]);
+    assert!(output.status.success(), "{}", text(&output));
+    let settings = std::fs::read_to_string(file).unwrap();
+    for setting in ["tcp.enabled: false", "ws.enabled: false", "client_auth: required"] {
+        assert!(settings.contains(setting), "{setting} is missing in: {settings}");
     }
-    assert!(shown.replace('"', "").contains("client_auth: required"), "{shown}");
 }
 
 #[test]

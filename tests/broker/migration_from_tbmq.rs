@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::http_service::{HttpRequest, HttpService};
-use crate::migration::check_printed_settings;
+use crate::migration::settings_and_notes;
 use crate::support::{Broker, Client, Connect, Level, Start};
 use crate::third_party_clients::text;
 
@@ -121,6 +121,7 @@ fn import(broker: &Broker, service: &HttpService, password: &str, options: &[&st
     command
         .env_clear()
         .envs(broker.storage_settings())
+        .current_dir(broker.folder())
         .args(["import", "tbmq", &format!("http://127.0.0.1:{}", service.port())])
         .args(options)
         .stdin(Stdio::piped())
@@ -140,17 +141,21 @@ fn everything_is_imported_from_the_tbmq_rest_api() {
     let refused = text(&import(&broker, &service, "wrong", &[]));
     assert!(refused.contains("Invalid username or password"), "{refused}");
     let shown = text(&import(&broker, &service, "sysadmin", &[]));
-    for line in ["Imported:\n  users: 4", "blocked clients: 1", "retained messages: 1"] {
+    for line in [
+        "Imported:\n  users: 3\n  certificate credentials: 1",
+        "blocked clients: 1",
+        "retained messages: 1",
+    ] {
         assert!(shown.contains(line), "{line} is missing in: {shown}");
     }
-    let (settings, notes) = check_printed_settings(&shown);
-    assert!(settings.contains("auth-order: \"jwt,basic,x509,http\""), "{settings}");
+    let (settings, notes) = settings_and_notes(&shown);
+    assert!(settings.contains("auth-order: jwt,basic,x509,http"), "{settings}");
     for note in ["credential invalid: ", "payloads, which", "plant/binary", "with JWT", "sessions"]
     {
         assert!(notes.contains(note), "{note} is missing in: {notes}");
     }
     let repeated = text(&import(&broker, &service, "sysadmin", &["--overwrite"]));
-    assert!(repeated.contains("Imported:\n  users: 4"), "{repeated}");
+    assert!(repeated.contains("Imported:\n  users: 3\n  certificate credentials: 1"), "{repeated}");
     broker.start_again();
     for (id, password, code) in [("p", "secret", 0x86), ("bad1", "s3cret", 0x8A)] {
         let mut client = Client::open(&broker, Level::V5);
@@ -174,7 +179,7 @@ fn credentials_without_their_password_hash_are_not_imported() {
     let mut broker = Start::new().start();
     broker.stop();
     let shown = text(&import(&broker, &service, "sysadmin", &["--dry-run"]));
-    assert!(shown.contains("users: 3") && shown.contains("not imported: pumps; add"), "{shown}");
+    assert!(shown.contains("users: 2") && shown.contains("not imported: pumps; add"), "{shown}");
 
     let row = json!({ "id": "1", "created_time": 1, "name": "pumps", "client_type": "APPLICATION",
         "credentials_id": "username|pump", "credentials_type": "MQTT_BASIC",
@@ -246,7 +251,10 @@ fn unsupported_expressions_are_listed_and_do_not_stop_the_import() {
         "regexMatchTarget": "BY_CLIENT_ID" });
     let resources = json!({ "/api/blockedClient": { "data": [block], "hasNext": false } });
     let shown = import_rows(&mut Start::new().start(), &rows, resources);
-    assert!(shown.contains("users: 0\n  blocked clients: 0"), "{shown}");
+    assert!(
+        shown.contains("users: 0\n  certificate credentials: 0\n  blocked clients: 0"),
+        "{shown}"
+    );
     assert_eq!(shown.matches("; not imported").count(), 4, "{shown}");
 }
 
@@ -254,7 +262,7 @@ fn unsupported_expressions_are_listed_and_do_not_stop_the_import() {
 fn certificates_of_tbmq_2_1_are_imported_and_enabled() {
     let value = json!({ "certCnPattern": "pump", "authRulesMapping": { ".*": {} } });
     let shown = import_rows(&mut Start::new().start(), &[("pump", "SSL", value)], json!({}));
-    assert!(shown.contains("users: 1") && shown.contains("ssl:\n      enabled: true"), "{shown}");
+    assert!(shown.contains("credentials: 1") && shown.contains("ssl.enabled: true"), "{shown}");
 }
 
 #[test]

@@ -17,6 +17,7 @@ use sluice_security::{Block, CredentialDraft, ImportedCredential};
 /// Everything that was found in another broker.
 #[derive(Default)]
 pub struct Import {
+    /// Credentials with a user name, a client ID or both.
     pub credentials: Vec<ImportedCredential>,
     /// Credentials for certificates and for SCRAM. The SCRAM credentials contain derived keys.
     pub other_credentials: Vec<CredentialDraft>,
@@ -30,7 +31,7 @@ pub struct Import {
     pub notes: Vec<String>,
 }
 
-/// A message that was not delivered to all clients yet, or a retained one.
+/// A queued or retained message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub publisher: ClientId,
@@ -48,7 +49,8 @@ pub struct Message {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
     pub client_id: ClientId,
-    pub username: Option<String>,
+    /// The only identity that may resume the session. `None`: any client may.
+    pub owner: Option<String>,
     /// The Session Expiry Interval. `None`: the session never expires.
     pub expiry_s: Option<u32>,
     /// When the client disconnected, in seconds since the epoch. `None`: unknown.
@@ -81,7 +83,7 @@ pub struct InFlight {
 /// Why the data of another broker cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    #[error("cannot read {}: {error}", path.display())]
+    #[error("cannot read {}: {error}{}", path.display(), advice(error))]
     Read { path: PathBuf, error: std::io::Error },
     #[error("{}:{line}: {problem}", path.display())]
     Line { path: PathBuf, line: usize, problem: String },
@@ -89,6 +91,11 @@ pub enum ImportError {
     File { path: PathBuf, problem: String },
     #[error("{0}")]
     Api(String),
+}
+
+fn advice(error: &std::io::Error) -> &'static str {
+    let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
+    if is_denied { "; run the command with sudo" } else { "" }
 }
 
 fn read_text(path: &Path) -> Result<String, ImportError> {

@@ -228,7 +228,7 @@ impl Credential {
 }
 
 impl Certificate {
-    fn invalid_reason(&self) -> Option<String> {
+    pub fn invalid_reason(&self) -> Option<String> {
         if self.cn.is_empty() || self.cn.len() > limits::RULE_BYTES {
             return Some(format!("certCnPattern must be 1 to {} bytes", limits::RULE_BYTES));
         }

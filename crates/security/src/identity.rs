@@ -39,6 +39,11 @@ pub fn owner_of_user(username: &str) -> String {
     format!("user:{username}")
 }
 
+/// The owner of the sessions of clients whose certificate has this common name.
+pub fn owner_of_certificate(cn: &str) -> String {
+    format!("cn:{cn}")
+}
+
 /// The client's certificate, after its chain was verified. A listener that cannot verify it passes
 /// `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]

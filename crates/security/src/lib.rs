@@ -63,7 +63,8 @@ pub use credential::{
 };
 pub use credential_import::{ImportReport, ImportedCredential, ImportedPassword};
 pub use identity::{
-    AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_user,
+    AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
+    owner_of_user,
 };
 pub use management::{CredentialDraft, FirstAdministrator, ManageError};
 pub use provider_selection::{EnabledProviders, ProviderState};

@@ -15,6 +15,6 @@ mod yaml;
 
 pub use comments::{SettingComment, comments};
 pub use environment::{Env, process_env};
-pub use load::{ConfigErrors, EffectiveSetting, load};
+pub use load::{ConfigErrors, EffectiveSetting, Settings, load, load_text};
 pub use reader::{Reader, host_and_port, items, number};
 pub use setting::{Origin, Setting, redact};

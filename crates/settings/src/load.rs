@@ -48,8 +48,15 @@ impl std::error::Error for ConfigErrors {}
 /// Loads all settings. `file` contains those that differ from the defaults. Fails only if the file
 /// cannot be read or parsed; all other errors are collected in the result.
 pub fn load(file: Option<&Path>, env: &Env) -> Result<Settings, ConfigErrors> {
+    let read = |path| std::fs::read_to_string(path).map_err(|error| file_error(path, error));
+    load_text(file, &file.map(read).transpose()?.unwrap_or_default(), env)
+}
+
+/// Like [`load`], as if `file` contained `text`.
+pub fn load_text(file: Option<&Path>, text: &str, env: &Env) -> Result<Settings, ConfigErrors> {
     let defaults = yaml::entries(DEFAULTS).expect("the built-in defaults are valid");
-    let entries = file.map_or(Ok(Vec::new()), read)?;
+    let parse = |path| yaml::entries(text).map_err(|error| file_error(path, error));
+    let entries = file.map_or(Ok(Vec::new()), parse)?;
     let texts = defaults.iter().chain(&entries).filter_map(|(_, text)| text.as_deref());
     let known_variables = texts.flat_map(variables).collect();
 
@@ -67,10 +74,8 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<Settings, ConfigErrors> {
     Ok(settings)
 }
 
-fn read(path: &Path) -> Result<Vec<Entry>, ConfigErrors> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
-    let entries = text.and_then(|text| yaml::entries(&text));
-    entries.map_err(|error| ConfigErrors(vec![format!("{}: {error}", path.display())]))
+fn file_error(path: &Path, error: impl fmt::Display) -> ConfigErrors {
+    ConfigErrors(vec![format!("{}: {error}", path.display())])
 }
 
 impl Settings {

@@ -150,9 +150,7 @@ async fn store(
         refuse_existing("retained messages", topics.filter(|id| known.contains(id.as_bytes())))?;
     }
     refuse_conflicts(&security, &other_credentials)?;
-    let users: HashSet<String> =
-        credentials.iter().filter_map(|credential| credential.username.clone()).collect();
-    let mut writer = Writer::new(config, stores, users);
+    let mut writer = Writer::new(config, stores);
     // This can refuse the import, so it must run before the marker is stored.
     writer.process_log().await?;
     writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;

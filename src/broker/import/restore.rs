@@ -83,7 +83,7 @@ pub fn restore_cluster(
         if !overwrite {
             ensure_empty(&stores)?;
         }
-        let mut writer = Writer::new(config, stores.clone(), HashSet::new());
+        let mut writer = Writer::new(config, stores.clone());
         // Cluster backups of earlier releases contain no sessions and no queues.
         if !has_sessions {
             writer.process_log().await?;

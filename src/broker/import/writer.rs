@@ -1,7 +1,6 @@
 //! Writes the rows, messages and queues of an import. It takes the place of the dispatcher: it
 //! reads the log, and adds the messages to their queues.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,6 @@ use futures_util::future::try_join_all;
 use sluice_migration::{InFlight, Message, QueuedMessage, Session};
 use sluice_mqtt::{ClientId, Delivery, PacketId};
 use sluice_routing::{GroupBacklogs, SubscriptionRow};
-use sluice_security::owner_of_user;
 use sluice_server::session::OfflineSession;
 use sluice_storage::{
     AppendOutcome, Appended, Batch, BatchBuilder, Committed, CopyOrigin, DirectCopy, Durability,
@@ -36,8 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Writer {
     stores: Stores,
     node: NodeId,
-    /// The imported users, who own their sessions.
-    users: HashSet<String>,
     consumer: Box<dyn LogConsumer>,
     /// The encoded dispatcher state that each commit stores. Only a restore changes it.
     state: Vec<u8>,
@@ -75,12 +71,11 @@ impl PendingAppends {
 }
 
 impl Writer {
-    pub(super) fn new(config: &Config, stores: Stores, users: HashSet<String>) -> Self {
+    pub(super) fn new(config: &Config, stores: Stores) -> Self {
         let (committed, consumer) = stores.log.consumer(0);
         Self {
             stores,
             node: NodeId(Arc::clone(&config.service.id)),
-            users,
             consumer,
             state: committed.state,
             position: committed.position,
@@ -287,14 +282,13 @@ impl Writer {
     }
 
     fn session_rows(&self, incarnation: u64, session: &Session) -> Vec<Row> {
-        let Session { client_id, username, expiry_s, offline_since_s, subscriptions, .. } = session;
-        let is_known = |name: &&String| self.users.contains(*name);
+        let Session { client_id, owner, expiry_s, offline_since_s, subscriptions, .. } = session;
         let offline = OfflineSession {
             incarnation,
             expiry_s: *expiry_s,
             application: false,
             offline_since_ms: offline_since_s.map_or(self.now_ms, |since_s| since_s * 1000),
-            owner: username.as_ref().filter(is_known).map(|name| owner_of_user(name).into()),
+            owner: owner.as_deref().map(Into::into),
         };
         let mut rows = vec![offline.row(client_id, &self.node)];
         rows.extend(subscriptions.iter().map(|(filter, options)| {

@@ -15,14 +15,14 @@ use crate::{ImportError, read_text};
 const FILTERS_WITH_WILDCARDS: &str = ".*[+#].*";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Access {
+enum Permission {
     Deny,
     Allow(Operation),
 }
 
 #[derive(Debug)]
 struct Entry {
-    access: Access,
+    permission: Permission,
     filter: String,
 }
 
@@ -58,7 +58,7 @@ impl Acl {
         match (key, value.trim()) {
             ("user" | "topic" | "pattern", "") => Err(format!("{key} has no value")),
             ("user", name) => {
-                *user = Some(self.index_of(name));
+                *user = Some(self.find_or_add_user(name));
                 Ok(())
             }
             ("topic", value) => {
@@ -77,7 +77,7 @@ impl Acl {
         }
     }
 
-    fn index_of(&mut self, name: &str) -> usize {
+    fn find_or_add_user(&mut self, name: &str) -> usize {
         let known = self.users.iter().position(|(known, _)| known == name);
         known.unwrap_or_else(|| {
             self.users.push((name.to_owned(), Vec::new()));
@@ -91,13 +91,14 @@ impl Acl {
 
     /// Whether clients without a user name may use only some topics.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
-        let allows_all =
-            |entry: &Entry| entry.filter == "#" && entry.access == Access::Allow(Operation::All);
-        let denies = |entry: &Entry| entry.access == Access::Deny;
+        let allows_all = |entry: &Entry| {
+            entry.filter == "#" && entry.permission == Permission::Allow(Operation::All)
+        };
+        let denies = |entry: &Entry| entry.permission == Permission::Deny;
         self.anonymous.iter().any(denies) || !self.anonymous.iter().any(allows_all)
     }
 
-    /// Whether a rule contains the client id.
+    /// Whether a rule contains the client ID.
     pub(super) fn contains_client_ids(&self) -> bool {
         self.patterns.iter().any(|entry| entry.filter.contains("%c"))
     }
@@ -106,11 +107,20 @@ impl Acl {
     /// denied. Mosquitto checks `deny` first, and patterns last.
     pub(super) fn rules_of(&self, username: &str) -> AuthRules {
         let own = self.users.iter().find(|(name, _)| name == username);
-        let own = own.map(|(_, entries)| &entries[..]).unwrap_or_default();
+        self.rules(own.map(|(_, entries)| &entries[..]).unwrap_or_default(), username)
+    }
+
+    /// The rules of a user who has no section in the file. `username` can be a placeholder.
+    pub(super) fn patterns_for(&self, username: &str) -> AuthRules {
+        self.rules(&[], username)
+    }
+
+    fn rules(&self, own: &[Entry], username: &str) -> AuthRules {
         // Mosquitto ignores patterns if the user name contains `+` or `#`, which would act as
         // wildcards.
         let patterns = if username.contains(['+', '#']) { &[] } else { &self.patterns[..] };
-        let fill = |filter: &str| filter.replace("%u", username).replace("%c", "${clientId}");
+        // `%c` comes first, because a user name can contain this text.
+        let fill = |filter: &str| filter.replace("%c", "${clientId}").replace("%u", username);
         let own = denials_first(own).map(|entry| entry.rule(entry.filter.clone()));
         let patterns = denials_first(patterns).map(|entry| entry.rule(fill(&entry.filter)));
         AuthRules {
@@ -122,19 +132,19 @@ impl Acl {
 }
 
 fn denials_first(entries: &[Entry]) -> impl Iterator<Item = &Entry> {
-    let denials = entries.iter().filter(|entry| entry.access == Access::Deny);
-    denials.chain(entries.iter().filter(|entry| entry.access != Access::Deny))
+    let denials = entries.iter().filter(|entry| entry.permission == Permission::Deny);
+    denials.chain(entries.iter().filter(|entry| entry.permission != Permission::Deny))
 }
 
 impl Entry {
     /// Parses `[read|write|readwrite|deny] FILTER`.
     fn parse(text: &str) -> Result<Self, String> {
-        let (access, filter) = match text.split_once(' ') {
-            None => (Access::Allow(Operation::All), text),
-            Some(("read", filter)) => (Access::Allow(Operation::Subscribe), filter),
-            Some(("write", filter)) => (Access::Allow(Operation::Publish), filter),
-            Some(("readwrite", filter)) => (Access::Allow(Operation::All), filter),
-            Some(("deny", filter)) => (Access::Deny, filter),
+        let (permission, filter) = match text.split_once(' ') {
+            None => (Permission::Allow(Operation::All), text),
+            Some(("read", filter)) => (Permission::Allow(Operation::Subscribe), filter),
+            Some(("write", filter)) => (Permission::Allow(Operation::Publish), filter),
+            Some(("readwrite", filter)) => (Permission::Allow(Operation::All), filter),
+            Some(("deny", filter)) => (Permission::Deny, filter),
             Some((other, _)) => {
                 return Err(format!(
                     "expected read, write, readwrite or deny, but found {other:?}"
@@ -143,15 +153,15 @@ impl Entry {
         };
         let filter = filter.trim().to_owned();
         match TopicFilter::new(&filter) {
-            Ok(_) => Ok(Self { access, filter }),
+            Ok(_) => Ok(Self { permission, filter }),
             Err(error) => Err(format!("{filter:?} {error}")),
         }
     }
 
     fn rule(&self, filter: String) -> Rule {
-        match self.access {
-            Access::Deny => Rule { action: Action::Deny, operation: Operation::All, filter },
-            Access::Allow(operation) => Rule { action: Action::Allow, operation, filter },
+        match self.permission {
+            Permission::Deny => Rule { action: Action::Deny, operation: Operation::All, filter },
+            Permission::Allow(operation) => Rule { action: Action::Allow, operation, filter },
         }
     }
 }

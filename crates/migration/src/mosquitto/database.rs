@@ -12,6 +12,7 @@ use bytes::Bytes;
 use sluice_mqtt::codec::{self, Packet, Peer, Publish};
 use sluice_mqtt::{ClientId, PacketId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter};
 
+use super::users::Users;
 use crate::{Import, ImportError, InFlight, Message, QueuedMessage, Session};
 
 const MAGIC: &[u8] = b"\0\xB5\0mosquitto db";
@@ -40,17 +41,26 @@ mod state {
 const FROM_CLIENT: u8 = 0;
 
 /// Adds everything that has not expired at `now_s` to `import`.
-pub(super) fn read(path: &Path, now_s: u64, import: &mut Import) -> Result<(), ImportError> {
+pub(super) fn read(
+    path: &Path,
+    now_s: u64,
+    users: &Users,
+    import: &mut Import,
+) -> Result<(), ImportError> {
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            import.notes.push(format!("{}: there is no database", path.display()));
+            import.notes.push(format!(
+                "{}: no sessions or messages, because the file does not exist; Mosquitto writes it \
+                 when it stops",
+                path.display()
+            ));
             return Ok(());
         }
         Err(error) => return Err(ImportError::Read { path: path.into(), error }),
     };
     let file_error = |problem| ImportError::File { path: path.into(), problem };
-    let database = Database::parse(&bytes, now_s).map_err(file_error)?;
+    let database = Database::parse(&bytes, now_s, users).map_err(file_error)?;
     database.add_to(path, import);
     Ok(())
 }
@@ -102,15 +112,15 @@ struct Database {
     /// In the order of the file.
     sessions: Vec<Session>,
     session_by_client: HashMap<String, usize>,
-    /// Mosquitto wrote the file at shutdown, rather than while it was running.
-    is_final: bool,
+    /// Mosquitto also writes the file periodically while it runs.
+    written_at_shutdown: bool,
     expired_sessions: usize,
     /// Messages of QoS 0, which Sluice keeps only for connected clients.
     skipped_qos0: usize,
 }
 
 impl Database {
-    fn parse(bytes: &[u8], now_s: u64) -> Result<Self> {
+    fn parse(bytes: &[u8], now_s: u64, users: &Users) -> Result<Self> {
         let mut file = Fields(bytes);
         if file.take(MAGIC.len()).ok() != Some(MAGIC) {
             return Err("this is not a Mosquitto database".into());
@@ -130,7 +140,7 @@ impl Database {
             match kind {
                 chunk::CONFIGURATION => database.add_configuration(fields)?,
                 chunk::MESSAGE => database.add_message(fields, now_s)?,
-                chunk::CLIENT => database.add_client(fields, version, now_s)?,
+                chunk::CLIENT => database.add_client(fields, version, now_s, users)?,
                 chunk::CLIENT_MESSAGE => database.add_client_message(fields)?,
                 chunk::SUBSCRIPTION => database.add_subscription(fields)?,
                 chunk::RETAINED => database.retained.push(fields.u64()?),
@@ -142,7 +152,7 @@ impl Database {
 
     fn add_configuration(&mut self, mut fields: Fields<'_>) -> Result<()> {
         let _last_message = fields.u64()?;
-        self.is_final = fields.u8()? == 1;
+        self.written_at_shutdown = fields.u8()? == 1;
         match fields.u8()? {
             8 => Ok(()),
             size => Err(format!("message numbers have {size} bytes instead of 8")),
@@ -178,13 +188,19 @@ impl Database {
         Ok(())
     }
 
-    fn add_client(&mut self, mut fields: Fields<'_>, version: u32, now_s: u64) -> Result<()> {
+    fn add_client(
+        &mut self,
+        mut fields: Fields<'_>,
+        version: u32,
+        now_s: u64,
+        users: &Users,
+    ) -> Result<()> {
         let (expires_at_s, expiry_s) = (fields.u64()?, fields.u32()?);
         let _last_packet_id = fields.u16()?;
         let id_len = fields.u16()?;
-        let mut username_len = 0;
+        let (mut port, mut username_len) = (0, 0);
         if version >= 6 {
-            let _port = fields.u16()?;
+            port = fields.u16()?;
             username_len = fields.u16()?;
             // Padding of the structure.
             fields.take(4)?;
@@ -192,7 +208,7 @@ impl Database {
         let client_id = fields.text(id_len)?;
         let username = fields.text(username_len)?;
         let expires = expiry_s != NEVER;
-        // The time is 0 if the client was still connected when Mosquitto wrote the file.
+        // The expiry time is 0 if the client was still connected when Mosquitto wrote the file.
         let expires_at_s = Some(expires_at_s).filter(|at_s| expires && *at_s != 0);
         if expiry_s == 0 || expires_at_s.is_some_and(|at_s| at_s <= now_s) {
             self.expired_sessions += 1;
@@ -201,7 +217,7 @@ impl Database {
         self.session_by_client.insert(client_id.to_owned(), self.sessions.len());
         self.sessions.push(Session {
             client_id: ClientId::new(client_id),
-            username: Some(username.to_owned()).filter(|name| !name.is_empty()),
+            owner: users.session_owner(username, port),
             expiry_s: expires.then_some(expiry_s),
             offline_since_s: expires_at_s.map(|at_s| at_s.saturating_sub(u64::from(expiry_s))),
             subscriptions: Vec::new(),
@@ -276,7 +292,7 @@ impl Database {
         import.retained.extend(retained.cloned());
         import.sessions.append(&mut self.sessions);
         let mut note = |text: String| import.notes.push(format!("{}: {text}", path.display()));
-        if !self.is_final {
+        if !self.written_at_shutdown {
             note(
                 "Mosquitto wrote this file while it was running, so the latest changes may be \
                  missing; stop Mosquitto before the import"
@@ -284,11 +300,11 @@ impl Database {
             );
         }
         if self.expired_sessions > 0 {
-            note(format!("{} sessions have expired", self.expired_sessions));
+            note(format!("expired sessions, not imported: {}", self.expired_sessions));
         }
         if self.skipped_qos0 > 0 {
             note(format!(
-                "{} QoS 0 messages are skipped: Sluice does not keep them for offline clients",
+                "QoS 0 messages for offline clients, which Sluice does not keep: {}",
                 self.skipped_qos0
             ));
         }
@@ -331,13 +347,13 @@ fn with_properties<T: Default>(
 mod tests {
     use super::*;
 
-    /// Written by Mosquitto 2.0.11: the sessions `screen`, `five` and `shared`, five messages of QoS
-    /// 2, one with properties, and a retained one.
+    /// Written by Mosquitto 2.0.11: the sessions `screen`, `five` and `shared`, five messages of
+    /// QoS 2, one with properties, and a retained one.
     const FILE: &[u8] = include_bytes!("testdata/mosquitto.db");
 
     fn parse(bytes: &[u8], now_s: u64) -> Import {
         let mut import = Import::default();
-        Database::parse(bytes, now_s)
+        Database::parse(bytes, now_s, &Users::default())
             .expect("the file is valid")
             .add_to("db".as_ref(), &mut import);
         import
@@ -350,7 +366,7 @@ mod tests {
             import.sessions.iter().map(|session| session.client_id.as_str()).collect();
         assert_eq!(ids, ["screen", "five", "shared"]);
         let [screen, five, _] = &import.sessions[..] else { unreachable!("there are three") };
-        assert_eq!((screen.username.as_deref(), screen.expiry_s), (Some("office"), None));
+        assert_eq!(screen.expiry_s, None);
         assert_eq!((five.expiry_s, five.offline_since_s.is_some()), (Some(3600), true));
         assert_eq!(screen.subscriptions[0].0.as_str(), "plant/#");
         assert_eq!(five.subscriptions[0].1.subscription_id, Some(7));
@@ -379,19 +395,24 @@ mod tests {
         let import = parse(FILE, u64::from(u32::MAX));
         assert_eq!(import.sessions.len(), 1);
         assert_eq!(import.sessions[0].queue.len(), 6);
-        assert!(import.notes[0].contains("2 sessions have expired"), "{:?}", import.notes);
+        assert!(
+            import.notes[0].contains("expired sessions, not imported: 2"),
+            "{:?}",
+            import.notes
+        );
     }
 
     #[test]
     fn damaged_files_are_refused() {
         for len in 0..FILE.len() {
             // A file may end after any record.
-            let Err(error) = Database::parse(&FILE[..len], 0) else { continue };
+            let Err(error) = Database::parse(&FILE[..len], 0, &Users::default()) else { continue };
             assert!(error.contains("truncated") || error.contains("not a Mosquitto"), "{error}");
         }
         let mut old = FILE.to_vec();
         old[22] = 4;
-        let error = Database::parse(&old, 0).err().expect("the format is too old");
+        let error =
+            Database::parse(&old, 0, &Users::default()).err().expect("the format is too old");
         assert!(error.contains("format 4 is not supported"), "{error}");
     }
 }

@@ -1,5 +1,8 @@
 //! Translates the listeners of Mosquitto. Sluice has one listener for each transport.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
 use super::config::Setting;
 use crate::Import;
 
@@ -18,28 +21,59 @@ enum Address {
     Unix(String),
 }
 
+/// Who can connect to a listener, and what they may do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Access {
+    pub(super) allows_anonymous: bool,
+    pub(super) password_file: Option<PathBuf>,
+    pub(super) acl_file: Option<PathBuf>,
+}
+
+/// Where the user name of a client comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Login {
+    /// From the CONNECT packet.
+    Password,
+    /// From the common name of its certificate (`use_identity_as_username`).
+    CommonName,
+    /// From the whole subject of its certificate (`use_subject_as_username`).
+    Subject,
+}
+
 /// A Mosquitto listener, with those of its settings that Sluice supports.
 #[derive(Debug)]
 pub(super) struct Listener {
     /// Where it is defined.
-    location: String,
+    pub(super) location: String,
+    pub(super) access: Access,
+    pub(super) is_imported: bool,
     address: Address,
-    websockets: bool,
-    /// Used only if `per_listener_settings` is enabled.
-    pub(super) allows_anonymous: bool,
+    /// The names of its boolean settings that are `true`.
+    flags: BTreeSet<String>,
+    uses_websockets: bool,
+    uses_pre_shared_keys: bool,
     /// Keys below the section of the listener, with their values.
     settings: Vec<(&'static str, String)>,
 }
 
 impl Listener {
     fn at(location: String, address: Address) -> Self {
-        Self { location, address, websockets: false, allows_anonymous: false, settings: Vec::new() }
+        Self {
+            location,
+            access: Access::default(),
+            is_imported: false,
+            address,
+            flags: BTreeSet::new(),
+            uses_websockets: false,
+            uses_pre_shared_keys: false,
+            settings: Vec::new(),
+        }
     }
 
     /// The loopback listener that Mosquitto opens if none is configured.
     pub(super) fn local() -> Self {
         let address = Address::Tcp { port: DEFAULT_PORT.into(), host: "127.0.0.1".into() };
-        Self::at(String::new(), address)
+        Self::at("default listener".into(), address)
     }
 
     /// The listener to which the settings before the first `listener` belong.
@@ -70,7 +104,19 @@ impl Listener {
                 return true;
             }
             ("protocol", _) => {
-                self.websockets = value == "websockets";
+                self.uses_websockets = value == "websockets";
+                return true;
+            }
+            ("psk_hint", _) => {
+                self.uses_pre_shared_keys = true;
+                return false;
+            }
+            ("require_certificate" | "use_identity_as_username" | "use_subject_as_username", _) => {
+                if value == "true" {
+                    self.flags.insert(setting.key.clone());
+                } else {
+                    self.flags.remove(&setting.key);
+                }
                 return true;
             }
             ("max_connections", _) if value == "-1" => return true,
@@ -81,20 +127,45 @@ impl Listener {
             ("crlfile", _) => ("config.credentials.pem.crl_file", value),
             ("tls_version", _) if value == "tlsv1.3" => ("config.protocol", "TLSv1.3".into()),
             ("tls_version", _) => return true,
-            ("require_certificate", _) if value == "true" => {
-                ("config.client_auth", "required".into())
-            }
-            ("require_certificate", _) => return true,
             _ => return false,
         };
         self.settings.push(translated);
         true
     }
 
+    pub(super) fn port(&self) -> Option<u16> {
+        match &self.address {
+            Address::Tcp { port, .. } => port.parse().ok(),
+            Address::Unix(_) => None,
+        }
+    }
+
+    fn uses_tls(&self) -> bool {
+        self.settings.iter().any(|(key, _)| key.ends_with("cert_file"))
+    }
+
+    /// Mosquitto ignores these flags on a listener without TLS.
+    fn has_tls_flag(&self, name: &str) -> bool {
+        self.uses_tls() && self.flags.contains(name)
+    }
+
+    pub(super) fn requires_certificate(&self) -> bool {
+        self.has_tls_flag("require_certificate")
+    }
+
+    pub(super) fn login(&self) -> Login {
+        if self.has_tls_flag("use_identity_as_username") {
+            Login::CommonName
+        } else if self.has_tls_flag("use_subject_as_username") {
+            Login::Subject
+        } else {
+            Login::Password
+        }
+    }
+
     /// The section of Sluice's configuration file.
-    fn section(&self) -> &'static str {
-        let has_certificate = self.settings.iter().any(|(key, _)| key.ends_with("cert_file"));
-        match (&self.address, self.websockets, has_certificate) {
+    pub(super) fn section(&self) -> &'static str {
+        match (&self.address, self.uses_websockets, self.uses_tls()) {
             (Address::Unix(_), _, _) => "unix",
             (Address::Tcp { .. }, false, false) => "tcp",
             (Address::Tcp { .. }, false, true) => "ssl",
@@ -103,69 +174,68 @@ impl Listener {
         }
     }
 
-    fn into_settings(self) -> Vec<(&'static str, String)> {
-        let mut settings = match self.address {
-            Address::Unix(path) => vec![("path", path)],
-            Address::Tcp { port, host } if host.is_empty() => vec![("bind_port", port)],
+    /// Returns why the listener would accept more clients in Sluice than it did in Mosquitto.
+    fn unsupported_reason(&self) -> Option<&'static str> {
+        if self.uses_pre_shared_keys && !self.uses_tls() {
+            Some("Sluice does not support pre-shared keys")
+        } else if self.login() != Login::Password && !self.requires_certificate() {
+            Some("it takes user names from certificates, but does not require certificates")
+        } else {
+            None
+        }
+    }
+
+    /// Returns the keys below its section, with their values.
+    fn translated(&self) -> Vec<(&'static str, String)> {
+        let mut settings = vec![("enabled", "true".to_owned())];
+        match &self.address {
+            Address::Unix(path) => settings.push(("path", path.clone())),
             Address::Tcp { port, host } => {
-                vec![("bind_address", host.replace("localhost", "127.0.0.1")), ("bind_port", port)]
+                if !host.is_empty() {
+                    settings.push(("bind_address", host.replace("localhost", "127.0.0.1")));
+                }
+                settings.push(("bind_port", port.clone()));
             }
-        };
-        settings.extend(self.settings);
+        }
+        if self.requires_certificate() {
+            settings.push(("config.client_auth", "required".into()));
+        }
+        // Only TLS listeners have the section `config`.
+        let exists = |key: &str| self.uses_tls() || !key.starts_with("config.");
+        settings.extend(self.settings.iter().filter(|(key, _)| exists(key)).cloned());
         settings
     }
 }
 
-/// Returns the listeners that can be imported, and adds notes for the others.
-pub(super) fn first_of_each_kind(all: Vec<Listener>, notes: &mut Vec<String>) -> Vec<Listener> {
-    let mut imported: Vec<Listener> = Vec::new();
-    for listener in all {
-        let section = listener.section();
-        if imported.iter().any(|earlier| earlier.section() == section) {
-            notes.push(format!(
-                "{}: Sluice has one listener of this kind (listener.{section})",
-                listener.location
-            ));
-        } else {
-            imported.push(listener);
-        }
-    }
-    imported
-}
-
-/// Returns whether every listener allows anonymous clients. `security.allow-anonymous` applies to
-/// all listeners, so it is enabled only then. Otherwise, adds a note for each listener whose
-/// anonymous clients will be refused.
-pub(super) fn all_allow_anonymous(listeners: &[Listener], notes: &mut Vec<String>) -> bool {
-    if listeners.iter().all(|listener| listener.allows_anonymous) {
-        return true;
-    }
-    for listener in listeners.iter().filter(|listener| listener.allows_anonymous) {
-        notes.push(format!(
-            "{}: the settings above refuse its anonymous clients, because \
-             security.allow-anonymous applies to all listeners; create credentials for them",
-            listener.location
-        ));
-    }
-    false
-}
-
-/// Adds the settings of the listeners to `import`. `max_packet`: the largest packet, if it is
-/// configured.
-pub(super) fn translate(listeners: Vec<Listener>, max_packet: Option<&str>, import: &mut Import) {
+/// Imports the first listener of each kind, and adds notes for the others. `max_packet` is the size
+/// limit for packets, if one is configured.
+pub(super) fn translate(listeners: &mut [Listener], max_packet: Option<&str>, import: &mut Import) {
     let mut sections: Vec<&str> = Vec::new();
     for listener in listeners {
         let section = listener.section();
+        let duplicate =
+            || format!("Sluice has only one listener of this kind (listener.{section})");
+        let reason = listener.unsupported_reason().map(str::to_owned);
+        if let Some(reason) = reason.or_else(|| sections.contains(&section).then(duplicate)) {
+            import.notes.push(format!("{}: not imported, because {reason}", listener.location));
+            continue;
+        }
+        if listener.requires_certificate() {
+            import.notes.push(format!(
+                "{}: Sluice refuses client certificates of X.509 version 1; check yours with \
+                 `openssl x509 -noout -text -in FILE | grep Version`",
+                listener.location
+            ));
+        }
+        listener.is_imported = true;
         sections.push(section);
-        let mut add = |key: &str, value: String| {
-            import.settings.push((format!("listener.{section}.{key}"), value));
-        };
-        add("enabled", "true".into());
-        listener.into_settings().into_iter().for_each(|(key, value)| add(key, value));
+        let mut settings = listener.translated();
         if let Some(bytes) = max_packet {
             let key = if section == "unix" { "max_payload_size" } else { "netty.max_payload_size" };
-            add(key, bytes.into());
+            settings.push((key, bytes.into()));
         }
+        let in_section = |(key, value)| (format!("listener.{section}.{key}"), value);
+        import.settings.extend(settings.into_iter().map(in_section));
     }
     for section in ENABLED_BY_DEFAULT {
         if !sections.contains(&section) {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::config::{Config, Setting};
-use super::listeners::{self, Listener};
+use super::listeners::{self, Access, Listener};
 use crate::Import;
 
 /// Settings that need no counterpart: Sluice logs to standard output, persists every change
@@ -60,44 +60,33 @@ const LONGEST_QUEUE: usize = 100_000_000;
 const DEFAULT_QUEUED: usize = 1000;
 const DEFAULT_IN_FLIGHT: usize = 20;
 
-/// Who can connect, and what they may do.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Access {
-    pub(super) allows_anonymous: bool,
-    pub(super) password_file: Option<PathBuf>,
-    pub(super) acl_file: Option<PathBuf>,
-}
-
-/// Adds the settings of Sluice to `import`, and notes for those that have no counterpart.
-pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
-    let mut access = Access::default();
+/// Adds the settings of Sluice to `import`, and notes for those that have no counterpart. Returns
+/// all listeners, including those that are not imported.
+pub(super) fn translate(config: &Config, import: &mut Import) -> Vec<Listener> {
+    let per_listener = config.last("per_listener_settings") == Some("true");
     let mut listeners: Vec<Listener> = Vec::new();
-    // The last `allow_anonymous` since the current listener began.
-    let mut allows_anonymous = false;
+    // With `per_listener_settings`, this starts again at each `listener`.
+    let mut access = Access::default();
     for setting in &config.settings {
         match setting.key.as_str() {
             "connection" => {
                 import.notes.push(format!(
-                    "{} {}: to send messages to this broker, create an integration of type \
-                     MQTT; to receive messages from it, set receiveTopicFilters in that integration",
+                    "{} {}: bridges are not imported; create an MQTT integration instead \
+                     (docs/integration-targets.md)",
                     setting.location(),
                     setting.value
                 ));
             }
             "listener" => {
-                set_anonymous_on_last_listener(
-                    &mut listeners,
-                    std::mem::take(&mut allows_anonymous),
-                );
+                if per_listener {
+                    set_access_of_last(&mut listeners, std::mem::take(&mut access));
+                }
                 listeners.push(Listener::new(setting));
             }
             key if is_bridge_key(key) || NOT_NEEDED.contains(&key) => {}
-            "allow_anonymous" => allows_anonymous = setting.value == "true",
-            "password_file" => set_file(&mut access.password_file, setting, &mut import.notes),
-            "acl_file" => set_file(&mut access.acl_file, setting, &mut import.notes),
-            "use_identity_as_username" | "use_subject_as_username" => {
-                note_certificate_users(setting, &mut import.notes);
-            }
+            "allow_anonymous" => access.allows_anonymous = setting.value == "true",
+            "password_file" => access.password_file = Some(PathBuf::from(&setting.value)),
+            "acl_file" => access.acl_file = Some(PathBuf::from(&setting.value)),
             // See `max_packet`, `set_expiry` and `set_queue_limit`.
             "max_packet_size"
             | "message_size_limit"
@@ -109,54 +98,27 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Access {
             },
         }
     }
-    set_anonymous_on_last_listener(&mut listeners, allows_anonymous);
-    let mut listeners = listeners::first_of_each_kind(listeners, &mut import.notes);
-    let last_value = config.last("allow_anonymous");
-    access.allows_anonymous = if listeners.is_empty() {
+    if listeners.is_empty() {
         listeners.push(Listener::local());
-        last_value.is_none_or(|value| value == "true")
-    } else if config.last("per_listener_settings") == Some("true") {
-        listeners::all_allow_anonymous(&listeners, &mut import.notes)
+        access.allows_anonymous |= config.last("allow_anonymous").is_none();
+    }
+    if per_listener {
+        set_access_of_last(&mut listeners, access);
     } else {
-        last_value == Some("true")
-    };
+        listeners.iter_mut().for_each(|listener| listener.access = access.clone());
+    }
     set_expiry(config, import);
-    listeners::translate(listeners, max_packet(config), import);
-    access
+    listeners::translate(&mut listeners, max_packet(config), import);
+    listeners
 }
 
 fn is_bridge_key(key: &str) -> bool {
     BRIDGE_KEYS.contains(&key) || BRIDGE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-fn set_anonymous_on_last_listener(listeners: &mut [Listener], allows_anonymous: bool) {
+fn set_access_of_last(listeners: &mut [Listener], access: Access) {
     if let Some(listener) = listeners.last_mut() {
-        listener.allows_anonymous = allows_anonymous;
-    }
-}
-
-fn note_certificate_users(setting: &Setting, notes: &mut Vec<String>) {
-    if setting.value == "true" {
-        notes.push(format!(
-            "{}: users who log in with a certificate are not imported, and the rules in acl_file \
-             do not apply to them; create X.509 credentials with their topic rules, and set \
-             security.mqtt.ssl.enabled",
-            setting.location()
-        ));
-    }
-}
-
-fn set_file(file: &mut Option<PathBuf>, setting: &Setting, notes: &mut Vec<String>) {
-    let path = PathBuf::from(&setting.value);
-    match file {
-        None => *file = Some(path),
-        Some(known) if *known == path => {}
-        Some(known) => notes.push(format!(
-            "{} {}: users and rules apply to all listeners in Sluice; only {} was read",
-            setting.location(),
-            setting.value,
-            known.display()
-        )),
+        listener.access = access;
     }
 }
 
@@ -187,7 +149,7 @@ fn set_on_listener(listeners: &mut Vec<Listener>, setting: &Setting, notes: &mut
         }
     };
     if !is_known {
-        notes.push(format!("{}: no counterpart", setting.location()));
+        notes.push(format!("{}: Sluice has no such setting", setting.location()));
     }
 }
 
@@ -246,7 +208,7 @@ fn seconds(text: &str) -> u64 {
 mod tests {
     use super::*;
 
-    /// Returns the settings as `key=value`, and the notes.
+    /// Returns the settings as `key=value`, the notes, and the access of the first listener.
     fn translated(lines: &str) -> (Vec<String>, Vec<String>, Access) {
         let folder = std::env::temp_dir();
         let settings = lines.lines().enumerate().map(|(line, text)| {
@@ -255,7 +217,7 @@ mod tests {
         });
         let config = Config { settings: settings.collect() };
         let mut import = Import::default();
-        let access = translate(&config, &mut import);
+        let access = translate(&config, &mut import).swap_remove(0).access;
         let pairs = import.settings.iter().map(|(key, value)| format!("{key}={value}"));
         (pairs.collect(), import.notes, access)
     }
@@ -280,7 +242,7 @@ mod tests {
         ] {
             assert!(settings.iter().any(|one| one == expected), "{expected}: {settings:?}");
         }
-        assert!(notes.len() == 1 && notes[0].contains("listener 1885"), "{notes:?}");
+        assert!(notes.len() == 2 && notes[1].contains("listener 1885"), "{notes:?}");
         assert!(!access.allows_anonymous);
     }
 
@@ -297,7 +259,7 @@ mod tests {
         let (settings, notes, _) =
             translated("plugin /x.so\nconnection north\naddress a:1\ntopic # out\nlistener 1883");
         assert!(settings.contains(&"listener.tcp.bind_port=1883".to_owned()));
-        assert!(notes[0].ends_with("plugin: no counterpart"), "{notes:?}");
+        assert!(notes[0].ends_with("plugin: Sluice has no such setting"), "{notes:?}");
         assert!(notes[1].contains("connection north"), "{notes:?}");
         assert_eq!(notes.len(), 2);
     }
@@ -325,29 +287,12 @@ mod tests {
         }
     }
 
+    /// Without TLS, the listener would be open to everybody.
     #[test]
-    fn an_anonymous_listener_does_not_open_the_others() {
-        let local = "listener 1884 localhost\nallow_anonymous true";
-        let websocket = "listener 9001\nprotocol websockets";
-        for (lines, expected, has_note) in [
-            (format!("{local}\n{websocket}"), false, true),
-            (format!("{websocket}\n{local}"), false, true),
-            (format!("{local}\n{websocket}\nallow_anonymous true"), true, false),
-            (format!("allow_anonymous true\nport 1883\n{websocket}"), false, true),
-            // Only the first listener of a kind is imported.
-            (format!("listener 1883\n{local}"), false, false),
-            (format!("{local}\nlistener 1883"), true, false),
-        ] {
-            let (_, notes, access) = translated(&format!("per_listener_settings true\n{lines}"));
-            assert_eq!(access.allows_anonymous, expected, "{lines}");
-            assert_eq!(notes.concat().contains("anonymous clients"), has_note, "{lines}");
-        }
-    }
-
-    #[test]
-    fn users_with_certificates_are_reported() {
-        let (_, notes, _) = translated("listener 8883\nuse_identity_as_username true");
-        assert!(notes[0].contains("the rules in acl_file do not apply"), "{notes:?}");
+    fn a_listener_with_pre_shared_keys_is_not_imported() {
+        let (settings, notes, _) = translated("listener 8883\npsk_hint h\nlistener 1884");
+        assert!(settings.contains(&"listener.tcp.bind_port=1884".to_owned()), "{settings:?}");
+        assert!(notes[1].contains("pre-shared keys"), "{notes:?}");
     }
 
     #[test]

@@ -72,42 +72,42 @@ pub(super) fn read(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Str
     struct Listed {
         id: String,
     }
-    let mut refused = Refused::default();
+    let mut skipped = Skipped::default();
     for Listed { id } in pages(api, CREDENTIALS)? {
         // An administrator may have deleted it since the list was read.
         let Some(body) = api.get(&format!("{CREDENTIALS}/{id}"))? else { continue };
         let credential =
             serde_json::from_value(body).map_err(|error| format!("{CREDENTIALS}/{id}: {error}"))?;
-        add(credential, import, &mut refused);
+        add(credential, import, &mut skipped);
     }
-    refused.note(import);
+    skipped.add_notes(import);
     Ok(())
 }
 
 /// Adds the credentials from a dump of TBMQ's table `mqtt_client_credentials`.
 pub(super) fn read_file(path: &Path, import: &mut Import) -> Result<(), ImportError> {
-    let mut refused = Refused::default();
+    let mut skipped = Skipped::default();
     for (index, line) in read_text(path)?.lines().enumerate() {
         let credential = serde_json::from_str(line).map_err(|error| ImportError::Line {
             path: path.into(),
             line: index + 1,
             problem: error.to_string(),
         })?;
-        add(credential, import, &mut refused);
+        add(credential, import, &mut skipped);
     }
-    refused.note(import);
+    skipped.add_notes(import);
     Ok(())
 }
 
 /// The names of credentials that are not imported.
 #[derive(Default)]
-struct Refused {
+struct Skipped {
     without_hash: Vec<String>,
     invalid: Vec<String>,
 }
 
-impl Refused {
-    fn note(self, import: &mut Import) {
+impl Skipped {
+    fn add_notes(self, import: &mut Import) {
         if !self.without_hash.is_empty() {
             import.notes.push(format!(
                 "credentials whose passwords this release of TBMQ does not return, so they are not \
@@ -119,7 +119,7 @@ impl Refused {
     }
 }
 
-fn add(credential: Credential, import: &mut Import, refused: &mut Refused) {
+fn add(credential: Credential, import: &mut Import, skipped: &mut Skipped) {
     if credential.name == CONSOLE_CREDENTIAL {
         return;
     }
@@ -127,7 +127,7 @@ fn add(credential: Credential, import: &mut Import, refused: &mut Refused) {
     let added = match credential.credentials_type.as_str() {
         "MQTT_BASIC" => credential.basic().map(|basic| match basic {
             Some(basic) => import.credentials.push(basic),
-            None => refused.without_hash.push(name.clone()),
+            None => skipped.without_hash.push(name.clone()),
         }),
         "SCRAM" => credential.scram().map(|draft| import.other_credentials.push(draft)),
         // TBMQ 2.1 and earlier call this type `SSL`.
@@ -137,7 +137,7 @@ fn add(credential: Credential, import: &mut Import, refused: &mut Refused) {
         other => Err(format!("unknown type {other}")),
     };
     if let Err(problem) = added {
-        refused.invalid.push(format!("credential {name}: {problem}; not imported"));
+        skipped.invalid.push(format!("credential {name}: {problem}; not imported"));
     }
 }
 
@@ -152,7 +152,7 @@ impl Credential {
         if value.password.is_none() && self.additional_info["mqttBasicPasswordIsSet"] == true {
             return Ok(None);
         }
-        let rules = checked(value.auth_rules)?;
+        let rules = translate_rules(value.auth_rules)?;
         let has_empty_list =
             [&rules.publish, &rules.subscribe].into_iter().flatten().any(Vec::is_empty);
         let not_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
@@ -185,7 +185,7 @@ impl Credential {
             iterations: SCRAM_ITERATIONS,
             stored_key: bytes(&value.stored_key)?,
             server_key: bytes(&value.server_key)?,
-            rules: checked(value.auth_rules)?,
+            rules: translate_rules(value.auth_rules)?,
         };
         Ok(self.draft(Proof::Scram(scram)))
     }
@@ -199,16 +199,9 @@ impl Credential {
             is_expression,
             rules: rules_by_keyword(value.auth_rules_mapping.unwrap_or_default())?,
         };
-        let checked = sluice_security::Credential {
-            id: "".into(),
-            name: self.name.clone(),
-            created_ms: 0,
-            client_type: self.client_type,
-            proof: Proof::Certificate(certificate),
-        };
-        match checked.invalid_reason() {
+        match certificate.invalid_reason() {
             Some(problem) => Err(problem),
-            None => Ok(self.draft(checked.proof)),
+            None => Ok(self.draft(Proof::Certificate(certificate))),
         }
     }
 
@@ -236,7 +229,7 @@ fn rules_by_keyword(
             subscribe.extend(rules.subscribe.iter().flatten().cloned());
         }
         let rules = AuthRules { publish: Some(publish), subscribe: Some(subscribe), rules: None };
-        combined.insert(keyword.clone(), without_added_topics(rules));
+        combined.insert(keyword.clone(), prevent_filter_matching(rules));
     }
     Ok(combined.into_iter().collect())
 }
@@ -252,8 +245,8 @@ fn keyword(expression: &str) -> Result<String, String> {
 
 /// Validates the rules, because TBMQ accepts a few regular expressions that Sluice does not
 /// support.
-fn checked(rules: Option<AuthRules>) -> Result<AuthRules, String> {
-    let mut rules = without_added_topics(rules.unwrap_or_default());
+fn translate_rules(rules: Option<AuthRules>) -> Result<AuthRules, String> {
+    let mut rules = prevent_filter_matching(rules.unwrap_or_default());
     // A missing list denies all topics in TBMQ, but allows them in Sluice.
     rules.publish.get_or_insert_default();
     rules.subscribe.get_or_insert_default();
@@ -263,7 +256,8 @@ fn checked(rules: Option<AuthRules>) -> Result<AuthRules, String> {
 /// Sluice also reads an expression such as `cmd/#` as a topic filter, but TBMQ does not. A group
 /// around the expression turns this off. Subscribe rules with `#` and `\+` need it, because TBMQ
 /// delivers everything that matches an allowed subscription.
-fn without_added_topics(mut rules: AuthRules) -> AuthRules {
+fn prevent_filter_matching(mut rules: AuthRules) -> AuthRules {
+    // In a regular expression, `a/+/b` repeats the slash. It is not a wildcard.
     let has_repeated_slash = |text: &&mut String| text.split('/').any(|level| level == "+");
     let subscribe = rules.subscribe.iter_mut().flatten().filter(has_repeated_slash);
     for expression in rules.publish.iter_mut().flatten().chain(subscribe) {

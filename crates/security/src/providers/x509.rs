@@ -9,7 +9,7 @@ use super::{AuthOutcome, Authenticator, Provider};
 use crate::Security;
 use crate::credential::CredentialKey;
 use crate::hashing::Busy;
-use crate::identity::{ConnectAttempt, Identity};
+use crate::identity::{ConnectAttempt, Identity, owner_of_certificate};
 
 pub(super) const PROVIDER: Provider = Provider {
     name: "X_509",
@@ -49,7 +49,7 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
             // Use the client's own common name. `cn` can be the name of a CA, which all clients of
             // that CA share.
             rules: credential.rules(attempt.cn()),
-            owner: attempt.cn().map(|own| format!("cn:{own}")),
+            owner: attempt.cn().map(owner_of_certificate),
             ..Identity::of(attempt)
         };
         return AuthOutcome::Success(Box::new(identity), Some(credential));

@@ -28,7 +28,7 @@ use super::{AuthOutcome, Authenticator, Provider, checked};
 use crate::Security;
 use crate::credential::{ClientType, random};
 use crate::hashing::Busy;
-use crate::identity::{ConnectAttempt, Identity, owner_of_user};
+use crate::identity::{ConnectAttempt, Identity, owner_of_certificate, owner_of_user};
 use crate::rules::AuthRules;
 
 const ENABLED: &str = "security.mqtt.http.enabled";
@@ -378,7 +378,7 @@ fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
                 return AuthOutcome::Failure("the service's decision has expired".into());
             }
             let user = attempt.username.map(owner_of_user);
-            let owner = user.or_else(|| attempt.cn().map(|cn| format!("cn:{cn}")));
+            let owner = user.or_else(|| attempt.cn().map(owner_of_certificate));
             let identity = Identity {
                 client_type,
                 rules,

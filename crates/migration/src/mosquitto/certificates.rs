@@ -1,0 +1,60 @@
+//! Creates credentials for the clients that log in with a certificate.
+//!
+//! Mosquitto accepts every certificate of its CA, and uses the common name as the user name. So
+//! each user in the ACL file gets a credential, and one more credential matches all other names.
+
+use sluice_security::{AuthRules, Certificate, ClientType, CredentialDraft, Proof};
+
+use super::acl::Acl;
+use super::listeners::{Listener, Login};
+
+/// Matches every common name, even one with a line break. If no credential matched, Sluice would
+/// try the names of the intermediate CAs, and could apply the rules of another user.
+const ANY_NAME: &str = "(?s).+";
+/// A keyword that every common name contains.
+const ANY_KEYWORD: &str = "";
+
+/// Returns why Sluice cannot give the clients of `listener` the same permissions as Mosquitto.
+pub(super) fn unsupported_reason(listener: &Listener, all: &[Listener]) -> Option<&'static str> {
+    let acl_file = &listener.access.acl_file;
+    let differs = |other: &Listener| {
+        other.is_imported
+            && other.requires_certificate()
+            && (other.login() != listener.login() || other.access.acl_file != *acl_file)
+    };
+    if listener.login() == Login::Subject && acl_file.is_some() {
+        Some(
+            "Sluice selects rules by the common name, not by the subject (use_subject_as_username)",
+        )
+    } else if all.iter().any(differs) {
+        Some("their credentials would also apply to a listener with other rules or with passwords")
+    } else {
+        None
+    }
+}
+
+pub(super) fn credentials(acl: Option<&Acl>) -> Vec<CredentialDraft> {
+    let Some(acl) = acl else {
+        return vec![credential("all certificates".into(), any_name(Vec::new()))];
+    };
+    let of_user = |name: &str| {
+        let rules = vec![(ANY_KEYWORD.to_owned(), acl.rules_of(name))];
+        let certificate = Certificate { cn: name.to_owned(), is_expression: false, rules };
+        // The password credential of the same user already has the plain name.
+        credential(format!("{name} (certificate)"), certificate)
+    };
+    // The longest keyword wins, so names with a wildcard get no patterns, as in Mosquitto.
+    let keywords = [(ANY_KEYWORD, "${cn}"), ("+", "+"), ("#", "#")];
+    let rules = keywords.map(|(keyword, name)| (keyword.to_owned(), acl.patterns_for(name)));
+    let others = credential("other certificates".into(), any_name(rules.into()));
+    acl.users().map(of_user).chain([others]).collect()
+}
+
+fn any_name(rules: Vec<(String, AuthRules)>) -> Certificate {
+    Certificate { cn: ANY_NAME.into(), is_expression: true, rules }
+}
+
+fn credential(name: String, certificate: Certificate) -> CredentialDraft {
+    let (client_type, proof) = (ClientType::Device, Proof::Certificate(certificate));
+    CredentialDraft { id: None, name, client_type, proof, password: None }
+}

@@ -1,0 +1,256 @@
+//! Translates who may connect: users with a password or a certificate, and anonymous clients.
+
+use std::collections::HashSet;
+
+use sluice_security::{
+    AuthRules, ImportedCredential, ImportedPassword, owner_of_certificate, owner_of_user,
+};
+
+use super::acl::Acl;
+use super::listeners::{Listener, Login};
+use super::{certificates, passwords};
+use crate::{Import, ImportError};
+
+/// What the import of the sessions needs to know about the imported users.
+#[derive(Default)]
+pub(super) struct Users {
+    /// The users who log in with their name.
+    names: HashSet<String>,
+    /// How clients log in on each port of Mosquitto.
+    logins: Vec<(u16, Login)>,
+    /// Whether a rule contains the client ID.
+    pub(super) has_client_id_rules: bool,
+}
+
+impl Users {
+    /// Adds the credentials to `import`, and the settings that enable them.
+    pub(super) fn read(listeners: &[Listener], import: &mut Import) -> Result<Self, ImportError> {
+        let logins = listeners.iter().filter_map(|one| Some((one.port()?, one.login())));
+        let mut users = Self { logins: logins.collect(), ..Self::default() };
+        users.add_certificate_users(listeners, import)?;
+        users.add_password_users(listeners, import)?;
+        set_anonymous_access(listeners, import)?;
+        Ok(users)
+    }
+
+    /// Returns the owner of a session whose client last connected to `port` as `username`. If it is
+    /// unclear how the client logs in, the session gets no owner, because a wrong one would lock
+    /// the client out. Mosquitto does not always store the port.
+    pub(super) fn session_owner(&self, username: &str, port: u16) -> Option<String> {
+        let only_passwords = self.logins.iter().all(|(_, login)| *login == Login::Password);
+        let login = self.logins.iter().find(|(known, _)| *known == port).map(|(_, login)| *login);
+        match login.or(only_passwords.then_some(Login::Password))? {
+            Login::Password => self.names.contains(username).then(|| owner_of_user(username)),
+            Login::CommonName => (!username.is_empty()).then(|| owner_of_certificate(username)),
+            Login::Subject => None,
+        }
+    }
+
+    fn add_certificate_users(
+        &mut self,
+        listeners: &[Listener],
+        import: &mut Import,
+    ) -> Result<(), ImportError> {
+        let Some(listener) = listeners.iter().find(|one| has_certificate_users(one)) else {
+            return Ok(());
+        };
+        if let Some(reason) = certificates::unsupported_reason(listener, listeners) {
+            import.notes.push(format!(
+                "{}: users who log in with a certificate are not imported, because {reason}; \
+                 create X.509 credentials for them, and set security.mqtt.ssl.enabled",
+                listener.location
+            ));
+            return Ok(());
+        }
+        let acl = read_acl(listener)?;
+        self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::contains_client_ids);
+        import.other_credentials = certificates::credentials(acl.as_ref());
+        import.settings.push(("security.mqtt.ssl.enabled".into(), "true".into()));
+        // Mosquitto ignores the user name and the password of a client with a certificate.
+        import.settings.push(("security.mqtt.auth-order".into(), "x509,basic,jwt,http".into()));
+        Ok(())
+    }
+
+    fn add_password_users(
+        &mut self,
+        all: &[Listener],
+        import: &mut Import,
+    ) -> Result<(), ImportError> {
+        let listeners: Vec<_> = all.iter().filter(|one| one.login() == Login::Password).collect();
+        let with_passwords = listeners.iter().find(|one| one.access.password_file.is_some());
+        let Some(listener) = with_passwords.or(listeners.first()) else { return Ok(()) };
+        note_other_files(listener, &listeners, &mut import.notes);
+        let acl = read_acl(listener)?;
+        let names_in_acl = || acl.iter().flat_map(Acl::users);
+        // Without a password file, Mosquitto accepts any user name. In Sluice, a credential without
+        // a password applies to all listeners, so all of them must have been that open.
+        let is_open =
+            |one: &Listener| one.login() == Login::Password && one.access.allows_anonymous;
+        let users: Vec<(String, Option<String>)> = match &listener.access.password_file {
+            Some(file) => {
+                passwords::read(file)?.into_iter().map(|(name, hash)| (name, Some(hash))).collect()
+            }
+            None if all.iter().filter(|one| one.is_imported).all(is_open) => {
+                names_in_acl().map(|name| (name.to_owned(), None)).collect()
+            }
+            None => Vec::new(),
+        };
+        for (name, hash) in users {
+            self.names.insert(name.clone());
+            import.credentials.push(credential(name, hash, acl.as_ref()));
+        }
+        if !self.names.is_empty() {
+            self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::contains_client_ids);
+            import.settings.push(("security.mqtt.basic.enabled".into(), "true".into()));
+        }
+        // If clients log in with certificates, the other names in the ACL file are theirs.
+        let unknown: Vec<_> = names_in_acl().filter(|name| !self.names.contains(*name)).collect();
+        if !unknown.is_empty() && import.other_credentials.is_empty() {
+            let names = unknown.join(", ");
+            import.notes.push(format!("rules for users without a password, not imported: {names}"));
+        }
+        Ok(())
+    }
+}
+
+fn has_certificate_users(listener: &Listener) -> bool {
+    listener.is_imported && listener.login() != Login::Password
+}
+
+fn read_acl(listener: &Listener) -> Result<Option<Acl>, ImportError> {
+    listener.access.acl_file.as_deref().map(Acl::read).transpose()
+}
+
+fn credential(username: String, hash: Option<String>, acl: Option<&Acl>) -> ImportedCredential {
+    let AuthRules { subscribe, rules, .. } =
+        acl.map(|acl| acl.rules_of(&username)).unwrap_or_default();
+    let password = hash.map(ImportedPassword::Hash);
+    ImportedCredential {
+        username: Some(username),
+        password,
+        subscribe,
+        rules,
+        ..Default::default()
+    }
+}
+
+/// With `per_listener_settings`, each listener can have its own password file and ACL file.
+fn note_other_files(chosen: &Listener, listeners: &[&Listener], notes: &mut Vec<String>) {
+    for Listener { location, access, .. } in listeners {
+        let files = [
+            (&access.password_file, &chosen.access.password_file),
+            (&access.acl_file, &chosen.access.acl_file),
+        ];
+        for (file, imported) in files {
+            if let Some(file) = file.as_ref().filter(|_| file != imported) {
+                notes.push(format!(
+                    "{location}: {} is not imported, because users and their rules apply to all \
+                     listeners in Sluice",
+                    file.display()
+                ));
+            }
+        }
+    }
+}
+
+/// Anonymous clients can use all topics in Sluice, so they are allowed only on the listeners on
+/// which Mosquitto did not restrict them.
+fn set_anonymous_access(listeners: &[Listener], import: &mut Import) -> Result<(), ImportError> {
+    let imported: Vec<&Listener> = listeners.iter().filter(|one| one.is_imported).collect();
+    let mut open = Vec::new();
+    for listener in &imported {
+        if !listener.access.allows_anonymous || has_certificate_users(listener) {
+            continue;
+        }
+        if read_acl(listener)?.is_some_and(|acl| acl.restricts_anonymous_clients()) {
+            import.notes.push(format!(
+                "{}: Sluice refuses its anonymous clients, because it cannot apply the ACL file to \
+                 them; create a credential for each of their client IDs",
+                listener.location
+            ));
+        } else {
+            open.push(listener.section());
+        }
+    }
+    let all_are_open = !open.is_empty() && open.len() == imported.len();
+    import.settings.push(("security.allow-anonymous".into(), all_are_open.to_string()));
+    if !all_are_open {
+        let allow = |section| (format!("listener.{section}.allow_anonymous"), "true".to_owned());
+        import.settings.extend(open.into_iter().map(allow));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::config::{Config, Setting};
+    use super::super::settings;
+    use super::*;
+
+    const TLS: &str = "certfile /c\nrequire_certificate true";
+
+    fn read(lines: &str) -> (Users, Import) {
+        let settings = lines.lines().enumerate().map(|(line, text)| {
+            let (key, value) = text.split_once(' ').unwrap_or((text, ""));
+            Setting { path: "conf".into(), line, key: key.into(), value: value.into() }
+        });
+        let mut import = Import::default();
+        let listeners = settings::translate(&Config { settings: settings.collect() }, &mut import);
+        (Users::read(&listeners, &mut import).expect("no file is read"), import)
+    }
+
+    #[test]
+    fn an_anonymous_listener_does_not_open_the_others() {
+        let local = "listener 1884 localhost\nallow_anonymous true";
+        let websocket = "listener 9001\nprotocol websockets";
+        let certificates = format!("listener 8883\n{TLS}\nuse_identity_as_username true");
+        let only_tcp = &["listener.tcp.allow_anonymous"][..];
+        for (lines, expected) in [
+            (format!("{local}\n{websocket}"), only_tcp),
+            (format!("{websocket}\n{local}"), only_tcp),
+            (format!("{local}\n{websocket}\nallow_anonymous true"), &["security.allow-anonymous"]),
+            (format!("allow_anonymous true\nport 1883\n{websocket}"), only_tcp),
+            (format!("{local}\n{certificates}\nallow_anonymous true"), only_tcp),
+            // Only the first listener of a kind is imported.
+            (format!("listener 1883\n{local}"), &[]),
+            (format!("{local}\nlistener 1883"), &["security.allow-anonymous"]),
+        ] {
+            let settings = read(&format!("per_listener_settings true\n{lines}")).1.settings;
+            let enabled = settings.iter().filter(|(_, value)| value == "true");
+            let keys = enabled.map(|(key, _)| key).filter(|key| key.ends_with("anonymous"));
+            assert_eq!(keys.collect::<Vec<_>>(), expected, "{lines}");
+        }
+    }
+
+    #[test]
+    fn certificates_are_imported_only_if_they_keep_their_permissions() {
+        let by_name = format!("listener 8883\n{TLS}\nuse_identity_as_username true");
+        let by_subject = format!("listener 8883\n{TLS}\nuse_subject_as_username true");
+        let websocket = format!("listener 443\nprotocol websockets\n{TLS}");
+        let both = format!("{by_name}\n{websocket}\nuse_identity_as_username true");
+        for (lines, expected) in [
+            (by_name.clone(), None),
+            (by_subject.clone(), None),
+            (both.clone(), None),
+            (format!("{by_subject}\nacl_file /acl"), Some("not by the subject")),
+            (format!("{by_name}\n{websocket}"), Some("with passwords")),
+            (format!("per_listener_settings true\n{both}\nacl_file /acl"), Some("other rules")),
+            (format!("{by_name}\nrequire_certificate false"), Some("does not require")),
+        ] {
+            let (_, import) = read(&lines);
+            assert_eq!(import.other_credentials.is_empty(), expected.is_some(), "{lines}");
+            assert!(import.notes.concat().contains(expected.unwrap_or_default()), "{lines}");
+        }
+    }
+
+    #[test]
+    fn a_session_has_an_owner_only_if_its_login_is_known() {
+        let certificates = format!("listener 8883\n{TLS}\nuse_identity_as_username true");
+        let owners = |lines: &str| {
+            let users = Users { names: ["a".to_owned()].into(), ..read(lines).0 };
+            [1883, 8883, 0].map(|port| users.session_owner("a", port).unwrap_or_default())
+        };
+        assert_eq!(owners("listener 1883"), ["user:a"; 3]);
+        assert_eq!(owners(&format!("listener 1883\n{certificates}")), ["user:a", "cn:a", ""]);
+    }
+}

@@ -1,0 +1,190 @@
+//! `sluice import`: imports the data and the settings of another broker, and reports the result.
+
+mod config_file;
+mod next_steps;
+mod report;
+
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use sluice_ctl::{CtlError, RestClient};
+use sluice_migration::{Import, ImportError, emqx, mosquitto, tbmq};
+use sluice_security::Proof;
+use sluice_telemetry::clock;
+
+use crate::broker;
+use crate::config::{Config, ConfigErrors};
+use config_file::ConfigFile;
+use report::Report;
+
+const EXIT_FAILURE: u8 = 1;
+const EXIT_INVALID_CONFIG: u8 = 2;
+/// The configuration file without `--config`, in the current folder.
+const DEFAULT_CONFIG_FILE: &str = "sluice.yml";
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    /// Sluice's configuration file, which determines where the data is stored. The import adds the
+    /// settings of the other broker to it, and creates it if necessary. [default: sluice.yml]
+    #[arg(long, value_name = "FILE", global = true)]
+    pub config: Option<PathBuf>,
+    /// Only show what would be imported, and write nothing.
+    #[arg(long, global = true)]
+    dry_run: bool,
+    /// Replace users, sessions and retained messages that already exist.
+    #[arg(long, global = true)]
+    overwrite: bool,
+    #[command(subcommand)]
+    source: Source,
+}
+
+#[derive(Debug, Subcommand)]
+enum Source {
+    /// Import users, topic rules, banned clients and retained messages from an export of EMQX 5 or
+    /// later (`emqx ctl data export`). Stop Sluice first.
+    Emqx {
+        /// The archive, for example emqx-export-2026-01-31-12-00-00.000.tar.gz.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+    /// Import settings, users, topic rules, sessions, and retained and queued messages from the
+    /// files of Mosquitto 1.6 or later. Stop Mosquitto and Sluice first.
+    Mosquitto {
+        /// Mosquitto's configuration file.
+        #[arg(value_name = "FILE", default_value = "/etc/mosquitto/mosquitto.conf")]
+        file: PathBuf,
+    },
+    /// Import credentials, topic rules, blocked clients and retained messages from the REST API of
+    /// a running TBMQ. Stop Sluice first.
+    Tbmq(TbmqArgs),
+}
+
+#[derive(Debug, Args)]
+struct TbmqArgs {
+    /// Address of TBMQ's web console, for example http://localhost:8083.
+    #[arg(value_name = "URL")]
+    url: String,
+    /// User name of a TBMQ administrator. The command prompts for the password, or reads it from
+    /// standard input.
+    #[arg(long, default_value = "sysadmin@thingsboard.org")]
+    username: String,
+    /// PEM file with the CA certificates to trust.
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// File with TBMQ's credentials table, one JSON object per line. Needed for TBMQ 2.2 and later,
+    /// whose REST API does not return password hashes.
+    #[arg(long, value_name = "FILE")]
+    credentials: Option<PathBuf>,
+}
+
+struct TbmqApi(RestClient);
+
+impl tbmq::RestApi for TbmqApi {
+    fn get(&mut self, path: &str) -> Result<Option<serde_json::Value>, String> {
+        match self.0.get(path) {
+            Ok(value) => Ok(Some(value)),
+            Err(CtlError::NotFound(_)) => Ok(None),
+            Err(CtlError::NotAllowed(error) | CtlError::Other(error)) => Err(error),
+        }
+    }
+}
+
+impl TbmqArgs {
+    fn read(&self, now_s: u64) -> Result<Import, ImportError> {
+        let client = RestClient::log_in(&self.url, self.ca.clone(), &self.username);
+        let client = client.map_err(|error| ImportError::Api(error.to_string()))?;
+        tbmq::read(&mut TbmqApi(client), self.credentials.as_deref(), now_s)
+    }
+}
+
+impl Source {
+    fn read(&self) -> Result<Import, ImportError> {
+        let now_s = clock::wall_ms() / 1000;
+        match self {
+            Source::Emqx { file } => emqx::read(file, now_s),
+            Source::Mosquitto { file } => mosquitto::read(file, now_s),
+            Source::Tbmq(args) => args.read(now_s),
+        }
+    }
+}
+
+pub fn run(config_file: Option<PathBuf>, args: &ImportArgs) -> ExitCode {
+    let Err(error) = import(config_file.unwrap_or(DEFAULT_CONFIG_FILE.into()), args) else {
+        return ExitCode::SUCCESS;
+    };
+    // If standard error is closed, the exit code has to be enough.
+    let _written = writeln!(io::stderr(), "sluice: {error}");
+    let is_config_error = error.is::<ConfigErrors>() || error.is::<InvalidSettings>();
+    ExitCode::from(if is_config_error { EXIT_INVALID_CONFIG } else { EXIT_FAILURE })
+}
+
+/// The configuration would be invalid with the imported settings.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "nothing was imported, because the settings would have {errors}\n\
+     Correct this, and repeat the command. To replace an imported value, set its key in {}.",
+    file.display()
+)]
+struct InvalidSettings {
+    file: PathBuf,
+    errors: ConfigErrors,
+}
+
+fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
+    let mut file = ConfigFile::read(&config_file)?;
+    let import = args.source.read()?;
+    check_users(&import)?;
+    file.merge(&import.settings);
+    let report = Report::new(&import, &file);
+    let config = match file.validate() {
+        Ok(config) => config,
+        Err(errors) => {
+            // The notes often explain the errors.
+            print(&report.preview())?;
+            return Err(InvalidSettings { file: file.path.clone(), errors }.into());
+        }
+    };
+    if args.dry_run {
+        return print(&(report.preview() + &next_steps::preparation(&file, &config)));
+    }
+    file.check_is_writable()?;
+    // The data comes first, because storing it can still be refused, for example if Sluice is
+    // running. The configuration file must then stay as it is.
+    store(config.clone(), import, args.overwrite)?;
+    file.write(&config)?;
+    let steps = next_steps::preparation(&file, &config) + &next_steps::start(&file, &config);
+    print(&(report.result() + &steps))
+}
+
+/// Stores the data on another thread, because that thread gives up root's permissions, which are
+/// still needed for the configuration file.
+fn store(config: Config, import: Import, overwrite: bool) -> Result<(), BoxError> {
+    let thread = std::thread::spawn(move || broker::import(config, import, overwrite));
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn print(text: &str) -> Result<(), BoxError> {
+    Ok(io::stdout().write_all(text.as_bytes())?)
+}
+
+/// Fails if storing the users would fail because of their password hashes or their rules.
+fn check_users(import: &Import) -> Result<(), String> {
+    for user in &import.credentials {
+        if let Some(problem) = user.invalid_reason() {
+            let name = [&user.name, &user.username, &user.client_id].into_iter().flatten().next();
+            return Err(format!("user {}: {problem}", name.map_or("", String::as_str)));
+        }
+    }
+    for user in &import.other_credentials {
+        if let Proof::Certificate(certificate) = &user.proof
+            && let Some(problem) = certificate.invalid_reason()
+        {
+            return Err(format!("user {}: {problem}", user.name));
+        }
+    }
+    Ok(())
+}

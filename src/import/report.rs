@@ -1,0 +1,61 @@
+//! Describes what an import has found.
+
+use sluice_migration::Import;
+use sluice_security::Proof;
+
+use super::config_file::ConfigFile;
+
+pub(super) struct Report<'a> {
+    counts: Vec<String>,
+    file: &'a ConfigFile,
+    notes: Vec<String>,
+}
+
+impl<'a> Report<'a> {
+    pub(super) fn new(import: &Import, file: &'a ConfigFile) -> Self {
+        let others = &import.other_credentials;
+        let certificates =
+            others.iter().filter(|one| matches!(one.proof, Proof::Certificate(_))).count();
+        let subscriptions = import.sessions.iter().map(|session| session.subscriptions.len());
+        let queued = import.sessions.iter().map(|session| session.queue.len());
+        let counts = [
+            ("users", import.credentials.len() + others.len() - certificates),
+            ("certificate credentials", certificates),
+            ("blocked clients", import.blocks.len()),
+            ("persistent sessions", import.sessions.len()),
+            ("subscriptions", subscriptions.sum()),
+            ("queued messages", queued.sum()),
+            ("retained messages", import.retained.len()),
+        ];
+        let counts = counts.map(|(name, count)| format!("{name}: {count}")).into();
+        Self { counts, file, notes: import.notes.iter().map(|note| format!("* {note}")).collect() }
+    }
+
+    /// The report if nothing was written.
+    pub(super) fn preview(&self) -> String {
+        self.text("Would import", "Would add to")
+    }
+
+    pub(super) fn result(&self) -> String {
+        self.text("Imported", "Added to")
+    }
+
+    fn text(&self, imported: &str, added_to: &str) -> String {
+        let text = [
+            section(imported, &self.counts),
+            section(&format!("{added_to} {}", self.file.path.display()), &self.file.added),
+            section("Different in Sluice, or not imported", &self.notes),
+            section("Check these conflicts with your own settings", &self.file.conflicts),
+        ];
+        text.concat().trim_start().to_owned()
+    }
+}
+
+/// Returns an empty line, the heading and the indented lines, or nothing if there are no lines.
+pub(super) fn section(heading: &str, lines: &[String]) -> String {
+    if lines.is_empty() {
+        String::new()
+    } else {
+        format!("\n{heading}:\n  {}\n", lines.join("\n  "))
+    }
+}

@@ -1,0 +1,250 @@
+//! `sluice import` writes Sluice's configuration file, so that clients continue on the same ports.
+
+use std::fs::{self, Permissions};
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+
+use tempfile::TempDir;
+
+use crate::certificate_authority::{Authority, Certificate};
+use crate::migration::{ACL, NOBODY, create_users, office, pump, valid_user, write_config};
+use crate::mosquitto::Mosquitto;
+use crate::support::{Client, Connect, Level, free_port, wire};
+use crate::third_party_clients::{skipped, text};
+
+/// The default size would cause heavy disk I/O.
+const SMALL_SEGMENTS: (&str, &str) = ("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
+
+/// Runs `sluice import mosquitto` in `folder`.
+fn import(folder: &Path, mosquitto_conf: &Path, options: &[&str]) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    command.env_clear().envs([SMALL_SEGMENTS]).current_dir(folder);
+    command.args(["import", "mosquitto"]).arg(mosquitto_conf).args(options).output().unwrap()
+}
+
+/// A broker that was started with the command in the last line of a report.
+struct Sluice(Child);
+
+impl Sluice {
+    fn start(report: &str) -> Sluice {
+        let (log, log_writer) = std::io::pipe().unwrap();
+        let child = Command::new("/bin/sh")
+            .args(["-c", &format!("exec {}", report.lines().last().unwrap())])
+            .env_clear()
+            .envs([SMALL_SEGMENTS, ("HTTP_BIND_PORT", "0")])
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .stdout(log_writer.try_clone().unwrap())
+            .stderr(log_writer)
+            .spawn();
+        let sluice = Sluice(child.unwrap());
+        let mut lines = BufReader::new(log).lines().map_while(Result::ok);
+        let is_ready = lines.any(|line| {
+            println!("{line}");
+            line.contains("ready to accept")
+        });
+        assert!(is_ready, "the broker has ended");
+        std::thread::spawn(move || lines.for_each(drop));
+        sluice
+    }
+}
+
+impl Drop for Sluice {
+    fn drop(&mut self) {
+        let _gone = self.0.kill();
+        let _reaped = self.0.wait();
+    }
+}
+
+/// A listener that takes user names from certificates.
+struct TlsListener {
+    authority: Authority,
+    port: u16,
+}
+
+impl TlsListener {
+    fn new() -> Self {
+        Self { authority: Authority::new(), port: free_port() }
+    }
+
+    fn mosquitto_settings(&self) -> String {
+        let files =
+            ["ca.pem", "server.pem", "server_key.pem"].map(|name| self.authority.path(name));
+        let [ca, cert, key] = files.each_ref().map(|path| path.display());
+        format!(
+            "listener {} 127.0.0.1\ncafile {ca}\ncertfile {cert}\nkeyfile {key}\n\
+             require_certificate true\nuse_identity_as_username true\n",
+            self.port
+        )
+    }
+
+    fn open(&self, certificate: &Certificate) -> Client {
+        Client::over(self.authority.connect(self.port, Some(certificate)).unwrap(), Level::V5)
+    }
+
+    fn connect(&self, cn: &str, connect: &Connect) -> Client {
+        self.open(&self.authority.device(cn, 2)).handshake(connect)
+    }
+
+    /// Checks the permissions of certificates. Both brokers must pass.
+    fn check_rules(&self) {
+        let device = |cn| self.authority.device(cn, 2);
+        let signed_by_pump = self.authority.intermediate("pump").device("new", 3);
+        for (certificate, id, has_password, expected) in [
+            (device("valve"), "1", false, &["valves/a", "own/valve/1", "all"][..]),
+            (device("pump"), "2", false, &["plant/a", "all"]),
+            (device("new"), "3", false, &["own/new/3", "all"]),
+            (device("a+b"), "4", false, &[]),
+            // Neither a password nor the name of a CA replaces the name of the client.
+            (device("new"), "5", true, &["own/new/5", "all"]),
+            (signed_by_pump, "6", false, &["own/new/6", "all"]),
+        ] {
+            let connect = if has_password { pump(Connect::v5(id)) } else { Connect::v5(id) };
+            let mut client = self.open(&certificate).handshake(&connect);
+            let (of_valve, of_new) = (format!("own/valve/{id}"), format!("own/new/{id}"));
+            let topics = ["valves/a", "plant/a", "plant/secret/a", &of_valve, &of_new, "all"];
+            let allowed = topics.into_iter().filter(|topic| client.publish(topic, "", 1) < 0x80);
+            assert_eq!(allowed.collect::<Vec<_>>(), expected, "client {id}");
+        }
+    }
+}
+
+#[test]
+fn clients_continue_on_the_same_ports_after_one_command() {
+    let (folder, tls) = (TempDir::new().unwrap(), TlsListener::new());
+    if !create_users(folder.path()) {
+        return skipped("mosquitto_passwd");
+    }
+    let acl = format!("{ACL}pattern write all\nuser valve\ntopic valves/#\ntopic read plant/#\n");
+    fs::write(folder.path().join("acl"), acl).unwrap();
+    let path = folder.path().display();
+    let settings = format!(
+        "password_file {path}/passwd\nacl_file {path}/acl\npersistence true\n\
+         persistence_location {path}/\n{}",
+        tls.mosquitto_settings()
+    );
+    let Some(mut mosquitto) = Mosquitto::start(folder, &settings) else {
+        return skipped("mosquitto");
+    };
+    let mut publisher = mosquitto.connect(&pump(Connect::v5("publisher")));
+    tls.check_rules();
+    // `office` has a password, and also a certificate. `new` is not in the ACL file.
+    let resume = |id: &str| Connect::v5(id).resume().expiry(3600);
+    let sessions = |mosquitto: &Mosquitto| {
+        [
+            (mosquitto.connect(&office(resume("screen"))), "plant/#"),
+            (tls.connect("office", &resume("laptop")), "plant/#"),
+            (tls.connect("valve", &resume("v")), "plant/#"),
+            (tls.connect("new", &resume("n")), "own/new/n/#"),
+        ]
+    };
+    for (mut client, filter) in sessions(&mosquitto) {
+        assert_eq!(client.subscribe(filter, 1), 1);
+        client.disconnect();
+    }
+    publisher.publish_with("plant/state", "queued", 1 << 1 | 1, &[]);
+    mosquitto.stop();
+
+    let home = TempDir::with_prefix("with space").unwrap();
+    let output = import(home.path(), &mosquitto.config_file(), &[]);
+    assert!(output.status.success(), "{}", text(&output));
+    let _sluice = Sluice::start(&String::from_utf8(output.stdout).unwrap());
+
+    // `mosquitto.connect` uses the port that Mosquitto had.
+    let [screen, laptop, valve, mut new] = sessions(&mosquitto).map(|(client, _)| client);
+    for mut client in [screen, laptop, valve] {
+        assert!(client.session_present);
+        assert_eq!(client.take().payload(), "queued");
+    }
+    assert!(new.session_present);
+    new.send(&wire::publish(Level::V5, 0, "own/new/n/a", 0, &[], "subscribed"));
+    assert_eq!(new.take().payload(), "subscribed");
+
+    let mut publisher = mosquitto.connect(&pump(Connect::v5("publisher")));
+    assert_eq!(publisher.publish("valves/a", "", 1), 0x87);
+    publisher.subscribe("plant/state", 1);
+    assert!(publisher.take().retain);
+    tls.check_rules();
+}
+
+/// Adds lines to the configuration of `write_config`, which has one user.
+fn write_config_with(folder: &Path, settings: &str) -> PathBuf {
+    let file = write_config(folder, &valid_user(), "");
+    fs::write(&file, fs::read_to_string(&file).unwrap() + settings).unwrap();
+    file
+}
+
+#[test]
+fn the_settings_and_comments_of_the_operator_are_kept() {
+    let folder = TempDir::new().unwrap();
+    let (folder, file) = (folder.path(), folder.path().join("own.yml"));
+    let conf = write_config_with(folder, "listener 1884\nmax_connections 5\n");
+    let own = "# My settings\nlistener:\n  tcp:\n    bind_port: 1999 # not the usual one";
+    fs::write(&file, own).unwrap();
+    fs::set_permissions(&file, Permissions::from_mode(0o640)).unwrap();
+    let _only_as_root = chown(&file, None, Some(NOBODY));
+    let owner_and_mode = || fs::metadata(&file).map(|it| (it.uid(), it.gid(), it.mode())).unwrap();
+    let before = owner_and_mode();
+    let run = |option: &[&str]| import(folder, &conf, &[&["--config", "own.yml"], option].concat());
+
+    assert!(run(&["--dry-run"]).status.success());
+    assert!(fs::read_to_string(&file).unwrap() == own && !folder.join("data").exists());
+
+    let shown = text(&run(&[]));
+    assert!(shown.contains(r#"listener.tcp.bind_port stays "1999""#), "{shown}");
+    let merged = fs::read_to_string(&file).unwrap();
+    assert!(merged.starts_with(own) && merged.contains("tcp.max_connections: 5\n"), "{merged}");
+    assert_eq!(owner_and_mode(), before);
+
+    assert!(run(&["--overwrite"]).status.success());
+    assert_eq!(fs::read_to_string(&file).unwrap(), merged);
+    // An import that is refused because of its data adds no settings.
+    write_config_with(folder, "max_keepalive 99\n");
+    assert!(text(&run(&[])).contains("add --overwrite"));
+    assert_eq!(fs::read_to_string(&file).unwrap(), merged);
+}
+
+#[test]
+fn nothing_is_written_if_the_settings_are_invalid_or_cannot_be_saved() {
+    let folder = TempDir::new().unwrap();
+    for (settings, file, expected) in [
+        ("listener 8083\n", "sluice.yml", "the ports must be different"),
+        ("listener 8883\ncertfile missing.pem\n", "sluice.yml", "missing.pem"),
+        ("", "missing/sluice.yml", "cannot be written"),
+    ] {
+        let conf = write_config_with(folder.path(), settings);
+        let output = import(folder.path(), &conf, &["--config", file]);
+        let shown = text(&output);
+        assert!(!output.status.success() && shown.contains(expected), "{shown}");
+        assert!(!folder.path().join(file).exists() && !folder.path().join("data").exists());
+    }
+}
+
+#[test]
+fn a_key_that_the_broker_cannot_read_is_reported() {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let (folder, tls) = (TempDir::new().unwrap(), TlsListener::new());
+    let (data, key) = (folder.path().join("data"), tls.authority.path("server_key.pem"));
+    fs::create_dir(&data).unwrap();
+    chown(&data, Some(NOBODY), Some(NOBODY)).unwrap();
+    let conf = write_config_with(folder.path(), &tls.mosquitto_settings());
+    let key_folder = key.parent().unwrap();
+    for name in ["ca.pem", "server.pem"] {
+        fs::set_permissions(key_folder.join(name), Permissions::from_mode(0o644)).unwrap();
+    }
+    for (key_mode, folder_mode, expected) in [
+        (0o600, 0o755, Some(format!(":r {}\n", key.display()))),
+        (0o644, 0o700, Some(format!(":x {}\n", key_folder.display()))),
+        (0o644, 0o755, None),
+    ] {
+        fs::set_permissions(&key, Permissions::from_mode(key_mode)).unwrap();
+        fs::set_permissions(key_folder, Permissions::from_mode(folder_mode)).unwrap();
+        let shown = text(&import(folder.path(), &conf, &["--dry-run"]));
+        assert_eq!(shown.matches("sudo setfacl").count(), expected.iter().count(), "{shown}");
+        assert!(shown.contains(&expected.unwrap_or("Would import".into())), "{shown}");
+    }
+}
