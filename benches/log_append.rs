@@ -40,7 +40,7 @@ struct Groups(Arc<AtomicU64>);
 impl Applier for Groups {
     fn apply(&mut self, _offset: u64, _frame: &Frame) {}
 
-    fn group_end(&mut self, _end: u64) {
+    fn group_applied(&mut self, _end: u64) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -54,7 +54,7 @@ pub fn create_or_verify(args: &BackupArgs) -> ExitCode {
     }))
 }
 
-/// Writes a backup into the storage.
+/// Restores a backup into the configured storage.
 pub fn restore(args: &RestoreArgs, config: Config) -> ExitCode {
     let restored = match config.storage.engine {
         EngineKind::Embedded => restore_into_folder(args, &config),
@@ -101,7 +101,8 @@ fn file_error(path: &Path) -> impl Fn(io::Error) -> CtlError {
 // === backup ===
 
 fn create(connection: &ConnectionArgs, file: &Path) -> Result<(BackupInfo, Contents)> {
-    // Renaming the backup to this name would replace a device or a link.
+    // The backup is written to a temporary file and then renamed. The rename would replace a
+    // symbolic link or a special file such as `/dev/stdout`, instead of writing to it.
     if fs::symlink_metadata(file).is_ok_and(|existing| !existing.is_file()) {
         return Err(CtlError::Other(format!(
             "{}: not a regular file; to write to standard output, use {STDIO}",

@@ -5,7 +5,7 @@
 //! messages to the log. Then `sluice_routing` finds the recipients of each message, and
 //! `sluice_delivery` sends it to them. The modules of this crate combine them into a program:
 //!
-//! * [`plan`] verifies the signed token that sets the limits of a cluster
+//! * [`plan`] verifies the signed license that limits the throughput and the sessions of a cluster
 //! * [`admin`] serves health, metrics and the REST API over HTTP
 //! * [`config`] combines the settings into the configuration of each module
 //! * [`broker`] opens storage, starts all tasks and stops them in order

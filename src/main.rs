@@ -49,7 +49,7 @@ enum Command {
     Health(ConfigArgs),
     /// Monitor and control a local or remote broker through its REST API.
     Ctl(Box<CtlArgs>),
-    /// Generate load for any MQTT broker, measure it, and check that no message is lost.
+    /// Put load on any MQTT broker, measure its performance, and check that no message is lost.
     Bench(Box<BenchArgs>),
     /// Import users, topic rules, sessions and messages from another broker.
     Import(ImportArgs),

@@ -20,9 +20,11 @@ use super::Api;
 use super::connection::Origin;
 use super::error::ApiError;
 
-/// TBMQ's header, which takes precedence over `Authorization`.
+/// The header in which clients of TBMQ's REST API send the token. It takes precedence over
+/// `Authorization`.
 const TOKEN_HEADER: &str = "x-authorization";
 
+/// How often an event stream checks that its token is still valid.
 const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An account with any role.
@@ -55,7 +57,7 @@ impl Administrator {
         &self.account.username
     }
 
-    /// Logs a change, and adds it to the history. `target` is what was changed, for example the
+    /// Logs a change, and adds it to the audit log. `target` is what was changed, for example the
     /// name of a credential.
     pub(super) fn log_change(&self, action: &'static str, target: &str) {
         let by = self.username();

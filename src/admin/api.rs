@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Limits how many [`blocking`] jobs run at the same time.
-static LIST_PERMITS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
+static BLOCKING_PERMITS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
 
 /// The path of the OpenAPI document.
 const OPENAPI_PATH: &str = "/v3/api-docs";
@@ -153,7 +153,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     api: Arc<Api>,
     work: impl FnOnce(&Api) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let Ok(permit) = LIST_PERMITS.acquire().await else { return Err(ApiError::storage()) };
+    let Ok(permit) = BLOCKING_PERMITS.acquire().await else { return Err(ApiError::storage()) };
     let done = tokio::task::spawn_blocking(move || {
         let done = work(&api);
         drop(permit);

@@ -32,7 +32,8 @@ struct ProviderBody {
     #[serde(rename = "type")]
     kind: &'static str,
     enabled: bool,
-    /// Whether the settings of this node enable it. A selection made at run time overrides them.
+    /// Whether the settings of this node enable it. A selection made through this API overrides
+    /// them.
     #[serde(rename = "enabledBySettings")]
     enabled_by_settings: bool,
     /// The zero-based position in the order in which the enabled providers are tried.
@@ -41,7 +42,7 @@ struct ProviderBody {
 
 #[derive(Deserialize, ToSchema)]
 struct SelectionBody {
-    /// The types of the providers to enable, in the order in which they are asked.
+    /// The types of the providers to enable, in the order in which they are tried.
     enabled: Vec<String>,
 }
 
@@ -96,7 +97,7 @@ async fn reset(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusC
     Ok(StatusCode::OK)
 }
 
-/// Enables an authentication provider on all nodes. It is asked after the others.
+/// Enables an authentication provider on all nodes. It is tried after the others.
 #[utoipa::path(post, path = "/api/mqtt/auth/provider/{id}/enable", tag = "providers",
     params(("id" = String, Path)),
     responses((status = 200), (status = 400, body = ErrorBody)))]

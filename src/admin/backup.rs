@@ -66,12 +66,12 @@ async fn create(
     by.log_change("backup started", "all data");
     let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let out = BodyWriter { sender, runtime: Handle::current(), stop: api.stop.clone() };
-    // The thread ends when the connection is closed.
+    // If the connection is closed, the next write fails, which ends the thread.
     drop(tokio::task::spawn_blocking(move || run(write, out)));
     let chunks = chunks(receiver, origin.start_request());
     let chunks = chunks.take_until(api.stop.clone().cancelled_owned());
-    let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
-    Ok((kind, Body::from_stream(chunks)).into_response())
+    let headers = [(header::CONTENT_TYPE, "application/octet-stream")];
+    Ok((headers, Body::from_stream(chunks)).into_response())
 }
 
 type WriteBackup = Box<dyn FnOnce(&mut BodyWriter) -> Result<(), BackupError> + Send>;

@@ -191,9 +191,9 @@ async fn list_or_show_unauthorized(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(by): QueryParams<ByClient>,
+    QueryParams(filter): QueryParams<ByClient>,
 ) -> Result<Response, ApiError> {
-    Ok(match by.client_id {
+    Ok(match filter.client_id {
         Some(client_id) => {
             let found = api.security.unauthorized_client(&client_id);
             let found = found.ok_or_else(|| ApiError::not_found("unauthorized client"))?;

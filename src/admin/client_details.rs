@@ -53,10 +53,10 @@ struct ConnectionBody {
     in_flight_messages: u16,
     /// The client accepts no more messages in flight than this.
     receive_maximum: u16,
-    /// Bytes that the client has not read from its connection yet.
+    /// Bytes that wait in the broker because the client's socket has not accepted them yet.
     unsent_bytes: usize,
-    /// Whether sending is paused until the client has read, and possibly acknowledged, earlier
-    /// messages.
+    /// Whether sending is paused because the client was reading too slowly. It resumes when the
+    /// client has read earlier messages; a client with a durable queue must also acknowledge them.
     sending_paused: bool,
     /// Whether reading from the client is paused. This happens if it sends faster than its messages
     /// can be stored or than a quota allows, or if it does not read its acknowledgements.

@@ -60,17 +60,18 @@ struct SessionBody {
     client_ip_adr: Option<String>,
     keep_alive_seconds: Option<u64>,
     subscriptions_count: usize,
-    /// The number of waiting and unacknowledged messages. For a persistent APPLICATION client, this
-    /// is how far it is behind the end of its log; in a cluster, it is counted only since this node
-    /// started. Null: the client is offline or connected to another node of the cluster. In that
-    /// case, try `/api/client-session/details`.
+    /// The number of waiting and unacknowledged messages. For an APPLICATION client in a cluster,
+    /// it may omit messages from before this node started. Null in a cluster if another node owns
+    /// the session, or if a DEVICE client is offline. In that case, use
+    /// `/api/client-session/details`.
     lag: Option<u64>,
     username: Option<String>,
     /// The authentication provider that accepted the client: `MQTT_BASIC`, `X_509`, `JWT`, `HTTP`
-    /// or `SCRAM`. Null: the client is anonymous.
+    /// or `SCRAM`. Null if the client is anonymous, or has not connected since the node started.
     auth_provider: Option<String>,
-    /// The identity that owns the session: `user:…`, `cn:…` (certificate), `sub:…` (token) or
-    /// `client-id`. Null: any authenticated client may take over the session.
+    /// The identity that owns the session: `user:…`, `cn:…` (certificate), `sub:…` (token) or the
+    /// literal `client-id` (the client was authenticated by its ID). If null, any authenticated
+    /// client may take over the session.
     owner: Option<String>,
     /// Only present if a single session is requested.
     #[serde(skip_serializing_if = "Option::is_none")]

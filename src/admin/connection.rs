@@ -24,13 +24,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(limits::ADMIN_REQUEST_MS
 /// Accepts connections, and closes old ones if there are too many.
 pub(super) struct LimitedListener {
     listener: TcpListener,
-    encryption: Option<TlsServer>,
+    tls: Option<TlsServer>,
     connections: Arc<Connections>,
 }
 
 impl LimitedListener {
-    pub(super) fn new(listener: TcpListener, encryption: Option<TlsServer>) -> LimitedListener {
-        LimitedListener { listener, encryption, connections: Arc::default() }
+    pub(super) fn new(listener: TcpListener, tls: Option<TlsServer>) -> LimitedListener {
+        LimitedListener { listener, tls, connections: Arc::default() }
     }
 }
 
@@ -40,13 +40,13 @@ impl Listener for LimitedListener {
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
-        let stream: Box<dyn Transport> = match &self.encryption {
-            Some(encryption) => Box::new(encryption.accept(stream)),
+        let stream: Box<dyn Transport> = match &self.tls {
+            Some(tls) => Box::new(tls.accept(stream)),
             None => Box::new(stream),
         };
-        let (guard, displaced) = Connections::add(&self.connections, address.ip());
+        let (guard, evicted) = Connections::add(&self.connections, address.ip());
         let timer = Box::pin(sleep_until(guard.activity.deadline()));
-        (Connection { stream, timer, displaced: Some(displaced), guard }, address)
+        (Connection { stream, timer, evicted: Some(evicted), guard }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -62,10 +62,11 @@ struct Connections {
 }
 
 struct OpenConnection {
+    /// The remote IPv4 address, or the /64 network of the remote IPv6 address.
     source: IpAddr,
     activity: Arc<Activity>,
     /// The connection closes when this is dropped.
-    _displace: oneshot::Sender<()>,
+    _evict_on_drop: oneshot::Sender<()>,
 }
 
 /// Counts a connection towards the limits until the guard is dropped.
@@ -80,7 +81,7 @@ impl Connections {
     /// requests, the one with the oldest request.
     fn add(all: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
         let source = source_of(address);
-        let (_displace, displaced) = oneshot::channel();
+        let (_evict_on_drop, evicted) = oneshot::channel();
         let activity = Arc::new(Activity::default());
         let mut open = all.open.lock();
         let source_connections = open.iter().filter(|one| one.source == source).count();
@@ -93,8 +94,8 @@ impl Connections {
                 open.swap_remove(at);
             }
         }
-        open.push(OpenConnection { source, activity: Arc::clone(&activity), _displace });
-        (ConnectionGuard { connections: Arc::clone(all), activity }, displaced)
+        open.push(OpenConnection { source, activity: Arc::clone(&activity), _evict_on_drop });
+        (ConnectionGuard { connections: Arc::clone(all), activity }, evicted)
     }
 }
 
@@ -140,7 +141,8 @@ impl Drop for RequestGuard {
     }
 }
 
-/// The origin of a request.
+/// The connection on which a request arrived, and its remote address. This is unrelated to the HTTP
+/// `Origin` header.
 #[derive(Clone)]
 pub(super) struct Origin {
     pub(super) address: SocketAddr,
@@ -171,7 +173,7 @@ pub(super) struct Connection {
     stream: Box<dyn Transport>,
     timer: Pin<Box<Sleep>>,
     /// Resolves when the connection has to close to make room for a new one. `None` after that.
-    displaced: Option<oneshot::Receiver<()>>,
+    evicted: Option<oneshot::Receiver<()>>,
     guard: ConnectionGuard,
 }
 
@@ -184,10 +186,10 @@ impl Connection {
         if result.is_ready() {
             return result;
         }
-        let is_kept =
-            |displaced: &mut oneshot::Receiver<()>| Pin::new(displaced).poll(cx).is_pending();
-        if !self.displaced.as_mut().is_some_and(is_kept) {
-            self.displaced = None;
+        let may_stay_open =
+            |evicted: &mut oneshot::Receiver<()>| Pin::new(evicted).poll(cx).is_pending();
+        if !self.evicted.as_mut().is_some_and(may_stay_open) {
+            self.evicted = None;
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         while self.timer.as_mut().poll(cx).is_ready() {

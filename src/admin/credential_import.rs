@@ -1,4 +1,4 @@
-//! Imports credentials from CSV, with TBMQ's parameters.
+//! Imports credentials from CSV. The request uses the same fields as TBMQ's bulk import.
 
 use std::sync::Arc;
 
@@ -28,11 +28,11 @@ struct ImportBody {
     /// around fields without quotation marks are ignored.
     file: String,
     mapping: Mapping,
-    /// The number of the first line in error messages, if `file` is a part of a larger file.
-    /// Default: 1.
+    /// The line number that error messages use for the first line of `file`. Set it if `file` is
+    /// part of a larger file. Default: 1.
     #[serde(default = "default_first_line")]
     first_line: usize,
-    /// Only check all lines. This is fast, because no password is hashed.
+    /// Validate the lines without importing them. This is fast, because no password is hashed.
     #[serde(default)]
     check_only: bool,
 }
@@ -157,11 +157,11 @@ impl Mapping {
         }
         let mut credential = ImportedCredential::default();
         for (column, field) in columns.iter().zip(fields) {
-            let given = |field: String| Some(field).filter(|field| !field.is_empty());
+            let non_empty = |field: String| Some(field).filter(|field| !field.is_empty());
             match column {
-                ColumnType::Name => credential.name = given(field),
-                ColumnType::ClientId => credential.client_id = given(field),
-                ColumnType::Username => credential.username = given(field),
+                ColumnType::Name => credential.name = non_empty(field),
+                ColumnType::ClientId => credential.client_id = non_empty(field),
+                ColumnType::Username => credential.username = non_empty(field),
                 ColumnType::ClientType => credential.client_type = client_type(&field)?,
                 ColumnType::Password | ColumnType::PasswordHash if field.is_empty() => {
                     // Keep the empty value: with `None`, a new credential would be accepted without

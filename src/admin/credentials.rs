@@ -42,9 +42,9 @@ struct CredentialBody {
     #[serde(default)]
     client_type: ClientType,
     /// `MQTT_BASIC`, `SCRAM` or `X_509`.
-    #[serde(default = "basic")]
+    #[serde(default = "default_credentials_type")]
     credentials_type: String,
-    /// An object, or a string with its JSON, as in TBMQ.
+    /// A JSON object. As in TBMQ, it can also be encoded as a string.
     ///
     /// - MQTT_BASIC: clientId, userName, password, authRules.
     /// - SCRAM: userName, password, algorithm (SHA-256 or SHA-512), authRules.
@@ -57,7 +57,7 @@ struct CredentialBody {
     credentials_value: Value,
 }
 
-fn basic() -> String {
+fn default_credentials_type() -> String {
     "MQTT_BASIC".into()
 }
 
@@ -102,7 +102,7 @@ pub(super) struct CredentialView {
     /// The key of the credential: `username|…`, `client_id|…`, `mixed|…|…`, `scram|…` or `ssl|…`.
     credentials_id: String,
     has_password: bool,
-    /// A string with JSON, as in TBMQ, without the password.
+    /// A JSON object that is encoded as a string, as in TBMQ. It does not contain the password.
     credentials_value: String,
 }
 
@@ -261,9 +261,9 @@ async fn list(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(by): QueryParams<ByName>,
+    QueryParams(query): QueryParams<ByName>,
 ) -> Result<Response, ApiError> {
-    Ok(match by.name {
+    Ok(match query.name {
         Some(name) => {
             let found = api.security.credential_by_name(&name);
             let found = found.ok_or_else(|| ApiError::not_found("credential"))?;
@@ -364,8 +364,8 @@ async fn delete(
     Ok(StatusCode::OK)
 }
 
-/// Changes the password of an MQTT_BASIC credential. The current password is required. Clients that
-/// use the credential are disconnected with 0x87.
+/// Changes the password of an MQTT_BASIC credential. If it has a password, `currentPassword` is
+/// required. Clients that use the credential are disconnected with 0x87.
 #[utoipa::path(post, path = "/api/mqtt/client/credentials/{id}", tag = "credentials",
     params(("id" = String, Path)), request_body = CredentialPasswordBody,
     responses((status = 200, body = CredentialView), (status = 400, body = ErrorBody),

@@ -68,7 +68,7 @@ impl DroppedQuery {
         }
     }
 
-    fn checked(self) -> Result<DroppedFilter, ApiError> {
+    fn validate(self) -> Result<DroppedFilter, ApiError> {
         let parse_reason = |text: &String| {
             let found =
                 DropReason::ALL.into_iter().find(|why| why.text().eq_ignore_ascii_case(text));
@@ -182,7 +182,7 @@ async fn list(
     State(api): State<Arc<Api>>,
     QueryParams(query): QueryParams<DroppedQuery>,
 ) -> Result<Json<DroppedPage>, ApiError> {
-    let filter = query.checked()?;
+    let filter = query.validate()?;
     let others = match &api.drop_stats {
         Some(shared) => shared.others().await.ok(),
         None => Some(Vec::new()),
@@ -238,7 +238,7 @@ mod tests {
             row("b", 1, 50, DropReason::MessageExpired),
             row("ab", 2, 40, DropReason::RateLimits),
         ];
-        let page = query.checked().map_err(|_| ()).expect("the query is valid").reply(rows, false);
+        let page = query.validate().map_err(|_| ()).expect("the query is valid").reply(rows, false);
         serde_json::to_value(page).expect("the page is JSON")
     }
 
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_counted_by_reason_on_all_pages() {
+    fn the_counts_by_reason_include_all_pages() {
         let rate_limits = json!({ "reason": "Rate limits", "count": 5 });
         let expired = json!({ "reason": "Message expired", "count": 1 });
         assert_eq!(reply("pageSize=1")["reasons"], json!([rate_limits, expired]));
@@ -286,6 +286,6 @@ mod tests {
             DroppedQuery { page_size: Some(0), ..valid() },
             DroppedQuery { sort_property: Some("size".into()), ..valid() },
         ];
-        assert!(invalid.into_iter().all(|query| query.checked().is_err()));
+        assert!(invalid.into_iter().all(|query| query.validate().is_err()));
     }
 }

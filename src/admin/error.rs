@@ -1,4 +1,4 @@
-//! Error responses: a status code, and TBMQ's JSON object.
+//! Error responses: a status code, and a JSON body in the same format as TBMQ's.
 
 use axum::Json;
 use axum::http::{StatusCode, header};

@@ -35,7 +35,7 @@ struct EventQuery {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct EventPageParams {
-    /// Only events before this one: the value of `next` in the last response.
+    /// Only events before this one: the value of `next` in the previous response.
     before: Option<String>,
     /// 1 to 1000. Default: 100.
     #[param(minimum = 1, maximum = 1000)]
@@ -88,10 +88,10 @@ fn page<E: Event>(
     }
     let found = find(before, limit);
     let next =
-        found.last().filter(|_| found.len() == limit).map(|(position, _)| position.to_string());
-    let with_id = |(position, event): &(u64, E)| {
+        found.last().filter(|_| found.len() == limit).map(|(id, _)| id.to_string());
+    let with_id = |(id, event): &(u64, E)| {
         let mut body = serde_json::to_value(event).unwrap_or_default();
-        body["id"] = position.to_string().into();
+        body["id"] = id.to_string().into();
         body
     };
     Ok(Json(EventPage { data: found.iter().map(with_id).collect(), next }))

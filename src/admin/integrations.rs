@@ -52,7 +52,7 @@ struct IntegrationBody {
     name: String,
     /// One of `/api/integration/types`, for example `HTTP`.
     r#type: String,
-    /// Whether messages are sent. Otherwise, they wait. Default: `true`.
+    /// Whether messages are sent. If `false`, they wait in the queue. Default: `true`.
     enabled: Option<bool>,
     /// `topicFilters`, and the settings of the target. When you change an integration, passwords
     /// that are `null` or missing keep their values, unless the address of the target changes.
@@ -107,7 +107,7 @@ struct IntegrationView {
     additional_info: Value,
     /// Null: the integration has not started yet.
     status: Option<StatusBody>,
-    /// Messages that the target has rejected.
+    /// The number of stored messages that the target has rejected.
     dead_letters: usize,
 }
 
@@ -134,7 +134,8 @@ struct StatusBody {
     lag_messages: u64,
     /// The age of the oldest of them, in milliseconds.
     lag_ms: u64,
-    /// How much of the limits in `retention` the waiting messages use. At 100, messages are lost.
+    /// How close the waiting messages are to the limits in `retention`, in percent. At 100, the
+    /// oldest are dropped.
     limit_used_percent: u64,
 }
 
@@ -192,7 +193,7 @@ struct DeadLetterView {
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
 struct ByNumber {
-    /// Only this message. Omitted: all of them.
+    /// The sequence number of a single message. Omit it to select all messages.
     number: Option<u64>,
 }
 
@@ -337,7 +338,7 @@ async fn show(
     Ok(Json(view_for(&by, &api, found)))
 }
 
-/// Restarts an integration, without waiting for its next attempt.
+/// Restarts an integration. If it is waiting to retry a request, it retries immediately.
 #[utoipa::path(post, path = "/api/integration/{id}", tag = "integrations",
     params(("id" = String, Path)),
     responses((status = 200), (status = 404, body = ErrorBody)))]

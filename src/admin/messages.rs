@@ -123,8 +123,8 @@ async fn publish(
         };
         ApiError::new(status, error.to_string())
     })?;
-    // Only retained messages are recorded. Others change no state, and a script that publishes them
-    // would fill the audit log.
+    // Only retained messages are recorded in the audit log. Others change no state, and a script
+    // that publishes them would flood it.
     if body.retain {
         by.log_change("retained message published", &body.topic);
     }
@@ -188,15 +188,15 @@ impl PropertiesBody {
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
 struct LiveQuery {
-    /// An MQTT filter. Default: all topics.
+    /// An MQTT topic filter. Default: all topics.
     topic_filter: Option<String>,
     /// Only messages that this client has published.
     client_id: Option<String>,
 }
 
-/// Returns the messages of the whole cluster as server-sent events (`message`), from now on. If
-/// there are more than 50 per second, the others are only counted (`skipped`). The stream ends when
-/// the token expires.
+/// Streams newly published messages from the whole cluster as server-sent events named `message`.
+/// At most 50 are sent per second; an event named `skipped` reports how many were left out. The
+/// stream ends when the token expires.
 #[utoipa::path(get, path = "/api/live/messages", tag = "messages", params(LiveQuery),
     responses((status = 200, description = "a stream of events", body = String,
         content_type = "text/event-stream"), (status = 400, body = ErrorBody)))]

@@ -90,13 +90,14 @@ pub struct Api {
     pub throughput: Option<Arc<Quota>>,
     /// The signed license, if one is installed.
     pub plan: Option<Plan>,
-    /// Dropped messages of other nodes. `None`: there is only one node.
+    /// Statistics of the messages that other nodes have dropped. `None`: there is only one node.
     pub drop_stats: Option<Arc<dyn DropStats>>,
     /// Kafka topics of APPLICATION sessions. `None`: the storage engine has none.
     pub topics: Option<Arc<dyn ApplicationTopics>>,
     pub backups: BackupSource,
     /// The storage engine's name.
     pub storage: &'static str,
+    /// The data folder or Redis deployment whose size `/api/storage` reports.
     pub measured_storage: MeasuredStorage,
     /// `None`: there is only one node.
     pub peers: Option<Arc<Peers>>,
@@ -108,7 +109,7 @@ pub struct Api {
     pub stop: CancellationToken,
 }
 
-/// The HTTP server could not start to listen.
+/// The HTTP server could not start listening.
 #[derive(Debug, thiserror::Error)]
 #[error("HTTP server cannot listen on {address} (server.address, server.port): {error}")]
 pub struct BindError {
@@ -134,7 +135,7 @@ impl HttpSocket {
         bind().map_err(|error| BindError { address: config.bind, error })
     }
 
-    /// Returns the actual address, even if any free port was requested.
+    /// Returns the bound address. If port 0 was configured, it has the port that the OS chose.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
@@ -182,7 +183,7 @@ impl Admin {
         let service = self.router.into_make_service_with_connect_info::<connection::Origin>();
         let serve =
             axum::serve(listener, service).with_graceful_shutdown(stop.clone().cancelled_owned());
-        let too_long = async {
+        let timeout = async {
             stop.cancelled().await;
             tokio::time::sleep(Duration::from_millis(limits::ADMIN_STOP_MS)).await;
         };
@@ -192,7 +193,7 @@ impl Admin {
                     tracing::error!(%error, "HTTP server stopped");
                 }
             }
-            () = too_long => tracing::warn!("closing HTTP requests that did not finish in time"),
+            () = timeout => tracing::warn!("closing HTTP requests that did not finish in time"),
         }
     }
 }

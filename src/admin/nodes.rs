@@ -37,7 +37,7 @@ async fn drain(
     Path(id): Path<String>,
     QueryParams(options): QueryParams<DrainOptions>,
 ) -> Result<StatusCode, ApiError> {
-    let drained = api.monitoring.drained().await.map_err(|_| ApiError::storage())?;
+    let drained = api.monitoring.drain_requests().await.map_err(|_| ApiError::storage())?;
     let other_accepts_clients = api.monitoring.reports().into_iter().any(|node| {
         node.node_id != id
             && node.status != "DOWN"

@@ -50,8 +50,9 @@ struct OverviewBody {
     /// All nodes, beginning with the one that handled the request.
     #[schema(value_type = Vec<Object>)]
     nodes: Vec<NodeReport>,
-    /// The node that also writes the table topics and deletes old records. In all other respects,
-    /// the nodes are equal. Null with embedded storage.
+    /// The node that also copies table rows to their compacted Kafka topics, and deletes old
+    /// records from the log. In all other respects, the nodes are equal. Null with embedded
+    /// storage.
     table_writer: Option<String>,
     totals: TotalsBody,
 }
@@ -121,7 +122,7 @@ fn current(api: &Api) -> OverviewBody {
             message: problem.message.clone(),
         })
     });
-    let load = nodes.iter().fold(Load::default(), |sum, node| sum.and(&node.load));
+    let load = nodes.iter().fold(Load::default(), |sum, node| sum.plus(&node.load));
     let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
     OverviewBody {
         status: worst.unwrap_or(if integration_issues.is_empty() { "UP" } else { "DEGRADED" }),
@@ -194,8 +195,9 @@ struct Period {
     period: Option<u64>,
 }
 
-/// Returns measurements of the whole cluster: up to 15 minutes in steps of 5 seconds, longer
-/// periods in steps of at least a minute. Rates are per second. Null: there is no measurement.
+/// Returns time series for the whole cluster. Periods of up to 15 minutes have steps of 5 seconds;
+/// longer periods have steps of at least a minute. Rates are per second. A missing measurement is
+/// null.
 #[utoipa::path(get, path = "/api/timeseries", tag = "monitoring", params(Period),
     responses((status = 200, body = Value)))]
 async fn time_series(

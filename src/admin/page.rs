@@ -36,7 +36,7 @@ impl PageParams {
         if page.saturating_add(1).saturating_mul(size) > PAGED_ENTRIES_MAX {
             let message = format!(
                 "only the first {PAGED_ENTRIES_MAX} entries are available in pages; use a filter, \
-                 or /scan if the list has it"
+                 or the list's /scan endpoint if it has one"
             );
             return Err(ApiError::invalid(message));
         }

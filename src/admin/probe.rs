@@ -39,8 +39,8 @@ fn exchange(mut stream: impl Read + Write) -> std::io::Result<String> {
     stream.write_all(request.as_bytes())?;
     let mut response = Vec::new();
     match stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response) {
-        // The server may close the connection without a TLS close notification. In that case, the
-        // response is either complete or missing.
+        // The server may close the connection without a TLS close notification. This is not an
+        // error: the caller checks the status of whatever has arrived.
         Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => return Err(error),
         Ok(_) | Err(_) => {}
     }

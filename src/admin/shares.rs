@@ -1,5 +1,6 @@
-//! Shared subscriptions of APPLICATION clients that administrators create (TBMQ's *entities*), and
-//! the existing shared groups.
+//! The REST API for shared subscriptions. It manages the definitions that administrators create for
+//! APPLICATION clients (TBMQ calls them *entities*), and lists the shared groups, which clients
+//! form by subscribing to `$share/…`.
 
 use std::sync::Arc;
 
@@ -41,8 +42,8 @@ struct ShareBody {
     /// The shared subscription to change. Omit it to create a new one.
     id: Option<String>,
     name: String,
-    /// The whole filter of a group, including `$share/…`, or a plain filter for all groups with
-    /// this filter. It cannot be changed.
+    /// The complete filter of one group, including `$share/…`. A filter without this prefix applies
+    /// to all groups that use it, whatever their share name. It cannot be changed.
     topic_filter: String,
     /// 1 to 1000. Default: 1. It cannot be changed. The value has no effect, because any number of
     /// members can share the backlog of a group. It exists for compatibility.
@@ -272,7 +273,7 @@ async fn delete(
 }
 
 /// Deletes the Kafka topics of sessions and groups that no longer exist, and returns their names.
-/// (One node also does this automatically, ten minutes after it has found such a topic.)
+/// The cluster also deletes such a topic automatically, ten minutes after finding it.
 #[utoipa::path(delete, path = "/api/app/remove-topics", tag = "shared subscriptions",
     responses((status = 200, body = Vec<String>), (status = 503, body = ErrorBody)))]
 async fn remove_topics(

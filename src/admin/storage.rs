@@ -32,7 +32,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[serde(rename_all = "camelCase")]
 struct StorageBody {
     used_bytes: u64,
-    /// Null: Redis has no `maxmemory`.
+    /// Null if Redis has no `maxmemory` limit.
     free_bytes: Option<u64>,
 }
 
@@ -58,7 +58,8 @@ fn disk_use(folder: &Path) -> io::Result<StorageUse> {
     Ok(StorageUse { used_bytes: folder_bytes(folder), free_bytes })
 }
 
-/// Counts allocated blocks, as `du` does. Ignores errors, because files are deleted all the time.
+/// Counts allocated blocks, as `du` does. Ignores errors, because files can be deleted during the
+/// scan.
 fn folder_bytes(folder: &Path) -> u64 {
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => folder_bytes(&entry.path()),

@@ -75,7 +75,8 @@ async fn health_combines_the_status_of_all_components() {
     assert_eq!((code, &body["status"]), (200, &"UP".into()));
     assert_eq!(body["components"]["storage"]["status"], "UP");
 
-    // A health check must not restart a broker that works.
+    // A degraded broker still works, so it answers 200. Otherwise, a liveness probe would restart
+    // it.
     server.health.0.lock().push(Component::degraded("storage", "a record is damaged"));
     let (code, _, body) = get(server.address, "/actuator/health").await;
     assert!(code == 200 && body.contains("\"status\":\"DEGRADED\""), "{body}");
@@ -121,7 +122,7 @@ async fn disabled_and_unknown_endpoints_return_404() {
 }
 
 #[tokio::test]
-async fn an_occupied_port_is_reported_with_its_settings() {
+async fn the_error_for_a_port_in_use_names_the_address_and_the_setting() {
     let server = start(config()).await;
     let occupied = Config { bind: server.address, ..config() };
     let error = HttpSocket::bind(&occupied).unwrap_err().to_string();
@@ -142,7 +143,7 @@ async fn a_shutdown_does_not_wait_for_open_connections() {
     assert!(TcpStream::connect(server.address).await.is_err());
 }
 
-/// Requests on new connections are handled, however many others there are and whatever they send.
+/// Connections that never finish their request cannot lock out new ones.
 #[tokio::test]
 async fn a_new_request_is_handled_although_there_are_too_many_connections() {
     let server = start(config()).await;

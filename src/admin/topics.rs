@@ -31,7 +31,7 @@ struct TopicParams {
 
 #[derive(Serialize, ToSchema)]
 struct SubscribersBody {
-    /// The number of all subscriptions that match the topic.
+    /// The total number of subscriptions that match the topic, regardless of `limit`.
     total: usize,
     data: Vec<SubscriberBody>,
 }
@@ -42,7 +42,7 @@ struct SubscriberBody {
     client_id: String,
     topic_filter: String,
     qos: u8,
-    /// Whether each message goes to one member of the group only.
+    /// Whether this is a shared subscription, where each message goes to only one group member.
     shared: bool,
     /// Whether the client is connected. QoS 1 and 2 messages are queued for offline clients with
     /// persistent sessions.

@@ -17,8 +17,9 @@ pub(super) async fn prepare(
     config: &Config,
     peers: Option<&Peers>,
 ) -> Result<(), BoxError> {
-    // Only the node that writes the table topics creates the first account, and the others wait. If
-    // all nodes of a new cluster created it, only the last password would be valid.
+    // In a cluster, only one node creates the first account: the table writer, which copies the
+    // tables to their Kafka topics. The others wait. If all nodes of a new cluster created it, only
+    // the last password would be valid.
     while !node.security().has_administrator()
         && peers.is_some_and(|peers| !peers.is_table_writer())
     {

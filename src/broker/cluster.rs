@@ -15,7 +15,7 @@ use super::{BoxError, Node, limits};
 use crate::cluster_backup::ClusterBackups;
 use crate::config::Config;
 
-/// The most bytes that a Kafka record needs in addition to the batch that it contains.
+/// The maximum overhead of a Kafka record, in addition to the batch that it contains.
 const RECORD_OVERHEAD: usize = 64 * 1024;
 
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Cluster {
         redis_settings.device_bucket =
             limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
         let redis = Redis::start(redis_settings);
-        waiting_for.when_available("Redis", || redis.connected()).await?;
+        waiting_for.when_available("Redis", || redis.connect_to_masters()).await?;
         let open_kafka = || {
             let settings = kafka_settings.clone();
             blocking(move || Kafka::open(settings))
@@ -68,7 +68,8 @@ impl Cluster {
         Ok((Self { kafka, applications, redis, node }, stores))
     }
 
-    /// Waits until the cluster excludes this node, and returns the reason.
+    /// Waits until this node is fenced, for example because it was declared dead. Returns the
+    /// reason.
     pub(super) async fn fenced(&self) -> String {
         self.kafka.peers().fenced().await
     }
@@ -107,8 +108,8 @@ impl Cluster {
         }
     }
 
-    /// Stops Redis before Kafka, so that the final commit of the log covers only messages that
-    /// Redis has stored.
+    /// Stops the Redis backend before the Kafka backend, so that the final commit of the log covers
+    /// only messages that Redis has stored.
     pub(super) async fn stop(self, timeout: Duration) -> Result<(), BoxError> {
         let Self { kafka, applications, redis, .. } = self;
         applications.stop(timeout).await?;

@@ -17,8 +17,8 @@ struct Owner {
 }
 
 /// Runs `write`. If the process runs as root, it first switches to the user who owns the data
-/// folder. The broker can then use all new files, even if the command is interrupted. A new folder
-/// belongs to the user who ran `sudo`.
+/// folder. The broker can then use all new files, even if the command is interrupted. If the folder
+/// does not exist, it is created for the user who ran `sudo`.
 ///
 /// The switch affects only the current thread and the threads that it starts later.
 pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T, BoxError> {
@@ -35,7 +35,8 @@ pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T,
         owner.switch().map_err(failed)?;
         return Ok(write());
     }
-    // For example, the folder is below `/root`, and is mounted into a container.
+    // The owner cannot reach the folder, for example because it is below `/root` and the broker
+    // sees it through a container mount. Write as root, and change the owner afterwards.
     let written = write();
     owner.chown_folder(folder).map_err(failed)?;
     Ok(written)
@@ -71,9 +72,9 @@ impl Owner {
 
     /// Whether this user may enter the folder and all its parents.
     fn can_reach(self, folder: &Path) -> bool {
-        let look =
+        let try_access =
             || self.switch().and_then(|()| std::path::absolute(folder)?.join(".").metadata());
-        std::thread::scope(|scope| scope.spawn(look).join()).is_ok_and(|found| found.is_ok())
+        std::thread::scope(|scope| scope.spawn(try_access).join()).is_ok_and(|found| found.is_ok())
     }
 
     fn switch(self) -> io::Result<()> {

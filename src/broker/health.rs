@@ -12,7 +12,7 @@ use super::storage::HealthCheck;
 use crate::admin::{Component, HealthSource, Status, disk};
 use crate::config::{Config, EngineKind};
 
-/// Checks all components for each request.
+/// Checks all components again for each health request; nothing is cached.
 #[derive(Clone)]
 pub(super) struct Health {
     listening: Arc<AtomicBool>,
@@ -45,7 +45,8 @@ impl Health {
         }
     }
 
-    /// Returns the components that do not work as they should. Draining is not a problem.
+    /// Returns the components that do not work as they should. Draining does not count as a
+    /// problem.
     pub(super) fn problems(&self) -> Vec<Problem> {
         let problem = |component: Component| {
             let message = component.problem.filter(|_| component.status != Status::OutOfService)?;

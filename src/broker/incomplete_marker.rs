@@ -1,5 +1,5 @@
-//! A row that exists while an import or the restore of a cluster is incomplete. No node starts
-//! then, because clients would find their sessions without their messages.
+//! A row that exists while an import or the restore of a cluster is incomplete. Nodes refuse to
+//! start if they find it, because clients would find their sessions without their messages.
 
 use std::sync::Arc;
 

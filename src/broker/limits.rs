@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 
 use crate::config::Config;
 
-/// How often unused tokens for DEVICE queues are returned. The same as the default for the
-/// throughput quota.
+/// How often the DEVICE queue quota returns unused leased tokens to its token bucket. This equals
+/// the default for the throughput quota.
 const DEVICE_LEASE_RETURN: Duration = Duration::from_secs(1);
 
 pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
@@ -46,7 +46,8 @@ pub(super) fn start_quotas(limits: &RateLimits) -> Vec<JoinHandle<()>> {
     limits.quotas().map(start).collect()
 }
 
-/// Converts the windows of a limit for the token bucket of a storage engine.
+/// Converts the windows of a rate limit (a count per period) to the type that the token buckets of
+/// storage engines use.
 pub(super) fn bucket_windows(limit: Option<&RateWindows>) -> Vec<Window> {
     let windows = limit.map(RateWindows::windows).unwrap_or_default();
     let convert = |capacity, seconds| Window { capacity, period: Duration::from_secs(seconds) };

@@ -94,7 +94,7 @@ fn log_startup(config: &Config) {
 struct Broker {
     node: Node,
     engine: StorageEngine,
-    /// Where the history is stored.
+    /// Stores the history: client events and the audit log.
     events: history::Stores,
     listeners: Vec<JoinHandle<()>>,
     /// Sends messages to other systems.

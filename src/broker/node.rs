@@ -115,7 +115,7 @@ impl Node {
         }
     }
 
-    /// Aborts all tasks except the connections.
+    /// Aborts all tasks except those that serve connections.
     pub fn abort(&self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
@@ -165,7 +165,8 @@ fn dispatcher(
     let routing = &config.routing;
     let log_end = stores.log.end(0).offset;
     let (dedup, backlogs) = GroupBacklogs::decode(committed, log_end)?;
-    let shared = SharedSubscriptions::new(routing.shared_policy, routing.shared_app_leave);
+    let shared =
+        SharedSubscriptions::new(routing.shared_policy, routing.shared_skip_non_writable_apps);
     let subscriptions = Subscriptions::new(Arc::clone(&slots)).with_shared(Arc::new(shared));
     Ok(Dispatcher {
         limits: Arc::new(super::limits::rate_limits(config, stores)),

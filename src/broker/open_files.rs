@@ -45,7 +45,8 @@ fn raise_soft_limit() -> Option<usize> {
     current.map(|files| usize::try_from(files).unwrap_or(usize::MAX))
 }
 
-/// Returns how many connections fit into the open file limit. At most half of it is reserved.
+/// Returns how many connections fit into the open file limit. At most half of the limit is reserved
+/// for other uses.
 fn max_connections(open_files: usize) -> usize {
     open_files.saturating_sub(RESERVED_FILES).max(open_files / 2)
 }

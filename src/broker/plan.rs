@@ -1,4 +1,4 @@
-//! Applies the limits of an installed plan to the configuration.
+//! Applies the limits of an installed plan (a signed license file) to the configuration.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn set_limits(config: &mut Config, plan: &Plan) {
     session.new_sessions_until_ms = Some(plan.expires_at_s.saturating_mul(1000) + GRACE_MS);
 }
 
-/// After the plan has expired, logs this once an hour.
+/// Logs a warning once an hour after the plan has expired.
 pub(super) async fn log_expiry(plan: Plan) {
     loop {
         let now_s = wall_ms() / 1000;

@@ -1,4 +1,5 @@
-//! While a node starts, its health endpoint and its log report which service it is waiting for.
+//! While a node starts, its health endpoint and its log output show which service it is waiting
+//! for.
 #![cfg_attr(
     not(feature = "cluster"),
     allow(dead_code, reason = "only a cluster waits for services")
@@ -52,7 +53,7 @@ impl Startup {
         Ok(Self { waiting_for, stop: stop.drop_guard(), server })
     }
 
-    /// Stops answering. New requests wait until the next server starts.
+    /// Stops answering health checks. New requests wait until the regular HTTP server starts.
     pub(super) async fn finish(self) -> Result<(), BoxError> {
         drop(self.stop);
         Ok(self.server.await?)
@@ -64,7 +65,8 @@ impl Startup {
 }
 
 impl WaitingFor {
-    /// Opens a service, retrying until it is available. Fails if the service rejects this node.
+    /// Connects to a service, retrying until it is available. Fails if the service rejects this
+    /// node.
     pub(super) async fn when_available<T, F>(
         &self,
         service: &str,

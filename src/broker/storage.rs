@@ -20,11 +20,11 @@ use super::{BoxError, Node};
 use crate::admin::BackupSource;
 use crate::config::{Config, EngineKind};
 
-/// The usual size of an event on disk.
+/// The typical size of a history or audit log event on disk.
 const EVENT_BYTES: u64 = 250;
 
-// The remaining 180 file descriptors are for the log, listeners, the runtime and connections to an
-// authentication service.
+// Besides those for the database and for HTTP connections, 180 of the reserved file descriptors are
+// needed for the log, listeners, the runtime and connections to an authentication service.
 const _: () = assert!(STATE_FILES + ADMIN_CONNECTIONS + 180 <= RESERVED_FILES);
 
 /// A function that describes the current problem of a component, or returns `None` if it is

@@ -17,6 +17,7 @@ struct Fields<'a> {
     group: Option<u64>,
     /// 0: the message was not sent.
     packet_id: u16,
+    /// The client has sent PUBREC.
     received: bool,
     /// A batch with one message.
     batch: &'a [u8],

@@ -174,7 +174,7 @@ fn table(prefixes: &[&str]) -> String {
         for setting in comments().iter().filter(|setting| section_prefix(&setting.key) == *prefix) {
             let SettingComment { key, variable, format, default, effect } = setting;
             let names = format!("`{key}`<br>`{variable}`");
-            let text = format!("{}<br>{format} | {effect}", default_in_lines(default));
+            let text = format!("{}<br>{format} | {effect}", format_default(default));
             let names = match rows.iter().position(|(_, other)| *other == text) {
                 Some(index) => format!("{}<br>{names}", rows.remove(index).0),
                 None => names,
@@ -195,8 +195,9 @@ fn section_prefix(key: &str) -> &'static str {
     prefixes.filter(matches).max_by_key(|prefix| prefix.len()).copied().unwrap_or("")
 }
 
-/// Long lists get a line for each item, because a browser would not break them.
-fn default_in_lines(default: &str) -> String {
+/// Formats a default value. A long list gets a line for each item, because a browser would not wrap
+/// it.
+fn format_default(default: &str) -> String {
     match default.len() {
         0 => "–".to_owned(),
         1..=30 => format!("`{default}`"),

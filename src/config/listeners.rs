@@ -124,7 +124,8 @@ pub(super) fn https(r: &mut Reader<'_>) -> Option<TlsConfig> {
 /// The settings that all TLS servers have.
 fn tls(r: &mut Reader<'_>, section: &str) -> TlsConfig {
     let key = |setting: &str| format!("{section}.{setting}");
-    // `docs/security.md` describes how to convert TBMQ's other type, KEYSTORE, to PEM.
+    // `docs/security.md` describes how to convert TBMQ's KEYSTORE format, which Sluice does not
+    // support, to PEM.
     r.choice(&key("credentials.type"), &[("PEM", ())]);
     let versions = [("TLSv1.2", TlsVersion::V12), ("TLSv1.3", TlsVersion::V13)];
     let key_password = r.text(&key("credentials.pem.key_password"));

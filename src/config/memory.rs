@@ -4,8 +4,8 @@
 use std::fs::read_to_string;
 use std::path::Path;
 
-/// Returns the memory of the machine or the lowest limit of a cgroup, in bytes, or `None` if it is
-/// unknown. `root` is `/`, except in tests.
+/// Returns the machine's memory or the lowest cgroup limit, whichever is less, in bytes. `None` if
+/// neither is known. `root` is `/`, except in tests.
 pub(super) fn bytes(root: &Path) -> Option<u64> {
     let meminfo = read_to_string(root.join("proc/meminfo")).unwrap_or_default();
     machine(&meminfo).into_iter().chain(cgroups(root)).min()

@@ -138,7 +138,8 @@ fn routing(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_routing::Con
             policies,
             sluice_routing::Policy::parse,
         ),
-        shared_app_leave: r.flag("mqtt.shared-subscriptions.app-leave-when-non-writable"),
+        shared_skip_non_writable_apps: r
+            .flag("mqtt.shared-subscriptions.app-leave-when-non-writable"),
         shared_skip_non_writable: r.flag("mqtt.shared-subscriptions.skip-non-writable"),
         retained_expiry_period: r
             .millis("mqtt.retain-msg.expiry-processing-period-ms", 100..=86_400_000),
@@ -155,9 +156,9 @@ fn routing(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_routing::Con
     }
 }
 
-/// Reads a limit. With `auto`, the limit is derived from the memory, and one client may use half of
-/// it. If an operator has set a number, one client may use all of it, because that client may be a
-/// bridge.
+/// Reads a limit. With `auto`, the limit is derived from the size of the memory, and one client may
+/// use half of the limit. If an operator has set a number, one client may use the whole limit,
+/// because that client may be a bridge.
 fn limit_or_auto(
     r: &mut Reader<'_>,
     key: &str,

@@ -18,7 +18,8 @@ pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
         RedisSettings { client_name, connect_timeout, read_timeout, ..defaults }
     };
     let prefix = r.read("cache.cache-prefix", "text without braces", |text| {
-        // Braces would decide the slot of a key in a Redis Cluster.
+        // In a Redis Cluster, braces would form a hash tag, which determines the hash slot of a
+        // key.
         (text.len() <= 200 && !text.contains(['{', '}'])).then_some(text)
     });
     RedisSettings {

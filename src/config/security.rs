@@ -30,7 +30,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
         Some((listener, r.choice(&key, &for_listener)?))
     });
     let anonymous_by_listener = anonymous_by_listener.collect();
-    let expired_blocks_min: u64 = r.number("mqtt.blocked-client.cleanup.ttl", "min", 0..=5_256_000);
+    let ttl_minutes: u64 = r.number("mqtt.blocked-client.cleanup.ttl", "min", 0..=5_256_000);
     Config {
         anonymous: r.choice("security.allow-anonymous", &ANONYMOUS),
         anonymous_by_listener,
@@ -52,7 +52,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
         },
         accounts: accounts(r),
         record_unauthorized: r.flag("security.unauth-clients.enabled"),
-        expired_blocks_ttl: Duration::from_secs(expired_blocks_min * 60),
+        expired_blocks_ttl: Duration::from_secs(ttl_minutes * 60),
     }
 }
 

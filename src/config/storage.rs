@@ -33,16 +33,16 @@ pub struct StorageConfig {
     /// Maximum number of messages in the queue of a DEVICE client (DEV-5). Above it, the oldest are
     /// dropped.
     pub device_queue_messages: usize,
-    /// When a queued message without a Message Expiry Interval expires (DEV-6).
+    /// How long a queued message is kept if it has no Message Expiry Interval (DEV-6).
     pub device_message_ttl: Duration,
-    /// The retention for the log of an APPLICATION client (APP-3).
+    /// The retention for the queue of an APPLICATION client (APP-3).
     pub application: Retention,
     /// The retention for the backlog of a shared subscription of APPLICATION clients (SHR-4).
     pub application_shared: Retention,
 }
 
-/// How many messages a log keeps, by size and age. Above the limit, the oldest are dropped. `None`:
-/// no limit.
+/// Limits a queue by its total size and by the age of its messages. Above the limit, the oldest are
+/// dropped. `None`: no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
     pub bytes: Option<u64>,
@@ -96,7 +96,8 @@ pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
     }
 }
 
-/// The retention in the properties of a Kafka topic. It applies to embedded storage, too (APP-3).
+/// Reads the retention from the configured properties of a Kafka topic. It applies to embedded
+/// storage, too (APP-3).
 fn retention(r: &mut Reader<'_>, topic: &TopicConfig) -> Retention {
     let mut number = |name: &str| {
         let (_, text) = topic.properties.iter().rev().find(|(key, _)| key == name)?;

@@ -39,7 +39,7 @@ fn assert_error(yaml: &str, env: &[(&str, &str)], parts: &[&str]) {
 }
 
 #[test]
-fn the_defaults_apply_without_a_file_and_variables() {
+fn the_defaults_apply_without_a_file_or_environment_variables() {
     let loaded = load(None, &Env::new()).unwrap();
     assert_eq!(loaded.warnings, [""; 0]);
     assert_eq!(loaded.changed(), Vec::<&EffectiveSetting>::new());
@@ -96,7 +96,7 @@ fn one_client_may_use_half_of_an_automatic_limit() {
 }
 
 #[test]
-fn the_check_of_free_disk_space_can_be_disabled() {
+fn the_disk_space_check_can_be_disabled() {
     let min_free_bytes = |enabled| {
         let loaded = valid("", &[("HEALTH_DISKSPACE_ENABLED", enabled)]);
         loaded.config.storage.embedded.min_free_bytes
@@ -122,7 +122,7 @@ fn file_and_environment_override_the_defaults() {
 }
 
 #[test]
-fn an_unset_service_id_is_the_host_name() {
+fn the_service_id_defaults_to_the_host_name() {
     assert!(!load(None, &Env::new()).unwrap().config.service.id.is_empty());
 }
 
@@ -152,8 +152,8 @@ fn a_tbmq_file_is_accepted_with_one_warning() {
         let times = warning.split([' ', ',', ';']).filter(|word| *word == key).count();
         assert_eq!(times, 1, "{key}: {warning}");
     }
-    for ours in ["mqtt.max-in-flight-msgs", "listener.tcp.bind_port"] {
-        assert!(!warning.contains(ours), "{ours}: {warning}");
+    for supported in ["mqtt.max-in-flight-msgs", "listener.tcp.bind_port"] {
+        assert!(!warning.contains(supported), "{supported}: {warning}");
     }
     let changed: Vec<&str> = loaded.changed().iter().map(|changed| changed.key.as_str()).collect();
     let differ = [
@@ -174,11 +174,11 @@ fn a_tbmq_file_is_accepted_with_one_warning() {
         "server.ssl.credentials.pem.key_password",
     ];
     assert_eq!(changed, differ, "everything else has TBMQ's default");
-    let moved = valid(TBMQ, &[("LISTENER_TCP_BIND_PORT", "2883")]);
-    assert_eq!(moved.config.listener.tcp.unwrap().bind.port(), 2883);
+    let other_port = valid(TBMQ, &[("LISTENER_TCP_BIND_PORT", "2883")]);
+    assert_eq!(other_port.config.listener.tcp.unwrap().bind.port(), 2883);
 }
 
-/// The operator would otherwise rely on a protection that does not exist.
+/// If the key were ignored, the operator would rely on a protection that does not exist.
 #[test]
 fn an_unknown_security_key_is_rejected() {
     for key in ["security.require-passwords", "security.mqtt.jwt.required-scope"] {
@@ -375,8 +375,9 @@ fn contradictory_settings_are_rejected() {
     );
     assert_error("server.port: 1883\n", &[], &["listener.tcp.bind_port", "server.port"]);
     valid("server.port: 0\nlistener.tcp.bind_port: 0\n", &[]);
-    let apart = "server: {port: 1883, address: 127.0.0.2}\nlistener.tcp.bind_address: 127.0.0.1\n";
-    valid(apart, &[]);
+    let different_addresses =
+        "server: {port: 1883, address: 127.0.0.2}\nlistener.tcp.bind_address: 127.0.0.1\n";
+    valid(different_addresses, &[]);
     assert_error(
         "listener.inbound_budget_bytes: 1048576\nlistener.read_ahead_bytes: 2000000\n",
         &[],

@@ -28,7 +28,7 @@ fn a_signed_plan_can_be_verified() {
     assert_eq!(token::verify(&token, &key(1).public()), Ok(unlimited));
 }
 
-/// A changed, extended or truncated token, or one that was signed with another key.
+/// A token is rejected if it was changed, extended, truncated, or signed with another key.
 #[test]
 fn an_invalid_signature_is_rejected() {
     let (token, public) = (sign(&plan(), &key(1)).unwrap(), key(1).public());
@@ -48,7 +48,7 @@ fn an_invalid_signature_is_rejected() {
     assert!(token::verify(&format!("{token}A"), &public).is_err());
 }
 
-/// The token must not choose the algorithm that verifies it.
+/// A token's header must not be able to select another signature algorithm.
 #[test]
 fn only_eddsa_is_accepted() {
     let claims = br#"{"name":"x","throughput":9,"sessions":0,"exp":99999999999}"#;
@@ -76,7 +76,7 @@ fn an_expired_plan_is_rejected() {
     assert_eq!(error.to_string(), "the plan \"a customer\" expired 5 s ago");
 }
 
-/// The keys are in the format of `openssl`.
+/// The keys are PEM files, as `openssl` writes them.
 #[test]
 fn the_commands_sign_and_inspect_a_plan() {
     let folder = tempfile::tempdir().unwrap();

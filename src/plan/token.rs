@@ -1,4 +1,5 @@
-//! Signs and verifies tokens: JSON Web Tokens in compact form, always with EdDSA.
+//! Signs and verifies plans. A plan is encoded as a JSON Web Token in compact form, and is always
+//! signed with EdDSA.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -144,6 +144,6 @@ async fn a_rewind_finds_messages_by_receive_time() {
     let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries };
     queues.append(vec![append]).await.unwrap();
     for (since_ms, seq) in [(0, 1), (start_ms + 20, 2), (start_ms + 21, 5), (start_ms + 31, 6)] {
-        assert_eq!(queues.find_received(&queue, 1, since_ms).await.unwrap(), seq);
+        assert_eq!(queues.find_by_time(&queue, 1, since_ms).await.unwrap(), seq);
     }
 }

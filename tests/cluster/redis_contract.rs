@@ -84,7 +84,7 @@ suite! { OnRedis;
     messages_sent_before_a_crash_are_duplicates_after_a_clean_restart
     a_new_incarnation_empties_the_queue
     the_replay_restores_a_queue_lost_in_a_crash
-    each_source_is_added_once
+    each_message_is_added_once
     messages_can_be_acknowledged_in_any_order
     acknowledgements_survive_a_clean_restart
     unsent_messages_are_not_marked_as_duplicates
@@ -99,8 +99,8 @@ suite! { OnRedis;
     queues_survive_random_crashes
     messages_that_were_sent_are_never_dropped
     messages_with_a_pubrec_are_never_dropped
-    pubrecs_are_stored_when_they_settle
+    a_pubrec_marks_its_message_as_received
     a_removed_queue_is_empty
-    packet_ids_are_returned_until_acknowledged
+    packet_id_ranges_are_kept_until_acknowledged
     the_token_bucket_is_limited
 }

@@ -87,7 +87,7 @@ impl Host {
                     tls: None,
                 };
                 let connect_by = Instant::now() + Duration::from_secs(10);
-                let mut incoming = IncomingConnection::of(peer, PACKET_MAX as u32, connect_by);
+                let mut incoming = IncomingConnection::new(peer, PACKET_MAX as u32, connect_by);
                 incoming.socket = Some(write.socket());
                 let serve = async move { sessions.serve(read, write, incoming).await };
                 endpoint.serving.retain(|serving| !serving.is_finished());

@@ -25,7 +25,7 @@ type Result<T> = std::result::Result<T, CtlError>;
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A node needs up to ten seconds to start draining and to report it.
-const POLLS_UNTIL_DRAINING: u32 = 20;
+const MAX_POLLS_BEFORE_DRAINING: u32 = 20;
 
 pub(crate) fn run(command: Command, mut client: Client, output: &Output) -> Result<()> {
     let client = &mut client;
@@ -59,7 +59,7 @@ pub(crate) fn run(command: Command, mut client: Client, output: &Output) -> Resu
     }
 }
 
-/// Returns a function that shows a field, for a column of a table.
+/// Returns a function that formats the field `name` of an entry, for use as a table column.
 pub(crate) fn field(name: &'static str) -> impl Fn(&Value) -> String {
     move |entry| text(&entry[name])
 }
@@ -147,7 +147,7 @@ fn nodes(client: &mut Client, command: NodesCommand, output: &Output) -> Result<
 /// Shows how many clients are left, until there are none.
 fn wait_until_drained(client: &mut Client, name: &str, output: &Output) -> Result<()> {
     let (mut shown, mut polls) = (None, 0);
-    while polls < POLLS_UNTIL_DRAINING {
+    while polls < MAX_POLLS_BEFORE_DRAINING {
         let overview = client.get("/api/overview", &[])?;
         let mut nodes = overview["nodes"].as_array().into_iter().flatten();
         let draining = nodes.find(|node| node["nodeId"] == name && node["draining"] == true);
@@ -225,18 +225,18 @@ fn list_all(
     columns: &[Column<'_>],
     output: &Output,
 ) -> Result<()> {
-    let (mut cursor, mut has_titles) = (None::<String>, false);
+    let (mut cursor, mut has_printed_header) = (None::<String>, false);
     loop {
         let cursor_parameter = cursor.iter().map(|cursor| ("cursor", cursor.as_str()));
         let query: Vec<_> = query.iter().copied().chain(cursor_parameter).collect();
         let page = client.get(path, &query)?;
         let entries = page["data"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let print = |output: &Output| output.entries(entries, columns, !has_titles);
+        let print = |output: &Output| output.entries(entries, columns, !has_printed_header);
         output.events(entries, print)?;
-        has_titles |= !entries.is_empty();
+        has_printed_header |= !entries.is_empty();
         match page["nextCursor"].as_str() {
             Some(next) => cursor = Some(next.to_owned()),
-            None if has_titles => return Ok(()),
+            None if has_printed_header => return Ok(()),
             None => return output.done("none found"),
         }
     }
@@ -282,8 +282,8 @@ fn show_property(title: &str, value: &str, output: &Output) -> Result<()> {
 /// Shows the backlog, the flow control state and the rate limits of a client.
 fn show_delivery(session: &Value, details: &Value, output: &Output) -> Result<()> {
     let connection = &details["connection"];
-    let is_elsewhere = session["connectionState"] == "CONNECTED" && connection.is_null();
-    let unknown = match is_elsewhere {
+    let is_on_other_node = session["connectionState"] == "CONNECTED" && connection.is_null();
+    let unknown = match is_on_other_node {
         true => format!("unknown (ask node {})", text(&session["nodeId"])),
         false => "unknown".to_owned(),
     };
@@ -293,7 +293,7 @@ fn show_delivery(session: &Value, details: &Value, output: &Output) -> Result<()
     };
     show_property("waiting messages", &waiting, output)?;
     show_property("oldest message", &output.time(&details["oldestMessageTs"]), output)?;
-    if is_elsewhere {
+    if is_on_other_node {
         show_property("messages in flight", &unknown, output)?;
     } else if !connection.is_null() {
         let [in_flight, maximum] =

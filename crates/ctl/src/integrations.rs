@@ -84,7 +84,7 @@ fn list(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
     })
 }
 
-/// `earlier` is the same page one second before.
+/// Prints a page of integrations. `earlier` is the same page, loaded one second earlier.
 fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
     let per_second = |entry: &Value| text(&json!(sent_since(entry, earlier)));
     let status = |name: &'static str| move |entry: &Value| text(&entry["status"][name]);

@@ -1,8 +1,8 @@
 //! `sluice ctl`: inspects and manages a local or remote broker. Every command uses the same REST
 //! API as the web console.
 //!
-//! `sluice ctl login` stores the address of the broker and a token in a file, so that the other
-//! commands need neither.
+//! `sluice ctl login` stores the address of the broker and a token in a file, so that you need not
+//! pass them to the other commands.
 
 mod arguments;
 mod client;

@@ -60,7 +60,7 @@ impl Output {
     }
 
     /// Prints the entries in `data` of a response as a table. Each column has a title and a
-    /// function that returns the text of an entry.
+    /// function that returns the cell text for an entry.
     pub(crate) fn table(&self, body: &Value, columns: &[Column<'_>]) -> Result<(), CtlError> {
         self.value(body, |output| output.rows(&body["data"], columns))
     }
@@ -73,7 +73,7 @@ impl Output {
         }
     }
 
-    /// Prints a part of a table, with or without the titles.
+    /// Prints table rows, with or without the column titles.
     pub(crate) fn entries(
         &self,
         entries: &[Value],

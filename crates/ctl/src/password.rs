@@ -15,7 +15,7 @@ pub(crate) fn read_password(prompt: &str) -> Result<String, CtlError> {
     } else {
         io::stdin().read_line(&mut line)?;
     }
-    // The end of the input is not an empty password.
+    // An empty password still has a line break, so an empty `line` means end of file.
     if line.is_empty() {
         return Err(CtlError::Other("no password was entered".into()));
     }

@@ -22,8 +22,8 @@ pub fn rename(file: &File, from: &Path, to: &Path) -> io::Result<()> {
     // A path with one component has an empty parent.
     let folder = to.parent().filter(|parent| !parent.as_os_str().is_empty());
     match File::open(folder.unwrap_or(Path::new("."))) {
-        // A folder that collects backups may be writable but not readable. Then it cannot be
-        // synced.
+        // The folder may be writable but not readable, as is common for backup folders. Then it
+        // cannot be synced.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         folder => folder?.sync_all(),
     }

@@ -1,5 +1,5 @@
-//! Measures how long APPLICATION clients take to acknowledge. Each connection times one exchange at
-//! a time, as a sample.
+//! Measures how long APPLICATION clients take to acknowledge. It takes samples: each connection
+//! measures only one message at a time.
 
 use sluice_mqtt::PacketId;
 use sluice_mqtt::codec::AckKind;

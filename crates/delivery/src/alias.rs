@@ -14,7 +14,8 @@ pub(super) enum Aliased {
     Known(u16),
 }
 
-/// The first `max` topics get an alias (MEM-7). All others are sent without one.
+/// The first `max` topics that have at least `topic_bytes_min` bytes get an alias (MEM-7). All
+/// others are sent without one.
 #[derive(Debug)]
 pub(super) struct Aliases {
     max: u16,

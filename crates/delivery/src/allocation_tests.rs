@@ -59,8 +59,8 @@ async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
     };
     // This call enables the statistics.
     drop_stats::while_locked(|| ());
-    // Now the connection is not writable, and its first dropped message has created its row in the
-    // statistics.
+    // After this call, the connection is not writable, and its first dropped message has created
+    // its row in the statistics.
     offer(100);
     assert!(!outbox.is_writable());
     let counted = || dropped_so_far(DropReason::ChannelNotWritable, Direction::Outbound);
@@ -74,7 +74,7 @@ async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
                 sender.send(bytes).expect("the receiver waits");
             });
             let bytes = receiver.recv_timeout(Duration::from_secs(15));
-            assert_eq!(bytes, Ok(0), "allocated bytes, or waited for a lock of the statistics");
+            assert_eq!(bytes, Ok(0), "dropping a message must not allocate or wait for a lock");
         });
     });
     assert!(counted() >= before + 1 + ROUNDS as u64);

@@ -1,5 +1,5 @@
-//! Acknowledgements from the client. After a PUBREC for a queued message, PUBREL is sent only when
-//! the PUBREC is stored.
+//! Acknowledgements from the client. After a PUBREC for a queued message, Sluice sends PUBREL only
+//! once the PUBREC has been stored.
 
 use std::collections::VecDeque;
 
@@ -12,8 +12,8 @@ use super::Outbox;
 use super::packet_ids::{InFlight, Stage};
 use super::write_state::WriteState;
 
-/// The ticket that identifies a write of reserved packet ids when storage reports the outcome.
-/// Writes of PUBRECs use higher tickets.
+/// The ticket for storing a reservation of packet ids. The tickets for storing PUBRECs are higher,
+/// so `settled` can tell the two apart.
 pub(super) const RESERVE_IDS_TICKET: u64 = 0;
 
 /// An acknowledgement from the client.
@@ -50,7 +50,7 @@ impl PendingPubrecs {
     }
 }
 
-/// The sequence numbers of queued messages that one batch of acknowledgements has changed.
+/// The queued messages that one batch of acknowledgements refers to, by sequence number.
 #[derive(Default)]
 struct AckedMessages {
     /// Messages to remove from the queue.
@@ -97,11 +97,11 @@ impl Outbox {
         self.store_reservation(reservation);
         if let Some((queue, incarnation, sent_below)) = queue {
             if queue.is_application() {
-                metrics::APP_PUBLISHED.add((finished.len() + received.len() - completed) as u64);
-                metrics::APP_RELEASED.add(completed as u64);
+                metrics::APP_PUBLISH_ACKS.add((finished.len() + received.len() - completed) as u64);
+                metrics::APP_PUBREL_ACKS.add(completed as u64);
             }
             if !finished.is_empty() {
-                fail_point::pass("delivery.acknowledged");
+                fail_point::hit("delivery.acknowledged");
                 self.queues.ack(&queue, incarnation, &finished, sent_below);
             }
             if !received.is_empty() {
@@ -194,7 +194,7 @@ impl Outbox {
 /// PUBREL is a control packet and needs no credit (FLO-12).
 pub(super) fn send_pubrel(state: &mut WriteState, id: PacketId, reason: ReasonCode) {
     let version = state.settings().version;
-    state.expect_ack(id, AckKind::Pubcomp);
+    state.start_ack_timer(id, AckKind::Pubcomp);
     state.control(|out| codec::encode_ack(AckKind::Pubrel, id, reason, version, out));
 }
 

@@ -22,8 +22,9 @@ pub struct Config {
     pub delayed_messages: usize,
     /// The same limit in bytes.
     pub delayed_bytes: usize,
-    /// Memory that all sessions share for delayed messages above their high watermarks. When it is
-    /// exhausted, further messages are dropped with the same reasons.
+    /// A memory budget for the delayed messages of all sessions. Each session uses it only for the
+    /// bytes that exceed its high watermark. When it is exhausted, further messages are dropped
+    /// with the same reasons.
     pub delayed_memory: DelayedMemory,
     /// How long a message may wait (RM-2) before it is dropped as `Inflight window exceeded`.
     pub delayed_ttl: Duration,

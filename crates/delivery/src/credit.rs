@@ -29,7 +29,8 @@ impl Credit {
         available
     }
 
-    /// Returns the credit of a finished exchange. Never exceeds the initial quota (RM-5, FLO-2).
+    /// Gives one credit back when a QoS 1 or 2 exchange is complete. The credit never exceeds the
+    /// initial quota (RM-5, FLO-2).
     pub(super) fn release(&mut self) {
         self.left = self.left.saturating_add(1).min(self.initial);
     }

@@ -1,6 +1,5 @@
-//! Delayed messages: QoS 1 and 2 messages of a session without a queue that cannot be sent yet,
-//! because the client has not acknowledged enough of the earlier ones or its socket is full. They
-//! wait in memory.
+//! Delayed messages: QoS 1 and 2 messages of a session without a durable queue. They wait in memory
+//! while the client has no credit, or its connection is not writable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -184,9 +183,9 @@ impl WriteState {
 mod tests {
     use super::*;
 
-    /// RM-2: at most one reservation exceeds the shared memory, and all of it is released.
+    /// RM-2: at most one reservation exceeds the budget, and dropping the reservations frees it.
     #[test]
-    fn shared_memory_is_bounded_and_released() {
+    fn the_memory_budget_is_bounded_and_released() {
         let memory = DelayedMemory::new(100);
         let reserved: Vec<_> = std::iter::from_fn(|| memory.reserve(30)).collect();
         assert_eq!(reserved.len(), 4);

@@ -1,4 +1,4 @@
-//! Tests of writing without a writer task.
+//! Tests an outbox that writes directly to its socket, and starts a writer task only when needed.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -125,11 +125,11 @@ impl Fixture {
         (self.socket.started.load(Ordering::SeqCst), self.socket.running.load(Ordering::SeqCst))
     }
 
-    fn ping(&self, times: usize) {
+    fn send_pingresps(&self, times: usize) {
         (0..times).for_each(|_| self.outbox.control(&Packet::Pingresp));
     }
 
-    async fn expect_pings(&mut self, times: usize) {
+    async fn expect_pingresps(&mut self, times: usize) {
         let mut got = vec![0; times * PINGRESP.len()];
         self.client.read_exact(&mut got).await.expect("an open pipe");
         assert_eq!(got, PINGRESP.repeat(times));
@@ -141,14 +141,14 @@ impl Fixture {
 #[tokio::test(start_paused = true)]
 async fn a_writer_task_runs_only_while_the_socket_is_full() {
     let mut fixture = Fixture::without_socket();
-    fixture.ping(2);
+    fixture.send_pingresps(2);
     fixture.attach_socket();
-    fixture.expect_pings(2).await;
+    fixture.expect_pingresps(2).await;
     assert_eq!(fixture.tasks(), (0, 0), "everything fits");
     for round in 1..=3 {
-        fixture.ping(40);
+        fixture.send_pingresps(40);
         assert_eq!(fixture.tasks(), (round, 1));
-        fixture.expect_pings(40).await;
+        fixture.expect_pingresps(40).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!(fixture.tasks(), (round, 0), "everything is written");
     }
@@ -156,21 +156,21 @@ async fn a_writer_task_runs_only_while_the_socket_is_full() {
 }
 
 /// A writer task sends the last packet and closes the connection, whether one was running before or
-/// not. The owner is notified once.
+/// not. The outbox's [`Owner`] is notified once.
 #[tokio::test(start_paused = true)]
 async fn the_last_packet_is_sent_and_the_owner_notified() {
-    for (pings, attached) in [(0, true), (40, true), (4, false)] {
+    for (pingresps, attached) in [(0, true), (40, true), (4, false)] {
         let mut fixture = Fixture::without_socket();
         if attached {
             fixture.attach_socket();
         }
-        fixture.ping(pings);
+        fixture.send_pingresps(pingresps);
         fixture.outbox.close(Some(&Packet::Disconnect(Disconnect::new(ReasonCode::ServerBusy))));
         fixture.outbox.close(None);
         if !attached {
             fixture.attach_socket();
         }
-        fixture.expect_pings(pings).await;
+        fixture.expect_pingresps(pingresps).await;
         let mut rest = Vec::new();
         fixture.client.read_to_end(&mut rest).await.expect("a clean end");
         assert_eq!(rest.first(), Some(&0xe0), "{rest:02x?}");
@@ -187,15 +187,15 @@ async fn the_last_packet_is_sent_and_the_owner_notified() {
 async fn the_owner_is_notified_if_the_client_never_reads_the_last_packet() {
     let fixture = Fixture::without_socket();
     fixture.attach_socket();
-    fixture.ping(40);
+    fixture.send_pingresps(40);
     fixture.outbox.close(None);
     fixture.outbox.closed().await;
     tokio::task::yield_now().await;
     assert_eq!(fixture.owner.write_side_ended.load(Ordering::SeqCst), 1);
 }
 
-/// If the client has disconnected, the write side ends. The owner is not notified: its reader
-/// notices the end as well.
+/// If the client has disconnected, the write side ends. The owner is not notified, because the
+/// session task notices the closed socket when it reads.
 #[tokio::test(start_paused = true)]
 async fn a_socket_that_fails_ends_the_write_side() {
     let Fixture { outbox, socket, owner, client } = Fixture::without_socket();

@@ -1,7 +1,7 @@
 //! Runs two dispatcher threads, the session and the writer task of one outbox in thousands of
-//! interleavings. Shuttle chooses which thread continues whenever one takes the lock or uses the
-//! socket. This finds lost wake-ups, writer tasks that are not started or run twice, and bytes out
-//! of order.
+//! interleavings. Shuttle, a library for concurrency testing, chooses which thread continues
+//! whenever one takes the outbox's lock or uses the socket. This finds lost wake-ups, writer tasks
+//! that are not started or run twice, and bytes out of order.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
-use shuttle::{Config as Shuttle, FailurePersistence, MaxSteps, Runner, future, thread};
+use shuttle::{Config as ShuttleConfig, FailurePersistence, MaxSteps, Runner, future, thread};
 use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::codec::{self, AckKind, Packet, Peer};
 use sluice_mqtt::{Delivery, PacketId, ProtocolVersion, QoS, ReasonCode};
@@ -32,6 +32,7 @@ const MESSAGES: usize = 4;
 const SOCKET_BYTES: usize = 700;
 
 thread_local! {
+    /// Whether Shuttle is scheduling the current test.
     static EXPLORING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -54,7 +55,7 @@ struct TestSocket {
 }
 
 impl TestSocket {
-    fn accept(&self, slices: &[IoSlice<'_>]) -> usize {
+    fn write_what_fits(&self, slices: &[IoSlice<'_>]) -> usize {
         let mut bytes = self.bytes.lock();
         let before = bytes.len();
         for slice in slices {
@@ -75,7 +76,7 @@ impl TestSocket {
 
 impl Socket for TestSocket {
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        match self.accept(slices) {
+        match self.write_what_fits(slices) {
             0 => Err(io::ErrorKind::WouldBlock.into()),
             written => Ok(written),
         }
@@ -98,7 +99,7 @@ impl AsyncWrite for WriteHalf {
         maybe_switch_thread();
         *self.0.waiting.lock() = Some(cx.waker().clone());
         maybe_switch_thread();
-        match self.0.accept(&[IoSlice::new(bytes)]) {
+        match self.0.write_what_fits(&[IoSlice::new(bytes)]) {
             0 => Poll::Pending,
             written => Poll::Ready(Ok(written)),
         }
@@ -194,7 +195,7 @@ fn run_connection(direct: bool) {
     EXPLORING.set(true);
     let socket = Arc::new(TestSocket::default());
     let queues = Memory::new(MemoryConfig::default()).stores().queues;
-    // Two messages exceed the high watermark, so QoS 1 messages also wait for the socket.
+    // Two messages exceed the high-water mark, so QoS 1 messages also wait for the socket.
     let config = Config {
         write_buffer_high_bytes: 1500,
         write_buffer_low_bytes: 700,
@@ -229,7 +230,7 @@ fn run_connection(direct: bool) {
 }
 
 fn explore(scheduler: impl Scheduler + 'static, direct: bool) {
-    let mut shuttle = Shuttle::new();
+    let mut shuttle = ShuttleConfig::new();
     // After a lost wake-up, the threads wait in loops forever, and exceed this limit.
     shuttle.max_steps = MaxSteps::FailAfter(200_000);
     shuttle.failure_persistence = FailurePersistence::Print;

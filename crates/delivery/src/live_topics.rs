@@ -1,6 +1,7 @@
-//! Prevents an old retained message from being sent after a newer live message (OUT-2). While a
-//! subscription's retained messages are replayed, the outbox remembers the topics on which it has
-//! delivered a newly published retained message. The replay skips these topics.
+//! Prevents an old retained message from being sent after a newer *live* message, that is, one
+//! delivered by normal routing (OUT-2). While a subscription's retained messages are replayed, the
+//! outbox remembers the topics on which it has delivered a newly published retained message. The
+//! replay skips these topics.
 
 use std::collections::HashSet;
 
@@ -43,7 +44,7 @@ impl WriteState {
     }
 
     /// Remembers the topic of a live message if the message has replaced the retained one.
-    pub(super) fn note_live(&mut self, copy: &Outgoing<'_>) {
+    pub(super) fn remember_live_topic(&mut self, copy: &Outgoing<'_>) {
         let Some(live) = &mut self.live_topics else { return };
         let view = copy.batch.view(copy.index);
         if view.retain && live.topics.len() < MAX_TOPICS {

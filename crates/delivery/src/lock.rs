@@ -1,9 +1,9 @@
-//! The lock of a connection's write side. The `interleave` tests switch threads just before it is
-//! taken.
+//! The lock of a connection's write side. In tests, `interleave` can switch to another thread just
+//! before the lock is taken, to provoke races.
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Must only be held for a short time, and never across a wait.
+/// Must only be held for a short time, and never across an `.await` or a blocking call.
 #[derive(Debug)]
 pub(super) struct Lock<T>(Mutex<T>);
 

@@ -14,8 +14,9 @@ use tokio::time::Instant;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Larger payloads are shared instead of copied. In benchmarks, copying is faster up to about 1
 /// KiB.
-pub(super) const SHARE_FROM_BYTES: usize = 1024;
-/// Memory overhead of a shared payload: two chunks and the packet's header.
+pub(super) const MAX_COPIED_PAYLOAD_BYTES: usize = 1024;
+/// Memory overhead of a shared payload: the packet's header, and two [`Chunk`] values (one for the
+/// header, one for the payload).
 const SHARED_OVERHEAD_BYTES: usize = 128;
 /// Empty buffers that a thread keeps for reuse.
 const MAX_SPARE_BUFFERS: usize = 8;
@@ -25,7 +26,7 @@ const MAX_SPARE_BUFFERS: usize = 8;
 const TIMED_EVERY: u32 = 8;
 
 thread_local! {
-    /// The number of buffers that this thread has started.
+    /// How often this thread has called [`OutBuffer::begin`].
     static STARTED_BUFFERS: Cell<u32> = const { Cell::new(0) };
     #[allow(clippy::vec_box, reason = "connections take a buffer together with its box")]
     static SPARE_BUFFERS: RefCell<Vec<Box<OutBuffer>>> = const { RefCell::new(Vec::new()) };
@@ -84,16 +85,16 @@ impl OutBuffer {
         self.len == 0
     }
 
-    /// Called when everything is written. Each sample is weighted to account for the untimed
-    /// buffers.
+    /// Records how long the bytes have waited in the buffer. Call it when everything is written.
+    /// Each sample counts [`TIMED_EVERY`] times, to account for the buffers that are not timed.
     pub(super) fn observe(&self, timer: &Timer) {
         if let Some(since) = self.since {
             timer.observe_n(since.elapsed(), TIMED_EVERY.into());
         }
     }
 
-    /// Saves the allocation for this thread's next buffer, so an idle connection holds no buffer,
-    /// and a busy one allocates none.
+    /// Puts the buffer into this thread's pool for reuse. An idle connection thus holds no buffer,
+    /// and a busy one does not have to allocate one.
     pub(super) fn recycle(mut self: Box<Self>) {
         debug_assert!(self.is_empty(), "everything was written");
         self.chunks.truncate(1);
@@ -112,11 +113,11 @@ impl OutBuffer {
 
     /// Appends what `encode` writes. Returns its length and the closure's result.
     pub(super) fn push_with<T>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> T) -> (usize, T) {
-        let open = match self.chunks.back() {
+        let has_room = match self.chunks.back() {
             Some(Chunk::Copied { bytes, .. }) => bytes.len() < CHUNK_BYTES,
             Some(Chunk::Shared { .. }) | None => false,
         };
-        if !open {
+        if !has_room {
             self.chunks.push_back(Chunk::Copied { bytes: Vec::new(), sent: 0 });
         }
         let Some(Chunk::Copied { bytes, .. }) = self.chunks.back_mut() else {

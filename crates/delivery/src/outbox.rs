@@ -1,5 +1,5 @@
-//! The public interface to a connection's write side. Acknowledgements from the client are in
-//! `client_acks`, messages from its queue in `queue_delivery`.
+//! The public interface to a connection's write side. The module `client_acks` handles
+//! acknowledgements from the client, and `queue_delivery` sends the messages from its queue.
 
 use std::sync::{Arc, Weak};
 
@@ -18,7 +18,7 @@ use super::{Config, Outgoing, Owner, ReturnedMessage, SendLimits, Settings, Sock
 
 /// An acknowledgement of a message that the client has published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AckOut {
+pub struct OutgoingAck {
     pub kind: AckKind,
     pub id: PacketId,
     pub reason: ReasonCode,
@@ -53,7 +53,8 @@ pub struct Outbox {
     pub(super) state: Lock<WriteState>,
     pub(super) config: Arc<Config>,
     pub(super) queues: Arc<dyn DurableQueues>,
-    /// Wakes the writer task: there is something to write or to read, or the outbox was closed.
+    /// Wakes the writer task: there is something to write to the socket or to read from the queue,
+    /// or the outbox was closed.
     pub(super) writer: Notify,
     /// Wakes tasks waiting for buffer space, for credit, or for the end of the connection.
     pub(super) changed: Notify,
@@ -137,7 +138,8 @@ impl Outbox {
         // A writer task that is writing checks for more work when it has finished. Waking it
         // earlier would cost a system call for each message to a client that does not read.
         let has_work = state.has_work() && !state.writing;
-        // The writer task also runs the timer of a pause, which may just have begun.
+        // The writer task also runs the timer that ends a pause in queue delivery (see `pause`).
+        // Such a pause may just have begun.
         let wake_writer = has_work || has_space && state.next_pause_check().is_some();
         state.update_metrics();
         let wake_waiters = has_space && std::mem::take(&mut state.has_waiters);
@@ -206,19 +208,20 @@ impl Outbox {
     }
 
     /// Stops accepting messages and returns those that must go back to their shared groups.
-    pub fn close_group_messages(&self) -> Vec<ReturnedMessage> {
+    pub fn close_and_list_group_messages(&self) -> Vec<ReturnedMessage> {
         let mut state = self.state.lock();
         state.close();
         state.group_messages().collect()
     }
 
-    /// Call this once the messages from [`Self::close_group_messages`] are stored in their groups.
+    /// Call this once the messages from [`Self::close_and_list_group_messages`] are stored in their
+    /// groups.
     pub fn forget_group_messages(&self) {
         self.state.lock().forget_group_messages();
     }
 
     /// Acknowledges messages that this client has published.
-    pub fn acks(&self, acks: &[AckOut]) {
+    pub fn acks(&self, acks: &[OutgoingAck]) {
         let mut state = self.state.lock();
         if state.closing {
             return;
@@ -261,8 +264,9 @@ impl Outbox {
 
     // === replay of retained messages ===
 
-    /// Begins a replay of retained messages. Until it ends, the outbox remembers which topics it
-    /// has sent live. Call this before the subscription takes effect, so that it misses none.
+    /// Begins a replay of retained messages. Until it ends, the outbox remembers the topics on
+    /// which it has sent live (newly published) messages. Call this before the subscription takes
+    /// effect, so that no such message goes unnoticed.
     pub fn begin_retained_replay(self: &Arc<Self>) -> RetainedReplayGuard {
         self.state.lock().begin_retained_replay();
         RetainedReplayGuard(Arc::clone(self))
@@ -320,8 +324,8 @@ impl Outbox {
         let permissions = self.state.lock().settings().permissions.clone();
         match permissions {
             Some(permissions) => permissions(topic),
-            // Receiving client events requires an authorization rule, and anonymous clients have no
-            // rules.
+            // Receiving the client events under `$SYS` requires an authorization rule, and
+            // anonymous clients have no rules.
             None => !is_client_event(topic),
         }
     }

@@ -1,6 +1,6 @@
 //! After congestion, pauses delivery from a session's queue until the client has acknowledged the
-//! messages in flight, or for about 30 seconds (DEV-2, DEV-3, docs/decisions/017). This is a pure
-//! state machine; the timer runs in the writer task.
+//! messages in flight, for about 30 seconds at most (DEV-2, DEV-3, docs/decisions/017). This is a
+//! pure state machine; the timer runs in the writer task.
 
 use std::time::Duration;
 
@@ -22,9 +22,9 @@ const JITTER_MAX_MS: u64 = 1000;
 /// Whether a session may send messages from its queue.
 ///
 /// ```text
-///        above high mark             below low mark, messages in flight
+///      above high watermark          below low watermark, messages in flight
 /// sending ──────────────→ congested ───────────────────────────────────→ draining
-///   ↑                        └──below low mark, nothing in flight──→ sending
+///   ↑                        └──below low watermark, nothing in flight──→ sending
 ///   └──── nothing in flight (after an ack, or at a check), or after the last check ────┘
 /// ```
 ///
@@ -125,7 +125,7 @@ mod tests {
 
     /// DEV-3: intervals of 1, 2, 3, 5, 9 and 10 s, each with up to 1 s of jitter.
     #[test]
-    fn the_pause_takes_half_a_minute_at_most() {
+    fn the_pause_ends_after_about_half_a_minute() {
         assert_eq!(checks(0), [1.0, 3.0, 6.0, 11.0, 20.0, 30.0]);
         assert_eq!(checks(1000), [2.0, 5.0, 9.0, 15.0, 25.0, 36.0]);
         assert_eq!(checks(1001), checks(0), "jitter is at most a second");

@@ -44,7 +44,7 @@ pub(super) struct QueueCursor {
     pub pause: Pause,
     pub ack_timer: AckTimer,
     /// Nothing has been read yet, so the sequence number of the first message is unknown.
-    unread: bool,
+    never_read: bool,
 }
 
 impl QueueCursor {
@@ -62,7 +62,7 @@ impl QueueCursor {
             reserving: None,
             reading: false,
             pause: Pause::default(),
-            unread: true,
+            never_read: true,
         }
     }
 
@@ -72,26 +72,26 @@ impl QueueCursor {
         Some(id_at(range, range.first_seq + u64::from(range.count) - 1))
     }
 
-    /// The queue now has messages up to `end`.
+    /// The queue has grown: `end` is the sequence number after its last message.
     pub(super) fn extended_to(&mut self, end: u64) {
         self.end_seq = self.end_seq.max(end);
     }
 
     /// Whether the queue has messages that were not sent yet.
     pub(super) fn has_more(&self) -> bool {
-        self.unread || self.next_seq < self.end_seq
+        self.never_read || self.next_seq < self.end_seq
     }
 
     /// All messages below `end`, the end of the queue, have been read and sent.
     pub(super) fn reached_end(&mut self, end: u64) {
-        self.unread = false;
+        self.never_read = false;
         self.next_seq = self.next_seq.max(end);
         self.extended_to(end);
     }
 
     /// The next message in the queue is `seq`.
     pub(super) fn skip_to(&mut self, seq: u64) {
-        self.unread = false;
+        self.never_read = false;
         self.next_seq = self.next_seq.max(seq);
         self.extended_to(seq + 1);
     }
@@ -115,7 +115,7 @@ impl QueueCursor {
     pub(super) fn can_send(&self) -> bool {
         let covers =
             |range: &PacketIdRange| self.next_seq < range.first_seq + u64::from(range.count);
-        self.unread || self.missing_ids().is_none() && self.id_ranges.back().is_some_and(covers)
+        self.never_read || self.missing_ids().is_none() && self.id_ranges.back().is_some_and(covers)
     }
 
     /// How many messages from the next one on have no packet id, although later ones do. This
@@ -127,7 +127,7 @@ impl QueueCursor {
 
     /// Whether a new message with this sequence number can be sent without reading the queue.
     pub(super) fn is_next(&self, seq: u64) -> bool {
-        !self.unread && !self.reading && seq == self.next_seq
+        !self.never_read && !self.reading && seq == self.next_seq
     }
 
     /// Returns the packet id reserved for `seq`, and discards those of earlier messages.
@@ -148,9 +148,9 @@ impl QueueCursor {
     /// reserved now.
     pub(super) fn next_reservation(&self) -> Option<u64> {
         // Do not reserve ids for a client that has never had a message.
-        let is_idle = self.id_ranges.is_empty() && self.next_seq >= self.end_seq;
-        let is_unknown = self.unread && self.next_seq == 1;
-        if self.reserving.is_some() || is_unknown || is_idle {
+        let never_had_a_message = self.id_ranges.is_empty() && self.next_seq >= self.end_seq;
+        let start_is_unknown = self.never_read && self.next_seq == 1;
+        if self.reserving.is_some() || start_is_unknown || never_had_a_message {
             return None;
         }
         if self.missing_ids().is_some() {

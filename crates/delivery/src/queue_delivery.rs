@@ -36,7 +36,7 @@ pub(super) enum Work {
 
 impl Outbox {
     /// Offers messages that were just stored in the session's queue, with sequence numbers from
-    /// `first_seq` on. `live` is `false` for retained messages.
+    /// `first_seq` on. `live` is `false` for the messages of a retained replay.
     pub fn offer_queued(
         &self,
         incarnation: u64,
@@ -48,7 +48,7 @@ impl Outbox {
         for (seq, entry) in (first_seq..).zip(entries) {
             let can_send = state.can_send_queued();
             if live {
-                state.note_live(&outgoing(entry));
+                state.remember_live_topic(&outgoing(entry));
             }
             let Some(queue) = state.queue.as_deref_mut() else { return };
             if queue.incarnation != incarnation {
@@ -94,8 +94,8 @@ impl Outbox {
         }
     }
 
-    /// Stores a range of packet ids. Must not be called with the state locked: storage that has
-    /// shut down reports the outcome at once, which takes the same lock.
+    /// Stores a range of packet ids. Must not be called with the state locked: after a shutdown,
+    /// storage calls back with the outcome at once, and that callback takes the same lock.
     pub(super) fn store_reservation(&self, reservation: Option<IdReservation>) {
         let Some(IdReservation { queue, incarnation, range }) = reservation else { return };
         let Some(this) = self.this.upgrade() else { return };
@@ -206,6 +206,7 @@ impl Outbox {
         let Some(id) = queue.id_of(message.seq) else { return false };
         queue.advance_past(message.seq);
         if message.received {
+            // The client has already sent PUBREC, so the exchange continues with PUBREL.
             let entry = InFlight { seq: message.seq, stage: Stage::Pubcomp, credited: false };
             if state.ids.insert(id, entry) {
                 send_pubrel(state, id, ReasonCode::Success);
@@ -223,9 +224,9 @@ impl Outbox {
         // A QoS 2 message that may have been sent before is sent again even if it has expired. The
         // client may remember its packet id, and would mistake the next message with this id for a
         // duplicate (QOS-8).
-        let is_repeat = dup && message.delivery.qos == QoS::ExactlyOnce;
+        let is_qos2_resend = dup && message.delivery.qos == QoS::ExactlyOnce;
         let expired = message.expires_at_ms.is_some_and(|at| at <= clock::expiry_ms());
-        let sent = match expired && !is_repeat {
+        let sent = match expired && !is_qos2_resend {
             true => Sent::Expired,
             false => state.send(&copy, Some(id), dup),
         };

@@ -70,10 +70,10 @@ impl Slot {
         self.state.lock().clone()
     }
 
-    /// Like [`Self::view`], if the session began before [`session_count`] returned `count`.
-    /// Otherwise, the slot or its number has since been reused, and this returns the view of an
-    /// ended session. This keeps a session from receiving a message that was matched for an earlier
-    /// one.
+    /// Like [`Self::view`], but ignores newer sessions. `count` is the [`session_count`] at the
+    /// time when a message was matched. If the slot's session began later, the slot or its number
+    /// has been reused, and this returns the view of an ended session. This keeps a session from
+    /// receiving a message that was matched for an earlier one.
     pub fn view_of_session(&self, count: u64) -> SlotView {
         let state = self.state.lock();
         match self.session_number.load(Ordering::Relaxed) <= count {
@@ -213,7 +213,7 @@ impl Slots {
         slots.iter().for_each(visit);
     }
 
-    /// All slot numbers are below this.
+    /// An exclusive upper bound for all slot numbers.
     pub fn id_end(&self) -> usize {
         self.inner.read().by_id.len()
     }

@@ -81,7 +81,7 @@ struct Fixture {
     queues: Arc<dyn DurableQueues>,
     queue: QueueKey,
     socket: DuplexStream,
-    unread: Vec<u8>,
+    undecoded: Vec<u8>,
     last_offset: u64,
     memory: Memory,
 }
@@ -91,14 +91,14 @@ impl Fixture {
         let memory = Memory::new(MemoryConfig::default());
         let queues = memory.stores().queues;
         let queue = QueueKey::Device(ClientId::new("c"));
-        let state = queues.open(&queue, 1).await.expect("memory opens");
+        let state = queues.open(&queue, 1).await.expect("the queue can be opened");
         let outbox = Outbox::new(settings(receive_maximum), config(), Arc::clone(&queues));
         // The socket holds only one message, so that the outbox fills up.
         let (broker_end, socket) = tokio::io::duplex(PAYLOAD);
         let writing = Arc::clone(&outbox);
         task::spawn("writer", super::write(writing, broker_end, Weak::<NoOwner>::new()));
         outbox.attach_queue(queue.clone(), &state);
-        Self { outbox, queues, queue, socket, unread: Vec::new(), last_offset: 0, memory }
+        Self { outbox, queues, queue, socket, undecoded: Vec::new(), last_offset: 0, memory }
     }
 
     /// Stores messages in the queue and offers them, as the dispatcher does.
@@ -140,7 +140,7 @@ impl Fixture {
         while let Ok(Ok(read)) = tokio::time::timeout(quiet, self.socket.read(&mut chunk)).await
             && read > 0
         {
-            self.unread.extend_from_slice(&chunk[..read]);
+            self.undecoded.extend_from_slice(&chunk[..read]);
         }
     }
 
@@ -149,17 +149,17 @@ impl Fixture {
         self.receive().await;
         let mut got = Vec::new();
         let version = Some(ProtocolVersion::V311);
-        while let Some(frame) = codec::frame_length(&self.unread, version, Peer::Server, u32::MAX)
+        while let Some(frame) = codec::frame_length(&self.undecoded, version, Peer::Server, u32::MAX)
             .expect("a valid packet")
-            && self.unread.len() >= frame.total
+            && self.undecoded.len() >= frame.total
         {
-            let packet = codec::decode(&self.unread[..frame.total], version, Peer::Server);
+            let packet = codec::decode(&self.undecoded[..frame.total], version, Peer::Server);
             if let Packet::Publish(publish) = packet.expect("a valid packet") {
                 let number = publish.payload[..4].try_into().map(u32::from_be_bytes);
                 let id = publish.packet_id.expect("QoS 1");
                 got.push((number.expect("four bytes"), id));
             }
-            self.unread.drain(..frame.total);
+            self.undecoded.drain(..frame.total);
         }
         got
     }
@@ -179,14 +179,14 @@ fn numbers(got: &[(u32, PacketId)]) -> Vec<u32> {
     got.iter().map(|(number, _)| *number).collect()
 }
 
-/// DEV-2, DEV-3: above the high mark, no more messages are sent. When the connection is writable
-/// again, delivery waits until the client has acknowledged everything in flight.
+/// DEV-2, DEV-3: above the high-water mark, no more messages are sent. When the connection is
+/// writable again, delivery waits until the client has acknowledged everything in flight.
 #[tokio::test(start_paused = true)]
-async fn the_last_ack_ends_the_pause() {
+async fn paused_delivery_resumes_after_the_last_ack() {
     let mut fixture = Fixture::new(1000).await;
     fixture.publish(40).await;
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert!(!fixture.outbox.is_writable(), "above the high mark");
+    assert!(!fixture.outbox.is_writable(), "above the high-water mark");
     assert!(fixture.outbox.buffered() <= HIGH + 2 * PAYLOAD, "at most one packet above it");
     let first = fixture.read().await;
     assert!((8..12).contains(&first.len()), "{} messages", first.len());
@@ -204,7 +204,7 @@ async fn the_last_ack_ends_the_pause() {
 /// DEV-3: a client that does not acknowledge gets the next messages after about half a minute.
 /// Messages in flight are not sent again.
 #[tokio::test(start_paused = true)]
-async fn the_pause_ends_after_half_a_minute() {
+async fn paused_delivery_resumes_after_half_a_minute() {
     let mut fixture = Fixture::new(1000).await;
     fixture.publish(40).await;
     let first = fixture.read().await;
@@ -227,7 +227,7 @@ async fn a_slow_client_gets_all_messages_in_order() {
     let mut all = Vec::new();
     for round in 0..10 {
         fixture.publish(30).await;
-        // In every other round, it does not read at all.
+        // The client reads only in every second round.
         if round % 2 == 1 {
             let got = fixture.read().await;
             fixture.acknowledge(&got);
@@ -258,7 +258,8 @@ async fn delivery_continues_with_new_credit() {
     assert_eq!(numbers(&fixture.read().await), [2], "one message per credit");
 }
 
-/// OUT-2: a retained message does not count as a live one, so a second replay sends it, too.
+/// OUT-2: replays skip a topic once a newly published (live) message was sent on it. A message sent
+/// by one replay does not count as live, so a concurrent replay sends it, too.
 #[tokio::test(start_paused = true)]
 async fn two_replays_send_the_same_retained_message() {
     let fixture = Fixture::new(10).await;
@@ -283,10 +284,10 @@ async fn two_replays_send_the_same_retained_message() {
     assert!(fixture.outbox.was_sent_live("t"));
 }
 
-/// OUT-4: nothing follows the last packet of a connection, not even a PUBREL whose PUBREC was being
-/// stored.
+/// OUT-4: nothing is sent after the outbox is closed, not even a PUBREL whose PUBREC was still
+/// being stored.
 #[tokio::test(start_paused = true)]
-async fn nothing_follows_the_last_packet() {
+async fn nothing_is_sent_after_the_outbox_is_closed() {
     let mut fixture = Fixture::new(10).await;
     fixture.publish_at(QoS::ExactlyOnce, 1).await;
     let got = fixture.read().await;
@@ -319,11 +320,11 @@ async fn pubrel_waits_until_its_pubrec_is_stored() {
         .acknowledge(&[ClientAck { kind, id, reason }])
         .expect("an expected acknowledgement");
     fixture.receive().await;
-    assert!(fixture.unread.is_empty(), "{:02x?} was sent too early", fixture.unread);
+    assert!(fixture.undecoded.is_empty(), "{:02x?} was sent too early", fixture.undecoded);
     tokio::time::sleep(SLOW).await;
     fixture.receive().await;
     let [high, low] = id.get().to_be_bytes();
-    assert_eq!(fixture.unread, [0x62, 2, high, low]);
+    assert_eq!(fixture.undecoded, [0x62, 2, high, low]);
 }
 
 /// FLO-8, MQTT-4.4.0-1, docs/decisions/016: a packet id is used only when its reservation is

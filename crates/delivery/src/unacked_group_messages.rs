@@ -14,8 +14,8 @@ use super::Outgoing;
 pub struct GroupCopy {
     /// The number that identifies the group: the hash of its filter.
     pub group: u64,
-    /// The message comes from the group's backlog. If the client is congested, it goes back there
-    /// instead of being dropped.
+    /// The message comes from the group's backlog. If the client has no room for it, it goes back
+    /// to the backlog instead of being dropped.
     pub from_backlog: bool,
 }
 

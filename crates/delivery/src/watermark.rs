@@ -1,6 +1,7 @@
 //! Decides whether a connection is writable, based on how many bytes it has buffered (OUT-1).
 
-/// Above `high`, a connection is non-writable until it is below `low`.
+/// A connection becomes non-writable when more than `high` bytes are buffered, and writable again
+/// when fewer than `low` are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Watermark {
     buffered: usize,

@@ -12,7 +12,7 @@ use super::connection_metrics::ConnectionMetrics;
 use super::credit::Credit;
 use super::delayed::DelayedMessages;
 use super::live_topics::LiveTopics;
-use super::out_buffer::{OutBuffer, SHARE_FROM_BYTES};
+use super::out_buffer::{MAX_COPIED_PAYLOAD_BYTES, OutBuffer};
 use super::packet_ids::{InFlight, PacketIds, Stage};
 use super::queue_cursor::{IDS_PER_RESERVATION, QueueCursor};
 use super::socket::DirectSocket;
@@ -23,10 +23,10 @@ use super::{Config, Outgoing, SendLimits, Settings};
 /// What is buffered, in flight and waiting for one connection.
 ///
 /// ```text
-///          above high mark                 below low mark
+///       above high-water mark           below low-water mark
 /// writable ──────────────→ non-writable ─────────────────→ writable
 /// writable ──no credit left──→ QoS 1 and 2 wait, in memory or in the queue ──ack──→ writable
-/// non-writable, with a queue ──below low mark──→ paused (`Pause`) ──nothing in flight──→ writable
+/// non-writable, with a queue ──below low-water mark──→ paused ──nothing in flight──→ writable
 /// any ──close──→ closing: accepts nothing more, sends what is buffered ──→ closed
 /// ```
 pub(super) struct WriteState {
@@ -43,15 +43,16 @@ pub(super) struct WriteState {
     pub(super) delayed: Option<Box<DelayedMessages>>,
     /// The position in the session's queue, if it has one.
     pub(super) queue: Option<Box<QueueCursor>>,
-    /// Set while retained messages are replayed.
+    /// Set while retained messages are replayed: the topics that the replay must skip, because a
+    /// newer message was sent on them.
     pub(super) live_topics: Option<Box<LiveTopics>>,
     pub(super) unacked_group_messages: UnackedGroupMessages,
     pub(super) closing: bool,
-    /// Lets the outbox write without a writer task, except while that task is writing.
+    /// Lets the outbox write to the socket directly, unless the writer task is writing.
     pub(super) socket: Option<DirectSocket>,
     /// The writer task has taken the buffer and is writing it.
     pub(super) writing: bool,
-    /// There is no writer task. [`Self::socket`] can start one.
+    /// No writer task is running. A new one can be started through [`Self::socket`].
     pub(super) writer_stopped: bool,
     /// The write side has ended, and no writer task will start again.
     pub(super) closed: bool,
@@ -70,7 +71,7 @@ pub(super) struct IdReservation {
     pub(super) range: PacketIdRange,
 }
 
-/// The result of sending one copy.
+/// The result of sending one copy of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sent {
     Yes,
@@ -147,7 +148,7 @@ impl WriteState {
         writable_again
     }
 
-    // === the pause after congestion (DEV-3) ===
+    // === pausing the queue after the connection was non-writable (DEV-3) ===
 
     /// Ends the pause if no message is in flight any more.
     pub(super) fn resume_if_drained(&mut self) {
@@ -218,8 +219,8 @@ impl WriteState {
         result
     }
 
-    /// Sends, delays or drops an unqueued copy. Returns `false` if it has to go back to its shared
-    /// group instead.
+    /// Sends, delays or drops a copy that is not stored in a durable queue. Returns `false` if it
+    /// has to go back to its shared group instead.
     pub(super) fn offer(
         &mut self,
         copy: &Outgoing<'_>,
@@ -243,7 +244,7 @@ impl WriteState {
         if is_full && group.is_some_and(|group| group.from_backlog) {
             return false;
         }
-        self.note_live(copy);
+        self.remember_live_topic(copy);
         if is_full && permit.is_none() {
             let reason = if writable {
                 metrics::FLOW_DROPS_OVERFLOW.inc();
@@ -294,12 +295,12 @@ impl WriteState {
             QoS::AtMostOnce | QoS::AtLeastOnce => (Stage::Puback, AckKind::Puback),
         };
         let is_new = self.ids.insert(id, InFlight { seq, stage, credited });
-        debug_assert!(is_new && credited, "id {id:?} was free and a credit was left");
-        self.expect_ack(id, expected);
+        debug_assert!(is_new && credited, "id {id:?} must be free, and a credit must be left");
+        self.start_ack_timer(id, expected);
     }
 
     /// Times how long the client takes to answer a packet that was just sent.
-    pub(super) fn expect_ack(&mut self, id: PacketId, expected: AckKind) {
+    pub(super) fn start_ack_timer(&mut self, id: PacketId, expected: AckKind) {
         if let Some(queue) = self.queue.as_deref_mut() {
             queue.ack_timer.sent(id, expected);
         }
@@ -347,7 +348,7 @@ impl WriteState {
         if self.settings.maximum_packet_size.is_some_and(|max| head.wire_len() > max as usize) {
             return Sent::TooLarge;
         }
-        let share_payload = view.payload.len() > SHARE_FROM_BYTES;
+        let share_payload = view.payload.len() > MAX_COPIED_PAYLOAD_BYTES;
         let (bytes, encoded) = self.buffer().push_with(|out| {
             let encoded = head.encode(out).is_ok();
             if encoded && !share_payload {

@@ -43,8 +43,9 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
     if end == End::Idle {
         return;
     }
-    // If the outbox was already closed, tell the owner, even if the write has failed. The reader
-    // detects a broken socket, but cannot detect that the client has stopped reading.
+    // If the outbox was already closing, notify the connection (`owner`), even if the write has
+    // failed. Its session task notices a broken socket by itself, but not a client that has stopped
+    // reading.
     let must_notify = outbox.is_closing();
     outbox.close(None);
     if end == End::Closed {
@@ -110,9 +111,9 @@ async fn read_queue(
     let received = page.messages.iter().filter(|message| message.received);
     let seqs: Vec<u64> = received.map(|message| message.seq).collect();
     if !seqs.is_empty() {
-        let (sink, mut settled) = pending_append();
+        let (sink, mut pending) = pending_append();
         queues.mark_received(queue, incarnation, &seqs, sink, 0);
-        if !matches!(settled.outcome().await, AppendOutcome::Stored(_)) {
+        if !matches!(pending.outcome().await, AppendOutcome::Stored(_)) {
             return Err(StorageError::Unavailable("cannot store PUBRECs".into()));
         }
     }

@@ -73,6 +73,7 @@ impl<'a, T> Batch<'a, T> {
         Ok(Some(&self.items[part.clone()]))
     }
 
+    /// Records the result of sending the part that [`Batch::next_part`] returned.
     pub(crate) fn report(&mut self, result: Result<(), Failure>) -> Result<(), TemporaryError> {
         let Some(part) = self.parts.pop() else { return Ok(()) };
         let outcome = match result {

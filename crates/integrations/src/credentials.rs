@@ -17,7 +17,8 @@ const TOKEN: &str = "clientConfiguration.credentials.token";
 /// The server to which librdkafka sends its OAuth client secret, as a JSON pointer.
 const TOKEN_URL: &str = "/clientConfiguration/otherProperties/sasl.oauthbearer.token.endpoint.url";
 
-/// The objects in a configuration that can contain secrets, as JSON pointers.
+/// The objects in a configuration in which secrets are recognized by their names ([`is_secret`]),
+/// as JSON pointers.
 const OBJECTS_WITH_SECRETS: [&str; 4] = [
     "/clientConfiguration/credentials",
     "/clientConfiguration/headers",
@@ -125,7 +126,8 @@ pub fn hide_secrets(configuration: &mut Value) {
     }
 }
 
-/// Objects in a configuration whose values can be secrets, whatever their names are.
+/// The objects in a configuration in which any value can be a secret, whatever its name. Their
+/// values are hidden from users with read-only access, except for [`PUBLIC_HEADERS`].
 const PRIVATE_OBJECTS: [&str; 3] = [
     "/clientConfiguration/headers",
     "/clientConfiguration/kafkaHeaders",
@@ -192,7 +194,8 @@ pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), V
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-/// The settings that determine which server gets the secrets, and whether they are encrypted.
+/// The settings that determine which server gets the secrets, and whether the connection to it is
+/// encrypted.
 fn destination(configuration: &Value) -> Vec<Value> {
     let client = &configuration["clientConfiguration"];
     let server = client["restEndpointUrl"].as_str().map(|url| split_url(url).0);
@@ -203,7 +206,8 @@ fn destination(configuration: &Value) -> Vec<Value> {
     settings.into_iter().chain(properties).cloned().chain([server.into()]).collect()
 }
 
-/// Reports an invalid setting as a field error. `address` is the field with the URL or the host.
+/// Returns the value of `result`, or records its error for the field that caused it. `address` is
+/// the field with the URL or the host.
 pub(crate) fn checked<T>(
     settings: &mut Fields<'_>,
     address: &str,

@@ -22,7 +22,8 @@ const COMPILER_STACK: usize = 64 << 20;
 /// Maximum nesting depth. Each level uses stack space during evaluation.
 const MAX_DEPTH: usize = 40;
 
-/// Larger payloads are evaluated with `block_in_place`, so that they do not delay client tasks.
+/// For payloads above this size, parsing and evaluation run in `block_in_place`, so that they do
+/// not delay session tasks.
 const SMALL_PAYLOAD: usize = 16 * 1024;
 
 /// The largest integer up to which a floating-point number represents all integers exactly.
@@ -183,7 +184,7 @@ impl Expression {
         match self.value(view)? {
             Value::Bool(value) => Ok(value),
             Value::Null => Ok(false),
-            other => Err(format!("the condition is {other}, expected true or false")),
+            other => Err(format!("the condition evaluates to {other}, expected true or false")),
         }
     }
 

@@ -6,8 +6,9 @@ use serde_json::{Map, Value};
 
 use crate::FieldError;
 
-/// A configuration. Keys are paths, such as `clientConfiguration.credentials.username`. A missing
-/// key, `null` and an empty string mean the default.
+/// Reads the fields of an integration's configuration. Keys are paths, such as
+/// `clientConfiguration.credentials.username`. A missing key, `null` and an empty string mean the
+/// default.
 pub(crate) struct Fields<'a> {
     configuration: &'a Value,
     known: Vec<&'static str>,
@@ -15,7 +16,7 @@ pub(crate) struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// `others` are the keys that another reader checks.
+    /// `others` are keys that are read elsewhere, so they are not reported as unknown.
     pub(crate) fn new(configuration: &'a Value, others: &[&'static str]) -> Self {
         Self { configuration, known: others.to_vec(), errors: Vec::new() }
     }
@@ -82,7 +83,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// The first choice is the default.
+    /// Reads one of the names in `choices`, and returns its value. The first choice is the default.
     pub(crate) fn choice<T: Clone>(&mut self, key: &'static str, choices: &[(&str, T)]) -> T {
         let default = &choices[0].1;
         let Some(value) = self.value(key) else { return default.clone() };
@@ -115,7 +116,7 @@ impl<'a> Fields<'a> {
         if self.errors.is_empty() { Ok(()) } else { Err(self.errors) }
     }
 
-    /// `parent` is empty, or ends with a dot.
+    /// Reports the unknown keys in an object. `parent` is its path: empty, or ending with a dot.
     fn check_names(&mut self, values: &Map<String, Value>, parent: &str) {
         for (name, value) in values {
             let path = format!("{parent}{name}");

@@ -194,7 +194,8 @@ fn check_writable(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Names a new file after the time, or after the next millisecond that no complete file uses.
+/// Returns the path for a new file, with `time_ms` as its name. If a complete file already has that
+/// name, this tries the following milliseconds.
 fn unused_path(folder: &Path, mut time_ms: u64) -> PathBuf {
     loop {
         let time = time::rfc3339(time_ms).replace([':', '.'], "-");

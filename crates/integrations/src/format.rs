@@ -117,14 +117,14 @@ impl Format {
     }
 
     /// Whether the payload is sent unchanged, rather than as part of a JSON object.
-    pub(crate) fn is_payload(&self) -> bool {
+    pub(crate) fn is_raw_payload(&self) -> bool {
         self.only_payload && self.fields.is_empty()
     }
 
-    /// Returns the raw payload if [`Format::is_payload`], and otherwise the same as
+    /// Returns the raw payload if [`Format::is_raw_payload`], and otherwise the same as
     /// [`Format::json`].
     pub(crate) fn body(&self, view: &View<'_>) -> Result<Bytes, String> {
-        if !self.is_payload() {
+        if !self.is_raw_payload() {
             return Ok(self.json(view)?.into());
         }
         // Only checks that the payload is of the configured type.

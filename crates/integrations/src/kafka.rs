@@ -133,13 +133,13 @@ impl ClientContext for DeliveryContext {
 
     fn error(&self, error: KafkaError, reason: &str) {
         tracing::debug!(%error, reason, "Kafka client error");
-        let at = |field: &str| FieldError { field: field.into(), reason: reason.into() };
-        let mut known = self.connect_error.lock();
+        let error_in = |field: &str| FieldError { field: field.into(), reason: reason.into() };
+        let mut cause = self.connect_error.lock();
         match error.rdkafka_error_code() {
-            Some(RDKafkaErrorCode::Authentication) => *known = Some(at(CREDENTIALS)),
-            Some(RDKafkaErrorCode::SSL) => *known = Some(at(CA)),
+            Some(RDKafkaErrorCode::Authentication) => *cause = Some(error_in(CREDENTIALS)),
+            Some(RDKafkaErrorCode::SSL) => *cause = Some(error_in(CA)),
             Some(RDKafkaErrorCode::AllBrokersDown) => {}
-            Some(_) | None => *known = known.take().or_else(|| Some(at(SERVERS))),
+            Some(_) | None => *cause = cause.take().or_else(|| Some(error_in(SERVERS))),
         }
     }
 }
@@ -179,7 +179,7 @@ impl KafkaTarget {
         let format = Format::read(settings);
         for (name, value) in settings.pairs(OTHER) {
             // librdkafka must not even validate these, because that already loads plugins.
-            if accesses_host(name) {
+            if reads_files_or_runs_code(name) {
                 let reason = "properties that read files or run code are not allowed";
                 settings.error(&format!("{OTHER}.{name}"), reason);
             } else {
@@ -302,7 +302,8 @@ fn check_topic(name: &str) -> Result<(), String> {
 fn headers(settings: &mut Fields<'_>) -> Vec<(String, Template)> {
     let mut headers = Vec::new();
     for (name, value) in settings.pairs(HEADERS) {
-        // An empty value removes a secret header, because `keep_secrets` restores an omitted one.
+        // An empty value removes a secret header. Omitting the header would not remove it, because
+        // `keep_secrets` would restore it.
         if value.is_empty() && is_secret(name) {
             continue;
         }
@@ -314,7 +315,7 @@ fn headers(settings: &mut Fields<'_>) -> Vec<(String, Template)> {
 
 /// Whether a property makes librdkafka read a file, load a library or run a command. The Kerberos
 /// properties become part of a shell command.
-fn accesses_host(name: &str) -> bool {
+fn reads_files_or_runs_code(name: &str) -> bool {
     let prefixes = ["plugin.", "sasl.kerberos.", "ssl.engine.", "ssl.providers"];
     let last_part = name.rsplit('.').next();
     prefixes.iter().any(|prefix| name.starts_with(prefix))

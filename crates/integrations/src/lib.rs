@@ -1,8 +1,8 @@
 //! Sends messages to other systems, and receives messages from other MQTT brokers.
 //!
-//! [`Target::deliver`] sends messages once, and reports which of them have arrived. The caller
-//! stores the messages until they have arrived, sends them again after a [`TemporaryError`], and
-//! keeps those that the target has rejected.
+//! [`Target::deliver`] makes one attempt to send messages, and reports which of them have arrived.
+//! The caller stores the messages until they have arrived, sends them again after a
+//! [`TemporaryError`], and keeps those that the target has rejected.
 
 mod batch;
 mod credentials;
@@ -47,8 +47,8 @@ pub type IsStopped<'a> = &'a (dyn Fn() -> bool + Sync);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Delivered,
-    /// The settings exclude this message. An MQTT bridge also skips messages that have expired or
-    /// have already crossed it.
+    /// The integration's settings exclude this message. An MQTT bridge also skips messages that
+    /// have expired, or that have already passed through this bridge and would otherwise loop.
     Skipped,
     /// The target will never accept this message, for this reason.
     Rejected(String),
@@ -115,7 +115,8 @@ pub trait Inbox: Send + Sync {
     fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>>;
 }
 
-/// What the configuration of the broker allows integrations to do, no matter who creates them.
+/// Restrictions from the broker's configuration. They apply to all integrations, no matter who
+/// creates them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
     /// The folder for files. `None`: targets cannot write files.
@@ -152,7 +153,8 @@ pub fn open(
         }
     };
     settings.finish()?;
-    // A target is missing only after an error was reported, and then `finish` has failed.
+    // `target` is `None` only if an error was reported, in which case `finish` has already returned
+    // it.
     target.ok_or_else(Vec::new)
 }
 

@@ -1,4 +1,4 @@
-//! The messages that integrations send.
+//! The messages that integrations send and receive.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_mqtt::QoS;
 
-/// Identifies a message by its position in the queue of an integration. It stays the same when the
-/// message is sent again, so that a target can recognize duplicates. Its text form is `7-123456`.
+/// Identifies a message by its sequence number in the queue of an integration. It stays the same
+/// when the message is sent again, so that a target can recognize duplicates. It is displayed as
+/// `INCARNATION-SEQ`, for example `7-123456`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageId {
     /// The incarnation of the integration's session.
@@ -33,7 +34,7 @@ pub struct Message {
     pub client_id: Arc<str>,
     /// Unix time in milliseconds.
     pub received_ms: u64,
-    /// Unix time in milliseconds, according to [`sluice_telemetry::clock::expiry_ms`].
+    /// Unix time in milliseconds. Compare it with [`sluice_telemetry::clock::expiry_ms`].
     pub expires_at_ms: Option<u64>,
     /// The Payload Format Indicator of MQTT 5.
     pub payload_is_text: bool,

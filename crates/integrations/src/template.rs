@@ -74,8 +74,9 @@ impl Template {
     }
 }
 
-/// Rejects `.` and `..` segments, which a server would resolve to a different path. Some servers
-/// decode slashes first. The error omits the path, which can contain a secret.
+/// Rejects `.` and `..` segments, which a server would resolve to a different path. Percent-encoded
+/// slashes and backslashes also count as separators, because some servers decode them first. The
+/// error omits the path, which can contain a secret.
 fn check_path(url: &str) -> Result<(), String> {
     let path = url.split('?').next().unwrap_or_default();
     let path = path.replace("%2F", "/").replace("%5C", "/");

@@ -1,12 +1,12 @@
-//! All fixed limits, and compile-time checks of the relations between them. Each comment says what
-//! happens when the limit is reached. Limits that an operator sets are in `config/sluice.yml`; a
-//! test compares their defaults with the `DEFAULT_` constants here, so that the sum below stays
+//! The main fixed limits, and compile-time checks of the relations between them. Each comment says
+//! what happens when the limit is reached. Limits that an operator sets are in `config/sluice.yml`;
+//! a test compares their defaults with the `DEFAULT_` constants here, so that the sum below stays
 //! correct.
 //!
 //! Hexadecimal numbers are MQTT 5 reason codes. "(v3: 3)" is the CONNACK return code that MQTT 3
 //! clients get instead.
 //!
-//! # Memory of one connection (built-in settings)
+//! # Memory of one connection (default settings)
 //!
 //! | what | bytes | constant |
 //! |---|---|---|
@@ -26,14 +26,15 @@
 //! at most `listener.inbound_budget_bytes` of inbound messages, plus the same amount for incomplete
 //! packets that are larger than one read.
 //!
-//! Delayed messages (QoS 1 and 2, for clients without a queue) may exceed the high watermark, by up
-//! to [`DEFAULT_DELAYED_BYTES`] per client and [`DEFAULT_DELAYED_TOTAL_BYTES`] in total.
+//! *Delayed messages* are QoS 1 and 2 messages that wait in memory for a client without a durable
+//! queue. They may exceed the high watermark, by up to [`DEFAULT_DELAYED_BYTES`] per client and
+//! [`DEFAULT_DELAYED_TOTAL_BYTES`] in total.
 //!
 //! # Rates
 //!
 //! [`RateWindows`] holds rate limits as an operator writes them; [`RateTable`] applies them to each
-//! client or address separately. They only tell whether a key is within its limit. The caller
-//! decides how to refuse a message or a connection.
+//! client or address separately. They only report whether a limit is exceeded. The caller decides
+//! how to refuse a message or a connection.
 
 pub mod quota;
 mod rate_table;
@@ -89,10 +90,7 @@ pub const DEFAULT_CLAIM_TIMEOUT_MS: u64 = 5_000;
 pub const DEFAULT_APPEND_TIMEOUT_MS: u64 = 30_000;
 /// Messages in a DEVICE client's queue (DEV-5). Above this, the oldest are dropped and counted.
 pub const DEFAULT_QUEUE_MESSAGES: usize = 10_000;
-/// A client's queue is refilled from shared group backlogs and retained messages only up to this
-/// many messages.
-pub const QUEUE_REFILL_LIMIT: usize = 1000;
-/// Topic aliases per connection and direction. A higher one from a client closes the connection
+/// Topic aliases per connection and direction. A client that uses a higher alias is disconnected
 /// (0x94).
 pub const DEFAULT_TOPIC_ALIASES: usize = 10;
 
@@ -155,7 +153,7 @@ pub const LISTEN_BACKLOG: u32 = 4096;
 pub const HANDSHAKE_GRACE_MS: u64 = 1_000;
 /// Length of a PROXY header of version 2. With a longer one, the connection is closed.
 pub const PROXY_HEADER_BYTES: usize = 4 * KB;
-/// Bytes in the head of a WebSocket upgrade request. A longer one gets status 431.
+/// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
 pub const UPGRADE_HEAD_BYTES: usize = 8 * KB;
 /// Header fields in a WebSocket upgrade request. With more, it gets status 431.
 pub const UPGRADE_HEADERS: usize = 64;
@@ -181,6 +179,18 @@ pub const ADMIN_REQUEST_MS: u64 = 30_000;
 pub const ADMIN_STOP_MS: u64 = 2_000;
 /// Body of an HTTP request. A larger one gets status 413.
 pub const ADMIN_BODY_BYTES: usize = 64 * KB;
+/// A client's queue is refilled from shared group backlogs and retained messages only up to this
+/// many messages.
+pub const QUEUE_REFILL_LIMIT: usize = 1000;
+/// After a restart of a node, its clients have this long to reconnect before their Wills are
+/// published.
+pub const WILL_GRACE_MS: u64 = 10_000;
+/// Messages that wait to be stored in Redis while Redis is unavailable. Above this, routing waits,
+/// and eventually publishers are paused.
+pub const QUEUE_WRITER_BYTES: usize = 64 << 20;
+/// Messages for sessions of other nodes that those nodes may not have stored yet. Above this limit,
+/// the local node stores them itself.
+pub const REMOTE_MESSAGES_BYTES: usize = 256 << 20;
 
 // === security ===
 
@@ -204,8 +214,8 @@ pub const SERVICE_QUEUE: usize = 4096;
 /// Consecutive failed requests after which the HTTP authentication service is not called for a
 /// while.
 pub const SERVICE_FAILURES: u32 = 3;
-/// How long a failed service is not called. During this time, clients are refused with 0x88 (v3:
-/// 3).
+/// How long the HTTP authentication service is not called after these failures. During this time,
+/// clients are refused with 0x88 (v3: 3).
 pub const SERVICE_PAUSE_MS: u64 = 1000;
 /// Keys in a JSON Web Key Set. A set with more is ignored.
 pub const JWKS_KEYS: usize = 64;
@@ -221,9 +231,9 @@ pub const PASSWORD_BYTES: usize = 4096;
 pub const PASSWORD_HASH_KIB: u32 = 1_048_576;
 /// The maximum of `security.password-hashing.iterations`.
 pub const PASSWORD_HASH_PASSES: u32 = 100;
-/// Memory of an imported password hash, in KiB, multiplied by its passes. Checking a password
-/// against a hash at this limit takes about a second, and other password checks wait meanwhile.
-/// More expensive hashes are refused.
+/// The memory cost of an imported password hash, in KiB, multiplied by its number of iterations.
+/// Checking a password against a hash at this limit takes about a second, and other password checks
+/// wait meanwhile. More expensive hashes are refused.
 pub const IMPORTED_HASH_KIB: u64 = 1_048_576;
 /// Iterations of an imported PBKDF2 hash, for the same reason.
 pub const IMPORTED_HASH_ITERATIONS: u32 = 1_000_000;
@@ -242,9 +252,6 @@ pub const UNAUTHORIZED_CLIENTS: usize = 10_000;
 /// How long an unauthorized client stays in the list, as in TBMQ.
 pub const UNAUTHORIZED_MS: u64 = 3 * 24 * 3600 * 1000;
 
-/// After a restart of a node, its clients have this long to reconnect before their Wills are
-/// published.
-pub const WILL_GRACE_MS: u64 = 10_000;
 /// Accounts of administrators and viewers. Further ones are refused.
 pub const ACCOUNTS: usize = 1000;
 /// Failed logins to one account from one address in [`LOGIN_WINDOW_MS`]. With more, logins get
@@ -262,13 +269,13 @@ pub const LOGIN_SOURCES: usize = 10_000;
 pub const CN_EXPRESSIONS: usize = 1024;
 /// Entries in one page of a REST list. A request for more gets status 400.
 pub const PAGE_ENTRIES: usize = 1000;
-/// Entries of a sorted REST list that can be read in pages. A request for later ones gets status
-/// 400; a filter makes the list shorter.
+/// Paging through a sorted REST list reaches only this many entries. A request for later ones gets
+/// status 400; use a filter to narrow the list.
 pub const PAGED_ENTRIES_MAX: usize = 100_000;
 /// REST list requests that are processed concurrently. Further requests wait.
 pub const LISTS_AT_ONCE: usize = 2;
 
-/// The sum of the table in the crate's documentation.
+/// The total of the memory table in the crate's documentation.
 pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES
     + DEFAULT_MAX_PACKET_BYTES
     + DEFAULT_WRITE_BUFFER_HIGH_BYTES
@@ -300,18 +307,11 @@ const _: () = assert!(4 * DEFAULT_RECEIVE_MAXIMUM < CONTROL_PACKET_BYTES);
 const _: () = assert!(QUEUE_PAGE_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 const _: () = assert!(QUEUE_PAGE_MESSAGES <= DEFAULT_QUEUE_MESSAGES);
 const _: () = assert!(DEFAULT_QUEUE_MESSAGES <= QUEUE_MESSAGES_MAX);
-// The kernel's buffer is small compared with the watermarks, or they would have little effect.
+// The kernel's buffer must be small compared with the watermarks, or they would have little effect.
 const _: () = assert!(NOTSENT_LOWAT_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 // A CONNECT is answered before the client or the log times out.
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_APPEND_TIMEOUT_MS);
 const _: () = assert!(4 * ADMIN_CONNECTIONS_PER_ADDRESS <= ADMIN_CONNECTIONS);
-// The table in the module's documentation.
+// The total in the crate's documentation is up to date.
 const _: () = assert!(CONNECTION_WORST_CASE_BYTES == 24_444_908);
-
-/// Messages that wait to be stored in Redis while Redis is unavailable. Above this, routing waits,
-/// and eventually publishers are paused.
-pub const QUEUE_WRITER_BYTES: usize = 64 << 20;
-/// Messages for sessions of other nodes that those nodes may not have stored yet. Above this limit,
-/// the local node stores them itself.
-pub const REMOTE_MESSAGES_BYTES: usize = 256 << 20;

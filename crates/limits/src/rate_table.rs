@@ -44,8 +44,8 @@ pub struct RateTable {
     shards: [Mutex<HashTable<Entry>>; SHARDS],
     hasher: RandomState,
     created: Instant,
-    /// The first shard of the next sweep.
-    next_sweep: Mutex<usize>,
+    /// The shard at which the previous sweep started.
+    last_sweep: Mutex<usize>,
 }
 
 impl RateTable {
@@ -55,7 +55,7 @@ impl RateTable {
             shards: [const { Mutex::new(HashTable::new()) }; SHARDS],
             hasher: RandomState::new(),
             created: Instant::now(),
-            next_sweep: Mutex::new(0),
+            last_sweep: Mutex::new(0),
         }
     }
 
@@ -84,9 +84,9 @@ impl RateTable {
     /// periodically.
     pub fn sweep(&self) {
         let from = {
-            let mut next = self.next_sweep.lock();
-            *next = (*next + SHARDS_PER_SWEEP) % SHARDS;
-            *next
+            let mut last = self.last_sweep.lock();
+            *last = (*last + SHARDS_PER_SWEEP) % SHARDS;
+            *last
         };
         let now = self.now();
         for shard in &self.shards[from..from + SHARDS_PER_SWEEP] {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_is_an_address_or_a_network_of_64_bits() {
+    fn ipv6_addresses_of_one_network_share_a_key() {
         let table = table("1:1");
         let key = |text: &str| table.key_of_source(text.parse().expect("an address"));
         assert_eq!(key("2001:db8::1"), key("2001:db8::ffff:1"));

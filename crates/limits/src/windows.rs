@@ -1,6 +1,6 @@
-//! Rate limits as operators write them, and the algorithm that applies them: the generic cell rate
-//! algorithm (GCRA). It needs only one number per client and window: the time at which the client
-//! will have its full limit again.
+//! Parses and enforces rate limits. A limit consists of *windows*, such as `10:1` for 10 messages
+//! per second. It is enforced with the generic cell rate algorithm (GCRA), a token bucket that
+//! needs only one number per client and window: the time at which the bucket will be full again.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 pub const WINDOWS_MAX: usize = 4;
 /// The longest window: a year. A longer one aborts startup.
 const SECONDS_MAX: u64 = 31_536_000;
-/// Time is measured in 16ths of a nanosecond. This is precise enough for a billion bytes per
+/// Time is measured in *ticks* of 1/16 nanosecond. This is precise enough for a billion bytes per
 /// second, and 36 years fit into 64 bits.
 const TICKS_PER_NANO: u64 = 16;
 
@@ -104,7 +104,7 @@ impl fmt::Display for RateWindows {
     }
 }
 
-/// How much one client has used: for each window, the time at which its full limit is available
+/// How much one client has used: for each window, the time at which its token bucket will be full
 /// again. For an idle client, all times are in the past, so its entry can be removed.
 pub(super) type Usage = [u64; WINDOWS_MAX];
 
@@ -115,9 +115,9 @@ pub(super) fn ticks(nanos: u64) -> u64 {
 
 #[derive(Clone, Copy, Debug)]
 struct WindowTicks {
-    /// Ticks per message or byte. Rounded up, so that rounding never exceeds the limit.
+    /// Ticks per message or byte. Rounded up, so that the actual rate never exceeds the limit.
     per_unit: u64,
-    /// Ticks of the whole limit.
+    /// The length of the window: `per_unit` multiplied by the limit.
     total: u64,
     unit: Unit,
 }
@@ -160,7 +160,7 @@ impl RateLimiter {
         true
     }
 
-    /// Whether the full limit is available in all windows.
+    /// Whether the token buckets of all windows are full.
     pub(super) fn is_unused(&self, usage: &Usage, now: u64) -> bool {
         usage[..self.count].iter().all(|full_at| *full_at <= now)
     }
@@ -196,7 +196,8 @@ mod tests {
     /// An exact model of one window.
     struct Model {
         window: RateWindow,
-        /// Messages or bytes, multiplied by the nanoseconds of the window.
+        /// Available messages or bytes, multiplied by the window's length in nanoseconds to avoid
+        /// fractions.
         tokens: u128,
         at: u64,
     }

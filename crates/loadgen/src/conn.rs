@@ -23,7 +23,8 @@ pub(super) enum Stage {
     AwaitConnack,
     AwaitSuback,
     Ready,
-    /// Waits until the broker closes the connection (churn).
+    /// Waits until the broker closes the connection. Used by the `churn` pattern, which connects
+    /// and disconnects repeatedly.
     Disconnecting,
 }
 
@@ -59,6 +60,7 @@ pub(super) struct Conn {
     pub(super) last_write_ns: u64,
     /// A PINGREQ is sent after this time without a write. 0: never.
     pub(super) ping_after_ns: u64,
+    /// The socket with its TLS and WebSocket layers. `None` while the connection is closed.
     wire: Option<Wire>,
     /// The start of a packet that has not arrived completely.
     partial: Vec<u8>,
@@ -154,20 +156,20 @@ impl Conn {
         !self.unsent.is_empty() || self.wire.as_ref().is_some_and(Wire::has_unsent)
     }
 
-    fn must_send_first(&self) -> bool {
+    fn has_too_much_unsent(&self) -> bool {
         self.unsent.len() - self.unsent_at > UNSENT_MAX
     }
 
     /// Whether the connection can read or write without waiting for an event.
     pub(super) fn can_continue(&self) -> bool {
-        let readable = self.readable && !self.must_send_first();
+        let readable = self.readable && !self.has_too_much_unsent();
         self.stage != Stage::Closed && (readable || (self.writable && self.has_unsent()))
     }
 
     /// Reads once, if the socket may be readable. A short read means that the socket is drained, so
     /// no second read is needed to find that out.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<ReadResult> {
-        if !self.readable || self.must_send_first() {
+        if !self.readable || self.has_too_much_unsent() {
             return Ok(ReadResult::Nothing);
         }
         let Some(wire) = &mut self.wire else { return Ok(ReadResult::Nothing) };

@@ -20,7 +20,7 @@ const START_DELAY_NS: u64 = 50_000_000;
 const CONNECT_TIMEOUT_NS: u64 = 15_000_000_000;
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// The raw results of a run.
+/// The raw results of a benchmark.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) total: Tally,
@@ -30,10 +30,10 @@ pub(super) struct Outcome {
     pub(super) drain_secs: f64,
 }
 
-/// Starts the threads, and waits for the end of the run.
+/// Starts the threads, and waits for the end of the benchmark.
 pub(super) fn run(state: &RunState) -> Result<Outcome, String> {
-    let own = std::process::id();
-    let pids = state.plan.args.pids.iter().copied().chain([own]);
+    let own_pid = std::process::id();
+    let pids = state.plan.args.pids.iter().copied().chain([own_pid]);
     let mut processes = pids.map(WatchedProcess::new).collect::<Result<Vec<_>, _>>()?;
     thread::scope(|scope| {
         let threads: Vec<_> = (0..u32::from(state.plan.args.threads))
@@ -43,7 +43,7 @@ pub(super) fn run(state: &RunState) -> Result<Outcome, String> {
         state.stop();
         let mut latencies = Latencies::new();
         for thread in threads {
-            latencies.add(&thread.join().map_err(|_| "a generator thread panicked".to_owned())?);
+            latencies.add(&thread.join().map_err(|_| "a worker thread panicked".to_owned())?);
         }
         let (connect_secs, drain_secs) = phases?;
         let total = state.sum();
@@ -72,6 +72,7 @@ fn run_phases(run: &RunState, processes: &mut [WatchedProcess]) -> Result<(f64, 
         thread::sleep(Duration::from_secs(args.warm.min(1)));
     }
     let start_ns = run.now_ns() + START_DELAY_NS;
+    // The measurement window follows the warm-up.
     let window_from_ns = start_ns + args.warm * SECOND_NS;
     let window_to_ns = window_from_ns + args.secs * SECOND_NS;
     let timeline = Timeline { start_ns, window_from_ns, window_to_ns };
@@ -122,7 +123,7 @@ impl Drop for StatusLine {
 fn wait_for_connections(run: &RunState, status: &mut StatusLine) -> Result<u64, String> {
     let total = run.plan.connections();
     let start_ns = run.now_ns();
-    let (mut last_done, mut progress_ns) = (0, start_ns);
+    let (mut last_done, mut last_progress_ns) = (0, start_ns);
     loop {
         let now_ns = run.now_ns();
         let sum = run.sum();
@@ -142,8 +143,8 @@ fn wait_for_connections(run: &RunState, status: &mut StatusLine) -> Result<u64, 
             return Ok(now_ns - start_ns);
         }
         if done > last_done {
-            (last_done, progress_ns) = (done, now_ns);
-        } else if now_ns - progress_ns > CONNECT_TIMEOUT_NS {
+            (last_done, last_progress_ns) = (done, now_ns);
+        } else if now_ns - last_progress_ns > CONNECT_TIMEOUT_NS {
             return Err(format!("timeout: only {done} of {total} clients are connected"));
         }
         status.show(now_ns, || format!("connecting: {done} of {total}"));
@@ -191,9 +192,10 @@ pub(super) fn expected(run: &RunState, sum: &Tally) -> u64 {
 
 /// Waits for outstanding messages and acknowledgements. Returns how long it took.
 fn drain(run: &RunState, status: &mut StatusLine, window_to_ns: u64) -> u64 {
-    let limit_ns = window_to_ns + run.plan.args.drain * SECOND_NS;
-    // Some scheduled messages are sent shortly after the measurement.
-    let min_ns = window_to_ns + 2 * START_DELAY_NS;
+    let deadline_ns = window_to_ns + run.plan.args.drain * SECOND_NS;
+    // Messages that were due just before the end of the measurement may be sent slightly after it,
+    // so do not finish at once.
+    let earliest_ns = window_to_ns + 2 * START_DELAY_NS;
     loop {
         let (now_ns, sum) = (run.now_ns(), run.sum());
         let messages = expected(run, &sum).saturating_sub(sum.received);
@@ -204,7 +206,7 @@ fn drain(run: &RunState, status: &mut StatusLine, window_to_ns: u64) -> u64 {
         };
         let all_disconnected = run.plan.connections() > 0 && sum.closed >= sum.ready;
         let done = all_disconnected || (messages == 0 && acks == 0);
-        if done && (now_ns >= min_ns || run.plan.copies() == 0) || now_ns >= limit_ns {
+        if done && (now_ns >= earliest_ns || run.plan.copies() == 0) || now_ns >= deadline_ns {
             return now_ns.saturating_sub(window_to_ns);
         }
         status.show(now_ns, || {

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::args::BenchArgs;
 use super::report::Report;
 
-/// Number of the message that the broker handles incorrectly.
+/// The broker mishandles the message with this number, counting from 1.
 const AFFECTED: u64 = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl TinyBroker {
         let kept = Arc::clone(&sockets);
         let acceptor = thread::spawn(move || {
             let routes = Arc::new(Mutex::new(Routes::default()));
-            // A connection without data stops the broker.
+            // `Drop` stops the broker by opening a connection that sends no data.
             for socket in listener.incoming().map_while(Result::ok) {
                 let mut first = [0];
                 if !matches!(socket.peek(&mut first), Ok(1)) {

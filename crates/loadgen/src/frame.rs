@@ -1,11 +1,11 @@
-//! Encodes and decodes packets on the hot path. `mqttbytes` encodes each publisher's PUBLISH once,
-//! as a template. Sending a message means copying it and filling in the packet id and the
-//! [`Stamp`]. Only the necessary fields of received packets are decoded. The tests compare all this
-//! with `mqttbytes`.
+//! Encodes and decodes packets on the hot path. The `mqttbytes` crate encodes each publisher's
+//! PUBLISH once, as a template. Sending a message means copying it and filling in the packet id and
+//! the [`Stamp`]. Only the necessary fields of received packets are decoded. The tests compare all
+//! this with `mqttbytes`.
 
 use super::plan::Version;
 
-/// Each payload starts with run tag, publisher, sequence number and send time.
+/// The size of an encoded [`Stamp`].
 pub(super) const STAMP_BYTES: usize = 24;
 pub(super) const PINGREQ: [u8; 2] = [0xC0, 0];
 /// A DISCONNECT without a reason code, which is valid in MQTT 3.1.1 and 5.
@@ -22,9 +22,10 @@ pub(super) const SUBACK: u8 = 9;
 pub(super) const PINGRESP: u8 = 13;
 pub(super) const SERVER_DISCONNECT: u8 = 14;
 
-/// The start of each payload.
+/// The header at the start of each payload, which identifies the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stamp {
+    /// A random number that identifies this benchmark run.
     pub(super) run_tag: u32,
     pub(super) publisher: u32,
     pub(super) sequence: u64,
@@ -195,7 +196,7 @@ mod tests {
     const STAMP: Stamp =
         Stamp { run_tag: 42, publisher: 7, sequence: 1 << 40, sent_ns: u64::MAX - 1 };
 
-    fn published_v4(level: QoS, payload: usize) -> Vec<u8> {
+    fn encode_publish_v4(level: QoS, payload: usize) -> Vec<u8> {
         let pkid = u16::from(level != QoS::AtMostOnce);
         let packet = v4::Publish { pkid, ..v4::Publish::new(TOPIC, level, vec![9; payload]) };
         let mut bytes = BytesMut::new();
@@ -203,7 +204,7 @@ mod tests {
         bytes.to_vec()
     }
 
-    fn published_v5(level: QoS, properties: Option<v5::PublishProperties>) -> Vec<u8> {
+    fn encode_publish_v5(level: QoS, properties: Option<v5::PublishProperties>) -> Vec<u8> {
         let pkid = u16::from(level != QoS::AtMostOnce);
         let mut packet = v5::Publish { pkid, ..v5::Publish::new(TOPIC, level, vec![9; 300]) };
         packet.properties = properties;
@@ -215,7 +216,7 @@ mod tests {
     #[test]
     fn a_message_from_a_template_can_be_decoded() {
         for payload in [STAMP_BYTES, 100, 256, 20_000, 3_000_000] {
-            let bytes = published_v4(QoS::AtLeastOnce, payload);
+            let bytes = encode_publish_v4(QoS::AtLeastOnce, payload);
             let template = Template::new(bytes, TOPIC.len(), payload);
             let mut out = Vec::new();
             template.append(&mut out, Some(0xBEEF), STAMP);
@@ -230,8 +231,8 @@ mod tests {
 
     #[test]
     fn a_template_for_qos_0_has_no_packet_id() {
-        for bytes in [published_v4(QoS::AtMostOnce, 300), published_v5(QoS::AtMostOnce, None)] {
-            let v5 = bytes.len() > published_v4(QoS::AtMostOnce, 300).len();
+        for bytes in [encode_publish_v4(QoS::AtMostOnce, 300), encode_publish_v5(QoS::AtMostOnce, None)] {
+            let v5 = bytes.len() > encode_publish_v4(QoS::AtMostOnce, 300).len();
             let version = if v5 { Version::V5 } else { Version::V4 };
             let template = Template::new(bytes, TOPIC.len(), 300);
             let mut out = Vec::new();
@@ -256,18 +257,18 @@ mod tests {
         let levels = [(QoS::AtMostOnce, 0), (QoS::AtLeastOnce, 1), (QoS::ExactlyOnce, 2)];
         for (level, qos) in levels {
             let cases = [
-                (Version::V4, published_v4(level, 300)),
-                (Version::V5, published_v5(level, None)),
-                (Version::V5, published_v5(level, Some(properties.clone()))),
+                (Version::V4, encode_publish_v4(level, 300)),
+                (Version::V5, encode_publish_v5(level, None)),
+                (Version::V5, encode_publish_v5(level, Some(properties.clone()))),
             ];
             for (version, mut bytes) in cases {
                 bytes[0] |= 0x08;
                 let frame = Frame::next(&bytes).unwrap().unwrap();
-                let arrival = frame.publish(version).unwrap();
+                let publish = frame.publish(version).unwrap();
                 assert_eq!(frame.whole.len(), bytes.len());
-                assert_eq!((arrival.qos, arrival.dup), (qos, true));
-                assert_eq!(arrival.packet_id, u16::from(qos > 0));
-                assert_eq!(arrival.payload, [9; 300]);
+                assert_eq!((publish.qos, publish.dup), (qos, true));
+                assert_eq!(publish.packet_id, u16::from(qos > 0));
+                assert_eq!(publish.payload, [9; 300]);
             }
         }
     }
@@ -294,7 +295,7 @@ mod tests {
 
     #[test]
     fn incomplete_packets_are_awaited_and_short_ones_are_malformed() {
-        let bytes = published_v5(QoS::AtLeastOnce, None);
+        let bytes = encode_publish_v5(QoS::AtLeastOnce, None);
         for cut in 0..bytes.len() {
             assert!(Frame::next(&bytes[..cut]).unwrap().is_none(), "cut at {cut}");
         }

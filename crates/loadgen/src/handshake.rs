@@ -1,4 +1,5 @@
-//! Encodes and decodes the packets that each connection needs only once, with `mqttbytes`.
+//! Uses `mqttbytes` to encode and decode the packets that each connection needs only once: CONNECT,
+//! SUBSCRIBE, their responses, and the template for PUBLISH.
 
 use bytes::{Bytes, BytesMut};
 use mqttbytes::{QoS, v4, v5};
@@ -33,9 +34,9 @@ fn encoded(write: impl FnOnce(&mut BytesMut) -> Result<usize, mqttbytes::Error>)
 /// The CONNECT of a connection. With `clean`, the broker deletes an existing session.
 pub(super) fn connect(plan: &Plan, role: Role, clean: bool) -> Vec<u8> {
     let client_id = plan.client_id(role);
-    let replace_number = |text: &String| plan.replace_number(role, text);
-    let user = plan.args.username.as_ref().map(replace_number);
-    let password = plan.args.password.as_ref().map(replace_number).unwrap_or_default();
+    let insert_client_number = |text: &String| plan.insert_client_number(role, text);
+    let user = plan.args.username.as_ref().map(insert_client_number);
+    let password = plan.args.password.as_ref().map(insert_client_number).unwrap_or_default();
     match plan.version {
         Version::V4 => {
             let mut packet = v4::Connect::new(client_id);
@@ -210,8 +211,8 @@ mod tests {
         assert_eq!(connack(Version::V4, &[0x20, 2, 0, 0]).unwrap().receive_maximum, u16::MAX);
         assert!(connack(Version::V4, &[0x20, 2, 0, 5]).unwrap_err().contains("NotAuthorized"));
         let mqtt5 = [0x20, 9, 0, 0, 6, 0x21, 0, 20, 0x13, 0, 30];
-        let grant = ConnackLimits { receive_maximum: 20, keep_alive: Some(30) };
-        assert_eq!(connack(Version::V5, &mqtt5), Ok(grant));
+        let limits = ConnackLimits { receive_maximum: 20, keep_alive: Some(30) };
+        assert_eq!(connack(Version::V5, &mqtt5), Ok(limits));
         assert_eq!(suback(Version::V4, &[0x90, 3, 0, 1, 1]), Ok(1));
         assert!(suback(Version::V4, &[0x90, 3, 0, 1, 0x80]).is_err());
         assert_eq!(suback(Version::V5, &[0x90, 4, 0, 1, 0, 2]), Ok(2));

@@ -1,15 +1,16 @@
 //! `sluice bench`: a load generator for any MQTT broker. Linux only (epoll, /proc).
 //!
 //! It has its own event loops, and must be started outside a Tokio runtime. It uses no other crate
-//! of this workspace, and encodes and decodes MQTT with `mqttbytes`. Sluice is therefore not tested
-//! against its own reading of the specification.
+//! of this workspace, and encodes and decodes MQTT with `mqttbytes`. If it used Sluice's codec, a
+//! bug in that codec would affect both sides and go unnoticed.
 //!
-//! In a run, all clients connect and subscribe. Then the publishers send messages during a warm-up
-//! and a measurement window, and the subscribers receive the outstanding messages (drain). Each
-//! payload contains publisher, sequence number and send time, so that subscribers can find lost,
-//! duplicate and reordered messages, and measure latencies. Throughput covers only the measurement
-//! window. Latencies include all messages that were *sent* during it. With `--rate`, the send time
-//! is the scheduled time, so that delays of the generator are also included.
+//! In a benchmark run, all clients first connect and subscribe. Then the publishers send messages
+//! during a warm-up and a measurement window, after which the subscribers receive the remaining
+//! messages (the drain phase). Each payload contains publisher, sequence number and send time, so
+//! that subscribers can find lost, duplicate and reordered messages, and measure latencies.
+//! Throughput covers only the measurement window. Latencies include all messages that were *sent*
+//! during it. With `--rate`, the send time is the scheduled time, so that delays of the generator
+//! are also included.
 
 mod args;
 mod churn;

@@ -1,4 +1,4 @@
-//! The clients, topics and addresses of a run, derived from the arguments.
+//! The clients, topics and addresses of a benchmark run, derived from the arguments.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
@@ -135,7 +135,7 @@ impl Plan {
     }
 
     /// Replaces `%i` in a user name or password with the number of the client.
-    pub(super) fn replace_number(&self, role: Role, text: &str) -> String {
+    pub(super) fn insert_client_number(&self, role: Role, text: &str) -> String {
         let (Role::Publisher(n) | Role::Subscriber(n) | Role::Idle(n) | Role::Churn(n)) = role;
         text.replace("%i", &n.to_string())
     }

@@ -1,5 +1,5 @@
-//! Waits for socket events with edge-triggered epoll. A timer limits the wait more precisely than
-//! the timeout of epoll, which is in milliseconds.
+//! Waits for socket events with edge-triggered epoll. A timerfd ends the wait at a precise time,
+//! because the timeout of epoll has a resolution of only one millisecond.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -11,9 +11,10 @@ use rustix::time::{
 };
 
 const EVENTS_MAX: usize = 1024;
-/// Threads wait at most this long, so that they notice the next phase of the run.
+/// Threads wait at most this long, so that they notice when the next phase of the benchmark starts.
 const MAX_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 const NO_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
+/// The epoll token of the timer.
 const TIMER: u64 = u64::MAX;
 
 /// Events of one socket.
@@ -54,8 +55,8 @@ impl Poller {
         Ok(())
     }
 
-    /// Waits for events, or until `wake_ns`, but at most for [`MAX_WAIT`]. With `busy`, does not
-    /// wait.
+    /// Waits for events, or until `wake_ns`, but at most for [`MAX_WAIT`]. If `busy` is set, the
+    /// caller has other work, so this only collects the events that are ready.
     pub(super) fn wait(&mut self, busy: bool, wake_ns: Option<u64>, now_ns: u64) -> io::Result<()> {
         let mut timeout = if busy { &NO_WAIT } else { &MAX_WAIT };
         match wake_ns {

@@ -19,8 +19,8 @@ fn sample(pid: u32) -> Option<Sample> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     Some(Sample {
         cpu_us: cpu_us(&stat)?,
-        rss_bytes: kib_line(&status, "VmRSS:")?,
-        rss_peak_bytes: kib_line(&status, "VmHWM:")?,
+        rss_bytes: status_bytes(&status, "VmRSS:")?,
+        rss_peak_bytes: status_bytes(&status, "VmHWM:")?,
     })
 }
 
@@ -33,7 +33,7 @@ fn cpu_us(stat: &str) -> Option<u64> {
     Some((ticks()? + ticks()?) * TICK_US)
 }
 
-fn kib_line(status: &str, name: &str) -> Option<u64> {
+fn status_bytes(status: &str, name: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * KIB)
 }

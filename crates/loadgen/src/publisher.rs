@@ -11,12 +11,13 @@ use super::tally::{Latencies, Tally, Timeline};
 
 /// Maximum size of the PUBLISH packets that are encoded at once.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Scheduled messages can be sent until this long after the measurement. Later ones are reported as
-/// not sent.
+/// Scheduled messages can still be sent for this long after the measurement has ended. Later ones
+/// are reported as not sent.
 const GRACE_NS: u64 = 100_000_000;
 
+/// The state of a packet id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Slot {
+enum IdState {
     Free,
     /// Waiting for PUBACK or PUBREC. Holds the time at which the PUBLISH was sent.
     Published(u64),
@@ -33,7 +34,7 @@ pub(super) enum Fill {
     More,
 }
 
-/// The send times for all publishers of a run.
+/// Determines when the publishers of a benchmark send their messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     pub(super) timeline: Timeline,
@@ -45,25 +46,26 @@ pub(super) struct Pace {
 #[derive(Debug)]
 pub(super) struct Publisher {
     number: u32,
+    /// Marks the messages of this benchmark, so that subscribers can recognize them.
     run_tag: u32,
     template: Template,
     sent: u64,
     /// Number of messages that were due according to the schedule.
     pub(super) due: u64,
     /// Indexed by packet id, starting at 1. Empty at QoS 0.
-    slots: Vec<Slot>,
+    id_states: Vec<IdState>,
     free: VecDeque<u16>,
 }
 
 impl Publisher {
     pub(super) fn new(number: u32, run_tag: u32, template: Template) -> Publisher {
-        let (slots, free) = (Vec::new(), VecDeque::new());
-        Publisher { number, run_tag, template, sent: 0, due: 0, slots, free }
+        let (id_states, free) = (Vec::new(), VecDeque::new());
+        Publisher { number, run_tag, template, sent: 0, due: 0, id_states, free }
     }
 
     /// Sets the maximum number of unacknowledged messages. A publisher without a window uses QoS 0.
-    pub(super) fn open_window(&mut self, window: u16) {
-        self.slots = vec![Slot::Free; usize::from(window) + 1];
+    pub(super) fn set_window(&mut self, window: u16) {
+        self.id_states = vec![IdState::Free; usize::from(window) + 1];
         self.free = (1..=window).collect();
     }
 
@@ -95,11 +97,11 @@ impl Publisher {
                 fill = Fill::More;
                 break;
             }
-            let packet_id = if self.slots.is_empty() {
+            let packet_id = if self.id_states.is_empty() {
                 None
             } else {
                 let Some(id) = self.free.pop_front() else { break };
-                self.slots[usize::from(id)] = Slot::Published(sent_ns);
+                self.id_states[usize::from(id)] = IdState::Published(sent_ns);
                 Some(id)
             };
             let (run_tag, publisher) = (self.run_tag, self.number);
@@ -126,19 +128,19 @@ impl Publisher {
         (tally, latencies): (&mut Tally, &mut Latencies),
     ) -> Result<(), Malformed> {
         let id = frame.packet_id()?;
-        let Some(slot) = self.slots.get_mut(usize::from(id)) else { return Ok(()) };
-        let (sent_ns, is_rejected) = match (frame.kind(), *slot) {
-            (PUBACK, Slot::Published(sent_ns)) => (sent_ns, frame.is_rejection()),
-            (PUBREC, Slot::Published(sent_ns)) if frame.is_rejection() => (sent_ns, true),
-            (PUBREC, Slot::Published(sent_ns) | Slot::Released(sent_ns)) => {
-                *slot = Slot::Released(sent_ns);
+        let Some(state) = self.id_states.get_mut(usize::from(id)) else { return Ok(()) };
+        let (sent_ns, is_rejected) = match (frame.kind(), *state) {
+            (PUBACK, IdState::Published(sent_ns)) => (sent_ns, frame.is_rejection()),
+            (PUBREC, IdState::Published(sent_ns)) if frame.is_rejection() => (sent_ns, true),
+            (PUBREC, IdState::Published(sent_ns) | IdState::Released(sent_ns)) => {
+                *state = IdState::Released(sent_ns);
                 append_ack(out, PUBREL, id);
                 return Ok(());
             }
-            (PUBCOMP, Slot::Released(sent_ns)) => (sent_ns, false),
+            (PUBCOMP, IdState::Released(sent_ns)) => (sent_ns, false),
             _ => return Ok(()),
         };
-        *slot = Slot::Free;
+        *state = IdState::Free;
         self.free.push_back(id);
         if is_rejected {
             tally.refused += 1;
@@ -178,7 +180,7 @@ mod tests {
             let mut publisher =
                 Publisher::new(1, 5, Template::new(bytes, topic_bytes, STAMP_BYTES));
             if let Some(window) = window {
-                publisher.open_window(window);
+                publisher.set_window(window);
             }
             Fixture {
                 publisher,

@@ -1,4 +1,4 @@
-//! The results of a run, as a table or as JSON.
+//! The results of a benchmark, as a table or as JSON.
 
 use std::fmt::{self, Write};
 
@@ -28,7 +28,8 @@ pub(super) struct Process {
     generator: bool,
     /// Average number of CPU cores used during the measurement.
     cores: f64,
-    /// CPU time for each message (churn: for each connection) during the measurement.
+    /// CPU time for each message (with the `churn` pattern, for each connection) during the
+    /// measurement.
     cpu_us_per_message: Option<f64>,
     rss_before_bytes: u64,
     rss_bytes: u64,

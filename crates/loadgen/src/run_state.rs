@@ -1,4 +1,4 @@
-//! The state that all threads of a run share.
+//! The state that all threads of a benchmark share.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,7 @@ pub(super) struct RunState {
     pub(super) timeline: OnceLock<Timeline>,
     stop: AtomicBool,
     created: Instant,
-    /// Later errors are only counted.
+    /// The text of the first error. Later errors are only counted.
     first_error: Mutex<Option<String>>,
 }
 
@@ -34,7 +34,8 @@ impl RunState {
         }
     }
 
-    /// Monotonic time since the start of the run. Payloads contain it as send time.
+    /// Monotonic time since the start of the benchmark. Publishers put it into payloads as the send
+    /// time.
     #[inline]
     pub(super) fn now_ns(&self) -> u64 {
         self.created.elapsed().as_nanos() as u64

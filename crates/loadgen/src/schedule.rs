@@ -17,7 +17,7 @@ impl Schedule {
         Schedule { start_ns, period_ns: 1e9 / per_second as f64 }
     }
 
-    /// When message `number` is due. Numbers start at 0, and are unique over all publishers.
+    /// When message `number` is due. Numbers start at 0, and are unique across all publishers.
     #[inline]
     pub(super) fn due_ns(&self, number: u64) -> u64 {
         let offset = (number as f64 * self.period_ns) as u64;
@@ -29,7 +29,7 @@ impl Schedule {
 }
 
 /// Iterates over the messages of the publishers in one thread. Message n of publisher j has the
-/// number n * P + j, where P is the number of all publishers.
+/// number n * P + j, where P is the total number of publishers.
 #[derive(Debug)]
 pub(super) struct Pacer {
     schedule: Schedule,
@@ -59,7 +59,8 @@ impl Pacer {
         Some(self.schedule.due_ns(self.round * self.total_publishers + u64::from(publisher)))
     }
 
-    /// If the next message is due, returns the index of its publisher in the list of this thread.
+    /// If the next message is due, advances past it, and returns the index of its publisher in
+    /// `publishers`.
     pub(super) fn take(&mut self, now_ns: u64) -> Option<usize> {
         if self.next_due_ns()? > now_ns {
             return None;

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_not_an_order_error() {
+    fn messages_after_a_gap_are_in_order() {
         assert_eq!(observe(&[0, 1, 2, 7, 8]), [Observation::InOrder; 5]);
     }
 

@@ -1,5 +1,6 @@
 //! Stores TLS sessions, so that later connections can resume them. All connections go to the same
-//! broker and share one store. The store in rustls keeps only eight tickets for each server.
+//! broker and share one store. The default store of rustls is not enough, because it keeps only
+//! eight tickets per server.
 
 use std::collections::VecDeque;
 

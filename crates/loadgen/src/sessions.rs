@@ -1,4 +1,4 @@
-//! Deletes the persistent sessions of a run.
+//! Deletes the persistent sessions that a benchmark has created.
 
 use std::io::{self, ErrorKind};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use super::wire::Wire;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects each client again with a clean session. Stops at the first error without reporting it,
-/// because the results of the run are still valid.
+/// because the results of the benchmark are still valid.
 pub(super) fn remove(plan: &Plan) {
     let roles = (0..plan.args.threads).flat_map(|thread| plan.roles(u32::from(thread)));
     for role in roles.filter(|role| plan.keeps_session(*role)) {

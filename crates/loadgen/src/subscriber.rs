@@ -9,10 +9,12 @@ const PACKET_IDS: usize = 1 << 16;
 
 #[derive(Debug)]
 pub(super) struct Subscriber {
+    /// Identifies the messages of this benchmark. Others are counted as unrelated.
     run_tag: u32,
     version: Version,
     /// The number of the first publisher whose messages it receives.
     first_source: u32,
+    /// One for each publisher whose messages it receives, starting with `first_source`.
     sources: Vec<SequenceChecker>,
     /// One bit for each QoS 2 packet id between PUBREC and PUBREL. Empty before the first QoS 2
     /// message.
@@ -124,7 +126,7 @@ mod tests {
     }
 
     impl Fixture {
-        /// Receives the messages of publishers 3 and 4 in run 5.
+        /// Receives the messages of publishers 3 and 4 that have `run_tag` 5.
         fn new() -> Fixture {
             let subscriber = Subscriber::new(5, Version::V4, (3, 2));
             Fixture { subscriber, tally: Tally::default(), latencies: Latencies::new() }

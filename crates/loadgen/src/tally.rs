@@ -12,7 +12,7 @@ pub(super) fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(LATENCY_NS_MIN, LATENCY_NS_MAX, 3).expect("the bounds are valid")
 }
 
-/// The phases of a run, in nanoseconds since its start. All zero before they are known.
+/// The phases of a benchmark, in nanoseconds since its start. All zero before they are known.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timeline {
     /// The start of the warm-up.
@@ -53,13 +53,13 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Clients that are connected, and have subscribed if necessary.
+    /// Clients that are connected and, if they are subscribers, have subscribed.
     ready,
     /// Connections that could not be established.
     failed,
-    /// Connections that the broker closed during the run.
+    /// Connections that the broker closed during the benchmark.
     closed,
-    /// Messages sent during the whole run.
+    /// Messages sent during the whole benchmark.
     sent,
     /// Messages sent during the measurement.
     sent_window,
@@ -80,13 +80,13 @@ counters! {
     duplicates,
     /// Messages that arrived after a later one of the same publisher.
     out_of_order,
-    /// Messages that do not belong to this run.
+    /// Received messages that this benchmark did not publish.
     unrelated,
     /// Full TLS handshakes.
     tls_full,
     /// TLS handshakes that resumed a session.
     tls_resumed,
-    /// Churn: connections completed during the measurement.
+    /// With the `churn` pattern: connections that were opened and closed during the measurement.
     cycles_window,
     /// Not zero if the broker has granted a lower QoS than requested.
     downgrade,

@@ -41,14 +41,18 @@ pub(super) struct Worker<'a> {
     queue: Vec<u32>,
     /// Connections that are still to be served in the current turn.
     serving: Vec<u32>,
-    /// The next connection to open, and the number of those that are connecting.
+    /// The index of the next connection to open.
     next_open: usize,
+    /// The number of connections that are being set up.
     opening: usize,
     opening_max: usize,
     /// This thread's publishers, as indices of `conns`.
     publishers: Vec<u32>,
+    /// The send times of all publishers. `None` until publishing starts.
     pace: Option<Pace>,
+    /// With a fixed rate: tells which of this thread's publishers sends next, and when.
     pacer: Option<Pacer>,
+    /// For the churn pattern, in which clients repeatedly connect and disconnect.
     churn: Option<Churn>,
     next_keep_alive_ns: u64,
 }
@@ -98,7 +102,7 @@ impl<'a> Worker<'a> {
         })
     }
 
-    /// Returns at the end of the run.
+    /// Runs the event loop until the benchmark ends.
     pub(super) fn run(mut self) -> Latencies {
         while !self.run.stopped() {
             if let Err(error) = self.turn() {
@@ -381,7 +385,7 @@ impl<'a> Worker<'a> {
                 if let Client::Publisher(publisher) = &mut conn.client
                     && plan.args.qos > 0
                 {
-                    publisher.open_window(plan.args.window.min(limits.receive_maximum));
+                    publisher.set_window(plan.args.window.min(limits.receive_maximum));
                 }
                 if matches!(conn.role, Role::Churn(_)) {
                     self.state.out.extend_from_slice(&frame::DISCONNECT);
@@ -433,7 +437,8 @@ impl<'a> Worker<'a> {
                 self.opening -= 1;
                 self.run.report_error(|| reason.to_owned());
             }
-            // This end is expected, whether the broker closes the connection or resets it.
+            // The client is disconnecting, so neither a close nor a reset by the broker is an
+            // error.
             Stage::Disconnecting => {
                 self.opening -= 1;
                 let in_window = self.pace.is_some_and(|pace| pace.timeline.in_window(now_ns));

@@ -43,8 +43,8 @@ impl SubscriptionOptions {
             | (self.retain_handling as u8) << 4
     }
 
-    /// Decodes [`Self::to_byte`]. `None` if QoS or Retain Handling is 3, or if reserved bits are
-    /// set.
+    /// The inverse of [`Self::to_byte`]. Returns `None` if QoS or Retain Handling is 3, or if
+    /// reserved bits are set.
     pub fn from_byte(byte: u8, subscription_id: Option<u32>) -> Option<Self> {
         let retain_handling = match byte >> 4 {
             0 => RetainHandling::SendAtSubscribe,

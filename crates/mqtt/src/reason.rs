@@ -2,7 +2,7 @@
 
 macro_rules! reason_codes {
     ($($name:ident = $value:literal, $text:literal;)*) => {
-        /// A reason code. If MQTT has several names for a value, this is the first one.
+        /// A reason code. If MQTT has several names for a value, the variant has the first of them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
         #[repr(u8)]
         pub enum ReasonCode { $($name = $value,)* }

@@ -49,8 +49,8 @@ pub fn is_reserved(topic: &str) -> bool {
     topic.starts_with('$') && !is_bridge_state(topic)
 }
 
-/// Whether a topic or filter refers only to client events under `$SYS`. These topics contain
-/// the ids of clients, so only explicit rules allow them.
+/// Whether a topic or filter refers only to the connect and disconnect events under `$SYS`. These
+/// topics contain the ids of clients, so only explicit rules allow them.
 pub fn is_client_event(topic_or_filter: &str) -> bool {
     topic_or_filter.starts_with("$SYS/brokers/")
 }
@@ -138,7 +138,7 @@ impl TopicFilter {
         self.0.starts_with(SHARE)
     }
 
-    /// The filter without `$share/<group>/`, which is compared with topics.
+    /// The part that is matched against topics: the filter without `$share/<group>/`.
     pub fn plain(&self) -> &str {
         let rest = self.0.strip_prefix(SHARE).and_then(|rest| rest.split_once('/'));
         rest.map_or(&*self.0, |(_, filter)| filter)
@@ -181,7 +181,7 @@ pub fn matches(filter: &str, topic: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// PAR-9: clients can publish only one kind of topic that starts with `$`.
+    /// PAR-9: clients can publish to only one kind of topic that starts with `$`.
     #[test]
     fn dollar_topics_are_reserved_except_for_bridge_state() {
         for topic in ["a", "a/$SYS", "$SYS/broker/connection/site.cloud/state"] {

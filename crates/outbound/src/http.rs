@@ -33,7 +33,8 @@ pub struct HttpClientConfig {
     /// Timeout of a request, including the time to connect.
     pub timeout: Duration,
     pub max_response_bytes: usize,
-    /// Returns a response without its body, instead of an error, if the body is too long.
+    /// If set, a response whose body exceeds `max_response_bytes` is returned with an empty body.
+    /// Otherwise, it is an error.
     pub skips_long_bodies: bool,
     /// Maximum number of unused connections that are kept open.
     pub max_idle: usize,

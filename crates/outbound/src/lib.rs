@@ -8,7 +8,7 @@ pub use connect::{ConnectError, Connection, Endpoint};
 pub use http::{HttpClient, HttpClientConfig, HttpResponse, RequestError, split_url};
 pub use tls::{Pem, TlsConfig};
 
-/// Why a client cannot be created. Each variant contains the reason.
+/// A setting of an outbound connection is invalid. Each variant contains the reason.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidSetting {
     #[error("{0}")]

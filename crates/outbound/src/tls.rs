@@ -1,4 +1,4 @@
-//! The TLS configuration of a client.
+//! The TLS configuration for connections that Sluice opens to other servers.
 
 use std::path::PathBuf;
 use std::sync::Arc;

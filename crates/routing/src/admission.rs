@@ -1,5 +1,6 @@
-//! Applies rate limits to the copies of a batch: the DEVICE queue limit to copies that are stored
-//! (DEV-7), and the throughput quota to all others (QUO-4).
+//! Applies rate limits to the copies of a batch: the DEVICE queue rate limit to copies that are
+//! stored in such a queue (DEV-7), and the throughput quota to copies that are sent without being
+//! stored (QUO-4).
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -13,7 +14,7 @@ use sluice_mqtt::ClientId;
 use sluice_storage::{CopyOrigin, DirectCopy, GroupDecision, LogBatch};
 use sluice_telemetry::{Direction, DropReason, metrics};
 
-use super::decisions::{Decisions, client_number};
+use super::decisions::{Decisions, client_hash};
 use super::direct_append::DirectAppend;
 use super::dispatcher::{Dispatcher, count_dropped, source_of};
 use super::matched_copies::{MatchedCopies, MessageCopy};
@@ -39,9 +40,10 @@ pub(super) struct QueueAdmission {
 }
 
 impl QueueAdmission {
-    /// Filters out a recipient's copies that must not be stored. Copies refused by an earlier run
-    /// have already been counted as dropped. In a cluster, a refused copy is counted only when the
-    /// refusal is read from the log: if the session moved to another node first, it gets the copy.
+    /// Filters out a recipient's copies that must not be stored. Copies that were refused before a
+    /// restart have already been counted as dropped. In a cluster, a refused copy is counted only
+    /// when the refusal is read from the log: if the session moved to another node first, it gets
+    /// the copy.
     pub(super) fn filter<'a>(
         &mut self,
         batch: &LogBatch,
@@ -52,7 +54,7 @@ impl QueueAdmission {
         if self.remaining.is_none() && decisions.is_empty() {
             return Cow::Borrowed(copies);
         }
-        let client = client_number(slot.client_id());
+        let client = client_hash(slot.client_id());
         let mut admitted = Vec::with_capacity(copies.len());
         for copy in copies {
             let (position, _) = source_of(batch, copy);
@@ -61,7 +63,7 @@ impl QueueAdmission {
             if !copy.is_queued() {
                 admitted.push(copy.clone());
             } else if decisions.is_decided(&decision) {
-                // Refused by an earlier run.
+                // Refused before a restart.
             } else if self.admit(copy) {
                 admitted.push(copy.clone());
             } else {
@@ -123,8 +125,8 @@ impl QueueAdmission {
 
 impl Dispatcher {
     /// Takes tokens for all copies that are stored in DEVICE queues (DEV-7). If there are too few,
-    /// earlier messages have priority. A replay needs no tokens: its copies are already stored, or
-    /// their refusals are in the log (INV-2).
+    /// earlier messages have priority. Messages that are replayed after a restart need no tokens:
+    /// their copies were already stored, or the refusals are in the log (INV-2).
     pub(super) async fn admit_to_queues(
         &self,
         batch: &LogBatch,
@@ -161,8 +163,8 @@ impl Dispatcher {
         QueueAdmission { remaining: Some(remaining), refused: Vec::new() }
     }
 
-    /// Processes a refused copy that was read from the log. It has no effect if the session moved
-    /// to another node first, because that node kept the copy and has stored it.
+    /// Processes a refusal that was read from the log. The refusal has no effect if the session
+    /// moved to another node first, because that node kept the copy and has stored it.
     pub(super) fn copy_refused(
         &self,
         client_id: &str,
@@ -180,7 +182,8 @@ impl Dispatcher {
         }
     }
 
-    /// Reserves throughput tokens for all copies that are charged when they are sent.
+    /// Reserves throughput tokens for the copies that are sent to connected clients directly: those
+    /// that are neither stored in a queue nor for a shared group.
     pub(super) async fn reserve_tokens(&self, matches: &MatchedCopies) -> TokenReservation {
         let Some(quota) = &self.limits.throughput else { return TokenReservation::UNLIMITED };
         let mut copies = 0;

@@ -1,9 +1,9 @@
 //! Throttles delivery to busy shared-group members on other nodes, whose capacity this node does
 //! not know.
 //!
-//! When a remote member without a queue is sent more messages than it can take, its node returns
-//! the excess to the group's backlog. Without a pause, these messages would go back and forth as
-//! fast as the log allows, until the client acknowledges earlier ones.
+//! When a remote member without a durable queue is sent more messages than it can take, its node
+//! returns the excess to the group's backlog. Without a pause, these messages would go back and
+//! forth as fast as the log allows, until the client acknowledges earlier ones.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const MESSAGES: usize = 16;
 const PAUSE: Duration = Duration::from_millis(100);
 /// This long after returning a message, a member gets [`MESSAGES`] at a time again.
 const SINGLE_MESSAGES_UNTIL: Duration = Duration::from_millis(300);
-/// If the table reaches this size, it is cleared and fills up again as messages are returned.
+/// If the map reaches this size, expired entries are removed, or all if none has expired.
 const MAX_ENTRIES: usize = 10_000;
 
 #[derive(Debug, Default)]
@@ -27,6 +27,7 @@ pub(super) struct BusyMembers {
 }
 
 impl BusyMembers {
+    /// Records that this member has just returned a message.
     pub(super) fn insert(&self, incarnation: u64) {
         let mut returned = self.returned.lock();
         if returned.len() >= MAX_ENTRIES {

@@ -6,7 +6,9 @@
 //! kept. The queue ignores any copies that it already contains.
 //!
 //! Each shared group has a coordinator, the node that picks the member for each message. The other
-//! nodes keep the message until this has happened, and take over if the coordinator fails.
+//! nodes keep the message until this has happened, and take over if the coordinator fails. Note
+//! that [`Members`] and the variables named `members` refer to the nodes of the cluster, not to the
+//! members of a group.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -39,8 +41,8 @@ struct State {
     /// The nodes, as of the log position that the dispatcher has reached.
     members: Arc<Members>,
     /// The dispatcher has read the record with which this process joined the cluster. Until then,
-    /// this node does not know what it owns, and stores all copies. Most of them are stored
-    /// already.
+    /// this node does not know which sessions it owns, so it appends all copies to their queues.
+    /// The queues ignore most of them as duplicates.
     joined: bool,
     remote_copies: RemoteCopies,
     /// In log order.
@@ -60,6 +62,7 @@ struct RemoteCopies {
 pub(super) struct PendingPick {
     pub(super) decision: GroupDecision,
     pub(super) batch: Arc<Batch>,
+    /// The name of the node that picks the member. Empty if no node was alive.
     coordinator: Arc<str>,
     /// The run of the coordinator: a restart begins a new one.
     run: u64,
@@ -74,8 +77,8 @@ pub(super) struct TakenOver {
     pub(super) appends: Vec<QueueAppend>,
     /// Messages for which this node has to pick group members now.
     pub(super) picks: Vec<PendingPick>,
-    /// The log offset below which all nodes have made their decisions. `None` if there is no
-    /// update.
+    /// No node will pick a member for a message below this log offset any more, so the decisions
+    /// about these messages can be forgotten. `None` if there is no update.
     pub(super) decided_below: Option<u64>,
 }
 
@@ -136,14 +139,14 @@ impl ClusterRouting {
     }
 
     /// Whether this node counts messages without subscribers. All nodes notice them, but only one
-    /// may count them.
+    /// may count them: the node that also writes the table topics.
     pub(super) fn counts_unmatched(&self) -> bool {
         let state = self.state.lock();
         state.members.table_writer().is_none_or(|node| self.is_this_node(node))
     }
 
-    /// Keeps copies for a session of another node. If they need too much memory, returns all
-    /// copies, to be stored by this node.
+    /// Keeps copies for a session of another node. If the copies for all such sessions reach the
+    /// memory limit, returns all of them, and the caller must store them.
     pub(super) fn keep(&self, append: QueueAppend) -> Vec<QueueAppend> {
         let mut state = self.state.lock();
         if append.queue.client().is_none() {
@@ -164,7 +167,8 @@ impl ClusterRouting {
         queues.into_iter().flat_map(|queue| copies.take(queue)).collect()
     }
 
-    /// Discards a copy that the session's node has refused because of a rate limit.
+    /// Discards a copy that the session's node has refused because of a rate limit. `decision` only
+    /// identifies the message.
     pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
         let mut state = self.state.lock();
         let RemoteCopies { by_queue, bytes } = &mut state.remote_copies;

@@ -9,9 +9,11 @@ use std::time::Duration;
 use sluice_storage::Position;
 use tokio::time::Instant;
 
-/// Interval between snapshots of the dispatcher's state. A replay starts up to this much earlier.
+/// The minimum time between snapshots of the dispatcher's state. A longer interval means more
+/// messages to route again after a restart.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(250);
-/// Above this number, the newest pending commit is replaced: the oldest ones are needed first.
+/// The limit for pending commits. When it is reached, a new one replaces the newest, because the
+/// oldest ones become safe first.
 const MAX_PENDING: usize = 64;
 
 #[derive(Debug, Default)]
@@ -30,7 +32,7 @@ struct PendingCommit {
 
 impl PendingCommits {
     /// Registers a commit: everything below `position` has been routed, and `state` is the
-    /// dispatcher's state at that position.
+    /// dispatcher's state at that position. Does nothing if the last snapshot is too recent.
     pub(super) fn routed(&mut self, position: Position, state: impl FnOnce() -> Vec<u8>) {
         if self.last_snapshot.is_some_and(|at| at.elapsed() < SNAPSHOT_INTERVAL) {
             return;

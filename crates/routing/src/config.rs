@@ -11,7 +11,7 @@ pub struct Config {
     /// Messages of a shared group go only to writable members, as long as there are any (SHR-1).
     pub shared_skip_non_writable: bool,
     /// Shared groups exclude APPLICATION members that are not writable (SHR-4).
-    pub shared_app_leave: bool,
+    pub shared_skip_non_writable_apps: bool,
     /// The policy of shared groups without a policy of their own.
     pub shared_policy: Policy,
     /// How often expired retained messages are removed.
@@ -19,7 +19,8 @@ pub struct Config {
     /// Maximum number of retained messages. At the limit, a message for a new topic is refused with
     /// 0x97.
     pub retained_max_count: Option<DataLimit>,
-    /// Maximum total size of retained messages. A message that exceeds it is refused with 0x97.
+    /// Maximum total size of retained messages. A message that would take the total above it is
+    /// refused with 0x97.
     pub retained_max_bytes: Option<DataLimit>,
     /// Rate limit for copies that are stored in DEVICE queues (DEV-7).
     pub device_persisted_rate: Option<RateWindows>,

@@ -21,7 +21,8 @@ use super::recent_moves::RecentMoves;
 /// duplicate follows its original closely, so the newest ones are kept.
 const MAX_STORED: usize = 4096;
 
-/// The key to which refused copies are addressed in the log. No group has an empty name.
+/// A log record with copies must name a destination queue. Records of refused copies use this
+/// placeholder, which cannot be a real queue, because no group has an empty name.
 pub(super) fn refusals_key() -> QueueKey {
     QueueKey::DeviceGroup(Arc::from(""))
 }
@@ -32,7 +33,7 @@ pub(super) fn is_refusals_key(queue: &QueueKey) -> bool {
 
 /// Identifies a client in a [`GroupDecision`]. The seed makes it different from the hashes of
 /// groups.
-pub(super) fn client_number(client_id: &ClientId) -> u64 {
+pub(super) fn client_hash(client_id: &ClientId) -> u64 {
     xxh3_64_with_seed(client_id.as_str().as_bytes(), 1)
 }
 
@@ -60,8 +61,8 @@ pub(super) struct Decisions {
     /// Decisions of an earlier run about messages that are routed again. Bounded by the lag of the
     /// dispatcher at the end of that run.
     recovered: BTreeSet<GroupDecision>,
-    /// Several nodes make decisions. If there are two about the same message, all nodes use the
-    /// first one in the log.
+    /// Whether this node is part of a cluster. If two nodes make a decision about the same message,
+    /// all nodes use the first one in the log.
     pub(super) clustered: bool,
     /// In a cluster: decisions that were read from the log. Bounded by the lag of the slowest node.
     seen: BTreeSet<GroupDecision>,
@@ -100,6 +101,7 @@ impl Decisions {
             self.seen.insert(GroupDecision { position, index, group });
         }
         for (queue, seq) in stored.moves {
+            // This call records the move.
             self.moves.is_first(queue, seq);
         }
     }
@@ -122,9 +124,10 @@ impl Decisions {
         }
     }
 
-    /// All nodes have made their decisions for all messages below this log offset, and this node
-    /// has read the decisions.
-    pub(super) fn final_below(&mut self, offset: Option<u64>) {
+    /// Discards the decisions about messages below this log offset. No duplicates of them can
+    /// follow: all nodes have made their decisions about these messages, and this node has read
+    /// them.
+    pub(super) fn prune_seen_below(&mut self, offset: Option<u64>) {
         let Some(offset) = offset else { return };
         while self.seen.first().is_some_and(|first| first.position.offset < offset) {
             self.seen.pop_first();
@@ -215,7 +218,7 @@ mod tests {
     #[test]
     fn a_refusal_is_not_confused_with_the_decision_of_a_group() {
         let refused =
-            GroupDecision { group: client_number(&ClientId::new("$share/g/t")), ..decision(10) };
+            GroupDecision { group: client_hash(&ClientId::new("$share/g/t")), ..decision(10) };
         let mut decisions = Decisions::recovered(vec![(at(20), refused)], false);
         let group = xxhash_rust::xxh3::xxh3_64(b"$share/g/t");
         assert!(!decisions.is_empty() && decisions.is_decided(&refused));

@@ -49,8 +49,8 @@ struct State<'a> {
 }
 
 impl Deduplicator {
-    /// Whether a QoS 2 PUBLISH is a new message rather than a duplicate. If so, it begins an
-    /// exchange.
+    /// Whether a QoS 2 PUBLISH is a new message rather than a duplicate. If so, this records its
+    /// exchange as open.
     pub fn admit_publish(&self, publisher: &Publisher, id: PacketId) -> bool {
         let mut inner = self.inner.lock();
         let new = || OpenExchanges {
@@ -92,7 +92,7 @@ impl Deduplicator {
         }
     }
 
-    /// Whether the Will of this connection has not been published yet.
+    /// Records this connection's Will as published. Returns `false` if it is a duplicate.
     pub fn admit_will(&self, publisher: &Publisher) -> bool {
         let mut inner = self.inner.lock();
         let will = (publisher.client_id.clone(), publisher.epoch);

@@ -44,7 +44,7 @@ impl QueueWrite {
     }
 }
 
-/// A connected recipient whose copies any thread may send.
+/// A connected recipient whose copies are sent by one of the parallel jobs.
 struct Offer {
     /// Its index in the matched copies.
     recipient: usize,
@@ -53,8 +53,9 @@ struct Offer {
 }
 
 impl Dispatcher {
-    /// Delivers the matched copies and the direct copies of a range of the batch. A copy is stored
-    /// in the session's queue before it is sent (DEV-1).
+    /// Delivers a range of the batch: the copies for matching subscriptions, and the direct copies,
+    /// which the log already addresses to one queue. A copy is stored in the session's queue before
+    /// it is sent (DEV-1).
     ///
     /// Copies for a durable queue go through `queue_writes` and `enqueue`, and all others through
     /// `offer_unqueued`. The rest of this function is for rate limits and shared groups.
@@ -126,7 +127,7 @@ impl Dispatcher {
         let refusals = admission.refusals(batch, self);
         if !refusals.is_empty() {
             admission.remember_refusals(batch, decisions);
-            fail_point::pass("copies.refused");
+            fail_point::hit("copies.refused");
             append_all(&*self.log, &refusals, Some(decisions)).await;
         }
         metrics::NOT_PERSISTENT_PROCESSING.observe(started.elapsed());
@@ -144,8 +145,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the write that stores these copies in the session's queue. For a session of another
-    /// node, returns the result of [`Self::keep_remote`] instead.
+    /// Returns the write that stores these copies in the session's queue. Copies for a session of
+    /// another node go to [`Self::keep_for_other_node`] instead, which usually returns no writes.
     fn queue_writes(
         &self,
         batch: &LogBatch,
@@ -160,7 +161,7 @@ impl Dispatcher {
         let (queue, incarnation) = (queue_of(slot, view), view.incarnation);
         let append = QueueAppend { queue, incarnation, entries };
         if self.is_remote(slot) {
-            return self.keep_remote(append);
+            return self.keep_for_other_node(append);
         }
         let slot = Some(Arc::clone(slot));
         vec![QueueWrite { append, slot, live: true, removals: Removals::new() }]
@@ -260,9 +261,9 @@ impl Dispatcher {
         copies.into_iter().filter_map(message).collect()
     }
 
-    /// Keeps copies until the node that owns the session has stored them. If too many are kept,
-    /// returns them, to be stored by this node.
-    pub(super) fn keep_remote(&self, append: QueueAppend) -> Vec<QueueWrite> {
+    /// Keeps copies until the node that owns the session has stored them. If the kept copies need
+    /// too much memory, returns all of them, and this node must store them.
+    pub(super) fn keep_for_other_node(&self, append: QueueAppend) -> Vec<QueueWrite> {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !append.entries.is_empty()) else {
             return Vec::new();
         };
@@ -284,7 +285,7 @@ impl Dispatcher {
         self.return_to_groups(&returned).await;
     }
 
-    /// Stores copies that go back to their shared groups.
+    /// Returns copies to the backlogs of their shared groups, by appending them to the log.
     pub(super) async fn return_to_groups(&self, copies: &[DirectAppend]) {
         if !copies.is_empty() {
             self.backlogs.move_appends.append(&*self.log, copies).await;
@@ -315,6 +316,7 @@ impl Dispatcher {
         }
     }
 
+    /// Makes one attempt to store the writes in their queues. The results are in the same order.
     pub(super) async fn append(
         &self,
         writes: &[QueueWrite],
@@ -322,13 +324,13 @@ impl Dispatcher {
         let started = Instant::now();
         self.open_backlogs(writes).await?;
         let appends = writes.iter().map(|write| write.append.clone()).collect();
-        fail_point::pass("queue.appending");
+        fail_point::hit("queue.appending");
         let mut appended = self.queues.append(appends).await?;
         self.recreate_lost_queues(writes, &mut appended).await?;
         self.check_backlogs(writes, &appended)?;
         self.remove_moved(writes).await?;
-        fail_point::pass("queue.appended");
-        metrics::DEVICE_PACK_TIME.observe(started.elapsed());
+        fail_point::hit("queue.appended");
+        metrics::DEVICE_BATCH_TIME.observe(started.elapsed());
         Ok(appended)
     }
 
@@ -449,8 +451,8 @@ impl Dispatcher {
                 metrics::DEVICE_TOTAL.add(stored);
                 metrics::DEVICE_SUCCESSFUL.add(stored);
             }
-            // This must follow the append: a connection that is not attached yet will read these
-            // copies from the queue.
+            // Look up the outbox only after the append. A connection that is not attached yet will
+            // then find these copies in the queue.
             if let Some(outbox) = write.slot.as_ref().and_then(|slot| slot.view().outbox) {
                 let new = &append.entries[skipped..];
                 if new.is_empty() {
@@ -464,8 +466,8 @@ impl Dispatcher {
         returned
     }
 
-    /// Counts the copies as dropped, unless they go back to their shared groups. Returns the
-    /// appends that move those back.
+    /// Counts the copies as dropped, except those that go back to their shared groups. For those,
+    /// returns the appends that the caller must write to the log.
     fn session_ended_before_append(&self, append: &QueueAppend) -> Vec<DirectAppend> {
         if !append.queue.is_application() {
             let failed = append.entries.len() as u64;
@@ -488,8 +490,8 @@ impl Dispatcher {
         self.return_appends(&append.queue, append.incarnation, &append.entries, NOT_DELIVERED)
     }
 
-    /// Whether this node returns copies of shared groups for a session that has ended. In a
-    /// cluster, the session itself or [`Self::direct_copies`] returns them.
+    /// Whether the caller must return an ended session's shared subscription messages to their
+    /// groups. In a cluster, the session itself or [`Self::direct_copies`] does that.
     fn returns_group_copies(&self, append: &QueueAppend) -> bool {
         append.queue.client().is_some()
             && self.cluster.is_none()
@@ -514,7 +516,8 @@ impl Dispatcher {
         entries
     }
 
-    /// Creates one append for each group and item of the batch.
+    /// Creates the log appends that add these messages to their groups' backlogs, one for each
+    /// group and item of the batch.
     fn backlog_appends(
         &self,
         batch: &LogBatch,
@@ -540,8 +543,9 @@ impl Dispatcher {
     }
 
     /// Creates appends for the copies that this recipient gets as a member of shared groups, one
-    /// for each item of the batch. In a cluster, all of them go through the log, so that another
-    /// coordinator knows which member was picked. On a single node, only copies for queues do.
+    /// for each item of the batch. In a cluster, all of them go through the log, so that a node
+    /// that takes over the group knows which member was picked. On a single node, only copies for
+    /// queues do.
     fn group_appends(
         &self,
         batch: &LogBatch,

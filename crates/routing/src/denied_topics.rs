@@ -1,9 +1,9 @@
 //! Remembers which topics remote members of shared groups are not allowed to receive.
 //!
 //! A node checks the permissions of its own clients before it picks one of them. A member that is
-//! connected to another node is picked without a check: its node returns the message to the group's
-//! backlog, and the log record that returns it tells all nodes not to pick this member for this
-//! topic again.
+//! connected to another node is picked without a check. If it is not allowed to receive the topic,
+//! its node returns the message to the group's backlog. The log record that returns the message
+//! tells all nodes not to pick this member for this topic again.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ const MAX_ENTRIES: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct DeniedTopics {
-    /// When each entry expires, by a hash of member and topic.
+    /// Maps a hash of member and topic to the time when the entry expires.
     entries: Mutex<HashMap<u64, Instant, ahash::RandomState>>,
     /// Avoids taking the lock in the common case that there are no entries.
     has_entries: AtomicBool,

@@ -96,39 +96,40 @@ impl DirectAppend {
     }
 
     fn start(&self, log: &dyn PublishLog) -> PendingAppend {
-        let (sink, settled) = pending_append();
+        let (sink, pending) = pending_append();
         let (batch, copies) = (Arc::clone(&self.batch), Arc::clone(&self.copies));
         let Destination { queue, incarnation } = self.to.clone();
         log.append_direct(queue, incarnation, batch, copies, sink, 0);
-        settled
+        pending
     }
 }
 
 /// An append that may have been started several times.
 struct Attempt<'a> {
     append: &'a DirectAppend,
-    settled: PendingAppend,
+    pending: PendingAppend,
     /// An earlier attempt may have been stored as well.
     in_doubt: bool,
 }
 
 /// Stores all copies, and returns the position of the last one. Retries until the log accepts them;
-/// meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). The messages that caused
-/// the copies must not be committed before this returns.
+/// meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this returns, the
+/// dispatcher must not commit a position past the original messages. If a retry may have stored a
+/// copy twice, this is recorded in `decisions`.
 pub(super) async fn append_all(
     log: &dyn PublishLog,
     appends: &[DirectAppend],
     mut decisions: Option<&mut Decisions>,
 ) -> Position {
     let start =
-        |append, in_doubt| Attempt { append, settled: DirectAppend::start(append, log), in_doubt };
+        |append, in_doubt| Attempt { append, pending: DirectAppend::start(append, log), in_doubt };
     let mut last = Position::default();
     let mut attempts: Vec<Attempt<'_>> =
         appends.iter().map(|append| start(append, false)).collect();
     while !attempts.is_empty() {
         let mut failed = Vec::new();
-        for Attempt { append, mut settled, in_doubt } in attempts {
-            match settled.outcome().await {
+        for Attempt { append, mut pending, in_doubt } in attempts {
+            match pending.outcome().await {
                 AppendOutcome::Stored(position) => {
                     last = last.max(position);
                     if in_doubt && let Some(decisions) = &mut decisions {

@@ -20,20 +20,22 @@ use super::queue_fences::Fence;
 use super::subscriptions::SubscriptionEntry;
 use super::{Group, Subscriber};
 
-/// This bit is set in the sequence number of a copy that returns to its group without having been
-/// in a queue. No entry of a queue has such a number.
+/// A flag in [`MovedFrom::seq`]: the copy returns to its shared group without ever having been in
+/// the member's queue, so there is no entry to remove. Real sequence numbers never have this bit
+/// set.
 pub(super) const NOT_DELIVERED: u64 = 1 << 63;
 /// Like [`NOT_DELIVERED`], but also tells the other nodes that the member is not allowed to receive
 /// the topic.
 const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 
-/// On a single node, this bit is set in the incarnation of a moved copy if the receiving member has
-/// no queue.
+/// A flag in the incarnation that a moved copy is addressed to: the receiving group member has no
+/// durable queue. Only a single node sets it.
 pub(super) const NO_QUEUE: u64 = 1 << 63;
 
-/// Entries to remove from other queues, by their sequence numbers.
+/// For each queue that copies were moved from, the sequence numbers of the entries to remove.
 pub(super) type Removals = Vec<(Arc<SourceQueue>, Vec<u64>)>;
 
+/// The work that results from processing direct copies.
 #[derive(Default)]
 pub(super) struct DirectCopies {
     /// Copies to store in queues.
@@ -44,8 +46,8 @@ pub(super) struct DirectCopies {
 
 impl Dispatcher {
     /// Processes the direct copies in a range of the batch. The copy of a retained message is
-    /// skipped if the message has since been replaced: the subscriber has received the newer one
-    /// live (OUT-2).
+    /// skipped if the message has since been replaced: the subscriber has already received the
+    /// newer one through normal routing (OUT-2).
     pub(super) fn direct_copies(
         &self,
         batch: &LogBatch,
@@ -62,7 +64,8 @@ impl Dispatcher {
                 self.process_refusals(messages, copies, *position, decisions);
                 continue;
             }
-            // A record without copies fences a client's queue, or deletes a group's backlog.
+            // A record without copies is a fence for a client's queue (see `queue_fences`), or
+            // deletes a group's backlog.
             if copies.is_empty() {
                 if to.client().is_some() {
                     let fence = Fence::decode(messages);
@@ -109,7 +112,8 @@ impl Dispatcher {
             if entries.is_empty() {
                 continue;
             }
-            // The session of a member without a queue ended with the previous run.
+            // If the record is from before the restart and the member had no durable queue, its
+            // session no longer exists.
             let has_ended = *incarnation & NO_QUEUE != 0 && self.is_replay(*position);
             let (queue, incarnation) = match to.group_filter() {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
@@ -151,6 +155,7 @@ impl Dispatcher {
     ) {
         for (index, copy) in copies.iter().enumerate() {
             let Some(decision) = copy.decision() else { continue };
+            // Only marks the decision as seen; `copy_refused` tolerates duplicates.
             decisions.is_first(&decision, position);
             // These records contain the client id in place of the topic.
             let client_id = messages.view(index).topic;
@@ -182,6 +187,8 @@ impl Dispatcher {
             && self.backlogs.fences.lock().get(incarnation).is_some_and(|fence| fence.is_closed)
     }
 
+    /// Whether this session was a group member without a durable queue, and has been replaced by a
+    /// new connection with the same client id.
     fn is_replaced(&self, incarnation: u64) -> bool {
         self.backlogs.replaced_members.lock().contains(incarnation)
     }
@@ -252,7 +259,7 @@ impl Dispatcher {
         if is_remote {
             // This node may have to remove the entries from their old queues, but stores no copies.
             let empty = QueueAppend { entries: Vec::new(), ..append.clone() };
-            result.writes.extend(self.keep_remote(append));
+            result.writes.extend(self.keep_for_other_node(append));
             if !removals.is_empty() {
                 result.writes.push(QueueWrite { append: empty, slot: None, live, removals });
             }
@@ -331,13 +338,14 @@ impl Dispatcher {
         self.backlogs.queue(&filter, || group.members().any(is_application))
     }
 
-    /// Like [`Self::backlog`]. Returns `None` if the group has no members.
+    /// Like [`Self::backlog`], for the group with this number. Returns `None` if the group has no
+    /// members.
     pub(super) fn backlog_of(&self, group: u64) -> Option<QueueKey> {
         let subscriptions = self.subscriptions.read();
         subscriptions.index.groups().by_number(group).map(|group| self.backlog(group))
     }
 
-    /// A message for this backlog is about to be appended to the log.
+    /// Records that a message for this backlog is about to be appended to the log.
     pub(super) fn backlog_append_started(&self, backlog: &QueueKey) {
         if let Some(filter) = backlog.group_filter() {
             self.backlogs.append_started(filter);
@@ -395,7 +403,7 @@ impl Dispatcher {
     }
 }
 
-/// Adds the entry that a copy was moved from, unless the copy was never queued.
+/// Adds the queue entry that a copy was moved from to `removals`, unless the copy was never queued.
 fn add_removal(removals: &mut Removals, moved_from: &MovedFrom) {
     let MovedFrom { from, seq, .. } = moved_from;
     if seq & NOT_DELIVERED != 0 {

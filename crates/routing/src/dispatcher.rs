@@ -32,8 +32,9 @@ use super::subscriptions::Subscriptions;
 /// Delay before a failed operation is retried.
 pub(super) const RETRY: Duration = Duration::from_millis(500);
 /// An idle dispatcher commits at this interval while shared group members without a queue have
-/// unacknowledged messages, because these messages are part of the committed state. After a crash,
-/// messages acknowledged since the last checkpoint are redelivered to other members.
+/// unacknowledged messages, because these messages are part of the committed state. A commit
+/// becomes durable with the next checkpoint; after a crash, messages acknowledged since the last
+/// checkpoint are redelivered to other members.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The components that routing uses. Clones share the same state.
@@ -70,8 +71,8 @@ impl Dispatcher {
     /// Starts a task that routes the batches of `consumer` until it is aborted. It never waits for
     /// an outbox (INV-4).
     ///
-    /// `decided` lists the shared group decisions that an earlier run stored for the messages about
-    /// to be replayed.
+    /// `decided` lists the messages about to be replayed for which an earlier run has already
+    /// picked a shared group member, and stored that decision in the log.
     pub fn start(
         self,
         consumer: Box<dyn LogConsumer>,
@@ -116,11 +117,11 @@ impl Dispatcher {
             };
             let started = Instant::now();
             let mut messages = 0;
-            // In a cluster, this node may have taken over sessions or pending shared group
-            // decisions from other nodes.
+            // In a cluster, this node may have taken over sessions from other nodes, or messages
+            // for which a shared group member has yet to be picked.
             if let Some(cluster) = &self.cluster {
                 let taken_over = cluster.apply_changes(&batch, &self.slots);
-                decisions.final_below(taken_over.decided_below);
+                decisions.prune_seen_below(taken_over.decided_below);
                 self.store_taken_over(taken_over.appends).await;
                 if !taken_over.picks.is_empty() {
                     let incarnation = batch.incarnation;
@@ -137,7 +138,7 @@ impl Dispatcher {
                 metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
                 self.deliver(&batch, range, &matches, &mut decisions).await;
             }
-            fail_point::pass("batch.dispatched");
+            fail_point::hit("batch.dispatched");
             end = Some(batch.end);
             consumer.routed(batch.end);
             decisions.routed_below(batch.end);
@@ -157,7 +158,7 @@ impl Dispatcher {
             }
             metrics::CONSUMED_TOTAL.add(messages);
             metrics::CONSUMED_SUCCESSFUL.add(messages);
-            metrics::CONSUMED_PACK_TIME.observe(started.elapsed());
+            metrics::CONSUMED_BATCH_TIME.observe(started.elapsed());
         }
     }
 
@@ -218,8 +219,8 @@ impl Dispatcher {
         match (view.kind, view.packet_id) {
             (Kind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
                 // A late PUBLISH is ignored, because a later connection may have repeated and
-                // finished this exchange. Otherwise, the client will repeat the PUBLISH, because it
-                // never got a PUBREC.
+                // finished this exchange. If it has not, the client will repeat the PUBLISH,
+                // because it never got a PUBREC.
                 let is_late = slot().is_some_and(|slot| slot.finished_epoch() > publisher.epoch);
                 !is_late && self.dedup.admit_publish(publisher, id)
             }
@@ -249,9 +250,10 @@ impl Dispatcher {
     }
 }
 
-/// Splits a batch into ranges that contain either messages or direct copies. The ranges are
-/// delivered one after another, so that each queue gets its entries in log order. An entry that
-/// came out of order would be ignored as a replay.
+/// Splits a batch into ranges that contain either published messages or direct copies
+/// (`LogItem::Direct`), which are already addressed to one recipient. The ranges are delivered one
+/// after another, so that each queue gets its entries in log order. An entry that came out of order
+/// would be ignored as a duplicate.
 pub(super) fn ranges_by_kind(batch: &LogBatch) -> impl Iterator<Item = Range<usize>> {
     let is_direct = |item: &(Position, LogItem)| matches!(item.1, LogItem::Direct { .. });
     let mut start = 0;

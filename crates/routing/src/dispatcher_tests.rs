@@ -109,27 +109,28 @@ fn delivery_config() -> delivery::Config {
     }
 }
 
-/// INV-2: messages and direct copies of one batch are stored in log order. If a later one were
-/// stored first, the earlier one would be ignored as a replay.
+/// INV-2: a batch can contain both published messages and direct copies, which are addressed to one
+/// queue. They must enter the queue in log order. If a later one were stored first, the queue would
+/// ignore the earlier one as a duplicate.
 #[tokio::test(start_paused = true)]
 async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     let memory = Memory::new(MemoryConfig { seed: 3, ..MemoryConfig::default() });
     let stores = memory.stores();
     let client_id = ClientId::new("c");
     let queue = QueueKey::Device(client_id.clone());
-    stores.queues.open(&queue, 1).await.expect("a healthy backend opens");
+    stores.queues.open(&queue, 1).await.expect("the queue can be opened");
     let retained = RetainedTable::new(None, None);
-    let value = retained_row(&MessageRef::new(batch("kept"), 0)).value;
+    let value = retained_row(&MessageRef::new(batch("retained"), 0)).value;
     retained.load(&value.expect("the row has a value")).expect("the row is valid");
     let dispatcher = dispatcher(&stores, retained);
     let view = SlotView { incarnation: 1, persistent: true, outbox: None, ..SlotView::default() };
     dispatcher.slots.ensure(&client_id).set(view);
     subscribe(&dispatcher.subscriptions, &client_id, "t", QoS::AtLeastOnce);
 
-    let names = ["1", "2", "kept", "3", "kept", "4"];
+    let names = ["1", "2", "retained", "3", "retained", "4"];
     for name in names {
         match name {
-            "kept" => append_direct(&stores, &queue, name),
+            "retained" => append_direct(&stores, &queue, name),
             _ => append(&stores, name),
         }
     }
@@ -177,8 +178,8 @@ fn connect(dispatcher: &Dispatcher, client_id: &ClientId, sink: &Arc<Sink>) {
     dispatcher.slots.ensure(client_id).set(view);
 }
 
-/// Connects a client that reads everything at once.
-pub(super) fn connected(dispatcher: &Dispatcher, client_id: &ClientId) {
+/// Like `connect`, for tests that do not look at the bytes sent to the client.
+pub(super) fn connect_and_discard_output(dispatcher: &Dispatcher, client_id: &ClientId) {
     connect(dispatcher, client_id, &Arc::new(Sink(AtomicU64::new(0))));
 }
 
@@ -195,7 +196,7 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     let stores = Memory::new(MemoryConfig::default()).stores();
     let dispatcher = dispatcher(&stores, RetainedTable::new(None, None));
     let (earlier, new) = (ClientId::new("earlier"), ClientId::new("new"));
-    connected(&dispatcher, &earlier);
+    connect_and_discard_output(&dispatcher, &earlier);
     subscribe(&dispatcher.subscriptions, &earlier, "t", QoS::AtMostOnce);
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
     let log = Arc::new(log_batch("secret"));
@@ -230,7 +231,7 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(SlotId, Vec<Messa
     let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
     for (client, filter) in [("x", "#"), ("y", "a")] {
         let client_id = ClientId::new(client);
-        connected(&dispatcher, &client_id);
+        connect_and_discard_output(&dispatcher, &client_id);
         for filter in [filter, "$share/group/shared"] {
             subscribe(&dispatcher.subscriptions, &client_id, filter, QoS::AtMostOnce);
         }
@@ -292,8 +293,9 @@ async fn steady_qos0_delivery_allocates_nothing() {
     assert_eq!(sink.0.load(Ordering::Relaxed), 110 * SUBSCRIBERS * frame);
 }
 
-/// QOS-1, CLU-1: a QoS 2 PUBLISH may be stored after a later connection has finished the
-/// exchange. Then it is not a new message, and does not begin a new exchange.
+/// QOS-1, CLU-1: a QoS 2 PUBLISH from an old connection may reach the log after a newer connection
+/// has repeated it and finished the exchange. The late PUBLISH is not a new message, and does not
+/// begin a new exchange.
 #[tokio::test]
 async fn a_late_publish_of_a_finished_exchange_is_ignored() {
     let stores = Memory::new(MemoryConfig::default()).stores();
@@ -318,17 +320,18 @@ async fn a_late_publish_of_a_finished_exchange_is_ignored() {
     assert!(dispatcher.is_new_message(&new, 0), "the next message with this id");
 }
 
-/// SHR-5: members can replace each other while the dispatcher lags behind. The group has existed
-/// all the time, so it must get the messages that were stored before the new member joined.
+/// SHR-5: while the dispatcher lags behind, a new member can join a shared group and the old one
+/// can leave. The group has existed throughout, so it must get the messages that were stored before
+/// the new member joined.
 #[tokio::test]
-async fn a_group_keeps_messages_whose_members_ended_before_they_were_routed() {
+async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
     let filter = TopicFilter::new("$share/g/t").expect("a valid filter");
     // The message has offset 10.
     for (old_since, expected) in [(5, 1), (15, 0)] {
         let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
         for (client, since) in [("old", old_since), ("new", 20)] {
             let client_id = ClientId::new(client);
-            connected(&dispatcher, &client_id);
+            connect_and_discard_output(&dispatcher, &client_id);
             let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
             let row = SubscriptionRow { options, incarnation: 1, since: Some(since) };
             let (key, value) = (SubscriptionRow::key(&client_id, &filter), Some(row.encode()));

@@ -84,6 +84,7 @@ impl GroupRedelivery {
         epoch: u64,
         messages: &[ReturnedMessage],
     ) -> ReturnedCopies {
+        // The client has no queue. This key only identifies the moves, to detect duplicates.
         let queue = QueueKey::Device(client_id.clone());
         let from = Arc::new(SourceQueue { queue, incarnation: epoch, epoch: None });
         let mut plan = MovePlan::default();
@@ -151,9 +152,10 @@ impl GroupRedelivery {
         self.dispatcher.backlogs.replaced_members.lock().insert(incarnation);
     }
 
-    /// Must be called in a cluster after a resumed session's claim is routed and before the session
-    /// reads its queue. Afterwards, earlier owners cannot move messages out of the queue, and the
-    /// messages that they have moved are removed from it.
+    /// Prevents the earlier owners of a resumed session from moving messages out of its queue, and
+    /// waits until the messages that they have already moved are removed from it. In a cluster,
+    /// call this after the dispatcher has read the session's claim, and before the session reads
+    /// its queue.
     pub async fn fence_earlier_owners(&self, queue: &QueueKey, incarnation: u64, epoch: u64) {
         let Dispatcher { backlogs, progress, .. } = &self.dispatcher;
         if backlogs.fences.lock().get(incarnation).is_none() {
@@ -164,9 +166,10 @@ impl GroupRedelivery {
         progress.wait_stored(moves_end).await;
     }
 
-    /// Must be called before messages leave a member's queue. In a cluster, it ensures that a fence
-    /// precedes the next owner's claim in the log. The next owner writes a fence of its own only if
-    /// it finds an earlier one.
+    /// In a cluster, appends a fence (see `queue_fences`) unless the queue has one for this epoch,
+    /// and checks that no later connection has claimed the session. Call this before moving
+    /// messages out of a member's queue: the next owner fences the queue only if it finds an
+    /// earlier fence in the log.
     async fn fence_as_owner(&self, member: &MemberQueue) -> Result<(), StorageError> {
         if self.dispatcher.cluster.is_none() {
             return Ok(());
@@ -228,7 +231,7 @@ impl GroupRedelivery {
         for backlog in self.dispatcher.backlogs.all() {
             let Some(incarnation) = backlog.incarnation else { continue };
             if self.dispatcher.coordinates(&backlog.filter) && self.dispatcher.is_unused(&backlog) {
-                self.dispatcher.append_end(&backlog, incarnation).await;
+                self.dispatcher.delete_backlog(&backlog, incarnation).await;
             }
         }
     }
@@ -334,7 +337,7 @@ impl Dispatcher {
     }
 
     /// Appends a record without copies, which tells the dispatcher to delete the backlog.
-    async fn append_end(&self, backlog: &BacklogSnapshot, incarnation: u64) {
+    async fn delete_backlog(&self, backlog: &BacklogSnapshot, incarnation: u64) {
         let no_publisher = Publisher { client_id: ClientId::new(""), incarnation: 0, epoch: 0 };
         let batch = BatchBuilder::new(Arc::new(no_publisher), clock::wall_ms()).finish();
         let (sink, mut settled) = pending_append();
@@ -350,7 +353,7 @@ impl Dispatcher {
         backlog: &BacklogSnapshot,
     ) -> Result<Option<bool>, StorageError> {
         let Some(incarnation) = backlog.incarnation else { return Ok(None) };
-        let is_complete = self.progress.stored_offset() >= backlog.end;
+        let is_all_stored = self.progress.stored_offset() >= backlog.end;
         let is_any_connected = {
             let subscriptions = self.subscriptions.read();
             let group = subscriptions.index.groups().by_filter(&backlog.filter);
@@ -371,7 +374,7 @@ impl Dispatcher {
                 Err(error) => return Err(error),
             };
             let Some(last) = page.messages.last() else {
-                let is_empty = is_complete && self.backlogs.mark_empty(backlog, after);
+                let is_empty = is_all_stored && self.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
             };
             if after == backlog.denied_to {
@@ -402,7 +405,8 @@ impl Dispatcher {
             let SlotView { incarnation, persistent, application, .. } = slot.view();
             if persistent && !application {
                 let queue = QueueKey::of(slot.client_id(), application);
-                // Reading beyond the end returns no messages, but updates the depth.
+                // Reading beyond the end returns no messages, but updates the cached depth of the
+                // queue.
                 drop(self.queues.read(&queue, incarnation, BEYOND_END, 1, 1).await);
             }
         }
@@ -646,10 +650,10 @@ impl MovePlan {
 }
 
 /// Whether a member has to return a message. A message that may have been sent at QoS 1 stays in
-/// the member's queue until its session ends. A message that may have been sent at QoS 2 is never
-/// returned (MQTT 4.8.2).
-fn must_return(message: &QueuedMessage, sent_below: u64, session_ended: bool) -> bool {
+/// the member's queue until the member leaves the group or its session ends (`has_left`). A message
+/// that may have been sent at QoS 2 is never returned (MQTT 4.8.2).
+fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool {
     let was_sent = message.seq < sent_below;
-    let may_return_sent = session_ended && message.delivery.qos == QoS::AtLeastOnce;
+    let may_return_sent = has_left && message.delivery.qos == QoS::AtLeastOnce;
     !message.received && (!was_sent || may_return_sent)
 }

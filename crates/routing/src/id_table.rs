@@ -24,7 +24,8 @@ fn shard(hash: u32) -> usize {
     hash as usize / (1 << 27) % SHARDS
 }
 
-/// Hashbrown needs 64 bits: the lowest select the bucket, and the highest are compared first.
+/// Expands a hash to 64 bits. Hashbrown selects the bucket by the lowest bits, and uses the highest
+/// ones as a tag to skip entries that cannot match.
 fn spread(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }

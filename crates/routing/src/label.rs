@@ -1,9 +1,11 @@
-//! Levels of filters and topics as bytes. `/` and the wildcards are ASCII characters, so splitting
-//! at them never splits another character.
+//! Labels for the nodes of the subscription trie, and functions that split topics and filters into
+//! levels. They work on bytes: `/` and the wildcards are ASCII characters, so splitting at them
+//! never splits another character.
 
 use std::ops::Deref;
 
-/// One or more levels. Short ones are stored without an allocation, which saves a cache miss.
+/// One or more levels of a topic filter. Short labels are stored without an allocation, which saves
+/// a cache miss.
 #[derive(Debug)]
 pub(super) enum Label {
     Short { length: u8, bytes: [u8; Self::SHORT] },

@@ -1,4 +1,4 @@
-//! Shows messages to administrators while they are routed.
+//! Lets administrators watch messages as the dispatcher routes them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use sluice_mqtt::TopicFilter;
 use sluice_storage::{Batch, MessageRef};
 use tokio::sync::mpsc;
 
-/// The maximum number of messages buffered per observer. Further ones are only counted.
+/// The maximum number of messages buffered per observer. Further messages are skipped and counted.
 const WAITING_MESSAGES: usize = 100;
 
 /// The administrators who are watching messages. While there are none, the cost per batch is one
@@ -45,8 +45,8 @@ impl LiveMessages {
         LiveSubscription { observer, messages }
     }
 
-    /// Locks the list of observers. The dispatcher does this once per batch, because at full load
-    /// it has less than a microsecond for each message.
+    /// Locks the list of observers, unless nobody is watching. The dispatcher does this once per
+    /// batch, because at full load it has less than a microsecond for each message.
     pub(super) fn observers(&self) -> Option<MutexGuard<'_, Vec<Arc<Observer>>>> {
         if !self.is_observed.load(Ordering::Acquire) {
             return None;

@@ -17,8 +17,8 @@ pub(super) struct MessageCopy {
     /// The index of the message in the item.
     pub(super) index: u32,
     pub(super) delivery: Delivery,
-    /// The number of the shared group for which the recipient was picked. Such a copy is never
-    /// merged with one for a plain subscription (SHR-12).
+    /// Identifies the shared group for which the recipient was picked. Such a copy is never merged
+    /// with one for a non-shared subscription (SHR-12).
     pub(super) group: Option<u64>,
     subscription_ids: SubscriptionIds,
 }
@@ -49,10 +49,12 @@ pub(super) struct MatchedCopies {
     /// The number of entries in `recipients` that belong to this batch.
     used: usize,
     copies: usize,
-    /// What [`session_count`] returned before matching began.
+    /// What [`session_count`] returned before matching began. A session that began later may have
+    /// reused a slot, and must not get these copies.
     pub(super) session_count: u64,
-    /// Buffers for the matches of one message.
+    /// A buffer for the non-shared subscriptions that match one message.
     pub(super) plain: Vec<(SlotId, SubscriptionEntry)>,
+    /// A buffer for the shared group members that were picked for one message, with their groups.
     pub(super) picked: Vec<(SlotId, SubscriptionEntry, u64)>,
     /// Messages for the backlogs of shared groups.
     pub(super) backlogged: Vec<BackloggedMessage>,
@@ -110,10 +112,11 @@ impl MessageCopy {
         }
     }
 
-    /// `none` is returned if there are no Subscription Identifiers, to avoid an allocation.
-    pub(super) fn subscription_ids_arc(&self, none: &Arc<[u32]>) -> Arc<[u32]> {
+    /// Returns the Subscription Identifiers in an `Arc`. If there are none, this clones `empty` to
+    /// avoid an allocation.
+    pub(super) fn subscription_ids_arc(&self, empty: &Arc<[u32]>) -> Arc<[u32]> {
         let ids = self.subscription_ids();
-        if ids.is_empty() { Arc::clone(none) } else { Arc::from(ids) }
+        if ids.is_empty() { Arc::clone(empty) } else { Arc::from(ids) }
     }
 
     /// Whether the copy is stored in the recipient's queue, if it has one.
@@ -198,7 +201,8 @@ impl MatchedCopies {
         &self.recipients[index]
     }
 
-    /// Moves the copies of later messages here. None of them may belong to a shared group.
+    /// Moves all copies from `later`, which covers a later part of the batch, into `self`. None of
+    /// them may belong to a shared group.
     pub(super) fn append(&mut self, later: &mut MatchedCopies) {
         self.copies += std::mem::take(&mut later.copies);
         for recipient in &mut later.recipients[..later.used] {

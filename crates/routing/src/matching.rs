@@ -1,4 +1,5 @@
-//! Finds the recipients of one message: all plain subscribers, and one member of each shared group.
+//! Finds the recipients of one message: all clients with a matching non-shared ("plain")
+//! subscription, and one member of each matching shared group.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ enum GroupRecipient {
 }
 
 impl Dispatcher {
-    /// Adds a copy for each recipient of a message. `at` is the index of the item in the log batch,
-    /// and of the message in the item.
+    /// Adds a copy for each recipient of a message. `at` consists of two indexes: that of `batch`
+    /// in [`LogBatch::items`], and that of the message in `batch`.
     pub(super) fn route(
         &self,
         subscriptions: &SubscriptionState,
@@ -78,12 +79,12 @@ impl Dispatcher {
         );
         for (slot, entry) in plain.drain(..) {
             // MQTT-3.8.3-3. No Local applies to the client id, not to the connection (SUB-5).
-            if entry.options.no_local && self.is_client(slot, &entry, &batch.publisher().client_id)
+            if entry.options.no_local && self.belongs_to(slot, &entry, &batch.publisher().client_id)
             {
                 continue;
             }
             let copy = MessageCopy::new(at, &view, &entry.options);
-            matches.add(slot, if entry.queues_all { copy.queued() } else { copy });
+            matches.add(slot, if entry.queues_qos_0 { copy.queued() } else { copy });
         }
         for (slot, entry, group) in picked.drain(..) {
             matches.add(slot, MessageCopy::new(at, &view, &entry.options).for_group(group));
@@ -93,7 +94,7 @@ impl Dispatcher {
         let copies = matches.copies() - copies_before;
         tracing::trace!(step = 8, %client, topic = view.topic, position = position.offset, copies,
             "matched");
-        // Messages of groups are counted elsewhere if nobody can take them.
+        // If no member of a group can take the message, `pick_recipient` counts the drop.
         if copies == 0 && !has_group && self.counts_unmatched() && !self.is_replay(position) {
             let (reason, client) = (DropReason::NoSubscribers, client.as_str());
             sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
@@ -124,7 +125,7 @@ impl Dispatcher {
         }
         let denied = Cell::new(false);
         let state = |member: &Member| self.member_state(member, decision.position, &view, &denied);
-        let load = |member: &Member| self.load(member.key, matches);
+        let load = |member: &Member| self.member_load(member.key, matches);
         let publisher = batch.publisher().client_id.as_str();
         match self.pick_member(group, publisher, view.topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
@@ -176,8 +177,9 @@ impl Dispatcher {
         group.pick(eligible, &selection, state)
     }
 
-    /// Picks members for messages whose coordinator has failed. Like [`Self::match_messages`], but
-    /// only for shared groups. Returns the messages as a batch, to be delivered.
+    /// Picks members for messages on behalf of a failed node that coordinated their group. Like
+    /// [`Self::match_messages`], but only for shared groups. Returns the messages as a batch, to be
+    /// delivered.
     pub(super) fn pick_members(
         &self,
         picks: Vec<PendingPick>,
@@ -225,9 +227,11 @@ impl Dispatcher {
         self.cluster.as_ref().is_none_or(|cluster| cluster.counts_unmatched())
     }
 
-    fn is_client(&self, slot: SlotId, entry: &SubscriptionEntry, client_id: &ClientId) -> bool {
-        // All integrations use No Local, and looking up a slot takes a lock.
-        if entry.queues_all && !is_integration(client_id.as_str()) {
+    /// Whether this subscription belongs to `client_id`.
+    fn belongs_to(&self, slot: SlotId, entry: &SubscriptionEntry, client_id: &ClientId) -> bool {
+        // A shortcut for the subscriptions of integrations (`queues_qos_0`), which all use No Local:
+        // they cannot belong to an ordinary client. It avoids the lock of the slot lookup.
+        if entry.queues_qos_0 && !is_integration(client_id.as_str()) {
             return false;
         }
         self.slots.by_id(slot).is_some_and(|slot| slot.client_id() == client_id)
@@ -235,7 +239,7 @@ impl Dispatcher {
 
     /// The number of messages that a member has not acknowledged, including those that it gets from
     /// this batch. Returns `None` if it is connected to another node.
-    fn load(&self, member: SlotId, matches: &MatchedCopies) -> Option<u64> {
+    fn member_load(&self, member: SlotId, matches: &MatchedCopies) -> Option<u64> {
         let slot = self.slots.by_id(member)?;
         let view = slot.view();
         let outbox = view.outbox?;

@@ -51,8 +51,8 @@ where
     J: FnOnce() -> T + Send + 'static,
     T: Send + 'static,
 {
-    // This includes one extra helper, because the last one spawned stays in the LIFO slot of this
-    // thread, where Tokio's other threads cannot steal it.
+    // Spawn one helper more than there are other threads to use, because the last one spawned stays
+    // in the LIFO slot of this thread, where Tokio's other threads cannot steal it.
     let helpers = if jobs.len() > 1 { worker_threads().min(jobs.len()) } else { 0 };
     let (senders, receivers): (Vec<_>, Vec<_>) = jobs.iter().map(|_| oneshot::channel()).unzip();
     let waiting = Arc::new(Mutex::new(jobs.into_iter().zip(senders)));

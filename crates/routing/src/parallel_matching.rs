@@ -39,7 +39,7 @@ impl Dispatcher {
     ) -> u64 {
         let threads = if state.work > SLOW_MATCHING { parallel::worker_threads() } else { 1 };
         let part_len = range.len().div_ceil(threads);
-        // Use one thread while administrators watch messages, so that they see them in order.
+        // Use one thread while administrators watch messages live, so that they see them in order.
         if part_len == range.len() || self.live_messages.observers().is_some() {
             let started = Instant::now();
             let messages = self.match_messages(batch, range, matches, decisions);

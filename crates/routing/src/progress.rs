@@ -94,7 +94,7 @@ impl WaitableOffset {
             reached
         };
         if reached.await.is_err() {
-            // The dispatcher has ended.
+            // The dispatcher has ended, so the offset will never be reached.
             std::future::pending::<()>().await;
         }
     }

@@ -1,10 +1,12 @@
 //! In a cluster, decides whether messages of shared groups may leave and enter a member's queue
 //! (docs/decisions/010).
 //!
-//! A move can reach the log after the member has connected to another node, and a copy can reach it
-//! after the member's session has ended. All nodes must treat such a record in the same way. They
-//! cannot rely on the sessions table, which is ahead of the dispatcher, especially after a restart.
-//! So the owner of the session writes a *fence* into the log, and the fences are part of the
+//! A *move* is a log record that transfers messages out of a member's queue. It can reach the log
+//! after the member has connected to another node. Likewise, a record that adds a message to the
+//! queue can reach the log after the member's session has ended. All nodes must treat such late
+//! records in the same way. They cannot rely on the sessions table, which is ahead of the
+//! dispatcher, especially after a restart. So the node that owns the session writes a *fence* into
+//! the log: a record that invalidates the late records after it. The fences are part of the
 //! dispatcher's stored state.
 
 use std::collections::BTreeMap;
@@ -18,12 +20,13 @@ use sluice_telemetry::clock;
 /// Above this limit, the least recently used queue is evicted.
 const MAX_QUEUES: usize = 4096;
 
-/// If a queue has two fences, the greater one applies.
+/// If a queue has several fences, the one with the highest epoch applies. For equal epochs, a
+/// closed one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Fence {
     /// Moves with an earlier epoch have no effect.
     pub(super) epoch: u64,
-    /// The session is about to end, so copies for it return to their groups.
+    /// The session is about to end, so further messages for it return to their groups.
     pub(super) is_closed: bool,
 }
 
@@ -69,7 +72,7 @@ impl QueueFences {
         }
     }
 
-    /// Whether a move out of the queue takes effect.
+    /// Returns whether a move out of the queue takes effect, and records its position if it does.
     pub(super) fn admit_move(&mut self, incarnation: u64, epoch: u64, position: Position) -> bool {
         let Some(queue) = self.0.get_mut(&incarnation) else { return true };
         if epoch < queue.fence.epoch {

@@ -1,12 +1,13 @@
 //! Writes messages to durable queues that are stored by another process: Redis, or Kafka for
 //! APPLICATION clients.
 //!
-//! The dispatcher hands its messages to the writer and continues. Each shard of the store has one
-//! task. While a request is in progress, new messages collect for the next one, so requests grow
-//! with the round-trip time, and no shard waits for another.
+//! The dispatcher hands its messages to the writer and continues. Each shard of the store (a Redis
+//! master, or Kafka as a whole) has one task. While a request is in progress, new messages collect
+//! for the next one, so requests grow with the round-trip time, and no shard waits for another.
 //!
-//! Messages of one queue are written in log order. A resuming session waits only for its own
-//! queue. The dispatcher's committed log position never passes a message that is not stored yet.
+//! Messages of one queue are written in log order. A client that resumes its session waits only for
+//! the pending writes to its own queue. The dispatcher's committed log position never passes a
+//! message that is not stored yet.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -32,8 +33,8 @@ const MAX_COPIES_PER_REQUEST: usize = 4096;
 const MAX_COPIES_PER_QUEUE: usize = 512;
 /// The buffer limit while the store is available. It is enough to keep the store busy, and more
 /// would only add latency.
-const BUSY_BYTES: usize = 4 << 20;
-/// Estimated memory of a copy, without its batch.
+const NORMAL_BUFFER_BYTES: usize = 4 << 20;
+/// Estimated memory of a copy, without the [`Batch`] that contains its message.
 const COPY_OVERHEAD_BYTES: usize = 512;
 /// Delay between retries; doubles up to the maximum.
 const RETRY_MIN: Duration = Duration::from_millis(20);
@@ -41,8 +42,8 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 
 static UNAVAILABLE: Throttle = Throttle::per_minute();
 
-/// Holds up to [`BUSY_BYTES`], or [`QUEUE_WRITER_BYTES`] while the store is unavailable, plus one
-/// batch. Above that, the dispatcher waits, and eventually publishers are paused.
+/// Holds up to [`NORMAL_BUFFER_BYTES`], or [`QUEUE_WRITER_BYTES`] while the store is unavailable,
+/// plus one batch. Above that, the dispatcher waits, and eventually publishers are paused.
 #[derive(Default)]
 pub struct QueueWriter {
     state: Mutex<State>,
@@ -77,6 +78,7 @@ struct Pending {
     waiting: Vec<(u64, oneshot::Sender<()>)>,
 }
 
+/// The writes of one call to [`QueueWriter::push`].
 struct PendingBatch {
     /// Everything below this log offset had been routed before this batch.
     log_offset: u64,
@@ -142,7 +144,7 @@ impl QueueWriter {
 
     fn limit(&self) -> usize {
         match self.unavailable_shards.load(Ordering::Relaxed) {
-            0 => BUSY_BYTES,
+            0 => NORMAL_BUFFER_BYTES,
             _ => QUEUE_WRITER_BYTES,
         }
     }

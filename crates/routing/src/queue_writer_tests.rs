@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::deliver::QueueWrite;
 use super::direct_copies::Removals;
-use super::dispatcher_tests::{batch, connected, subscribe};
+use super::dispatcher_tests::{batch, connect_and_discard_output, subscribe};
 use super::{Dispatcher, GroupRedelivery, QueueWriter};
 
 /// Two shards: queues whose names start with `a`, and all others. Each write needs a permit.
@@ -126,12 +126,12 @@ async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Dispatcher, Arc<SlowQueue
     (Arc::clone(&dispatcher.queue_writer), dispatcher, slow)
 }
 
-async fn settle() {
+async fn let_tasks_run() {
     tokio::time::sleep(Duration::from_millis(50)).await;
 }
 
 /// Messages that arrive during a write are written together afterwards, in log order. The stored
-/// position follows the oldest pending message.
+/// offset does not advance past a message that is still waiting.
 #[tokio::test(start_paused = true)]
 async fn messages_are_batched_while_a_write_is_in_progress() {
     let memory = Memory::new(MemoryConfig::default());
@@ -140,11 +140,11 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
         writer.push(&dispatcher, vec![copy("b", offset), copy("c", offset)]).await;
         writer.mark_routed(&dispatcher.progress, offset + 1);
         // The first write is in progress.
-        settle().await;
+        let_tasks_run().await;
     }
     assert_eq!((dispatcher.progress.routed_offset(), dispatcher.progress.stored_offset()), (10, 0));
     slow.permits[1].add_permits(1);
-    settle().await;
+    let_tasks_run().await;
     assert_eq!(dispatcher.progress.stored_offset(), 2);
     assert!(writer.age() > Duration::ZERO);
     slow.permits[1].add_permits(1);
@@ -180,7 +180,7 @@ async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
     let memory = Memory::new(MemoryConfig::default());
     let (writer, dispatcher, slow) = writer(&memory).await;
     let member = ClientId::new("member");
-    connected(&dispatcher, &member);
+    connect_and_discard_output(&dispatcher, &member);
     subscribe(&dispatcher.subscriptions, &member, FILTER, QoS::AtLeastOnce);
     let filter: Arc<str> = Arc::from(FILTER);
     let position = Position { partition: 0, offset: 1 };

@@ -16,8 +16,9 @@ pub struct RateLimits {
     pub throughput: Option<Arc<Quota>>,
     /// Copies that are stored in DEVICE queues (DEV-7).
     pub device_queues: Option<Arc<Quota>>,
-    /// An earlier run may have applied `device_queues` to messages below this log offset. It is not
-    /// applied to them again, because copies that were stored then must be stored again.
+    /// The end of the log at startup. The `device_queues` limit does not apply to messages below
+    /// this offset: an earlier run may have admitted their copies, and the replay must not refuse
+    /// them.
     pub replayed_below: u64,
 }
 

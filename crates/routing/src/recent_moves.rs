@@ -1,6 +1,7 @@
-//! Remembers which entries were recently moved out of queues. If several log records move the same
-//! entry, only the first one counts. This happens when the outcome of an append was unknown, or
-//! when two nodes briefly coordinated the same shared group.
+//! Remembers which entries were recently moved from one queue to another, for example from the
+//! backlog of a shared group to the queue of a member. If several log records move the same entry,
+//! only the first one counts. This happens when the outcome of an append was unknown, or when two
+//! nodes briefly coordinated the same shared group.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -9,13 +10,13 @@ use sluice_storage::{Position, PublishLog};
 
 use super::direct_append::{DirectAppend, append_all};
 
-/// How many moves are remembered. This covers the largest append that may be retried because its
-/// outcome was unknown.
+/// How many moves are remembered. This is enough for all moves of the largest append, which may be
+/// retried if its outcome is unknown.
 const MAX_ENTRIES: usize = 32_768;
 
 #[derive(Debug, Default)]
 pub(super) struct RecentMoves {
-    /// Hash of the queue and sequence number of each moved entry.
+    /// For each moved entry: the hash of its source queue, and its sequence number.
     moved: HashSet<(u64, u64), ahash::RandomState>,
     /// The entries of `moved`, oldest first.
     order: VecDeque<(u64, u64)>,
@@ -43,8 +44,8 @@ impl RecentMoves {
     }
 }
 
-/// Tracks the appends with which this node moves messages. A single node stores its recent moves
-/// only while a duplicate of one may still follow in the log.
+/// Tracks the appends with which this node moves messages. A single node includes [`RecentMoves`]
+/// in a commit only if a duplicate move may still follow in the log.
 #[derive(Debug, Default)]
 pub(super) struct MoveAppends {
     in_progress: AtomicUsize,
@@ -57,7 +58,7 @@ impl MoveAppends {
         Self { end: AtomicU64::new(log_end), ..Self::default() }
     }
 
-    /// Stores the moves, and returns the position of the last one.
+    /// Appends the moves to the log, and returns the position of the last one.
     pub(super) async fn append(&self, log: &dyn PublishLog, moves: &[DirectAppend]) -> Position {
         self.in_progress.fetch_add(1, Ordering::AcqRel);
         let last = append_all(log, moves, None).await;

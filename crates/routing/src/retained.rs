@@ -1,4 +1,4 @@
-//! Retained values, sorted by topic.
+//! The in-memory store for retained messages: one value per topic, sorted by topic.
 //!
 //! The sort key is the topic, with U+0000 in place of `/`. A topic cannot contain this character
 //! (MQTT-4.7.3-2), and it sorts before all others. So a topic is directly followed by all topics
@@ -9,7 +9,8 @@
 //! Values are read page by page. A page reads a limited number of keys, even if none matches, so
 //! that the store is never locked for long. Between two pages, the reader has only a
 //! [`RetainedCursor`], and the store may change. Later pages contain new values only if these are
-//! after the cursor. The reader does not miss the others, because it receives new messages live.
+//! after the cursor. The subscriber does not miss new values before the cursor, because normal
+//! routing delivers them.
 //!
 //! This module uses neither Tokio nor a clock, and takes no locks.
 
@@ -51,8 +52,9 @@ pub struct Retained<V> {
     bytes: u64,
 }
 
-/// Limits the time to read a page. Each key costs 1, plus 1 for each 64 bytes that are compared
-/// with the filter. A page's budget is the number of requested values plus this constant.
+/// Reading a page stops when its budget is used up, so that it never takes long. The budget is the
+/// number of requested values plus this constant. Each key that is examined costs 1, plus 1 for
+/// each 64 bytes that are compared with the filter.
 const EXTRA_COST: usize = 256;
 
 fn key_of(topic: &str) -> String {

@@ -1,4 +1,4 @@
-//! The current retained messages, kept in sync with the retained messages table in the log.
+//! The retained messages in memory. They are updated from the rows of `Table::Retained` in the log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ pub struct RetainedTable {
     inner: RwLock<Retained<Encoded>>,
     pending: Mutex<PendingMessages>,
     publishers: Mutex<Publishers>,
-    /// See [`Self::append_message`] and [`Self::append_in_order`].
+    /// Keeps certain records from coming between a retained PUBLISH and its row in the log. See
+    /// [`Self::append_message`] and [`Self::append_in_order`].
     log_order: RwLock<()>,
     max_count: Option<DataLimit>,
     max_bytes: Option<DataLimit>,
@@ -131,7 +132,7 @@ impl PendingMessages {
         self.table_changed(topic, stored);
     }
 
-    /// Removes a pending message once it is stored or abandoned.
+    /// Removes a pending message once it is stored, or known not to be stored.
     fn remove(&mut self, topic: &str, stored: Option<u64>) {
         let Some(pending) = self.topics.get_mut(topic) else { return };
         pending.messages -= 1;
@@ -143,6 +144,7 @@ impl PendingMessages {
         self.topics.remove(topic);
     }
 
+    /// Recalculates a topic's `growth`. `stored` is the size of its message in the table.
     fn table_changed(&mut self, topic: &str, stored: Option<u64>) {
         let Some(pending) = self.topics.get_mut(topic) else { return };
         let growth = Usage {
@@ -171,8 +173,8 @@ impl RetainedTable {
         }
     }
 
-    /// Whether the limits allow a message of this size. If so, it must be stored, or
-    /// [`Self::abandon`] must be called.
+    /// Whether the limits allow a message of this size. If so, this reserves room for it, and the
+    /// caller must either store the message or call [`Self::abandon`].
     pub fn admit(&self, publisher: &ClientId, topic: &str, bytes: usize) -> bool {
         let inner = self.inner.read();
         let mut pending = self.pending.lock();
@@ -202,8 +204,8 @@ impl RetainedTable {
         self.pending.lock().remove(topic, inner.bytes_of(topic));
     }
 
-    /// Runs `append`, which writes a retained PUBLISH and then its row in the table. No record of
-    /// [`Self::append_in_order`] comes between them.
+    /// Runs `append`, which writes a retained PUBLISH and then its row in the table. Nothing that
+    /// is written through [`Self::append_in_order`] comes between the two in the log.
     pub fn append_message<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.read();
         append()
@@ -362,7 +364,7 @@ mod tests {
         assert!(!accept(row("p", 1, "t", "late")));
         assert_eq!(table.get("t").expect("it is retained").view().payload, b"new");
         assert!(accept(row("p", 2, "t", "newer")));
-        assert!(accept(row("q", 1, "t", "of another client")));
+        assert!(accept(row("q", 1, "t", "from another client")));
         assert!(accept(row("p", 1, "t", "")));
         assert!(table.get("t").is_none());
     }

@@ -49,7 +49,8 @@ impl SubscriptionRow {
         Ok((ClientId::new(client), TopicFilter::new(filter).map_err(|_| bad())?))
     }
 
-    /// Creates a row that deletes the subscription, unless it now belongs to another session.
+    /// Creates a row that deletes the subscription. The row has no effect if the subscription now
+    /// belongs to a session with a different `incarnation`.
     pub fn deletion(client_id: &ClientId, filter: &TopicFilter, incarnation: u64) -> Row {
         let value = [&[DELETED], &incarnation.to_le_bytes()[..]].concat();
         let key = Self::key(client_id, filter);
@@ -62,8 +63,8 @@ impl SubscriptionRow {
         Some(u64::from_le_bytes(*number.first_chunk()?))
     }
 
-    /// Appends the epoch of the connection that subscribes or unsubscribes. Only clusters need
-    /// this.
+    /// Appends the epoch of the connection that subscribes or unsubscribes. In a cluster, the row
+    /// is then ignored if it reaches the log after the claim of a newer connection.
     pub fn with_epoch(row: Row, epoch: u64) -> Row {
         let value = row.value.map(|value| [&value[..], &epoch.to_le_bytes()].concat().into());
         Row { value, ..row }

@@ -102,8 +102,9 @@ impl Policy {
 pub enum Selection<'a, K, E> {
     RoundRobin,
     Sticky,
-    /// The member with the highest score. If the score is a hash of member and key (see
-    /// [`rendezvous`]), only the keys of the member that joins or leaves are reassigned.
+    /// The member with the highest score. If the score is a hash of the member and a key such as
+    /// the topic (see [`rendezvous`]), then a member that joins or leaves affects only its own
+    /// keys.
     HighestScore(&'a dyn Fn(&Subscriber<K, E>) -> u64),
     /// The member with the lowest load. If the load of a member is unknown, the lowest load of the
     /// others is assumed, so that it is neither always nor never picked.
@@ -115,13 +116,13 @@ pub fn rendezvous(member: &str, key: &str) -> u64 {
     xxh3_64_with_seed(member.as_bytes(), xxh3_64(key.as_bytes()))
 }
 
-/// The member with the highest score so far, with its position. In a tie, the first member wins.
+/// The member with the highest score so far, with its index. In a tie, the first member wins.
 struct Best<'a, K, E>(Option<(u64, usize, &'a Subscriber<K, E>)>);
 
 impl<'a, K, E> Best<'a, K, E> {
-    fn consider(&mut self, score: u64, position: usize, member: &'a Subscriber<K, E>) {
+    fn consider(&mut self, score: u64, index: usize, member: &'a Subscriber<K, E>) {
         if self.0.is_none_or(|(best, ..)| score > best) {
-            self.0 = Some((score, position, member));
+            self.0 = Some((score, index, member));
         }
     }
 }
@@ -142,12 +143,13 @@ pub enum Pick<'a, K, E> {
 pub struct Group<K, E> {
     filter: TopicFilter,
     number: u64,
-    /// A member that leaves is replaced with `None`, so that the others keep their positions.
-    slots: Vec<Option<Subscriber<K, E>>>,
-    /// The position of each member in `slots`.
-    positions: HashMap<K, u32, RandomState>,
-    /// The earliest join offset among members whose sessions have ended, or `u64::MAX` if none has.
-    /// Such a member leaves at once, even if messages that were stored for it are not routed yet.
+    /// A member that leaves is replaced with `None`, so that the others keep their indexes.
+    members: Vec<Option<Subscriber<K, E>>>,
+    /// The index of each member in `members`.
+    indexes: HashMap<K, u32, RandomState>,
+    /// Among the members whose sessions have ended, the earliest log offset at which one joined, or
+    /// `u64::MAX` if there are none. Such a member is removed at once, even if messages that were
+    /// stored while it was a member have not been routed yet.
     pub(super) ended_members_since: u64,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two tasks
     /// pick the same member at the same time, the distribution is slightly uneven, but no message
@@ -161,8 +163,8 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
             number: xxh3_64(filter.as_str().as_bytes()),
             filter,
             ended_members_since: u64::MAX,
-            slots: Vec::new(),
-            positions: HashMap::default(),
+            members: Vec::new(),
+            indexes: HashMap::default(),
             next: AtomicUsize::new(0),
         }
     }
@@ -178,15 +180,15 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
     }
 
     pub fn len(&self) -> usize {
-        self.positions.len()
+        self.indexes.len()
     }
 
     pub fn members(&self) -> impl Iterator<Item = &Subscriber<K, E>> {
-        self.slots.iter().flatten()
+        self.members.iter().flatten()
     }
 
     pub fn has(&self, key: K) -> bool {
-        self.positions.contains_key(&key)
+        self.indexes.contains_key(&key)
     }
 
     /// Picks the member that gets a message.
@@ -206,31 +208,31 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
             Selection::LeastLoad(load) => u64::MAX - load(member).unwrap_or(lowest_load),
         };
         let is_sticky = matches!(selection, Selection::Sticky);
-        let takes_first = is_sticky || matches!(selection, Selection::RoundRobin);
+        let first_available_wins = is_sticky || matches!(selection, Selection::RoundRobin);
         let mut available = Best(None);
         let mut connected = Best(None);
         let mut connected_queue = Best(None);
         let mut offline_queue = Best(None);
-        let start = self.next.load(Ordering::Relaxed).min(self.slots.len());
-        for position in (start..self.slots.len()).chain(0..start) {
-            let Some(member) = &self.slots[position] else { continue };
+        let start = self.next.load(Ordering::Relaxed).min(self.members.len());
+        for index in (start..self.members.len()).chain(0..start) {
+            let Some(member) = &self.members[index] else { continue };
             let (state, score) = (state(member), score(member));
             match state {
                 MemberState::Available => {
-                    available.consider(score, position, member);
-                    connected.consider(score, position, member);
-                    if takes_first {
+                    available.consider(score, index, member);
+                    connected.consider(score, index, member);
+                    if first_available_wins {
                         break;
                     }
                 }
                 MemberState::Congested { can_queue } => {
-                    connected.consider(score, position, member);
+                    connected.consider(score, index, member);
                     if can_queue {
-                        connected_queue.consider(score, position, member);
+                        connected_queue.consider(score, index, member);
                     }
                 }
                 MemberState::Offline { can_queue: true } => {
-                    offline_queue.consider(score, position, member);
+                    offline_queue.consider(score, index, member);
                 }
                 MemberState::Offline { can_queue: false } => {}
             }
@@ -241,37 +243,37 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
             (true, Eligible::Connected | Eligible::Available) => available.0,
             (false, _) => connected_queue.0.or(offline_queue.0),
         };
-        let Some((_, position, member)) = picked else { return Pick::Nobody };
-        self.next.store(if is_sticky { position } else { position + 1 }, Ordering::Relaxed);
+        let Some((_, index, member)) = picked else { return Pick::Nobody };
+        self.next.store(if is_sticky { index } else { index + 1 }, Ordering::Relaxed);
         if is_any_available { Pick::Deliver(member) } else { Pick::Enqueue(member) }
     }
 
     fn member(&self, key: &K) -> Option<&Subscriber<K, E>> {
-        self.slots[*self.positions.get(key)? as usize].as_ref()
+        self.members[*self.indexes.get(key)? as usize].as_ref()
     }
 
-    /// A member that joins again keeps its position. Returns its old entry (MQTT-3.8.4-3).
+    /// A member that joins again keeps its index. Returns its old entry (MQTT-3.8.4-3).
     fn join(&mut self, key: K, entry: E) -> Option<E> {
-        let end = self.slots.len() as u32;
-        let position = *self.positions.entry(key).or_insert(end);
-        if position == end {
-            self.slots.push(None);
+        let end = self.members.len() as u32;
+        let index = *self.indexes.entry(key).or_insert(end);
+        if index == end {
+            self.members.push(None);
         }
-        let old = self.slots[position as usize].replace(Subscriber { key, entry });
+        let old = self.members[index as usize].replace(Subscriber { key, entry });
         old.map(|member| member.entry)
     }
 
     fn leave(&mut self, key: &K) -> Option<E> {
-        let position = self.positions.remove(key)?;
-        let member = self.slots[position as usize].take()?;
+        let index = self.indexes.remove(key)?;
+        let member = self.members[index as usize].take()?;
         // Compact the list once it has more gaps than members, which keeps the amortized cost
         // constant.
-        if self.slots.len() > self.len() * 2 {
+        if self.members.len() > self.len() * 2 {
             let next = *self.next.get_mut();
-            *self.next.get_mut() = self.slots.iter().take(next).flatten().count();
-            self.slots.retain(Option::is_some);
-            self.slots.shrink_to(self.len() * 2);
-            self.positions = self.members().map(|member| member.key).zip(0..).collect();
+            *self.next.get_mut() = self.members.iter().take(next).flatten().count();
+            self.members.retain(Option::is_some);
+            self.members.shrink_to(self.len() * 2);
+            self.indexes = self.members().map(|member| member.key).zip(0..).collect();
         }
         Some(member.entry)
     }
@@ -281,7 +283,7 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
 #[derive(Debug, PartialEq, Eq)]
 pub struct JoinResult<E> {
     pub group: GroupId,
-    /// The group is new, and must be added to the index.
+    /// The group is new, and must be added to the subscription index.
     pub created: bool,
     /// The old entry, if the client was already a member.
     pub replaced: Option<E>,
@@ -291,8 +293,8 @@ pub struct JoinResult<E> {
 #[derive(Debug, PartialEq, Eq)]
 pub struct LeaveResult<E> {
     pub group: GroupId,
-    /// The last member has left: the group must be removed from the index now, because its id is
-    /// reused.
+    /// The last member has left: the group must be removed from the subscription index now, because
+    /// its id is reused.
     pub removed: bool,
     pub entry: E,
 }

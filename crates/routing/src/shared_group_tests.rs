@@ -105,7 +105,7 @@ fn the_order_survives_members_that_join_and_leave() {
     // A member that joins again is the last one in the order.
     group.join(1);
     assert_eq!(group.picks(Eligible::Connected), [Some(5), Some(1), Some(0), Some(2), Some(3)]);
-    // Removing gaps does not change who is next.
+    // So many members leave that the list is compacted. This does not change who is next.
     for member in [0, 2, 3] {
         group.leave(member);
     }

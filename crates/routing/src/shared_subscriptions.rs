@@ -74,13 +74,13 @@ impl SharedSubscription {
             StorageError::Damaged(format!("the filter of a shared subscription {error}"))
         })?;
         // An unknown policy from a later version is replaced with the default one.
-        let named = |number: u8| Policy::NAMES.get(usize::from(number)).map(|(_, one)| *one);
+        let policy_of = |number: u8| Policy::NAMES.get(usize::from(number)).map(|(_, one)| *one);
         Ok(Self {
             id: Arc::from(id),
             name: fields.name,
             filter,
             partitions: fields.partitions,
-            policy: fields.policy.and_then(named),
+            policy: fields.policy.and_then(policy_of),
             created_ms: fields.created_ms,
         })
     }

@@ -32,13 +32,13 @@ struct Chunk<T> {
 pub(super) struct Slab<T> {
     chunks: Vec<Chunk<T>>,
     /// Chunks that are not full.
-    open: BTreeSet<usize>,
+    with_room: BTreeSet<usize>,
     len: usize,
 }
 
 impl<T> Slab<T> {
     pub(super) fn new() -> Self {
-        Self { chunks: Vec::new(), open: BTreeSet::new(), len: 0 }
+        Self { chunks: Vec::new(), with_room: BTreeSet::new(), len: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -46,11 +46,11 @@ impl<T> Slab<T> {
     }
 
     pub(super) fn insert(&mut self, value: T) -> u32 {
-        let number = match self.open.first() {
+        let number = match self.with_room.first() {
             Some(&number) => number,
             None => {
                 self.chunks.push(Chunk { entries: Vec::new(), first_free: NIL, used: 0 });
-                self.open.insert(self.chunks.len() - 1);
+                self.with_room.insert(self.chunks.len() - 1);
                 self.chunks.len() - 1
             }
         };
@@ -72,7 +72,7 @@ impl<T> Slab<T> {
         };
         chunk.used += 1;
         if chunk.used == CHUNK {
-            self.open.remove(&number);
+            self.with_room.remove(&number);
         }
         self.len += 1;
         let id = u32::try_from(number * CHUNK + at).unwrap_or(NIL);
@@ -88,7 +88,7 @@ impl<T> Slab<T> {
         chunk.first_free = at as u32;
         chunk.used -= 1;
         self.len -= 1;
-        self.open.insert(number);
+        self.with_room.insert(number);
         if chunk.used == 0 {
             chunk.entries = Vec::new();
             chunk.first_free = NIL;
@@ -100,7 +100,7 @@ impl<T> Slab<T> {
     fn free_last_chunks(&mut self) {
         while self.chunks.last().is_some_and(|chunk| chunk.used == 0) {
             self.chunks.pop();
-            self.open.remove(&self.chunks.len());
+            self.with_room.remove(&self.chunks.len());
         }
         if self.chunks.len() < self.chunks.capacity() / 4 {
             self.chunks.shrink_to(self.chunks.len() * 2);

@@ -30,7 +30,7 @@ pub struct SubscriptionEntry {
     pub since: u64,
     pub options: SubscriptionOptions,
     /// Whether QoS 0 messages are stored in the queue, too. This is set for integrations.
-    pub queues_all: bool,
+    pub queues_qos_0: bool,
 }
 
 /// Estimated memory of a subscription.
@@ -66,7 +66,9 @@ pub(super) struct SubscriptionState {
 /// The filters of one session.
 #[derive(Debug)]
 struct Filters {
+    /// Used as a set of filters. It needs no allocation for a single one.
     all: Subscribers<TopicFilter, ()>,
+    /// The number of filters that are shared subscriptions.
     shared: usize,
     bytes: u64,
 }
@@ -220,6 +222,8 @@ impl Subscriptions {
             let added = SubscriptionRow::decode(value).ok()?;
             return (current == Some(added.incarnation)).then_some(row);
         };
+        // The row deletes a subscription. Ignore it if it comes from another incarnation, and the
+        // current session has a subscription with the same filter.
         let other_session = slot.filter(|_| current != Some(deleted));
         let is_in_use = other_session.is_some_and(|slot| self.get(slot.id(), &filter).is_some());
         (!is_in_use).then_some(Row { value: None, ..row })
@@ -238,8 +242,8 @@ impl Subscriptions {
             return false;
         }
         let since = row.since.unwrap_or(position.offset);
-        let queues_all = is_integration(client_id.as_str());
-        let entry = SubscriptionEntry { since, options: row.options, queues_all };
+        let queues_qos_0 = is_integration(client_id.as_str());
+        let entry = SubscriptionEntry { since, options: row.options, queues_qos_0 };
         let mut state = self.state.write();
         if state.newest(slot.id(), &filter).is_none() {
             let added = state.filters.entry(slot.id()).or_default().add(filter.clone());
@@ -465,14 +469,14 @@ mod tests {
     fn the_dispatcher_sees_changes_later_than_the_session() {
         let (slots, subscriptions, client_id) = fixture("c");
         let slot = slots.ensure(&client_id).id();
-        let own = || subscriptions.get(slot, &filter()).map(|one| one.options.subscription_id);
+        let seen_by_session = || subscriptions.get(slot, &filter()).map(|one| one.options.subscription_id);
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &row(&client_id, Some(8)));
         subscriptions.apply(at(20), &deletion(&client_id));
-        assert_eq!((own(), subscriptions.count(slot)), (None, 0));
+        assert_eq!((seen_by_session(), subscriptions.count(slot)), (None, 0));
         assert_eq!((subscriptions.bytes(), subscriptions.bytes_of(slot)), (0, 0));
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
-        assert_eq!((own(), subscriptions.count(slot)), (Some(Some(9)), 1));
+        assert_eq!((seen_by_session(), subscriptions.count(slot)), (Some(Some(9)), 1));
         for (position, expected) in [(10, Some(7)), (11, Some(8)), (31, Some(9))] {
             subscriptions.advance(position);
             assert_eq!(matching(&subscriptions), [expected], "at {position}");

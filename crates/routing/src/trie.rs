@@ -2,8 +2,9 @@
 //!
 //! Filters without wildcards are in one hash table. Wildcard filters are in a trie of levels.
 //! Chains of nodes with one child are merged into one node, so a filter adds at most two nodes,
-//! however many levels it has (TOP-9). One hash table contains the edges of all nodes, by node and
-//! level. There is no recursion: a topic with many levels cannot overflow the stack.
+//! however many levels it has (TOP-9). One hash table contains the edges of all nodes, keyed by the
+//! parent node and the text of a level. There is no recursion: a topic with many levels cannot
+//! overflow the stack.
 //!
 //! This module uses neither Tokio nor a clock, and takes no locks. A lookup allocates memory only
 //! if there are more than 16 branches to follow.
@@ -161,6 +162,8 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         // A wildcard in the first level does not match topics that begin with `$` (MQTT-4.7.2-1).
         let is_system = topic.first() == Some(&b'$');
         let mut pending = Pending::new();
+        // A node, and the byte offset of the next level in the topic. The offset is beyond the end
+        // of the topic when no level is left.
         let mut next = Some((ROOT, 0));
         while let Some((id, at)) = next {
             let node = &self.nodes[id];
@@ -173,7 +176,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
                     self.enter(node.single_level, topic, at, &mut pending, visit);
                 }
                 if node.literals > 0
-                    && let Some(child) = self.literal(id, level_at(topic, at))
+                    && let Some(child) = self.literal_child(id, level_at(topic, at))
                 {
                     self.enter(child, topic, at, &mut pending, visit);
                 }
@@ -219,7 +222,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         self.exact_by_text.find(hash, |id| &*self.exact[id].filter == filter)
     }
 
-    fn literal(&self, parent: u32, level: &[u8]) -> Option<u32> {
+    fn literal_child(&self, parent: u32, level: &[u8]) -> Option<u32> {
         self.edges.find(self.hash_edge(parent, level), |id| {
             let node = &self.nodes[id];
             node.parent == parent && level_at(&node.label, 0) == level
@@ -230,7 +233,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         let id = match level {
             b"+" => self.nodes[parent].single_level,
             b"#" => self.nodes[parent].multi_level,
-            _ => return self.literal(parent, level),
+            _ => return self.literal_child(parent, level),
         };
         (id != NIL).then_some(id)
     }
@@ -393,8 +396,8 @@ enum LabelMatch {
     No,
     /// The label ends with `#`, which matches the rest of the topic.
     All,
-    /// The label matches the levels before this position. If it is beyond the end, the whole topic
-    /// matches.
+    /// The label matches the topic up to this byte offset. If the offset is beyond the end, the
+    /// whole topic matches.
     Until(usize),
 }
 
@@ -418,7 +421,7 @@ fn match_label(label: &[u8], topic: &[u8], mut at: usize) -> LabelMatch {
     LabelMatch::Until(at)
 }
 
-/// Nodes that a lookup still has to visit, each with a position in the topic. The first `INLINE`
+/// Nodes that a lookup still has to visit, each with a byte offset in the topic. The first `INLINE`
 /// entries need no allocation.
 struct Pending {
     inline: [(u32, usize); Self::INLINE],

@@ -148,7 +148,8 @@ fn very_deep_filters_need_few_nodes() {
     assert_eq!(trie.nodes(), 0);
 }
 
-/// A lookup can follow more branches than fit into its fixed buffer.
+/// A lookup also works if the branches that it has yet to visit do not fit into its fixed-size
+/// stack.
 #[test]
 fn a_topic_that_branches_at_every_level_finds_every_filter_once() {
     let mut trie = Trie::new();

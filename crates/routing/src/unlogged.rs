@@ -16,7 +16,8 @@ impl Dispatcher {
     /// subscriptions. The throughput quota does not apply.
     pub fn send_unlogged(&self, messages: Arc<Batch>) {
         let matches = self.match_unlogged(&messages);
-        // These messages have no position. The highest offset is never mistaken for a replay.
+        // These messages have no log position. Use the highest offset, so that the dispatcher never
+        // mistakes them for messages that it is replaying from the log after a restart.
         let end = Position { partition: 0, offset: u64::MAX };
         let items = vec![(end, LogItem::Publishes(messages))];
         let batch = LogBatch { incarnation: 0, changes: Vec::new(), items, end };
@@ -37,8 +38,8 @@ impl Dispatcher {
             let mut add = |subscriber: &Subscriber<SlotId, SubscriptionEntry>| {
                 let outbox = self.slots.by_id(subscriber.key).and_then(|slot| slot.view().outbox);
                 // Check permissions here instead of leaving it to the outbox. The outbox would
-                // count forbidden messages as dropped, and would send the events of other clients
-                // to any client that has no authorization rules.
+                // count forbidden messages as dropped, and would send the connect and disconnect
+                // events of other clients to any client that has no authorization rules.
                 if outbox.is_some_and(|outbox| outbox.may_receive(message.topic)) {
                     let options = &subscriber.entry.options;
                     matches.add(subscriber.key, MessageCopy::new((0, index), &message, options));

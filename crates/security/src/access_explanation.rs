@@ -129,7 +129,7 @@ impl AuthRules {
         let explanation = match self.allows(query)? {
             true => "The credential has no rules for this operation, so everything is allowed.",
             false if is_client_event(query.topic) => NEEDS_SYS_RULE,
-            false => "No rule matches, and everything else is denied.",
+            false => "No rule matches, so access is denied.",
         };
         answer(self.allows(query)?, None, explanation.into())
     }

@@ -1,5 +1,5 @@
 //! Authenticates a connecting client: checks whether it is blocked, then tries the authentication
-//! providers in order. If none is enabled, the rules for anonymous clients apply.
+//! providers in order. If none is enabled, the settings for anonymous access apply.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -121,6 +121,8 @@ impl Security {
                 reject("no authentication provider is enabled, and anonymous access is disabled")
             }
             Anonymous::Loopback => {
+                // A loopback address is rejected only if it belongs to a browser or a proxy that
+                // may act for a remote client.
                 if REMOTE_CLIENT_LOG.ready().is_some() {
                     tracing::warn!(
                         web_page_or_proxy = is_loopback,
@@ -134,6 +136,8 @@ impl Security {
         }
     }
 
+    /// Creates the permissions of an authenticated client. Later changes to `credential` apply to
+    /// them.
     pub(super) fn grant(
         &self,
         provider: &'static str,

@@ -97,7 +97,8 @@ pub(super) struct Blocked {
 struct Inner {
     /// By [`Block::id`].
     all: BTreeMap<String, Arc<Block>>,
-    /// An address has several blocks if they spell it differently.
+    /// One address can have several blocks, because it can be written in several ways, such as
+    /// `10.1.2.3` and `::ffff:10.1.2.3`.
     addresses: HashMap<IpAddr, Vec<Arc<Block>>, ahash::RandomState>,
     expressions: Arc<Vec<(Regex, Arc<Block>)>>,
 }
@@ -200,7 +201,7 @@ impl Blocked {
         self.inner.read().all.values().filter(matches).cloned().collect()
     }
 
-    /// Returns which limit another block would exceed, if any.
+    /// Returns an error message if adding `block` would exceed a limit.
     pub(super) fn exceeded_limit(&self, block: &Block) -> Option<&'static str> {
         let inner = self.inner.read();
         if inner.all.contains_key(&block.id()) {

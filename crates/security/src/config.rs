@@ -12,15 +12,15 @@ use super::providers::ConfiguredProvider;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The providers that can be enabled, in the order in which they are tried. They are created
-    /// with the configuration, so that an invalid key file is reported like any other invalid
-    /// value.
+    /// while the configuration is read, so that an invalid key file is reported like any other
+    /// invalid value.
     pub providers: Vec<ConfiguredProvider>,
     /// Whether clients may authenticate with SCRAM, unless an administrator has changed this.
     pub scram: bool,
     pub anonymous: Anonymous,
     /// Per-listener overrides of `anonymous`.
     pub anonymous_by_listener: BTreeMap<ListenerKind, Anonymous>,
-    /// A file with credentials that are stored at each start.
+    /// A file with credentials that Sluice imports at each start.
     pub credentials_file: Option<PathBuf>,
     pub hashing: HashingConfig,
     pub accounts: AccountsConfig,

@@ -81,8 +81,8 @@ pub enum ScramHash {
 }
 
 /// TBMQ's `X_509`: a common name, or a regular expression for one. `rules` maps keywords to rule
-/// sets. If the common name contains several keywords, the longest wins. Their order cannot decide,
-/// because the fields of a JSON object are unordered.
+/// sets. If the common name contains several keywords, the longest wins. The order of the keywords
+/// cannot be used for this, because the fields of a JSON object are unordered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub cn: String,
@@ -283,7 +283,7 @@ pub(super) fn anchored_regex(text: &str) -> Result<regex::Regex, String> {
 }
 
 impl ScramHash {
-    /// The name in TBMQ and RFC 7677.
+    /// The name of the hash function, as in TBMQ and RFC 7677.
     pub fn name(self) -> &'static str {
         match self {
             ScramHash::Sha256 => "SHA-256",
@@ -299,7 +299,7 @@ impl ScramHash {
         }
     }
 
-    pub fn of_method(method: &str) -> Option<Self> {
+    pub fn from_method(method: &str) -> Option<Self> {
         [ScramHash::Sha256, ScramHash::Sha512].into_iter().find(|hash| hash.method() == method)
     }
 }

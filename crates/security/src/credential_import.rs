@@ -1,4 +1,5 @@
-//! Imports the credentials of many clients at once, for example those of newly produced devices.
+//! Imports the credentials of many clients at once, for example those of newly manufactured
+//! devices.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -30,7 +31,8 @@ pub struct ImportedCredential {
 }
 
 pub enum ImportedPassword {
-    /// An empty string keeps the password of an existing credential. A new one needs a password.
+    /// An empty string keeps the password of an existing credential, and is an error for a new
+    /// credential.
     Plain(String),
     /// An Argon2 hash as a PHC string, or a hash from another broker (see `other_hashes`).
     Hash(String),
@@ -70,9 +72,11 @@ struct Change {
 
 impl Security {
     /// Imports all credentials, or none if one of them is invalid. If several have the same name,
-    /// the last one wins.
+    /// the last one wins. `source` is the address of the requester; the hashing threads are shared
+    /// fairly between addresses.
     ///
-    /// With `check_only`, nothing is imported, and existing credentials are reported as updated.
+    /// With `check_only`, nothing is imported, and existing credentials are reported as updated
+    /// even if they would not change.
     pub async fn import_credentials(
         &self,
         source: Option<IpAddr>,

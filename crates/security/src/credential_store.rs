@@ -18,11 +18,12 @@ use super::identity::Grant;
 #[derive(Debug, Default)]
 pub(super) struct CredentialStore {
     inner: RwLock<Inner>,
-    /// Grants of existing connections, by credential.
+    /// The permissions of each existing connection, by credential ID.
     grants: Mutex<HashMap<Arc<str>, Vec<Weak<Grant>>, ahash::RandomState>>,
     /// Changed credentials whose connections have not been updated yet, with their previous state.
     changed: Mutex<HashMap<Arc<str>, Option<Arc<Credential>>, ahash::RandomState>>,
-    /// Held while changes are applied, so that no change is reported as applied too early.
+    /// Held while changes are applied, so that [`Self::apply_changes`] does not return while
+    /// another thread is still applying a change.
     applying: Mutex<()>,
     pub(super) changes_added: Notify,
 }
@@ -32,7 +33,7 @@ struct Inner {
     by_id: BTreeMap<Arc<str>, Arc<Credential>>,
     by_key: Index<CredentialKey>,
     by_name: Index<String>,
-    expressions: Vec<Arc<Expression>>,
+    expressions: Vec<Arc<RegexCredential>>,
 }
 
 /// Indexes credentials by a key that should be unique. Duplicates can still occur if different
@@ -48,16 +49,16 @@ fn remove_from<K: Eq + Hash>(index: &mut Index<K>, key: &K, id: &str) {
     }
 }
 
-/// A credential for all common names that match a regular expression. It is compiled when it is
-/// first used.
+/// A credential for all client certificates whose common name matches a regular expression. The
+/// expression is compiled when it is first used.
 #[derive(Debug)]
-struct Expression {
+struct RegexCredential {
     credential: Arc<Credential>,
     pattern: String,
     compiled: OnceLock<Option<Regex>>,
 }
 
-impl Expression {
+impl RegexCredential {
     fn matches(&self, cn: &str) -> bool {
         let compile = || anchored_regex(&self.pattern).ok();
         self.compiled.get_or_init(compile).as_ref().is_some_and(|regex| regex.is_match(cn))
@@ -78,7 +79,7 @@ impl Inner {
         if let CredentialKey::CnExpression(pattern) = &key {
             let (credential, pattern) = (Arc::clone(&credential), pattern.clone());
             let compiled = OnceLock::new();
-            self.expressions.push(Arc::new(Expression { credential, pattern, compiled }));
+            self.expressions.push(Arc::new(RegexCredential { credential, pattern, compiled }));
         }
         self.by_key.entry(key).or_default().push(Arc::clone(&credential));
         let name = credential.name.clone();
@@ -134,7 +135,7 @@ impl CredentialStore {
     }
 
     /// Returns the first credential whose regular expression matches the common name.
-    pub(super) fn find_expression(&self, cn: &str) -> Option<Arc<Credential>> {
+    pub(super) fn find_by_cn_regex(&self, cn: &str) -> Option<Arc<Credential>> {
         // Clone the list, so that matching does not hold the lock.
         let expressions = self.inner.read().expressions.clone();
         let found = expressions.iter().find(|expression| expression.matches(cn));
@@ -145,7 +146,7 @@ impl CredentialStore {
         self.inner.read().expressions.len()
     }
 
-    /// Returns a copy of the list.
+    /// Returns all credentials, sorted by ID.
     pub(super) fn all(&self) -> Vec<Arc<Credential>> {
         self.inner.read().by_id.values().cloned().collect()
     }
@@ -263,7 +264,7 @@ mod tests {
         Grant::new("MQTT_BASIC", identity, "c").expect("the rules are valid")
     }
 
-    /// TBMQ-195: a change is only reported as complete when it applies to all connections, even if
+    /// TBMQ-195: `apply_changes` returns only after a change has reached all connections, even if
     /// another thread is applying it.
     #[test]
     fn a_change_is_applied_before_it_is_reported() {

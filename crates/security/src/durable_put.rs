@@ -7,8 +7,8 @@ use sluice_storage::{AppendOutcome, Durability, Row, TableStore, pending_append}
 /// How long to wait for the write. After a timeout, it is unknown whether the rows are stored.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Stores the rows durably. Returns `true` when they are stored, and all observers on this node
-/// have received them.
+/// Stores the rows durably. Returns `true` when they are stored, and every `TableObserver` on this
+/// node has received them.
 pub(super) async fn put_durably(tables: &dyn TableStore, rows: Vec<Row>) -> bool {
     let (sink, mut settled) = pending_append();
     tables.put(rows, Durability::Durable, sink, 0);

@@ -1,4 +1,5 @@
-//! SCRAM authentication with AUTH packets (MQTT 5 section 4.12), at CONNECT and while connected.
+//! Enhanced authentication (MQTT 5 section 4.12): SCRAM with AUTH packets, at CONNECT and while
+//! connected.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ impl Security {
         data: Option<&[u8]>,
         attempt: &ConnectAttempt<'_>,
     ) -> Result<ScramExchange, AuthError> {
-        let hash = ScramHash::of_method(method).filter(|_| self.enabled_providers().scram);
+        let hash = ScramHash::from_method(method).filter(|_| self.enabled_providers().scram);
         let Some(hash) = hash else {
             let detail = "the authentication method is not supported";
             return Err(AuthError::new(ReasonCode::BadAuthenticationMethod, detail));
@@ -33,6 +34,7 @@ impl Security {
         }
         let key = CredentialKey::Scram(first.username.clone(), hash.name().into());
         let credential = self.credentials.find(&key);
+        // The exchange derives a fake salt from this key if the user does not exist.
         let Some(secret) = self.accounts.stored_key() else {
             return Err(AuthError::new(ReasonCode::ServerUnavailable, "the broker is starting"));
         };

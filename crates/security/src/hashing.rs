@@ -40,7 +40,7 @@ pub(super) struct Pool {
     threads: usize,
     started: Once,
     argon2: Argon2<'static>,
-    /// Passwords that were recently found correct, as keyed hashes.
+    /// Keyed hashes of recently verified passwords, each with the time of its verification.
     verified: Mutex<HashMap<[u8; 32], Instant, ahash::RandomState>>,
     /// The random key for the hashes in `verified`, which makes them useless outside this process.
     pepper: [u8; 32],
@@ -165,8 +165,9 @@ impl Pool {
         hashed.ok_or(Busy)
     }
 
-    /// Hashes many passwords with all threads. Each comes with its current hash, which is kept if
-    /// it still matches. Other work from the same source waits for one password at most.
+    /// Hashes many passwords with all threads. A password can come with its current hash, which is
+    /// kept if it still matches. Only one password per thread is queued at a time, so other jobs
+    /// from the same source do not wait for the whole list.
     pub(super) async fn hash_all(
         &self,
         source: Source,
@@ -224,7 +225,8 @@ impl Pool {
         Ok(is_correct)
     }
 
-    /// Takes as long as a check of a known user's password, but always fails.
+    /// Takes as long as checking a known user's password, so that the response time does not show
+    /// which users exist. The caller must refuse the user.
     pub(super) async fn verify_unknown_user(
         &self,
         source: Source,
@@ -438,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_network_gets_one_turn() {
+    fn addresses_in_one_ipv6_network_count_as_one_source() {
         let mut queue = Queue::default();
         for address in ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"] {
             queue.push(Some(address.parse().expect("an address")), Box::new(|| {}));

@@ -1,5 +1,5 @@
-//! The identity of a client: what its connection and its CONNECT contain, and the result of its
-//! authentication.
+//! The identity of a client: the information from its connection and its CONNECT, and the result of
+//! its authentication.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub struct PeerIdentity {
     pub certificate: Option<Arc<ClientCertificate>>,
 }
 
-/// The owner of the sessions of clients that authenticate with this user name and a password.
+/// Returns the session owner (`user:…`) for clients that authenticate with this user name.
 pub fn owner_of_user(username: &str) -> String {
     format!("user:{username}")
 }
@@ -67,8 +67,8 @@ impl ClientCertificate {
     }
 }
 
-/// Reads the common names in the subject of a certificate. It is a sequence of sets of attributes,
-/// and an attribute is a type with a value (RFC 5280 section 4.1.2.4).
+/// Reads the common names in the subject of a certificate. The subject is a sequence of sets of
+/// attributes, and an attribute is a type with a value (RFC 5280 section 4.1.2.4).
 fn read_common_names(subject: &[u8]) -> der::Result<Vec<String>> {
     let mut names = Vec::new();
     let mut sets = SliceReader::new(subject)?;
@@ -141,8 +141,8 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Returns the identity of a DEVICE client with access to all topics. None of its data
-    /// is verified.
+    /// Returns the identity of a DEVICE client without topic rules. The user name and the common
+    /// name are copied from `attempt` without any check.
     pub(super) fn of(attempt: &ConnectAttempt<'_>) -> Self {
         Self {
             client_type: ClientType::Device,
@@ -265,7 +265,7 @@ impl Grant {
         self.username.as_deref()
     }
 
-    /// Returns the identity that owns the client's session. `None`: none was verified.
+    /// Returns the identity that owns the client's session. `None`: no identity was verified.
     pub fn owner(&self) -> Option<&Arc<str>> {
         self.owner.as_ref()
     }

@@ -2,8 +2,8 @@
 //!
 //! At CONNECT and AUTH, a session passes in what is known about the client and its connection. It
 //! receives a [`Grant`] or an error with the reason code, and checks the grant for each published
-//! message and each subscription. Credentials, blocks and accounts are in tables, which
-//! administrators change through this crate. Administrators log in here and receive tokens.
+//! message and each subscription. Credentials, blocked clients and accounts are stored in tables,
+//! which administrators change through this crate. Administrators log in here and receive tokens.
 //!
 //! No password, token or key appears in a log line, a metric or a response. Passwords are never
 //! hashed on a network thread. This crate does not use the sockets of clients.
@@ -52,7 +52,7 @@ use blocked::Blocked;
 use credential_store::CredentialStore;
 use hashing::Pool;
 use provider_selection::ProviderSelection;
-use unauthorized::Unauthorized;
+use unauthorized::UnauthorizedClients;
 
 pub use access_explanation::{AccessDecision, AccessQuery};
 pub use accounts::{Account, Role, Tokens};
@@ -85,7 +85,7 @@ pub struct Security {
     blocked: Arc<Blocked>,
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
-    unauthorized: Unauthorized,
+    unauthorized: UnauthorizedClients,
     /// Held during a change through the REST API, so that each change is based on the previous one.
     writes: Mutex<()>,
     /// Signals that existing connections must be rechecked.
@@ -131,7 +131,7 @@ impl Security {
             blocked: Arc::default(),
             accounts: Arc::default(),
             providers: Arc::new(providers),
-            unauthorized: Unauthorized::default(),
+            unauthorized: UnauthorizedClients::default(),
             writes: Mutex::default(),
             permissions_changed,
             config,
@@ -139,8 +139,9 @@ impl Security {
         })
     }
 
-    /// Loads the stored credentials, blocks and accounts at startup. This function blocks. `others`
-    /// receives all rows of the settings table, too.
+    /// Loads the stored credentials, blocked clients and accounts at startup. Does blocking I/O.
+    /// `others` is the observer for the settings of other crates, and receives every row of the
+    /// settings table.
     pub fn load(&self, others: Arc<dyn TableObserver>) -> Result<(), StorageError> {
         let mut first_error = Ok(());
         let mut collect = |result: Result<(), StorageError>| {
@@ -177,8 +178,8 @@ impl Security {
         tasks
     }
 
-    /// Applies changes to existing connections, including changes made on other nodes, and removes
-    /// expired entries.
+    /// Applies changed credentials and new blocks to existing connections, even if the change was
+    /// made on another node. Also calls `purge` periodically.
     async fn apply_changes(self: Arc<Self>) {
         let mut purges = interval_at(Instant::now() + PURGE_INTERVAL, PURGE_INTERVAL);
         purges.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,5 +1,5 @@
-//! Administrative operations on credentials, blocks and accounts. When a change is reported as
-//! complete, it is stored durably and applies to existing connections.
+//! Administrative operations on credentials, blocked clients and administrator accounts. When a
+//! change is reported as complete, it is stored durably and applies to existing connections.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ pub struct CredentialDraft {
     pub password: Option<String>,
 }
 
-/// The account that was created at the first start. It is shown once.
+/// The account that Sluice creates at the first start. Its generated password is shown only once.
 #[derive(Clone, PartialEq, Eq)]
 pub struct FirstAdministrator {
     pub username: String,
@@ -126,8 +126,9 @@ impl Security {
             client_type,
             proof,
         };
-        // Compiling its regular expressions would block a network thread. Every thread that
-        // compiles them retains several megabytes, so use the small hashing pool.
+        // The check compiles the credential's regular expressions, which would block a network
+        // thread. Use the hashing pool, which has few threads, because every thread that compiles
+        // them retains several megabytes.
         let check = move || credential.invalid_reason().map_or(Ok(credential), Err);
         let credential = self.pool.run(None, check).await?.map_err(ManageError::Invalid)?;
         self.check_is_unique(&credential)?;
@@ -144,10 +145,10 @@ impl Security {
             return conflict("another credential has the same name");
         }
         let is_expression = |one: &Credential| matches!(one.key(), CredentialKey::CnExpression(_));
-        let is_counted =
+        let was_expression =
             self.credentials.get(&credential.id).is_some_and(|old| is_expression(&old));
         if is_expression(credential)
-            && !is_counted
+            && !was_expression
             && self.credentials.expression_count() >= limits::CN_EXPRESSIONS
         {
             return conflict(
@@ -454,7 +455,7 @@ impl Security {
     }
 }
 
-/// Each character has almost five random bits, about 99 in total.
+/// Each character contributes almost five bits of entropy, about 99 bits in total.
 fn generate_password() -> String {
     let letter = |byte: u8| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()]);
     random::<PASSWORD_LENGTH>().into_iter().map(letter).collect()

@@ -1,4 +1,4 @@
-//! Changes to the credentials and blocks of a running [`Security`].
+//! Tests changes to the credentials and the blocked clients of a running [`Security`].
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn loaded(storage: &Memory) -> Arc<Security> {
 }
 
 #[tokio::test]
-async fn a_credential_with_an_expression_can_be_changed_at_the_limit() {
+async fn a_regex_credential_can_be_changed_when_their_limit_is_reached() {
     let storage = Memory::new(MemoryConfig::default());
     let security = loaded(&storage);
     let save = |id, number: usize| {

@@ -20,18 +20,19 @@ use subtle::ConstantTimeEq;
 
 use super::credential::ScramHash;
 
+/// A parsed hash. [`ScramHash`] only selects SHA-256 or SHA-512 here; SCRAM is not involved.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum OtherHash {
     /// The hash of a salt and the password.
     Digest {
         function: ScramHash,
         salt_is_first: bool,
-        salted: Salted,
+        salted: SaltAndHash,
     },
     Pbkdf2 {
         function: ScramHash,
         iterations: u32,
-        salted: Salted,
+        salted: SaltAndHash,
     },
     Bcrypt {
         cost: u32,
@@ -40,20 +41,20 @@ pub(super) enum OtherHash {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Salted {
+pub(super) struct SaltAndHash {
     salt: Vec<u8>,
     hash: Vec<u8>,
 }
 
 impl OtherHash {
-    /// `None`: the text has another format.
+    /// Returns `None` if the text has none of the formats above.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.strip_prefix('$')?.split('$').collect();
         let positive = |text: &str| text.parse().ok().filter(|number: &u32| *number > 0);
         let (sha256, sha512) = (ScramHash::Sha256, ScramHash::Sha512);
         let digest = |function, position, salt, hash| {
             let salt_is_first = position == "prefix";
-            Some(Self::Digest { function, salt_is_first, salted: Salted::hexadecimal(salt, hash)? })
+            Some(Self::Digest { function, salt_is_first, salted: SaltAndHash::hexadecimal(salt, hash)? })
         };
         let pbkdf2 = |function, iterations, salted| {
             let iterations = positive(iterations)?;
@@ -61,19 +62,19 @@ impl OtherHash {
         };
         match parts[..] {
             ["6", salt, hash] => {
-                let salted = Salted::base64(salt, hash)?;
+                let salted = SaltAndHash::base64(salt, hash)?;
                 Some(Self::Digest { function: sha512, salt_is_first: false, salted })
             }
             ["7", iterations, salt, hash] => {
-                pbkdf2(sha512, iterations, Salted::base64(salt, hash)?)
+                pbkdf2(sha512, iterations, SaltAndHash::base64(salt, hash)?)
             }
             ["emqx-sha256", position, salt, hash] => digest(sha256, position, salt, hash),
             ["emqx-sha512", position, salt, hash] => digest(sha512, position, salt, hash),
             ["emqx-pbkdf2-sha256", iterations, salt, hash] => {
-                pbkdf2(sha256, iterations, Salted::hexadecimal(salt, hash)?)
+                pbkdf2(sha256, iterations, SaltAndHash::hexadecimal(salt, hash)?)
             }
             ["emqx-pbkdf2-sha512", iterations, salt, hash] => {
-                pbkdf2(sha512, iterations, Salted::hexadecimal(salt, hash)?)
+                pbkdf2(sha512, iterations, SaltAndHash::hexadecimal(salt, hash)?)
             }
             ["2a" | "2b" | "2y", cost, hash] if hash.len() == BCRYPT_HASH_CHARACTERS => {
                 Some(Self::Bcrypt { cost: positive(cost)?, text: text.to_owned() })
@@ -99,7 +100,7 @@ impl OtherHash {
         }
     }
 
-    /// Returns why the hash is refused, or `None` if checking a password is not too expensive.
+    /// Returns an error message if checking a password against this hash would be too expensive.
     pub(super) fn cost_error(&self) -> Option<String> {
         let (name, cost, max) = match self {
             Self::Digest { .. } => return None,
@@ -120,19 +121,19 @@ const BCRYPT_HASH_CHARACTERS: usize = 53;
 /// The shortest hash that EMQX creates with PBKDF2.
 const MIN_HASH_BYTES: usize = 16;
 
-impl Salted {
+impl SaltAndHash {
     fn base64(salt: &str, hash: &str) -> Option<Self> {
         let decode = |text| BASE64_STANDARD.decode(text).ok();
-        Self { salt: decode(salt)?, hash: decode(hash)? }.checked()
+        Self { salt: decode(salt)?, hash: decode(hash)? }.if_long_enough()
     }
 
     fn hexadecimal(salt: &str, hash: &str) -> Option<Self> {
         let byte = |at| u8::from_str_radix(hash.get(at..at + 2)?, 16).ok();
         let hash = (0..hash.len()).step_by(2).map(byte).collect::<Option<_>>()?;
-        Self { salt: salt.into(), hash }.checked()
+        Self { salt: salt.into(), hash }.if_long_enough()
     }
 
-    fn checked(self) -> Option<Self> {
+    fn if_long_enough(self) -> Option<Self> {
         (self.hash.len() >= MIN_HASH_BYTES).then_some(self)
     }
 

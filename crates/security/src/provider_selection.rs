@@ -16,7 +16,8 @@ use super::management::ManageError;
 use super::providers::ConfiguredProvider;
 
 const KEY: &[u8] = b"authentication-providers";
-/// SCRAM is not part of the provider order, because clients choose it by name.
+/// SCRAM is not part of the provider order, because clients request it as their Authentication
+/// Method.
 pub(super) const SCRAM: &str = "SCRAM";
 
 /// The enabled providers.
@@ -46,8 +47,7 @@ impl EnabledProviders {
 pub struct ProviderState {
     pub name: &'static str,
     pub enabled: bool,
-    /// Whether the settings of this node enable it. They have no effect after an administrator has
-    /// selected providers.
+    /// Whether the settings of this node enable it. An administrator's selection overrides them.
     pub enabled_by_settings: bool,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct ProviderSelection {
     /// All providers that can be enabled, in the order of the settings.
     configured: Vec<ConfiguredProvider>,
     /// The providers that the settings enable.
-    by_default: Arc<EnabledProviders>,
+    from_settings: Arc<EnabledProviders>,
     enabled: RwLock<Arc<EnabledProviders>>,
     changed: watch::Sender<()>,
 }
@@ -65,9 +65,9 @@ impl ProviderSelection {
     pub(super) fn new(config: &Config, changed: watch::Sender<()>) -> Self {
         let configured = config.providers.clone();
         let ordered = configured.iter().filter(|provider| provider.enabled).cloned().collect();
-        let by_default = Arc::new(EnabledProviders { ordered, scram: config.scram });
-        let enabled = RwLock::new(Arc::clone(&by_default));
-        Self { configured, by_default, enabled, changed }
+        let from_settings = Arc::new(EnabledProviders { ordered, scram: config.scram });
+        let enabled = RwLock::new(Arc::clone(&from_settings));
+        Self { configured, from_settings, enabled, changed }
     }
 
     pub(super) fn enabled(&self) -> Arc<EnabledProviders> {
@@ -89,7 +89,7 @@ impl ProviderSelection {
                 );
                 Arc::new(self.select(&names))
             }
-            None => Arc::clone(&self.by_default),
+            None => Arc::clone(&self.from_settings),
         };
         *self.enabled.write() = enabled;
         self.changed.send_replace(());
@@ -129,12 +129,12 @@ impl Security {
         let state = |name| ProviderState {
             name,
             enabled: enabled.contains(name),
-            enabled_by_settings: self.providers.by_default.contains(name),
+            enabled_by_settings: self.providers.from_settings.contains(name),
         };
         names.map(state).collect()
     }
 
-    /// Whether clients can authenticate.
+    /// Whether any authentication provider is enabled.
     pub fn authenticates(&self) -> bool {
         self.enabled_providers().can_authenticate()
     }
@@ -150,7 +150,7 @@ impl Security {
         self.store_selection(names).await
     }
 
-    /// Enables a provider, which is tried last, or disables it.
+    /// Enables or disables a provider. A newly enabled provider is tried last.
     pub async fn enable_provider(&self, name: &str, enable: bool) -> Result<(), ManageError> {
         let _guard = self.writes.lock().await;
         self.check_is_configured(name)?;

@@ -3,10 +3,12 @@
 //!
 //! The ordered rules are checked first, and the first match wins. Then the regular expressions are
 //! checked, and any match allows the topic. All other topics are denied, even if the lists are
-//! empty (ACL-7). If both lists are absent for an operation, all topics are allowed.
+//! empty (ACL-7). If a credential has neither a list of ordered rules nor a list of regular
+//! expressions for an operation, all topics are allowed.
 //!
-//! The topics of client events below `$SYS` contain the ids of other clients. Only rules whose text
-//! contains `$SYS` apply to them, so that a rule like `.*` does not reveal them.
+//! The topics of client events (connects and disconnects) under `$SYS` contain the ids of other
+//! clients. Only rules whose text contains `$SYS` apply to them, so that a rule like `.*` does not
+//! reveal them.
 
 use regex::{RegexBuilder, RegexSet, RegexSetBuilder};
 use serde::{Deserialize, Serialize};
@@ -85,8 +87,8 @@ struct DirectionRules(Option<RuleList>);
 struct RuleList {
     ordered: Vec<(Action, Levels)>,
     expressions: RegexSet,
-    /// Regular expressions that look like MQTT filters, as TBMQ users write them, parsed as
-    /// filters.
+    /// TBMQ users often write an MQTT filter where a regular expression is expected. Such
+    /// expressions are also matched as filters.
     filters: Vec<Levels>,
 }
 
@@ -135,7 +137,7 @@ impl AuthRules {
 }
 
 /// Fills in the same value for all placeholders, to check the syntax.
-fn sample(text: &str) -> Result<String, String> {
+fn fill_with_dummy(text: &str) -> Result<String, String> {
     Template::parse(text, &PLACEHOLDERS)?.fill(|_| Ok("x".to_owned()))
 }
 
@@ -166,7 +168,7 @@ fn expression_error(text: &str) -> Option<String> {
     if text.len() > limits::RULE_BYTES {
         return Some(format!("a regular expression is longer than {} bytes", limits::RULE_BYTES));
     }
-    let plain = match sample(text) {
+    let plain = match fill_with_dummy(text) {
         Ok(plain) => plain,
         Err(error) => return Some(format!("{text:?}: {error}")),
     };
@@ -184,7 +186,7 @@ fn filter_error(text: &str) -> Option<String> {
     if text.len() > limits::RULE_BYTES {
         return Some(format!("a filter is longer than {} bytes", limits::RULE_BYTES));
     }
-    match sample(text).map(|filter| TopicFilter::new(&filter)) {
+    match fill_with_dummy(text).map(|filter| TopicFilter::new(&filter)) {
         Err(error) => Some(format!("{text:?}: {error}")),
         Ok(Err(error)) => Some(format!("{text:?} {error}")),
         Ok(Ok(filter)) if filter.is_shared() => Some(format!(
@@ -250,10 +252,10 @@ fn compile_client_events(
     AuthRules { subscribe, rules, .. }: &AuthRules,
     values: &PlaceholderValues<'_>,
 ) -> Result<Option<Box<RuleList>>, String> {
-    let names_sys = |text: &str| text.contains("$SYS");
-    let expressions = subscribe.iter().flatten().filter(|text| names_sys(text));
+    let mentions_sys = |text: &str| text.contains("$SYS");
+    let expressions = subscribe.iter().flatten().filter(|text| mentions_sys(text));
     let expressions: Vec<String> = expressions.cloned().collect();
-    let rules = rules.iter().flatten().filter(|rule| names_sys(&rule.filter));
+    let rules = rules.iter().flatten().filter(|rule| mentions_sys(&rule.filter));
     let rules: Vec<Rule> = rules.cloned().collect();
     if expressions.is_empty() && rules.is_empty() {
         return Ok(None);
@@ -328,7 +330,7 @@ impl RuleList {
 /// `sensors/\+/temp`.
 pub fn as_filter(expression: &str) -> Option<String> {
     let text = expression.replace("\\+", "+").replace("\\.", ".");
-    let plain = sample(&text).ok()?;
+    let plain = fill_with_dummy(&text).ok()?;
     let special = |c: char| "\\^$.|?*()[]{}".contains(c);
     let has_wildcard = plain.split('/').any(|level| level == "+" || level == "#");
     (has_wildcard && !plain.contains(special) && TopicFilter::new(&plain).is_ok()).then_some(text)
@@ -350,7 +352,7 @@ impl Levels {
         matches!(self.0.first(), Some(Level::One | Level::Rest))
     }
 
-    /// The same as `mqtt::matches`, for a filter whose levels may contain literal `+` and `#`.
+    /// The same as `mqtt::matches`, for a filter that is already split into levels.
     fn matches(&self, topic: &str) -> bool {
         if topic.starts_with('$') && self.begins_with_wildcard() {
             return false;

@@ -18,7 +18,7 @@ fn rule(action: Action, filter: &str) -> Rule {
     Rule { action, operation: Operation::All, filter: filter.into() }
 }
 
-fn ordered(rules: Vec<Rule>) -> Permissions {
+fn permissions_from(rules: Vec<Rule>) -> Permissions {
     let rules = AuthRules { rules: Some(rules), ..AuthRules::default() };
     assert_eq!(rules.invalid_reason(), None);
     Permissions::compile(&rules, &CLIENT).expect("the rules are valid")
@@ -26,7 +26,7 @@ fn ordered(rules: Vec<Rule>) -> Permissions {
 
 #[test]
 fn the_first_matching_rule_decides() {
-    let permissions = ordered(vec![
+    let permissions = permissions_from(vec![
         rule(Action::Deny, "a/secret/#"),
         rule(Action::Allow, "a/#"),
         rule(Action::Deny, "#"),
@@ -63,9 +63,9 @@ fn placeholder_values_are_plain_text() {
     assert!(permissions.may_publish("a.c/x") && !permissions.may_publish("abc/x"));
 }
 
-/// A network thread serves other clients while a credential is checked.
+/// Compiling regular expressions is slow, so it must not block a thread that serves clients.
 #[tokio::test]
-async fn expressions_of_a_new_credential_are_compiled_on_another_thread() {
+async fn regular_expressions_of_a_new_credential_are_compiled_on_another_thread() {
     let expressions = (0..128).map(|number| format!(r"\w{{20}}x{number}")).collect();
     let rules = AuthRules { publish: Some(expressions), ..AuthRules::default() };
     let draft = CredentialDraft {
@@ -132,8 +132,8 @@ fn each_direction_has_its_own_rules() {
     let permissions = Permissions::compile(&rules, &CLIENT).expect("the rules are valid");
     assert!(permissions.may_publish("out/x") && !permissions.may_publish("in/x"));
     assert!(permissions.may_subscribe("in/+") && !permissions.may_subscribe("out/x"));
-    let open = Permissions::default();
-    assert!(!open.restricts_publish() && open.may_publish("x") && open.may_subscribe("#"));
+    let all = Permissions::default();
+    assert!(!all.restricts_publish() && all.may_publish("x") && all.may_subscribe("#"));
 }
 
 fn level() -> impl Strategy<Value = String> {
@@ -161,7 +161,7 @@ proptest! {
     fn a_rule_is_an_mqtt_filter(allowed in filter(), requested in filter(), topic in topic()) {
         prop_assume!(TopicFilter::new(&allowed).is_ok() && TopicFilter::new(&requested).is_ok());
         prop_assume!(!topic.is_empty());
-        let permissions = ordered(vec![rule(Action::Allow, &allowed)]);
+        let permissions = permissions_from(vec![rule(Action::Allow, &allowed)]);
         prop_assert_eq!(permissions.may_receive(&topic), matches(&allowed, &topic));
         if permissions.may_subscribe(&requested) && matches(&requested, &topic) {
             prop_assert!(

@@ -1,6 +1,6 @@
-//! The server's side of SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, 7677). In the second of two
-//! steps, client and server authenticate each other. User names and passwords are compared byte by
-//! byte, without SASLprep.
+//! The server's side of SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, 7677). An exchange has two round
+//! trips. In the second one, client and server authenticate each other. User names and passwords
+//! are compared byte by byte, without SASLprep.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ impl Scram {
     }
 }
 
-/// An exchange after its first step.
+/// The state of an exchange after the first round trip.
 #[derive(Debug)]
 pub struct ScramExchange {
     hash: ScramHash,
@@ -102,7 +102,8 @@ impl ScramExchange {
         let (salt, iterations) = match known {
             Some(scram) => (STANDARD.encode(&scram.salt), scram.iterations),
             None => {
-                // `secret` also signs tokens, so it must never sign text that a client chooses.
+                // Derive a separate key: `secret` also signs administrators' tokens, so it must
+                // never sign text that a client chooses.
                 let salt_key = hash.hmac(secret, b"SCRAM salts");
                 let derived = hash.hmac(&salt_key, first.username.as_bytes());
                 (STANDARD.encode(&derived[..SALT_BYTES]), ITERATIONS)

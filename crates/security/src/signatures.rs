@@ -25,7 +25,7 @@ pub(super) fn use_ring() {
     RING.install_default().ok();
 }
 
-/// Sluice itself signs with a shared secret only.
+/// Supports only HMAC, because Sluice signs its own tokens with a shared secret.
 fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
     let hash = hash(*algorithm).filter(|_| key.family().algorithms().contains(algorithm));
     let hash = hash.ok_or(ErrorKind::InvalidKeyFormat)?;
@@ -46,7 +46,8 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
     })
 }
 
-/// `None`: the algorithm has a public key instead of a shared secret.
+/// Returns the HMAC algorithm, or `None` if `algorithm` uses a public key instead of a shared
+/// secret.
 fn hash(algorithm: Algorithm) -> Option<hmac::Algorithm> {
     match algorithm {
         Algorithm::HS256 => Some(hmac::HMAC_SHA256),
@@ -127,7 +128,8 @@ impl JwtVerifier for PublicKey {
     }
 }
 
-/// Some issuers put a zero before the modulus, as for a signed number. ring does not accept it.
+/// Some issuers encode the RSA modulus as a signed number, with a leading zero byte. ring rejects
+/// such a modulus.
 fn without_leading_zeros(number: &[u8]) -> &[u8] {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     &number[zeros..]

@@ -30,7 +30,7 @@ impl Template {
         self.0.len() > 1
     }
 
-    /// Returns the text with the value of each placeholder, or the first error.
+    /// Replaces each placeholder with its `value`. Returns the text, or the first error.
     pub(super) fn fill(
         &self,
         value: impl Fn(&str) -> Result<String, String>,

@@ -20,13 +20,14 @@ pub struct UnauthorizedClient {
     pub at_ms: u64,
     pub username: Option<String>,
     pub has_password: bool,
+    /// Whether the connection was encrypted.
     pub secure: bool,
     pub reason: String,
 }
 
 /// If the list is full, the client with the oldest attempt is removed.
 #[derive(Debug, Default)]
-pub(super) struct Unauthorized {
+pub(super) struct UnauthorizedClients {
     inner: Mutex<Inner>,
 }
 
@@ -55,7 +56,7 @@ impl Inner {
     }
 }
 
-impl Unauthorized {
+impl UnauthorizedClients {
     pub(super) fn record(&self, attempt: &ConnectAttempt<'_>, reason: &str, now_ms: u64) {
         let client = UnauthorizedClient {
             client_id: truncated(attempt.client_id),
@@ -124,7 +125,7 @@ mod tests {
 
     #[test]
     fn the_list_is_limited_and_expires() {
-        let list = Unauthorized::default();
+        let list = UnauthorizedClients::default();
         let peer = PeerIdentity::default();
         let record = |client_id: &str, at_ms| {
             let (username, password) = (Some("u"), Some(&b"secret"[..]));

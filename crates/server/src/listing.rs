@@ -57,7 +57,8 @@ enum Rank {
     Descending(Reverse<(SortKey, String)>),
 }
 
-/// Finds the first entries of a list in sort order. The caller stores these entries in a vector.
+/// Selects the first `limit` entries in sort order without sorting the whole list. It holds only
+/// sort keys and indexes; the caller keeps the entries themselves in a vector.
 #[derive(Debug)]
 pub struct Ranking {
     limit: usize,

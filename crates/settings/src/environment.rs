@@ -19,7 +19,7 @@ const TBMQ_PREFIXES: [&str; 5] = [
     "SECURITY_MQTT_SSL_SKIP_VALIDITY_CHECK_FOR_CLIENT_CERT",
 ];
 
-/// Names that differ in at most this many characters are probably misspelled.
+/// A name that differs from a known one in at most this many characters is probably misspelled.
 pub(super) const TYPO_DISTANCE: usize = 2;
 /// Minimum name length for typo detection. A near match of a shorter name may belong to another
 /// program, such as `REDIS_HOSTS`.
@@ -30,12 +30,12 @@ const TYPO_MIN_LEN: usize = 16;
 pub fn process_env() -> Env {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-    all.filter(|(name, value)| !is_address(name, value)).collect()
+    all.filter(|(name, value)| !is_service_address(name, value)).collect()
 }
 
 /// Kubernetes sets `REDIS_PORT=tcp://address:6379` for a service called `redis`. This is not a
 /// value for our setting of the same name.
-fn is_address(name: &str, value: &str) -> bool {
+fn is_service_address(name: &str, value: &str) -> bool {
     name.ends_with("_PORT") && value.contains("://")
 }
 
@@ -129,7 +129,7 @@ mod tests {
             ("LISTENER_NAME", "/sluice/listener"),
         ]);
         assert_eq!(found, [""; 0]);
-        assert!(is_address("LISTENER_PORT", "tcp://listener.test:1883"));
-        assert!(!is_address("LISTENER_TCP_BIND_PORT", "1883"));
+        assert!(is_service_address("LISTENER_PORT", "tcp://listener.test:1883"));
+        assert!(!is_service_address("LISTENER_TCP_BIND_PORT", "1883"));
     }
 }

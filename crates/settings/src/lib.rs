@@ -1,8 +1,9 @@
 //! Reads the configuration file and the environment, and returns each setting as a typed value.
 //!
-//! [`load`] finds the text of every setting. [`Reader`] turns it into a typed value. Both collect
-//! all errors instead of stopping at the first. Which setting belongs to which module is defined in
-//! `src/config`, except for the authentication providers, which read their own settings.
+//! [`load`] determines the value of every setting, as a string. [`Reader`] turns it into a typed
+//! value. Both collect all errors instead of stopping at the first. Which setting belongs to which
+//! module is defined in `src/config`, except for the authentication providers, which read their own
+//! settings.
 
 mod comments;
 mod environment;

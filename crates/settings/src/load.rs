@@ -76,18 +76,18 @@ fn read(path: &Path) -> Result<Vec<Entry>, ConfigErrors> {
 impl Settings {
     /// Replaces defaults by the values in the file at `path`.
     fn apply(&mut self, path: &Path, entries: Vec<Entry>, env: &Env) {
-        let mut written: BTreeMap<String, String> = BTreeMap::new();
+        let mut names_by_key: BTreeMap<String, String> = BTreeMap::new();
         let mut unused = Vec::new();
         for (name, text) in entries {
-            // TBMQ's documentation writes this section with and without `mqtt`.
-            let in_mqtt = name.starts_with("rate-limits.");
-            let key = if in_mqtt { format!("mqtt.{name}") } else { name.clone() };
+            // TBMQ's documentation uses both `rate-limits` and `mqtt.rate-limits` for this section.
+            let needs_prefix = name.starts_with("rate-limits.");
+            let key = if needs_prefix { format!("mqtt.{name}") } else { name.clone() };
             if text.is_none() && self.is_section(&key) {
                 continue;
             }
             let text = text.unwrap_or_default();
-            if let Some(again) = written.insert(key.clone(), name.clone()) {
-                self.errors.push(format!("{name}: given twice, also as {again}"));
+            if let Some(earlier) = names_by_key.insert(key.clone(), name.clone()) {
+                self.errors.push(format!("{name}: given twice, also as {earlier}"));
             } else if let Some(setting) = self.by_key.get_mut(&key) {
                 self.warnings.extend(ignored_variable(&key, &setting.text, &text, path, env));
                 (setting.text, setting.origin) = (text, Origin::File(path.to_owned()));

@@ -12,7 +12,7 @@ const MAX_DEPTH: usize = 16;
 #[derive(Debug, Default)]
 pub(super) struct Resolved {
     pub(super) text: String,
-    /// The environment variables that are part of it.
+    /// The names of the environment variables whose values were substituted.
     pub(super) variables: Vec<String>,
 }
 
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!(text("${A:5}", &[]).unwrap(), "5");
         assert_eq!(text("${A:5}", &[("A", "7")]).unwrap(), "7");
         assert_eq!(text("${A:}", &[]).unwrap(), "");
-        assert_eq!(text("${A:5}", &[("A", "")]).unwrap(), "", "an empty variable is set");
+        assert_eq!(text("${A:5}", &[("A", "")]).unwrap(), "", "an empty variable counts as set");
         assert_eq!(text("plain", &[]).unwrap(), "plain");
         assert_eq!(text("${A:}", &[("A", "a$${b}${B:c}")]).unwrap(), "a${b}c", "escaped");
         assert_eq!(text("${A:x$${b}y}", &[]).unwrap(), "x${b}y");
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_variables_of_a_value_are_known() {
+    fn the_variables_in_a_value_are_listed() {
         let env = Env::from([("B".into(), "2".into())]);
         assert_eq!(resolve("${A:${B:1}}", &env).unwrap().variables, ["B"]);
         assert_eq!(variables("${A:${B:1}}").collect::<Vec<&str>>(), ["A", "B"]);

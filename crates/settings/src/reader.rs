@@ -140,12 +140,12 @@ impl<'a> Reader<'a> {
         SocketAddr::new(address, self.number(port, "port", 0..=u16::MAX))
     }
 
-    /// Limits for messages and bytes.
+    /// Reads rate limits for messages and bytes.
     pub fn rate(&mut self, key: &str) -> RateWindows {
         self.read(key, "messages:seconds,bytes:bytes:seconds,…", RateWindows::parse)
     }
 
-    /// Limits for messages only.
+    /// Reads rate limits for messages only.
     pub fn message_rate(&mut self, key: &str) -> RateWindows {
         self.read(key, "messages:seconds,messages:seconds,…", RateWindows::parse_counts)
     }

@@ -1,9 +1,10 @@
-//! TBMQ keys that have no effect in Sluice. A TBMQ file is accepted, and one warning lists them.
+//! TBMQ keys that have no effect in Sluice. Sluice accepts a TBMQ configuration file that contains
+//! such keys, and lists them in one warning.
 //!
 //! Each entry stands for a key and everything below it, except the keys that Sluice itself defines
-//! (for example, below `redis`). `*` stands for any one name.
+//! (for example, below `redis`). `*` matches any one segment of a key.
 
-/// Options that Sluice does not support yet, although it may have the feature itself.
+/// Options that Sluice does not support yet, although it may have the feature that they configure.
 const NOT_YET: &[&str] = &[
     "analysis",
     "device.connectivity",

@@ -2,7 +2,8 @@
 
 use serde_yaml_ng::Value;
 
-/// A dotted key and its text: `None` if the key has no value. Commas separate the items of a list.
+/// A dotted key and its text: `None` if the key has no value. The items of a YAML list are joined
+/// with commas.
 pub(super) type Entry = (String, Option<String>);
 
 pub(super) fn entries(yaml: &str) -> Result<Vec<Entry>, String> {

@@ -62,8 +62,8 @@ fn needs_openssl(name: &str, value: &str) -> bool {
 pub struct TopicConfig {
     /// The topic's name, without the prefix.
     pub name: String,
-    /// The topic's settings in Kafka, with `partitions` and `replication.factor`. They are used
-    /// when the topic is created.
+    /// The topic's settings in Kafka, including `partitions` and `replication.factor`. They are
+    /// used when the topic is created.
     pub properties: Vec<(String, String)>,
     pub consumer: Vec<(String, String)>,
     pub producer: Vec<(String, String)>,

@@ -83,8 +83,8 @@ pub struct RedisSettings {
     pub connect_timeout: Duration,
     /// After this time without a reply, a call fails and its connection is closed.
     pub read_timeout: Duration,
-    /// For how long after executing a write Redis may still lose it. After a failover, this node
-    /// replays the writes that it made within this time.
+    /// The maximum time until a write reaches a replica. Until then, a failover can lose it. This
+    /// node therefore replays the writes of this period after each failover.
     pub replica_lag: Duration,
     /// The prefix of all keys. It must not contain braces.
     pub prefix: Arc<str>,
@@ -94,7 +94,7 @@ pub struct RedisSettings {
     pub queue_ttl: Duration,
     /// The rate limit for PUBLISH packets. Empty: no limit.
     pub bucket: Vec<Window>,
-    /// The rate limit for copies into DEVICE queues. Empty: no limit.
+    /// The rate limit for messages that are added to DEVICE queues. Empty: no limit.
     pub device_bucket: Vec<Window>,
 }
 

@@ -1,5 +1,5 @@
 //! Applies each frame of the log once it is written: table rows to the tables, queue frames to the
-//! queues, and messages to the feed of the consumer.
+//! queues, and messages to the feed, from which the log's consumer (the dispatcher) reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -112,7 +112,7 @@ impl Applier for FrameApplier {
         }
     }
 
-    fn group_end(&mut self, end: u64) {
+    fn group_applied(&mut self, end: u64) {
         self.applied.store(end, Ordering::Release);
         if self.tables.dirty_bytes() > EARLY_ROW_BYTES {
             self.trigger.now();
@@ -124,9 +124,9 @@ impl Applier for FrameApplier {
     }
 }
 
-/// Applies a frame during recovery. Messages are skipped: the consumer reads them from its last
-/// commit on. `applied` means that the last checkpoint covers the frame, so only rows of the
-/// routing tables can be missing from the projection.
+/// Applies a frame during recovery. Messages are skipped: the consumer reads them from the log,
+/// starting at its last commit. `checkpointed` means that the last checkpoint covers the frame, so
+/// only rows of [`ROUTING_TABLES`] can be missing from the database.
 pub(super) fn replay(
     tables: &Tables,
     queues: &Queues,
@@ -134,14 +134,14 @@ pub(super) fn replay(
     kind: FrameKind,
     metadata: &Bytes,
     body: &Bytes,
-    applied: bool,
+    checkpointed: bool,
 ) -> Result<(), StorageError> {
     match kind {
         FrameKind::Publishes | FrameKind::Direct => Ok(()),
         FrameKind::Rows => {
             if !read_relaxed_flag(metadata)? {
                 let rows = read_rows(body)?;
-                let missing = |row: &&Row| !applied || ROUTING_TABLES.contains(&row.table);
+                let missing = |row: &&Row| !checkpointed || ROUTING_TABLES.contains(&row.table);
                 rows.iter().filter(missing).for_each(|row| tables.record_row(offset, row));
             }
             Ok(())

@@ -1,10 +1,10 @@
-//! Checkpoints copy the state that results from the log into the projection: table rows, queues and
-//! the consumer's commit. The broker keeps running in the meantime.
+//! A checkpoint saves the table rows, the queues and the dispatcher's commit in the projection (the
+//! fjall database). The broker keeps running in the meantime.
 //!
 //! A checkpoint consists of several atomic batches. Each batch contains whole queues, and the last
-//! one contains the [`Checkpoint`] record. The consumer's commit is read first, so a stored queue
-//! is never older than the commit. It may be newer: after a crash, the queue skips the messages
-//! that it already contains.
+//! one contains the [`Checkpoint`] record. The dispatcher's commit is read before the queues, so a
+//! stored queue is never older than the commit. It may be newer: after a crash, the queue skips the
+//! messages that it already contains.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +25,7 @@ use super::feed::Feed;
 use super::format::key_bytes;
 use super::projection::{Projection, Space, WriteBatch};
 use super::queue::Queue;
-use super::queue_meta::{Evict, Expiry, Unstored};
+use super::queue_meta::{ChunkChanges, Evict, Expiry};
 use super::queues::Queues;
 use super::records::{
     CHECKPOINT_KEY, Checkpoint, chunk_list_key, chunk_list_record, entry_key, has_short_list,
@@ -42,7 +42,7 @@ pub(super) const EARLY_ROW_BYTES: u64 = 32 << 20;
 
 /// The maximum number of entries to read in one expiry scan. This many entries use 24 MB of
 /// memory.
-const SEARCH_MAX: usize = 1_000_000;
+const MAX_SCAN_ENTRIES: usize = 1_000_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
@@ -57,7 +57,8 @@ pub(super) enum CheckpointKind {
     /// Stores the changes, but keeps queued messages in memory, because subscribers that are
     /// slightly behind still need them.
     Early,
-    /// Also evicts the messages that the previous regular checkpoint has stored.
+    /// Stores the changes, and evicts from memory the messages that the previous regular checkpoint
+    /// stored.
     Regular,
     /// The last checkpoint before a clean shutdown.
     Final,
@@ -80,13 +81,13 @@ pub(super) struct CheckpointTrigger {
 }
 
 impl CheckpointTrigger {
-    /// Asks for a checkpoint that frees memory.
+    /// Asks for a checkpoint as soon as possible, to free memory.
     pub(super) fn now(&self) {
         self.request(Urgency::Now);
     }
 
-    /// Asks for a checkpoint that makes many acknowledgements durable, or that deletes expired
-    /// messages.
+    /// Asks for a checkpoint after a short delay, to store a large number of acknowledgements or to
+    /// delete expired messages.
     pub(super) fn soon(&self) {
         self.request(Urgency::Soon);
     }
@@ -129,8 +130,8 @@ impl CheckpointTrigger {
     }
 }
 
-/// The projection is synced early after this many bytes of log, so that their segments can be
-/// reused. The extra sync is cheaper than zero-filling new segment files.
+/// The projection is synced early after this many bytes of log, so that the segment files that hold
+/// them can be reused. The extra sync is cheaper than zero-filling new segment files.
 const SYNC_BYTES: u64 = 128 << 20;
 
 #[derive(Debug)]
@@ -140,13 +141,15 @@ pub(super) struct Checkpointer {
     pub(super) queues: Arc<Queues>,
     pub(super) feed: Arc<Feed>,
     pub(super) wal: Wal,
+    /// The log below this offset has been applied to the tables and queues in memory.
     pub(super) applied: Arc<AtomicU64>,
     pub(super) trigger: Arc<CheckpointTrigger>,
+    /// The error message of the last checkpoint, if it failed.
     pub(super) problem: Arc<Mutex<Option<String>>>,
     pub(super) damage: Arc<Damage>,
     pub(super) sync_every: Duration,
     /// If the log is larger than this, its oldest segments are removed. Messages that queues still
-    /// need are copied first.
+    /// need are first copied into the projection.
     pub(super) retain_bytes: u64,
     pub(super) progress: Mutex<Progress>,
 }
@@ -180,7 +183,8 @@ impl Checkpointer {
         let result = self.try_write(kind, &mut progress);
         if result.is_err() {
             progress.retention.restart_copy();
-            // Only a write reopens a failed projection, and an idle broker has no other writes.
+            // Make the next checkpoint sync: a failed projection is reopened only by a write or a
+            // sync, and an idle broker would do neither.
             progress.unsynced = true;
         }
         drop(progress);
@@ -202,7 +206,7 @@ impl Checkpointer {
     }
 
     fn try_write(&self, kind: CheckpointKind, progress: &mut Progress) -> Result<(), StorageError> {
-        let last = kind == CheckpointKind::Final;
+        let is_final = kind == CheckpointKind::Final;
         let applied = self.applied.load(Ordering::Acquire);
         let (committed, state) = self.feed.checkpoint();
         self.tables.committed(committed);
@@ -211,24 +215,24 @@ impl Checkpointer {
         progress.unsynced |= self.write_queues(kind)?;
         self.delete_removed_queues()?;
         let log = progress.last.log;
-        let known = &progress.last;
-        let has_changed = (known.applied, known.committed) != (applied, committed)
-            || known.state != *state
-            || known.clean != last;
-        let routing_rows = self.tables.flush(ROUTING_TABLES.into_iter());
+        let previous = &progress.last;
+        let has_changed = (previous.applied, previous.committed) != (applied, committed)
+            || previous.state != *state
+            || previous.clean != is_final;
+        let routing_rows = self.tables.start_flush(ROUTING_TABLES.into_iter());
         if has_changed || !routing_rows.is_empty() {
             let state = state.to_vec();
-            let record = Checkpoint { log, applied, committed, state, clean: last };
+            let record = Checkpoint { log, applied, committed, state, clean: is_final };
             let mut changes = WriteBatch::default();
             changes.put(Space::Meta, CHECKPOINT_KEY.to_vec(), record.encode());
-            // Write these rows in the same batch as the commit: after a crash, the consumer must
+            // Write these rows in the same batch as the commit: after a crash, the dispatcher must
             // route with the rows that were valid at its commit.
             routing_rows
                 .iter()
                 .for_each(|(table, dirty)| Tables::add_to_batch(&mut changes, *table, dirty));
             let stored = self.projection.commit(changes);
             for (table, dirty) in &routing_rows {
-                self.tables.flushed(*table, dirty, stored.is_ok());
+                self.tables.finish_flush(*table, dirty, stored.is_ok());
             }
             stored?;
             progress.last = record;
@@ -236,7 +240,7 @@ impl Checkpointer {
         }
         let due = progress.synced.elapsed() >= self.sync_every
             || applied.saturating_sub(progress.synced_to) >= SYNC_BYTES;
-        let synced = last || (progress.unsynced && due);
+        let synced = is_final || (progress.unsynced && due);
         if synced {
             self.projection.sync()?;
             progress.synced = Instant::now();
@@ -250,15 +254,15 @@ impl Checkpointer {
     fn write_rows(&self) -> Result<(), StorageError> {
         let mut result = Ok(());
         let others = Table::ALL.into_iter().filter(|table| !ROUTING_TABLES.contains(table));
-        for (table, dirty) in self.tables.flush(others) {
-            // After a failure, skip the remaining writes, but still call `flushed`, so that the
-            // next checkpoint retries those rows.
+        for (table, dirty) in self.tables.start_flush(others) {
+            // After a failure, skip the remaining writes, but still call `finish_flush`, so that
+            // the next checkpoint retries those rows.
             if result.is_ok() {
                 let mut changes = WriteBatch::default();
                 Tables::add_to_batch(&mut changes, table, &dirty);
                 result = self.projection.commit(changes);
             }
-            self.tables.flushed(table, &dirty, result.is_ok());
+            self.tables.finish_flush(table, &dirty, result.is_ok());
         }
         result
     }
@@ -268,7 +272,7 @@ impl Checkpointer {
     fn remove_expired(&self) -> Result<(), StorageError> {
         for (key, queue_number) in self.queues.take_pending_expiry_scans() {
             let (mut cold, mut after) = (Vec::new(), 0);
-            while cold.len() < SEARCH_MAX
+            while cold.len() < MAX_SCAN_ENTRIES
                 && let Some((seqs, sources)) = self.queues.cold_after(&key, queue_number, after)
             {
                 after = seqs.last().copied().unwrap_or(u64::MAX);
@@ -317,12 +321,13 @@ impl Checkpointer {
         let Some(queue) = shard.queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
         queue.dirty = false;
         let (number, below) = (queue.meta.number, queue.meta.next_seq);
-        let (Unstored { chunks, list_changed, deleted }, effect) = queue.begin_batch(&log_range);
+        let (ChunkChanges { chunks, list_changed, deleted }, effect) =
+            queue.begin_batch(&log_range);
         let list = queue.chunks().list();
         let list_record = (list_changed && !has_short_list(list)).then(|| chunk_list_record(list));
         let record = queue_record(&queue.meta, list);
         drop(shard);
-        self.queues.count(&key, effect);
+        self.queues.apply_delta(&key, effect);
         for (first, record) in chunks {
             changes.put(Space::Entries, entry_key(number, first), record);
         }

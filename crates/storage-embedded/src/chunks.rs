@@ -1,6 +1,7 @@
 //! The entries of one queue in packed form. A chunk holds hundreds of entries, and is stored as one
-//! record in the projection. Most entries are a pointer into the log and take a few bytes, so a
-//! long queue needs little memory, and storing or trimming it is cheap.
+//! record in the projection, the database that checkpoints write to. Most entries are a pointer
+//! into the log and take a few bytes, so a long queue needs little memory, and storing or trimming
+//! it is cheap.
 //!
 //! The last chunk of a queue is *open*: it receives further entries, and each checkpoint rewrites
 //! it. All others are *closed*. A chunk is deleted when all its entries are acknowledged.
@@ -15,8 +16,9 @@ use sluice_storage::{FieldReader, StorageError, put_varint};
 use super::format::{put_difference, read_difference};
 use super::ranges::Ranges;
 
-/// A chunk with this many entries is closed. In a very long queue, this limit and the next one rise
-/// to the number of chunks, which keeps the list of chunks short.
+/// A chunk with this many entries is closed. If a queue has more chunks than this, the number of
+/// chunks is the limit instead, which keeps the list of chunks short. The same applies to
+/// [`MIN_CLOSED_ENTRIES`].
 const FULL_ENTRIES: usize = 512;
 /// A checkpoint closes the open chunk if it has this many entries. Otherwise, the next checkpoint
 /// would write all of them again.
@@ -47,7 +49,7 @@ pub(super) enum MessageLocation {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
-    pub(super) stored: MessageLocation,
+    pub(super) location: MessageLocation,
     pub(super) delivery: Delivery,
     pub(super) subscription_ids: Arc<[u32]>,
     pub(super) expires_at_ms: Option<u64>,
@@ -70,7 +72,7 @@ struct ClosedChunk {
     /// The projection may contain an earlier version.
     maybe_stored: bool,
     /// A checkpoint is writing this chunk to the projection.
-    in_batch: bool,
+    being_written: bool,
 }
 
 #[derive(Debug, Default)]
@@ -88,7 +90,7 @@ pub(super) struct Chunks {
     changed: bool,
 }
 
-/// Where the chunks of a page are.
+/// The locations of the chunks that are needed to read one page of a queue.
 #[derive(Debug, Default)]
 pub(super) struct PageSources {
     /// Chunks that are in memory only.
@@ -121,7 +123,7 @@ impl Chunks {
     /// Adds an entry. `seq` must be higher than that of all other entries.
     pub(super) fn push(&mut self, seq: u64, entry: &Entry) {
         let open = self.open.get_or_insert_with(|| {
-            let min_offset = match &entry.stored {
+            let min_offset = match &entry.location {
                 MessageLocation::Pointer { offset, .. } => *offset,
                 MessageLocation::Inline(_) => self.list.back().map_or(0, |last| last.min_offset),
             };
@@ -144,14 +146,14 @@ impl Chunks {
     fn close(&mut self) {
         let Some(open) = self.open.take() else { return };
         if open.stored_bytes < open.body.len() {
-            let OpenChunk { first, body, maybe_stored, in_batch_bytes, .. } = *open;
-            let in_batch = in_batch_bytes == body.len();
+            let OpenChunk { first, body, maybe_stored, being_written_bytes, .. } = *open;
+            let being_written = being_written_bytes == body.len();
             self.closed_bytes += body.len();
             self.closed.push_back(ClosedChunk {
                 first,
                 bytes: body.into(),
                 maybe_stored,
-                in_batch,
+                being_written,
             });
         }
     }
@@ -228,12 +230,13 @@ impl Chunks {
         if let Some(open) = self.open.as_ref().filter(|open| open.first == first) {
             return Some(Bytes::copy_from_slice(&open.body));
         }
-        let at = self.closed.binary_search_by_key(&first, |body| body.first).ok()?;
+        let at = self.closed.binary_search_by_key(&first, |closed| closed.first).ok()?;
         Some(self.closed[at].bytes.clone())
     }
 
-    /// The keys of the first and the last chunk that may point into `from..to`. This includes
-    /// chunks that a crash could restore.
+    /// The keys of the first and the last chunk that may point into the log range `from..to`. This
+    /// includes removed chunks that are still in the projection, because they would reappear after
+    /// a crash.
     pub(super) fn pointing_into(&self, from: u64, to: u64) -> Option<(u64, u64)> {
         let deleted = self.deleted.iter().filter(|chunk| chunk.min_offset < to);
         // Pointers never decrease within a queue, so no entry points above the `min_offset` of the
@@ -247,16 +250,17 @@ impl Chunks {
         })
     }
 
-    /// The lowest offset that any entry points to, including entries that a crash could restore.
-    pub(super) fn lowest(&self) -> Option<u64> {
+    /// The lowest offset that any entry points to, including those in removed chunks that are still
+    /// in the projection.
+    pub(super) fn lowest_offset(&self) -> Option<u64> {
         self.deleted.iter().chain(self.list.front()).map(|chunk| chunk.min_offset).min()
     }
 
     // === checkpoints ===
 
-    /// Passes all chunks that the projection lacks to `put` (key, record), and returns those to
-    /// delete.
-    pub(super) fn unstored(
+    /// Passes the key and the record of each new or changed chunk to `put`. Returns the chunks that
+    /// must be deleted from the projection.
+    pub(super) fn write_unstored(
         &mut self,
         unacked: &Ranges,
         put: &mut dyn FnMut(u64, Vec<u8>),
@@ -269,14 +273,14 @@ impl Chunks {
         {
             self.close();
         }
-        for body in &mut self.closed {
-            body.maybe_stored = true;
-            body.in_batch = true;
-            put(body.first, body.bytes.to_vec());
+        for closed in &mut self.closed {
+            closed.maybe_stored = true;
+            closed.being_written = true;
+            put(closed.first, closed.bytes.to_vec());
         }
         if let Some(open) = self.open.as_mut().filter(|open| open.stored_bytes < open.body.len()) {
             open.maybe_stored = true;
-            open.in_batch_bytes = open.body.len();
+            open.being_written_bytes = open.body.len();
             put(open.first, open.body.clone());
         }
         std::mem::take(&mut self.deleted)
@@ -291,18 +295,18 @@ impl Chunks {
     /// the chunks that it should have deleted.
     pub(super) fn finish_batch(&mut self, stored: bool, deleted: Vec<Chunk>) {
         if stored {
-            self.closed.retain(|body| !body.in_batch);
-            self.closed_bytes = self.closed.iter().map(|body| body.bytes.len()).sum();
+            self.closed.retain(|closed| !closed.being_written);
+            self.closed_bytes = self.closed.iter().map(|closed| closed.bytes.len()).sum();
         } else {
             self.deleted.extend(deleted);
             self.changed = true;
-            self.closed.iter_mut().for_each(|body| body.in_batch = false);
+            self.closed.iter_mut().for_each(|closed| closed.being_written = false);
         }
         if let Some(open) = &mut self.open {
             if stored {
-                open.stored_bytes = open.stored_bytes.max(open.in_batch_bytes);
+                open.stored_bytes = open.stored_bytes.max(open.being_written_bytes);
             }
-            open.in_batch_bytes = 0;
+            open.being_written_bytes = 0;
         }
     }
 
@@ -322,7 +326,7 @@ struct OpenChunk {
     maybe_stored: bool,
     /// How many bytes of the body are in the projection, and how many a checkpoint is writing.
     stored_bytes: usize,
-    in_batch_bytes: usize,
+    being_written_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -348,7 +352,7 @@ impl OpenChunk {
             previous: Previous::new(),
             maybe_stored: false,
             stored_bytes: 0,
-            in_batch_bytes: 0,
+            being_written_bytes: 0,
         }
     }
 
@@ -368,7 +372,7 @@ impl OpenChunk {
         flags |= if entry.expires_at_ms.is_some() { EXPIRES } else { 0 };
         flags |= if same_ids { 0 } else { IDS };
         flags |= if entry.group.is_some() { GROUP } else { 0 };
-        flags |= if matches!(entry.stored, MessageLocation::Inline(_)) { INLINE } else { 0 };
+        flags |= if matches!(entry.location, MessageLocation::Inline(_)) { INLINE } else { 0 };
         out.push(flags);
         if let Some(expires_at_ms) = entry.expires_at_ms {
             put_difference(out, expires_at_ms, previous.expires_at_ms);
@@ -382,7 +386,7 @@ impl OpenChunk {
         if let Some(group) = entry.group {
             put_varint(out, group);
         }
-        match &entry.stored {
+        match &entry.location {
             MessageLocation::Pointer { offset, index } => {
                 put_difference(out, *offset, previous.offset);
                 put_varint(out, u64::from(*index));
@@ -422,7 +426,7 @@ pub(super) fn visit_chunk(
             previous.ids = ids.collect::<Result<_, StorageError>>()?;
         }
         let group = if flags & GROUP != 0 { Some(reader.varint()?) } else { None };
-        let stored = if flags & INLINE == 0 {
+        let location = if flags & INLINE == 0 {
             previous.offset = read_difference(&mut reader, previous.offset)?;
             MessageLocation::Pointer { offset: previous.offset, index: reader.varint()? as u32 }
         } else {
@@ -431,7 +435,7 @@ pub(super) fn visit_chunk(
         };
         let delivery = Delivery { qos, retain: flags & RETAIN != 0 };
         let subscription_ids = Arc::clone(&previous.ids);
-        let entry = Entry { stored, delivery, subscription_ids, expires_at_ms, group };
+        let entry = Entry { location, delivery, subscription_ids, expires_at_ms, group };
         if !visit(seq, entry)? {
             return Ok(false);
         }

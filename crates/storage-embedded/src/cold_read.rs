@@ -1,5 +1,6 @@
-//! Reads queue entries that are no longer in memory. Chunks point to the messages, which are in the
-//! log or, if their segment was removed, among the relocated messages. All functions block.
+//! Reads queue entries that are no longer in memory. Entries are stored in chunks (see `chunks`),
+//! and point to their messages. A message is in a frame of the log or, if its segment was removed,
+//! in the projection, the fjall database (see `relocated`). All functions block.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -18,8 +19,8 @@ use super::wal::{FrameKind, Wal};
 /// batch in memory.
 const COPY_RATIO: usize = 4;
 
-/// Frames of at least this size are in memory only once, however many sessions send them at the same
-/// time.
+/// Log frames of at least this size are in memory only once, however many sessions send them at the
+/// same time.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
 
 /// The large frames that sessions are sending, by offset. The weak references point to a frame's
@@ -27,6 +28,7 @@ const SHARED_FRAME_BYTES: usize = 64 << 10;
 #[derive(Debug, Default)]
 pub(super) struct SharedFrames(Mutex<HashMap<u64, WeakFrame>>);
 
+/// The body and the `indices` of a [`StoredFrame`].
 type WeakFrame = (Weak<Bytes>, Option<Arc<[u32]>>);
 
 /// Bytes that a `Weak` reference can track.
@@ -41,7 +43,7 @@ impl AsRef<[u8]> for TrackedBytes {
 impl SharedFrames {
     fn get(&self, offset: u64) -> Option<StoredFrame> {
         let (body, indices) = self.0.lock().get(&offset)?.clone();
-        StoredFrame::sharing(body.upgrade()?, indices)
+        StoredFrame::from_shared(body.upgrade()?, indices)
     }
 
     /// Makes a large frame available to other sessions.
@@ -58,7 +60,7 @@ impl SharedFrames {
         frames.retain(|_, (body, _)| body.strong_count() > 0);
         frames.insert(offset, (Arc::downgrade(&body), frame.indices.clone()));
         drop(frames);
-        StoredFrame::sharing(body, frame.indices.clone()).unwrap_or(frame)
+        StoredFrame::from_shared(body, frame.indices.clone()).unwrap_or(frame)
     }
 }
 
@@ -98,7 +100,7 @@ struct StoredFrame {
 }
 
 impl StoredFrame {
-    fn sharing(body: Arc<Bytes>, indices: Option<Arc<[u32]>>) -> Option<Self> {
+    fn from_shared(body: Arc<Bytes>, indices: Option<Arc<[u32]>>) -> Option<Self> {
         let batch = Batch::parse(Bytes::from_owner(TrackedBytes(body))).ok()?;
         Some(Self { batch: Arc::new(batch), indices })
     }
@@ -109,7 +111,8 @@ impl<'a> MessageReader<'a> {
         Self { wal, projection, last: None, shared_frames: None }
     }
 
-    /// Returns `None` if the message was not relocated because no queue needed it.
+    /// Returns `None` if the message no longer exists, because no queue needed it when its segment
+    /// was removed.
     pub(super) fn at(
         &mut self,
         offset: u64,
@@ -148,13 +151,13 @@ impl<'a> MessageReader<'a> {
     }
 
     fn frame(&self, offset: u64) -> Result<StoredFrame, StorageError> {
-        let failed = match self.read_log(offset) {
+        let log_error = match self.read_log(offset) {
             Ok(frame) => return Ok(frame),
             Err(error) => error,
         };
         // The segment may have been removed, even while we were reading. Any messages still needed
         // were copied out first.
-        let (indices, batch) = read_relocated(self.projection, offset)?.ok_or(failed)?;
+        let (indices, batch) = read_relocated(self.projection, offset)?.ok_or(log_error)?;
         Ok(StoredFrame { batch: Arc::new(batch), indices: Some(indices) })
     }
 
@@ -180,8 +183,8 @@ pub(super) fn read_cold(
     let (mut found, mut bytes) = (Vec::new(), 0);
     let (mut end, mut damage) = (page.seqs.last().map_or(0, |last| last + 1), Vec::new());
     for (seq, entry) in entries(projection, page)? {
-        let Entry { stored, delivery, subscription_ids, expires_at_ms, group } = entry;
-        let message = match message(&mut messages, stored) {
+        let Entry { location, delivery, subscription_ids, expires_at_ms, group } = entry;
+        let message = match message(&mut messages, location) {
             Ok(Some(message)) => message,
             Ok(None) => continue,
             Err(StorageError::Damaged(what)) => {
@@ -213,9 +216,9 @@ pub(super) fn read_cold(
 /// Returns `None` if the message no longer exists.
 fn message(
     messages: &mut MessageReader<'_>,
-    stored: MessageLocation,
+    location: MessageLocation,
 ) -> Result<Option<MessageRef>, StorageError> {
-    let (offset, index) = match stored {
+    let (offset, index) = match location {
         MessageLocation::Pointer { offset, index } => (offset, index),
         MessageLocation::Inline(body) => {
             return Ok(Some(MessageRef::new(Arc::new(Batch::parse(body)?), 0)));

@@ -17,9 +17,9 @@ use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::{FrameKind, Wal};
 
-/// While the consumer is idle, a dispatcher state up to this size is encoded with every commit. A
-/// larger state is encoded less often: the interval is [`LARGE_STATE_INTERVAL`] per
-/// [`STATE_PART_BYTES`] of state.
+/// When the dispatcher has caught up with the log, every commit encodes its state if that is no
+/// larger than this. For a larger state, [`LARGE_STATE_INTERVAL`] must pass between two encodings
+/// for every [`STATE_PART_BYTES`] of its size.
 const LARGE_STATE_BYTES: usize = 4096;
 const STATE_PART_BYTES: usize = 64 << 10;
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(20);
@@ -39,8 +39,8 @@ pub(super) struct Consumer {
 #[derive(Default)]
 struct ReadBack {
     items: Vec<(Position, LogItem)>,
-    /// Rows of retained messages. They take effect before later items are read, so `items` is empty
-    /// if this is set.
+    /// Rows of retained messages, and their offset. They must be applied after earlier items are
+    /// routed and before later ones are, so `items` is empty if this is set.
     retained: Option<(u64, Vec<Row>)>,
     bytes: usize,
     messages: usize,
@@ -73,7 +73,7 @@ impl Consumer {
         if let Some((offset, rows)) = &read.retained {
             self.apply_rows(*offset, rows);
         }
-        self.feed.read_back(read.items.first().map(|(_, item)| item), read.at);
+        self.feed.resume_at(read.items.first().map(|(_, item)| item), read.at);
         Ok(self.feed.batch(read.items, read.at))
     }
 }
@@ -95,7 +95,8 @@ impl ReadBack {
                 self.items.push((Position { partition: 0, offset }, item));
             }
             FrameKind::Rows => {
-                // This only validates the metadata: relaxed rows are applied, too.
+                // This call only validates the metadata. Rows are applied whether or not they were
+                // written with `Durability::Relaxed`.
                 read_relaxed_flag(metadata)?;
                 let mut rows = read_rows(&body)?;
                 rows.retain(|row| row.table == Table::Retained);

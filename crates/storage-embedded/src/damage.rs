@@ -1,5 +1,5 @@
-//! Records unreadable stored data. Such data is skipped, so that everything else is delivered. Each
-//! case is logged once, and the node's health is degraded until the next start.
+//! Keeps track of stored data that cannot be read. Such data is skipped, so that everything else is
+//! delivered. Each case is logged once, and the node's health is degraded until the next start.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Runs the engine's background loops and its blocking reads.
 //!
-//! The program gives each loop a thread of its own. Simulations run the same loops as tasks on
-//! paused time, where events happen in the same order every time.
+//! The broker gives each loop a thread of its own. Simulations run the same loops as tasks, with
+//! the Tokio clock paused, so that events happen in the same order every time.
 
 use std::future::Future;
 
@@ -75,10 +75,11 @@ impl LoopHandle {
                 // Hold the lock throughout: a second call returns only when the first one is done.
                 let mut thread = thread.lock();
                 let current = std::thread::current().id();
-                // The loop itself may drop the last handle of the log.
+                // A thread cannot join itself. The loop is the caller if it drops the last handle
+                // of the log.
                 if let Some(thread) = thread.take().filter(|thread| thread.thread().id() != current)
                 {
-                    // The panic hook has already reported a panic.
+                    // If the thread has panicked, the panic hook has already reported it.
                     drop(thread.join());
                 }
             }

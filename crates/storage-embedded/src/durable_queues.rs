@@ -80,8 +80,8 @@ impl EmbeddedQueues {
     }
 
     /// Reads a page of messages with sequence numbers above `after`. The connection has sent
-    /// nothing above `sent_to`. If the queue limit has trimmed entries above `sent_to`, this counts
-    /// them as dropped.
+    /// nothing above `sent_to`. If entries above `sent_to` were trimmed because the queue was full,
+    /// this counts them as dropped.
     async fn page(
         &self,
         key: QueueKey,
@@ -95,7 +95,7 @@ impl EmbeddedQueues {
         loop {
             let max_messages = max_messages.max(1);
             let plan =
-                self.queues.plan(&key, incarnation, after, sent_to, max_messages, max_bytes)?;
+                self.queues.locate_page(&key, incarnation, after, sent_to, max_messages, max_bytes)?;
             let (queue_number, seqs, sources, next_seq) = match plan {
                 PagePlan::Hot(messages, next_seq) => return Ok(Page { messages, next_seq }),
                 PagePlan::Cold { queue_number, seqs, sources, next_seq } => {
@@ -120,7 +120,7 @@ impl EmbeddedQueues {
                 })
                 .await?;
             if !lost.is_empty() {
-                // A checkpoint may have moved the entries after the page was planned.
+                // A checkpoint may have moved the entries after `plan` located them.
                 if rereads < REREADS {
                     rereads += 1;
                     continue;
@@ -325,8 +325,8 @@ impl DurableQueues for EmbeddedQueues {
         let queue = queue.clone();
         Box::pin(async move {
             let messages = self.queues.depth(&queue);
-            // With `sent_to` at `u64::MAX`, this read does not count trimmed entries in flight as
-            // dropped.
+            // `sent_to` is `u64::MAX`, so that this read counts no trimmed entries as dropped: they
+            // may be in flight.
             let first = self.page(queue, incarnation, 0, u64::MAX, 1, 1).await?.messages.pop();
             let oldest_ms = first.map(|first| first.message.batch().received_at_ms());
             Ok(Backlog { messages, oldest_ms })
@@ -364,7 +364,7 @@ impl DurableQueues for EmbeddedQueues {
         _queue: &QueueKey,
         _incarnation: u64,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
-        // Positions are not in the log, so only a checkpoint stores them.
+        // An integration's position is not written to the log, so only a checkpoint stores it.
         let checkpointer = Arc::clone(&self.checkpointer);
         Box::pin(self.driver.run_blocking(move || {
             checkpointer.write(CheckpointKind::Early)?;
@@ -372,7 +372,7 @@ impl DurableQueues for EmbeddedQueues {
         }))
     }
 
-    fn find_received(
+    fn find_by_time(
         &self,
         queue: &QueueKey,
         incarnation: u64,

@@ -20,7 +20,7 @@ const PAGE_BYTES: u64 = 64 << 10;
 struct Files {
     folder: PathBuf,
     name: &'static str,
-    file_bytes: u64,
+    max_file_bytes: u64,
     /// Held while a file is written.
     write: Mutex<()>,
 }
@@ -30,11 +30,11 @@ struct Files {
 pub struct EventFiles(Arc<Files>);
 
 impl EventFiles {
-    /// Nothing is written before the first event. `max_bytes` limits the size of all files.
+    /// Nothing is written before the first event. `max_bytes` limits the total size of the files.
     pub fn new(folder: &Path, name: &'static str, max_bytes: u64) -> Self {
         let folder = folder.join("events");
-        let file_bytes = max_bytes / FILES;
-        Self(Arc::new(Files { folder, name, file_bytes, write: Mutex::new(()) }))
+        let max_file_bytes = max_bytes / FILES;
+        Self(Arc::new(Files { folder, name, max_file_bytes, write: Mutex::new(()) }))
     }
 
     async fn run<T: Send + 'static>(
@@ -85,7 +85,8 @@ impl Files {
         let _writing = self.write.lock();
         let mut numbers = self.numbers()?;
         let last = numbers.last().copied();
-        let is_full = |number| fs::metadata(self.path(number)).map(|m| m.len() >= self.file_bytes);
+        let is_full =
+            |number| fs::metadata(self.path(number)).map(|m| m.len() >= self.max_file_bytes);
         let number = match last {
             Some(number) if !is_full(number)? => number,
             last => {

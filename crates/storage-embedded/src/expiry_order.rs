@@ -1,8 +1,8 @@
 //! Detects when expired entries can be behind valid ones in a full queue.
 //!
 //! If entries expire in the order of their arrival, the queue's limit drops expired entries first
-//! anyway. Otherwise, a search must find them. It reads the whole queue, so it runs only after many
-//! new entries.
+//! anyway. Otherwise, a search must find them. A search reads the whole queue, so it runs only
+//! after many new entries have arrived.
 
 /// Expiry times may be out of order by this much without causing a search. Small differences are
 /// normal, because publishers are handled in parallel.
@@ -26,8 +26,8 @@ impl ExpiryOrder {
         Self { latest: 0, soonest: u64::MAX, search_at: 0 }
     }
 
-    /// The state for a queue that was loaded from the projection. Its expiry times are unknown
-    /// until the first search.
+    /// The state for a queue that was loaded from the database. Its expiry times are unknown until
+    /// the first search.
     pub(super) fn unknown() -> Self {
         Self { soonest: 0, ..Self::new() }
     }
@@ -46,7 +46,8 @@ impl ExpiryOrder {
         self.soonest <= now_ms
     }
 
-    /// Whether to search a queue that is over its limit now.
+    /// Called for a queue that is over its limit. Returns whether a search is due, and if so,
+    /// schedules the next one.
     pub(super) fn begin_search(&mut self, next_seq: u64, limit: u64) -> bool {
         let is_due = next_seq >= self.search_at;
         if is_due {
@@ -60,7 +61,8 @@ impl ExpiryOrder {
         self.soonest = 0;
     }
 
-    /// Starts again with the entries that remain after a search.
+    /// Resets the expiry times at the start of a search, which then adds the remaining entries
+    /// again.
     pub(super) fn restart(&mut self) {
         *self = Self { search_at: self.search_at, ..Self::new() };
     }

@@ -1,5 +1,5 @@
-//! Hands the log's newest items to the consumer. A limited number stays in memory. If the consumer
-//! is further behind, it reads older items from the log.
+//! Passes new log items to the log's consumer, which is the dispatcher. A limited number of them
+//! stays in memory. If the consumer is further behind, it reads older items from the log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,8 +31,7 @@ pub(super) struct Feed {
     state: Mutex<FeedState>,
     pub(super) arrived: Notify,
     pub(super) settings: EmbeddedSettings,
-    /// The incarnation of the log.
-    pub(super) log: u64,
+    pub(super) log_incarnation: u64,
 }
 
 #[derive(Debug)]
@@ -44,7 +43,7 @@ struct FeedState {
     end: u64,
     /// The offset that the consumer reads next.
     next: u64,
-    /// The end of the last batch.
+    /// The end offset of the last batch that the consumer has received.
     batch_end: u64,
     /// The consumer has processed everything below this offset.
     processed: u64,
@@ -52,7 +51,7 @@ struct FeedState {
     oldest_ms: u64,
     /// The last commit, with the dispatcher's state.
     commit: (u64, Arc<Vec<u8>>),
-    /// The next commit must include the dispatcher's state.
+    /// A checkpoint has asked for a newer commit, so the next one must not be skipped.
     state_wanted: bool,
     opened: bool,
 }
@@ -70,7 +69,7 @@ pub(super) enum FeedRead {
 impl Feed {
     pub(super) fn new(
         settings: EmbeddedSettings,
-        log: u64,
+        log_incarnation: u64,
         committed: u64,
         state: Vec<u8>,
         end: u64,
@@ -88,7 +87,7 @@ impl Feed {
             state_wanted: true,
             opened: false,
         };
-        Self { state: Mutex::new(state), arrived: Notify::new(), settings, log }
+        Self { state: Mutex::new(state), arrived: Notify::new(), settings, log_incarnation }
     }
 
     /// Opens the consumer, and returns the last commit. Returns `None` if it is already open.
@@ -153,7 +152,7 @@ impl Feed {
         }
         state.advance();
         if let Some((_, first)) = items.first() {
-            state.oldest_ms = item_ms(first);
+            state.oldest_ms = arrival_ms(first);
         } else if state.next <= state.batch_end {
             return FeedRead::Empty;
         }
@@ -163,7 +162,7 @@ impl Feed {
 
     pub(super) fn batch(&self, items: Vec<(Position, LogItem)>, end: u64) -> LogBatch {
         LogBatch {
-            incarnation: self.log,
+            incarnation: self.log_incarnation,
             changes: Vec::new(),
             items,
             end: Position { partition: 0, offset: end },
@@ -171,17 +170,18 @@ impl Feed {
     }
 
     /// Continues at `at` after a batch was read from the log. `first` is that batch's first item.
-    pub(super) fn read_back(&self, first: Option<&LogItem>, at: u64) {
+    pub(super) fn resume_at(&self, first: Option<&LogItem>, at: u64) {
         let mut state = self.state.lock();
         state.next = at;
         state.batch_end = at;
         if let Some(first) = first {
-            state.oldest_ms = item_ms(first);
+            state.oldest_ms = arrival_ms(first);
         }
     }
 
-    /// Whether a commit at `position` must include the dispatcher's state. `is_cheap` tells whether
-    /// the caller can afford to encode the state now.
+    /// Whether the caller should encode the dispatcher's state and call [`Self::commit`].
+    /// Otherwise, the commit at `position` is skipped. `is_cheap` tells whether the caller can
+    /// afford to encode the state now.
     pub(super) fn wants_state(&self, position: u64, is_cheap: bool) -> bool {
         let mut state = self.state.lock();
         // A checkpoint may have moved the commit to the end of the log.
@@ -241,10 +241,11 @@ impl FeedState {
     }
 }
 
-fn item_ms(item: &LogItem) -> u64 {
+fn arrival_ms(item: &LogItem) -> u64 {
     match item {
         LogItem::Publishes(batch) => batch.received_at_ms(),
-        // Direct copies may contain old messages, so their age is measured from now.
+        // Copies of retained messages and shared subscription messages may be old, so their age is
+        // measured from now.
         LogItem::Direct { .. } => wall_ms(),
     }
 }

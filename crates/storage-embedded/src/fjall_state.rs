@@ -1,4 +1,5 @@
-//! The projection on disk: a fjall database with one keyspace for each `Space`.
+//! The state database, in which checkpoints save the tables and queues. It implements `Projection`
+//! with fjall, using one keyspace for each `Space`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -43,7 +44,7 @@ pub(super) fn space_of(keyspace: &str) -> Option<Space> {
     KEYSPACES.iter().find(|(_, name)| *name == keyspace).map(|(space, _)| *space)
 }
 
-/// After this many bytes, all keyspaces write their memtables to disk.
+/// After this many bytes have been written, all keyspaces write their memtables to disk.
 ///
 /// fjall itself does this for each keyspace separately, when its memtable is full. It deletes a
 /// journal only after all keyspaces have written their part. Without this limit, a keyspace that
@@ -184,7 +185,7 @@ impl Open {
         let open_keyspace = |(space, name)| {
             let options = KeyspaceCreateOptions::default;
             let keyspace = database.keyspace(name, || match space {
-                // Tables are read only at startup. A pinned index would keep their keys in memory,
+                // Only startup reads the tables. A pinned index would keep their keys in memory,
                 // and the key of a subscription or a retained message can be 64 KiB long.
                 Space::Table(_) => options().index_block_pinning_policy(PinningPolicy::all(false)),
                 _ => options(),
@@ -195,9 +196,10 @@ impl Open {
         let keyspaces = keyspaces.collect::<Result<_, _>>().map_err(storage_error)?;
         // fjall syncs the contents of a keyspace's folder, but not the folder that contains it.
         File::open(path.join("keyspaces"))
-            .and_then(|names| names.sync_all())
+            .and_then(|folder| folder.sync_all())
             .map_err(|error| storage_error(error.into()))?;
-        // The first commit also flushes what fjall has recovered from its journals.
+        // Start at the limit, so that the first write also flushes what fjall has recovered from
+        // its journals.
         Ok(Self { database, keyspaces, unflushed: AtomicU64::new(FLUSH_BYTES) })
     }
 
@@ -293,8 +295,8 @@ impl Projection for FjallState {
 
     fn flush(&self) {
         let started = Instant::now();
-        let asked = self.write(Open::flush_memtables);
-        while asked.is_ok()
+        let requested = self.write(Open::flush_memtables);
+        while requested.is_ok()
             && started.elapsed() < FLUSH_TIMEOUT
             && self.with(|open| Ok(open.is_flushed())).is_ok_and(|done| !done)
         {
@@ -360,7 +362,7 @@ mod tests {
     fn journal_bytes(folder: &Path) -> u64 {
         let files = std::fs::read_dir(folder).expect("lists").flatten();
         let journals = files.filter(|file| file.path().extension().is_some_and(|end| end == "jnl"));
-        journals.filter_map(|file| file.metadata().ok()).map(|about| about.len()).sum()
+        journals.filter_map(|file| file.metadata().ok()).map(|meta| meta.len()).sum()
     }
 
     /// A rarely written keyspace must not keep all journals, because each start reads them.

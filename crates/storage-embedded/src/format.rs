@@ -12,13 +12,17 @@ use sluice_storage::{
 };
 
 const VERSION: u8 = 1;
+/// The flag of a rows frame that was written with `Durability::Relaxed`.
 const RELAXED: u8 = 1;
-/// The origin of a direct copy: 0 = retained message, 1 = decision, 2 = moved from the queue whose
-/// key is encoded next, 3 = moved from the same queue as the previous copy.
+/// A *direct copy* is a message that is addressed to one queue instead of being routed. One byte
+/// encodes its [`CopyOrigin`]: 0 = a retained message, 1 = a shared group has selected this member,
+/// 2 = moved from the queue whose key is encoded next, 3 = moved from the same queue as the
+/// previous moved copy.
 const MOVED: u8 = 2;
 const MOVED_FROM_SAME_QUEUE: u8 = 3;
 
-/// Checks the version of a record whose format has not changed since the first version.
+/// Checks the version of a record, and returns a reader for its fields. Use it only for records
+/// whose format has not changed since version 1.
 pub(super) fn open_record<'a>(
     record: &'static str,
     bytes: &'a [u8],
@@ -32,6 +36,7 @@ fn read_delivery(reader: &mut FieldReader<'_>) -> Result<Delivery, StorageError>
     Ok(Delivery { qos, retain: byte & 4 != 0 })
 }
 
+/// Reads subscription identifiers.
 fn read_ids(reader: &mut FieldReader<'_>) -> Result<Arc<[u32]>, StorageError> {
     let count = reader.u16()?;
     (0..count).map(|_| reader.u32()).collect()
@@ -43,10 +48,10 @@ fn read_queue(reader: &mut FieldReader<'_>) -> Result<(QueueKey, u64), StorageEr
     Ok((read_key(bytes)?, reader.u64()?))
 }
 
-/// Reads the origin of a direct copy. `before` is the source queue of the previous moved copy.
+/// Reads the origin of a direct copy. `previous` is the source queue of the previous moved copy.
 fn read_origin(
     reader: &mut FieldReader<'_>,
-    before: &mut Option<Arc<SourceQueue>>,
+    previous: &mut Option<Arc<SourceQueue>>,
 ) -> Result<CopyOrigin, StorageError> {
     match reader.u8()? {
         0 => Ok(CopyOrigin::Retained),
@@ -55,14 +60,14 @@ fn read_origin(
             let (index, group) = (reader.u32()?, reader.u64()?);
             Ok(CopyOrigin::Decided(GroupDecision { position, index, group }))
         }
-        mark @ (MOVED | MOVED_FROM_SAME_QUEUE) => {
-            if mark == MOVED {
+        tag @ (MOVED | MOVED_FROM_SAME_QUEUE) => {
+            if tag == MOVED {
                 let (queue, incarnation) = read_queue(reader)?;
                 let epoch = if reader.u8()? == 1 { Some(reader.u64()?) } else { None };
-                *before = Some(Arc::new(SourceQueue { queue, incarnation, epoch }));
+                *previous = Some(Arc::new(SourceQueue { queue, incarnation, epoch }));
             }
             let from =
-                before.clone().ok_or_else(|| reader.damaged("a moved copy without a source"))?;
+                previous.clone().ok_or_else(|| reader.damaged("a moved copy without a source"))?;
             let (group, seq) = (reader.u64()?, reader.u64()?);
             Ok(CopyOrigin::Moved(MovedFrom { from, seq, group }))
         }
@@ -101,6 +106,7 @@ pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: Delivery) {
     out.push(delivery.qos.bits() | u8::from(delivery.retain) << 2);
 }
 
+/// Writes subscription identifiers.
 pub(super) fn put_ids(out: &mut Vec<u8>, ids: &[u32]) {
     // The count is stored as a `u16`, so any further identifiers are omitted.
     let count = ids.len().min(usize::from(u16::MAX));
@@ -116,7 +122,7 @@ pub(super) fn put_id_range(out: &mut Vec<u8>, range: &PacketIdRange) {
     out.put_u16_le(range.count);
 }
 
-/// Encodes a queue key. The projection uses the same bytes as its key.
+/// Encodes a queue key. The same bytes are the key of the queue's record in the database.
 pub(super) fn key_bytes(key: &QueueKey) -> Vec<u8> {
     let (kind, name) = match key {
         QueueKey::Device(id) => (b'c', id.as_str()),
@@ -143,16 +149,16 @@ pub(super) fn read_key(bytes: &[u8]) -> Result<QueueKey, StorageError> {
     }
 }
 
-fn queue_metadata(key: &QueueKey, incarnation: u64, more: usize) -> Vec<u8> {
+fn queue_metadata(key: &QueueKey, incarnation: u64, extra_bytes: usize) -> Vec<u8> {
     let key = key_bytes(key);
-    let mut out = new_record(16 + key.len() + more);
+    let mut out = new_record(16 + key.len() + extra_bytes);
     out.put_u32_le(key.len() as u32);
     out.extend_from_slice(&key);
     out.put_u64_le(incarnation);
     out
 }
 
-// === queue opens and removals ===
+// === opening and removing queues ===
 
 pub(super) fn queue_frame(key: &QueueKey, incarnation: u64) -> Bytes {
     queue_metadata(key, incarnation, 0).into()
@@ -162,7 +168,7 @@ pub(super) fn read_queue_frame(metadata: &[u8]) -> Result<(QueueKey, u64), Stora
     read_queue(&mut open_record("queue frame", metadata)?)
 }
 
-// === received ===
+// === entries whose PUBREC has arrived ===
 
 pub(super) fn received_frame(key: &QueueKey, incarnation: u64, seqs: &[u64]) -> Bytes {
     let mut out = queue_metadata(key, incarnation, 8 * seqs.len());
@@ -182,7 +188,7 @@ pub(super) fn read_received_frame(
     Ok((key, incarnation, seqs))
 }
 
-// === id ranges ===
+// === reserved packet ids ===
 
 pub(super) fn id_range_frame(key: &QueueKey, incarnation: u64, range: &PacketIdRange) -> Bytes {
     let mut out = queue_metadata(key, incarnation, 12);
@@ -202,7 +208,7 @@ pub(super) fn read_id_range_frame(
 
 pub(super) fn direct_frame(to: &QueueKey, incarnation: u64, deliveries: &[DirectCopy]) -> Bytes {
     let mut out = queue_metadata(to, incarnation, 29 * deliveries.len());
-    let mut before: Option<&Arc<SourceQueue>> = None;
+    let mut previous: Option<&Arc<SourceQueue>> = None;
     for copy in deliveries {
         put_delivery(&mut out, copy.delivery);
         put_ids(&mut out, &copy.subscription_ids);
@@ -215,12 +221,12 @@ pub(super) fn direct_frame(to: &QueueKey, incarnation: u64, deliveries: &[Direct
                 out.put_u64_le(*group);
             }
             CopyOrigin::Moved(MovedFrom { from, seq, group }) => {
-                let is_same_queue = before.is_some_and(|before| before == from);
+                let is_same_queue = previous.is_some_and(|previous| previous == from);
                 out.push(if is_same_queue { MOVED_FROM_SAME_QUEUE } else { MOVED });
                 if !is_same_queue {
                     put_source(&mut out, from);
                 }
-                before = Some(from);
+                previous = Some(from);
                 out.put_u64_le(*group);
                 out.put_u64_le(*seq);
             }
@@ -245,10 +251,10 @@ pub(super) type DirectMetadata = (QueueKey, u64, Arc<[DirectCopy]>);
 pub(super) fn read_direct_frame(metadata: &[u8]) -> Result<DirectMetadata, StorageError> {
     let mut reader = open_record("direct frame", metadata)?;
     let (key, incarnation) = read_queue(&mut reader)?;
-    let (mut copies, mut before) = (Vec::new(), None);
+    let (mut copies, mut previous) = (Vec::new(), None);
     while !reader.is_empty() {
         let (delivery, subscription_ids) = (read_delivery(&mut reader)?, read_ids(&mut reader)?);
-        let origin = read_origin(&mut reader, &mut before)?;
+        let origin = read_origin(&mut reader, &mut previous)?;
         copies.push(DirectCopy { delivery, subscription_ids, origin });
     }
     Ok((key, incarnation, copies.into()))

@@ -8,8 +8,9 @@ use sluice_storage::{DataFormat, StorageError};
 
 const NAME: &str = "FORMAT";
 
-/// Refuses data of a newer format before anything else in the folder is read or written. Otherwise,
-/// updates the file if this release writes a newer format than before.
+/// Fails if the data has a format that is too new for this release. Otherwise, creates or updates
+/// the file if this release writes a newer format than the file states. Call this before anything
+/// else in the folder is read or written.
 pub(super) fn check_and_update(folder: &Path) -> Result<(), StorageError> {
     let location = folder.join(NAME).display().to_string();
     let failed =

@@ -1,6 +1,6 @@
-//! An ordered key-value store with atomic batches. It contains the state that checkpoints write.
-//! The broker stores it in fjall. Simulations keep it in memory, where a crash can discard batches
-//! that were not synced.
+//! The *projection* is the database in which checkpoints save the tables and queues: an ordered
+//! key-value store with atomic batches. The broker uses fjall for it. Simulations keep it in
+//! memory, where a crash can discard batches that were not synced.
 
 use std::fmt;
 
@@ -15,7 +15,8 @@ pub(super) enum Space {
     Queues,
     /// Chunks of queue entries, by queue number and first sequence number.
     Entries,
-    /// Messages whose log segment was removed, by offset.
+    /// Messages that queues still need, copied here before their log segment was removed. The key
+    /// is their offset in the log.
     Relocated,
     Table(Table),
 }
@@ -81,8 +82,8 @@ pub(super) trait Projection: Send + Sync + fmt::Debug {
 
     fn sync(&self) -> Result<(), StorageError>;
 
-    /// Deletes keys below `end`, possibly not all of them. A crash does not roll the deletion back,
-    /// so recovery must not depend on these keys.
+    /// Deletes keys below `end`, but may leave some of them. A crash does not roll the deletion
+    /// back, so recovery must not depend on these keys.
     fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError>;
 
     /// Approximate size on disk.

@@ -20,7 +20,8 @@ use super::format::direct_frame;
 use super::tables::Tables;
 use super::wal::{Decoded, Frame, FrameKind, Wal};
 
-/// Shared group decisions, each with the position of the selected member's copy.
+/// The decisions about which member of a shared group receives a message, each with the log
+/// position of that member's copy.
 pub(super) type GroupDecisions = Vec<(Position, GroupDecision)>;
 
 #[derive(Debug)]
@@ -29,6 +30,7 @@ pub(super) struct EmbeddedLog {
     pub(super) feed: Arc<Feed>,
     pub(super) tables: Arc<Tables>,
     pub(super) driver: Driver,
+    /// All frames below this log offset are applied.
     pub(super) applied: Arc<AtomicU64>,
     /// The decisions that recovery found in the log. The consumer takes them when it opens.
     pub(super) decided: Mutex<GroupDecisions>,

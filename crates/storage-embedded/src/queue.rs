@@ -2,9 +2,9 @@
 //!
 //! An entry is *hot* while its message is in memory. It is *cold* when only a *chunk* (a packed
 //! block of entries, see `chunks`) contains it, usually as a pointer into the log. `meta.unacked`
-//! contains the sequence numbers of both kinds. Checkpoints write chunks; an entry that is
-//! acknowledged before the next checkpoint is never written. The *projection* is the fjall database
-//! that checkpoints write to.
+//! contains the sequence numbers of both kinds; the lowest one is the queue's *floor*. Checkpoints
+//! write chunks; an entry that is acknowledged before the next checkpoint is never written. The
+//! *projection* is the fjall database that checkpoints write to.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::chunks::{Chunk, Chunks, Entry, MessageLocation, PageSources};
 use super::expiry_order::ExpiryOrder;
 use super::queue_limits::QueueLimit;
 use super::queue_meta::{
-    CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta, Unstored,
+    ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
 };
 
 /// The maximum number of entries in `trimmed`: as many as can be in flight. Beyond it, the oldest
@@ -46,12 +46,13 @@ pub(super) struct Queue {
     /// Entries removed by the queue limit while they may have been in flight. They are counted as
     /// dropped only if the client never acknowledges them.
     trimmed: BTreeSet<u64>,
-    /// After a crash, everything below this sequence number may have been sent.
-    sent_floor: u64,
+    /// Entries below this sequence number may have been sent before the last crash.
+    maybe_sent_below: u64,
     expiries: ExpiryOrder,
     /// The queue is full and may contain expired entries. The next checkpoint removes them.
     search_due: bool,
-    /// The number of entries acknowledged since the last checkpoint. A crash restores them.
+    /// The number of entries acknowledged since the last checkpoint. After a crash, they would be
+    /// in the queue again.
     pub(super) acked: u64,
     /// The queue differs from the projection.
     pub(super) dirty: bool,
@@ -108,7 +109,7 @@ impl Queue {
             stored_below: next,
             stored_floor,
             trimmed: BTreeSet::new(),
-            sent_floor: 0,
+            maybe_sent_below: 0,
             expiries: ExpiryOrder::unknown(),
             search_due: false,
             acked: 0,
@@ -129,7 +130,7 @@ impl Queue {
     /// them count as used. Returns `true` if this clears `sent_below_exact`, in which case the
     /// queue must be written again.
     pub(super) fn recover(&mut self) -> bool {
-        self.sent_floor = self.meta.id_ranges.back().map_or(0, range_end);
+        self.maybe_sent_below = self.meta.id_ranges.back().map_or(0, range_end);
         std::mem::replace(&mut self.meta.sent_below_exact, false)
     }
 
@@ -167,18 +168,18 @@ impl Queue {
         log_range: &LogRange,
         now_ms: u64,
     ) -> (Appended, CounterDelta) {
-        let skipped = self.count_known(&entries);
+        let skipped = self.count_duplicates(&entries);
         let first_seq = self.meta.next_seq;
         let appended = Appended::Added { first_seq, skipped };
-        let mut effect = CounterDelta::default();
-        let Some(last) = entries[skipped..].last() else { return (appended, effect) };
+        let mut delta = CounterDelta::default();
+        let Some(last) = entries[skipped..].last() else { return (appended, delta) };
         self.set_last_source(last.source);
         let count = (entries.len() - skipped) as u64;
         for entry in entries.drain(skipped..) {
             self.expiries.add(entry.expires_at_ms);
             let cost = hot_cost(&entry);
             self.hot_bytes += cost;
-            effect.hot += cost as isize;
+            delta.hot += cost as isize;
             self.hot.push_back(entry);
         }
         self.meta.unacked.extend(first_seq, count);
@@ -186,7 +187,7 @@ impl Queue {
         match limit {
             QueueLimit::Messages(limit) => {
                 let max_depth = self.max_depth(now_ms, limit);
-                while self.depth() > max_depth && self.trim(u64::MAX, &mut effect) {}
+                while self.depth() > max_depth && self.trim(u64::MAX, &mut delta) {}
             }
             QueueLimit::Bytes(max_bytes) => {
                 let sizes = self.hot.range((first_seq - self.hot_first) as usize..).map(size);
@@ -198,8 +199,8 @@ impl Queue {
                 }
                 while let Some(end) = self.meta.extents.pop_above(max_bytes) {
                     match self.history_bytes {
-                        Some(_) => self.remove_history(end, &mut effect),
-                        None => while self.trim(end, &mut effect) {},
+                        Some(_) => self.remove_history(end, &mut delta),
+                        None => while self.trim(end, &mut delta) {},
                     }
                 }
             }
@@ -210,21 +211,21 @@ impl Queue {
             MemoryPressure::Critical => true,
         };
         if must_evict || self.is_lagging_integration() {
-            self.pack(log_range, &mut effect);
-            self.drop_hot_below(self.meta.next_seq, &mut effect);
+            self.pack(log_range, &mut delta);
+            self.drop_hot_below(self.meta.next_seq, &mut delta);
         }
-        self.drop_chunks(&mut effect);
-        (appended, effect)
+        self.drop_chunks(&mut delta);
+        (appended, delta)
     }
 
     /// Adds the hot entries to chunks, so that their messages can be evicted from memory.
-    fn pack(&mut self, log_range: &LogRange, effect: &mut CounterDelta) {
+    fn pack(&mut self, log_range: &LogRange, delta: &mut CounterDelta) {
         let before = self.chunks.unstored_bytes();
         let from = self.chunks.end().max(self.hot_first);
         for seq in self.meta.unacked.above(from.saturating_sub(1)) {
             let Some(entry) = self.hot.get((seq - self.hot_first) as usize) else { break };
             let packed = Entry {
-                stored: location_of(entry, log_range),
+                location: location_of(entry, log_range),
                 delivery: entry.delivery,
                 subscription_ids: Arc::clone(&entry.subscription_ids),
                 expires_at_ms: entry.expires_at_ms,
@@ -233,17 +234,17 @@ impl Queue {
             self.chunks.push(seq, &packed);
         }
         self.chunks.extend_to(self.meta.next_seq);
-        effect.packed += self.chunks.unstored_bytes() as isize - before as isize;
+        delta.packed += self.chunks.unstored_bytes() as isize - before as isize;
     }
 
-    fn drop_chunks(&mut self, effect: &mut CounterDelta) {
+    fn drop_chunks(&mut self, delta: &mut CounterDelta) {
         let before = self.chunks.unstored_bytes();
         self.chunks.drop_below(self.floor());
-        effect.packed += self.chunks.unstored_bytes() as isize - before as isize;
+        delta.packed += self.chunks.unstored_bytes() as isize - before as isize;
     }
 
     /// How many of these entries are already in the queue.
-    fn count_known(&self, entries: &[QueueEntry]) -> usize {
+    fn count_duplicates(&self, entries: &[QueueEntry]) -> usize {
         let Some(first) = entries.first() else { return 0 };
         let last = self.last_source(&first.source);
         last.map_or(0, |last| entries.partition_point(|entry| entry.source <= *last))
@@ -277,7 +278,7 @@ impl Queue {
     /// ids and continues the exchange when it reconnects. Entries whose PUBREC has arrived also
     /// stay. An entry that only has a reserved packet id may or may not have been sent: it is
     /// removed, and recorded in `trimmed`.
-    fn trim(&mut self, end: u64, effect: &mut CounterDelta) -> bool {
+    fn trim(&mut self, end: u64, delta: &mut CounterDelta) -> bool {
         let received = &self.meta.received;
         let unsent = self.meta.unacked.above(self.meta.sent_below.saturating_sub(1));
         let oldest = unsent.take_while(|seq| *seq < end).find(|seq| !received.contains(seq));
@@ -291,31 +292,32 @@ impl Queue {
             self.trimmed.insert(seq);
             if self.trimmed.len() > TRIMMED_MAX {
                 self.trimmed.pop_first();
-                effect.dropped += 1;
+                delta.dropped += 1;
             }
         } else {
-            effect.dropped += 1;
+            delta.dropped += 1;
         }
-        self.forget(seq, effect);
+        self.forget(seq, delta);
         true
     }
 
-    /// Removes an entry without counting it. Returns `false` if the queue does not contain it.
-    fn forget(&mut self, seq: u64, effect: &mut CounterDelta) -> bool {
+    /// Removes an entry without counting it as dropped. Returns `false` if the queue does not
+    /// contain it.
+    fn forget(&mut self, seq: u64, delta: &mut CounterDelta) -> bool {
         if !self.meta.unacked.remove(seq) {
             return false;
         }
-        self.drop_hot_below(self.floor(), effect);
+        self.drop_hot_below(self.floor(), delta);
         true
     }
 
-    fn drop_hot_below(&mut self, seq: u64, effect: &mut CounterDelta) {
+    fn drop_hot_below(&mut self, seq: u64, delta: &mut CounterDelta) {
         while self.hot_first < seq {
             let Some(entry) = self.hot.pop_front() else { break };
             let cost = hot_cost(&entry);
             self.hot_first += 1;
             self.hot_bytes -= cost;
-            effect.hot -= cost as isize;
+            delta.hot -= cost as isize;
         }
         if self.hot.is_empty() {
             self.hot_first = self.meta.next_seq;
@@ -333,8 +335,9 @@ impl Queue {
             && self.meta.next_seq.saturating_sub(self.meta.sent_below) > HOT_INTEGRATION_LAG
     }
 
-    /// Adds new messages directly to the chunks of a lagging integration, with the same result as
-    /// [`Self::append`]. In all other cases, it changes nothing and returns `None`.
+    /// A faster [`Self::append`] for the queue of a lagging integration: adds the messages directly
+    /// to its chunks. Changes nothing and returns `None` for any other queue, or if the queue has
+    /// hot entries, or if the messages are duplicates or are not in the log.
     pub(super) fn append_pointers(
         &mut self,
         batch: &LogBatch,
@@ -358,7 +361,7 @@ impl Queue {
         let (first_seq, before) = (self.meta.next_seq, self.chunks.unstored_bytes());
         // One entry is reused, to avoid changing a reference count for each message.
         let mut entry = Entry {
-            stored: MessageLocation::Pointer { offset: 0, index: 0 },
+            location: MessageLocation::Pointer { offset: 0, index: 0 },
             delivery: pointers[0].delivery,
             subscription_ids: Arc::default(),
             expires_at_ms: None,
@@ -368,7 +371,7 @@ impl Queue {
             let (position, item) = item(pointer);
             let messages = item.batch();
             let default = ttl_ms.map(|ttl_ms| messages.received_at_ms().saturating_add(ttl_ms));
-            entry.stored =
+            entry.location =
                 MessageLocation::Pointer { offset: position.offset, index: pointer.index };
             entry.delivery = pointer.delivery;
             entry.expires_at_ms = messages.expires_at_ms(pointer.index as usize).or(default);
@@ -383,9 +386,9 @@ impl Queue {
             item(pointer).1.batch().message_bytes(pointer.index as usize) as u64 + RECORD_BYTES
         });
         self.meta.extents.add(first_seq, sizes, max_bytes);
-        let mut effect = self.limit_history(max_bytes);
-        effect.packed += packed;
-        Some(effect)
+        let mut delta = self.limit_history(max_bytes);
+        delta.packed += packed;
+        Some(delta)
     }
 
     pub(super) fn history(&self) -> QueueHistory {
@@ -398,34 +401,34 @@ impl Queue {
     }
 
     pub(super) fn limit_history(&mut self, max_bytes: u64) -> CounterDelta {
-        let mut effect = CounterDelta::default();
+        let mut delta = CounterDelta::default();
         self.history_bytes = Some(max_bytes);
         while let Some(end) = self.meta.extents.pop_above(max_bytes) {
-            self.remove_history(end, &mut effect);
+            self.remove_history(end, &mut delta);
         }
-        self.prune_metadata(&mut effect);
-        effect
+        self.prune_metadata(&mut delta);
+        delta
     }
 
     /// Removes all entries below `end`. Those that were not sent are counted as dropped.
-    pub(super) fn remove_history(&mut self, end: u64, effect: &mut CounterDelta) {
+    pub(super) fn remove_history(&mut self, end: u64, delta: &mut CounterDelta) {
         self.meta.unacked.remove_below(end.min(self.meta.sent_below));
         let unsent = self.meta.unacked.remove_below(end);
-        effect.dropped += unsent;
+        delta.dropped += unsent;
         self.lost += unsent;
-        self.drop_hot_below(self.floor(), effect);
-        self.drop_chunks(effect);
+        self.drop_hot_below(self.floor(), delta);
+        self.drop_chunks(delta);
     }
 
     /// Marks everything below `next_seq` as sent and evicts it from memory.
     pub(super) fn set_position(&mut self, next_seq: u64, log_range: &LogRange) -> CounterDelta {
-        let mut effect = CounterDelta::default();
+        let mut delta = CounterDelta::default();
         self.acked += next_seq.saturating_sub(self.meta.sent_below);
         self.meta.sent_below = next_seq;
         self.meta.sent_below_exact = true;
-        self.pack(log_range, &mut effect);
-        self.drop_hot_below(next_seq.min(self.meta.next_seq), &mut effect);
-        effect
+        self.pack(log_range, &mut delta);
+        self.drop_hot_below(next_seq.min(self.meta.next_seq), &mut delta);
+        delta
     }
 
     // === reading and acknowledging ===
@@ -433,9 +436,9 @@ impl Queue {
     /// Removes acknowledged entries. A call with empty `seqs` is the connection's last one, so its
     /// `sent_below` is exact.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) -> CounterDelta {
-        let mut effect = CounterDelta::default();
+        let mut delta = CounterDelta::default();
         for &seq in seqs {
-            if self.forget(seq, &mut effect) {
+            if self.forget(seq, &mut delta) {
                 self.acked += 1;
                 self.meta.received.remove(&seq);
             } else {
@@ -444,34 +447,34 @@ impl Queue {
         }
         self.meta.sent_below = self.meta.sent_below.max(sent_below);
         self.meta.sent_below_exact = seqs.is_empty();
-        self.prune_metadata(&mut effect);
-        effect
+        self.prune_metadata(&mut delta);
+        delta
     }
 
     /// Removes entries that cannot be read.
     pub(super) fn remove_unreadable(&mut self, seqs: &[u64]) -> CounterDelta {
-        let mut effect = CounterDelta::default();
+        let mut delta = CounterDelta::default();
         for &seq in seqs {
-            effect.damaged += u64::from(self.forget(seq, &mut effect));
+            delta.damaged += u64::from(self.forget(seq, &mut delta));
             self.meta.received.remove(&seq);
         }
-        self.prune_metadata(&mut effect);
-        effect
+        self.prune_metadata(&mut delta);
+        delta
     }
 
     /// Removes entries without an acknowledgement. `sent_below` does not change.
     pub(super) fn remove_entries(&mut self, seqs: &[u64]) -> CounterDelta {
-        let mut effect = CounterDelta::default();
+        let mut delta = CounterDelta::default();
         for &seq in seqs {
-            self.forget(seq, &mut effect);
+            self.forget(seq, &mut delta);
         }
-        self.prune_metadata(&mut effect);
-        effect
+        self.prune_metadata(&mut delta);
+        delta
     }
 
-    /// Removes packet id ranges, extents and PUBREC marks that are no longer needed.
-    fn prune_metadata(&mut self, effect: &mut CounterDelta) {
-        self.drop_chunks(effect);
+    /// Removes the chunks, size extents, packet id ranges and PUBREC marks below the floor.
+    fn prune_metadata(&mut self, delta: &mut CounterDelta) {
+        self.drop_chunks(delta);
         let floor = self.floor();
         self.meta.extents.forget_below(floor);
         while self.meta.id_ranges.front().is_some_and(|range| range_end(range) <= floor) {
@@ -483,8 +486,8 @@ impl Queue {
     }
 
     pub(super) fn mark_received(&mut self, seqs: &[u64]) {
-        // A sequence number from `next_seq` on belongs to an entry that a crash has removed. The
-        // replay adds it again with the same number.
+        // A sequence number from `next_seq` on belongs to an entry that was lost in a crash. The
+        // log replay adds it again with the same number.
         let QueueMeta { next_seq, unacked, received, .. } = &mut self.meta;
         let exists = |seq: &u64| *seq >= *next_seq || unacked.contains(*seq);
         received.extend(seqs.iter().copied().filter(exists));
@@ -505,12 +508,12 @@ impl Queue {
         let reserved = self.meta.id_ranges.back().map_or(0, range_end).min(self.meta.next_seq);
         match self.meta.sent_below_exact {
             true => self.meta.sent_below,
-            false => self.meta.sent_below.max(reserved).max(self.sent_floor),
+            false => self.meta.sent_below.max(reserved).max(self.maybe_sent_below),
         }
     }
 
-    /// Called when a client connects. Entries that were trimmed in flight will not be acknowledged
-    /// any more. The second return value is their count.
+    /// Called when a client connects. The entries in `trimmed` can no longer be acknowledged, so
+    /// they are lost. Returns the state of the queue, and the number of these entries.
     pub(super) fn attach(&mut self) -> (QueueState, u64) {
         let lost = std::mem::take(&mut self.trimmed).len() as u64;
         let sent_below = self.sent_below();
@@ -527,14 +530,14 @@ impl Queue {
         (state, lost)
     }
 
-    /// Forgets the trimmed entries without counting them as dropped. Entries trimmed during a
+    /// Forgets the trimmed entries without counting them as dropped. Entries trimmed during a log
     /// replay were already counted before the restart.
     pub(super) fn forget_trimmed(&mut self) {
         self.trimmed.clear();
     }
 
     /// The number of messages that are lost when the queue is removed.
-    pub(super) fn discarded_at_end(&self) -> u64 {
+    pub(super) fn lost_on_removal(&self) -> u64 {
         if self.history_bytes.is_some() {
             let QueueHistory { position, next_seq, .. } = self.history();
             return next_seq - position;
@@ -598,7 +601,7 @@ impl Queue {
     /// Removes expired entries, and then the oldest ones above the limit. `cold` describes the
     /// entries that are not in memory.
     pub(super) fn expire(&mut self, cold: &[Expiry], now_ms: u64, limit: u64) -> CounterDelta {
-        let (mut effect, mut expired) = (CounterDelta::default(), Vec::new());
+        let (mut delta, mut expired) = (CounterDelta::default(), Vec::new());
         let hot = (self.hot_first..).zip(&self.hot).map(|(seq, entry)| Expiry {
             seq,
             at_ms: entry.expires_at_ms,
@@ -623,33 +626,33 @@ impl Queue {
             self.expiries.invalidate();
         }
         for seq in expired {
-            self.forget(seq, &mut effect);
+            self.forget(seq, &mut delta);
             // The client may have received the message, and its acknowledgement may still arrive.
             if seq < sent_below {
                 self.trimmed.insert(seq);
             } else {
-                effect.expired += 1;
+                delta.expired += 1;
             }
         }
-        while self.depth() > limit && self.trim(u64::MAX, &mut effect) {}
-        self.prune_metadata(&mut effect);
-        effect
+        while self.depth() > limit && self.trim(u64::MAX, &mut delta) {}
+        self.prune_metadata(&mut delta);
+        delta
     }
 
     // === checkpoints ===
 
-    /// Begins a write to the projection, which [`Self::finish_batch`] ends. Packs the hot entries,
-    /// and returns the chunks to store and to delete.
-    pub(super) fn begin_batch(&mut self, log_range: &LogRange) -> (Unstored, CounterDelta) {
-        let mut effect = CounterDelta::default();
-        self.pack(log_range, &mut effect);
+    /// Begins a write to the projection, which [`Self::finish_batch`] ends. Adds the hot entries to
+    /// chunks, and returns the chunks to store and to delete.
+    pub(super) fn begin_batch(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
+        let mut delta = CounterDelta::default();
+        self.pack(log_range, &mut delta);
         let (before, mut chunks) = (self.chunks.unstored_bytes(), Vec::new());
         let mut put = |first, record| chunks.push((first, record));
-        let deleted = self.chunks.unstored(&self.meta.unacked, &mut put);
-        effect.packed += self.chunks.unstored_bytes() as isize - before as isize;
+        let deleted = self.chunks.write_unstored(&self.meta.unacked, &mut put);
+        delta.packed += self.chunks.unstored_bytes() as isize - before as isize;
         self.stored_floor = self.floor();
         self.acked = 0;
-        (Unstored { chunks, list_changed: self.chunks.take_changed(), deleted }, effect)
+        (ChunkChanges { chunks, list_changed: self.chunks.take_changed(), deleted }, delta)
     }
 
     /// Finishes a write to the projection. The projection now contains all entries below the
@@ -661,16 +664,16 @@ impl Queue {
         deleted: Vec<Chunk>,
         evict: Evict,
     ) -> CounterDelta {
-        let mut effect = CounterDelta::default();
+        let mut delta = CounterDelta::default();
         let before = self.chunks.unstored_bytes();
         self.chunks.finish_batch(stored.is_some(), deleted);
-        effect.packed += self.chunks.unstored_bytes() as isize - before as isize;
+        delta.packed += self.chunks.unstored_bytes() as isize - before as isize;
         if let Some(below) = stored.filter(|_| evict != Evict::Nothing) {
             let keep_from = if evict == Evict::All { below } else { self.stored_below };
             self.stored_below = self.stored_below.max(below);
-            self.drop_hot_below(keep_from, &mut effect);
+            self.drop_hot_below(keep_from, &mut delta);
         }
-        effect
+        delta
     }
 
     /// Whether the next checkpoint must visit the queue again.

@@ -43,7 +43,7 @@ impl EmbeddedSettings {
     }
 }
 
-/// Saturates instead of overflowing.
+/// Converts to milliseconds, saturating at `u64::MAX`.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
@@ -79,7 +79,7 @@ impl SizeExtents {
         }
     }
 
-    /// Adds an extent that was read from the projection.
+    /// Adds an extent that was loaded from the database.
     pub(super) fn push(&mut self, end: u64, bytes: u64) {
         self.bytes = self.bytes.saturating_add(bytes);
         self.extents.push_back((end, bytes));

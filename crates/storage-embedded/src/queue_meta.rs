@@ -13,12 +13,13 @@ use super::ranges::Ranges;
 /// The stored state of a queue without its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct QueueMeta {
-    /// The log offset of the frame that opened the queue. It is unique, and the keys of all entries
-    /// start with it.
+    /// Identifies the queue: the log offset of the frame that opened it. The database keys of all
+    /// its chunks start with this number.
     pub(super) number: u64,
     pub(super) incarnation: u64,
     pub(super) next_seq: u64,
-    /// The sender's last reported position. Entries below were sent.
+    /// Entries below this sequence number were sent, as last reported by the connection or
+    /// integration that reads the queue.
     pub(super) sent_below: u64,
     /// Set if nothing from `sent_below` on was sent, because the connection reported this position
     /// after its last reservation of packet ids.
@@ -28,10 +29,10 @@ pub(super) struct QueueMeta {
     pub(super) last_sources: Vec<SourceId>,
     pub(super) id_ranges: VecDeque<PacketIdRange>,
     pub(super) unacked: Ranges,
-    /// QoS 2 entries whose PUBREC is stored. A crash can remove entries that are marked here; the
-    /// replay adds them again.
+    /// QoS 2 entries whose PUBREC is stored. After a crash, an entry that is listed here can be
+    /// missing until the log replay adds it again.
     pub(super) received: BTreeSet<u64>,
-    /// The sizes of the queue's extents. Only APPLICATION queues have them.
+    /// The size of the messages, per range of sequence numbers. Only APPLICATION queues track it.
     pub(super) extents: SizeExtents,
 }
 
@@ -70,9 +71,9 @@ pub(super) struct LogRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemoryPressure {
     Low,
-    /// Queues that use more than a small share remove their messages from memory.
+    /// Queues with more than `HOT_BYTES_UNDER_PRESSURE` in memory evict their messages.
     High,
-    /// All queues remove their messages from memory.
+    /// All queues evict their messages.
     Critical,
 }
 
@@ -87,7 +88,7 @@ pub(super) enum Evict {
 
 /// What a checkpoint writes and deletes for one queue.
 #[derive(Debug, Default)]
-pub(super) struct Unstored {
+pub(super) struct ChunkChanges {
     pub(super) chunks: Vec<(u64, Vec<u8>)>,
     /// The list of chunks has changed, too.
     pub(super) list_changed: bool,

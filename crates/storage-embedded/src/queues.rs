@@ -1,6 +1,8 @@
 //! All queues of this node, in shards with one lock each. Queues are opened and removed by frames
 //! of the log. Their entries come from the dispatcher, and checkpoints write them to the projection
 //! (the fjall database). A queue's *number* is the log offset of the frame that opened it.
+//!
+//! The `queue` module explains *hot* and *cold* entries, and *chunks*.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -33,10 +35,10 @@ const SHARDS: usize = 64;
 const ACKED_DIVISOR: u64 = 32;
 /// For queues that are limited by size, a checkpoint starts early after this many acknowledgements.
 const ACKED_MAX: u64 = 300;
-/// A search for expired entries reads this many at a time.
-const SEARCH_PAGE: usize = 16_384;
-/// Fixed seeds make simulations reproducible. They hardly make hash flooding easier, because each
-/// colliding client ID needs a persistent session of its own.
+/// A scan for expired entries reads this many at a time.
+const EXPIRY_SCAN_PAGE: usize = 16_384;
+/// Fixed seeds make simulations reproducible. Hash flooding remains impractical, because an
+/// attacker needs a persistent session for each colliding client ID.
 const SEEDS: (u64, u64, u64, u64) = (0x51_u64, 0x1c, 0xe5, 0x0a);
 
 #[derive(Debug)]
@@ -47,15 +49,15 @@ pub(super) struct Queues {
     /// Bytes of messages in memory.
     hot: AtomicI64,
     /// Size of the chunks that the next checkpoint writes.
-    packed: AtomicI64,
+    unstored_chunk_bytes: AtomicI64,
     /// Removed queues, with their numbers. The next checkpoint deletes their entries.
     removed: Mutex<Vec<(QueueKey, u64)>>,
     /// Full queues, with their numbers. The next checkpoint removes their expired entries.
-    to_search: Mutex<Vec<(QueueKey, u64)>>,
+    expiry_scans: Mutex<Vec<(QueueKey, u64)>>,
     /// The queues of integrations. Never lock a shard while holding this lock.
     integrations: Mutex<HashSet<QueueKey, RandomState>>,
-    /// Messages below this log offset were already added before the restart. If they were dropped,
-    /// they were counted then.
+    /// Messages below this log offset are being replayed: they were added once before the restart.
+    /// Any drops that they caused were counted then, and must not be counted again.
     replay_end: AtomicU64,
 }
 
@@ -67,7 +69,7 @@ pub(super) struct Shard {
 
 impl Shard {
     /// Returns the queue, and marks it for the next checkpoint.
-    fn change(&mut self, key: &QueueKey, incarnation: u64) -> Option<&mut Queue> {
+    fn find_and_mark_dirty(&mut self, key: &QueueKey, incarnation: u64) -> Option<&mut Queue> {
         let queue = self.queues.get_mut(key)?;
         if queue.meta.incarnation != incarnation {
             return None;
@@ -105,9 +107,9 @@ impl Queues {
             hasher: hasher.clone(),
             settings,
             hot: AtomicI64::new(0),
-            packed: AtomicI64::new(0),
+            unstored_chunk_bytes: AtomicI64::new(0),
             removed: Mutex::new(Vec::new()),
-            to_search: Mutex::new(Vec::new()),
+            expiry_scans: Mutex::new(Vec::new()),
             integrations: Mutex::new(HashSet::with_hasher(hasher.clone())),
             replay_end: AtomicU64::new(0),
         }
@@ -142,21 +144,21 @@ impl Queues {
 
     /// Whether so many chunks are waiting that the next checkpoint must start early.
     pub(super) fn has_too_many_unstored_chunks(&self) -> bool {
-        u64::try_from(self.packed.load(Ordering::Relaxed)).unwrap_or(0) > self.settings.hot_bytes
+        u64::try_from(self.unstored_chunk_bytes.load(Ordering::Relaxed)).unwrap_or(0) > self.settings.hot_bytes
     }
 
-    /// Applies `effect` to the memory counters and to the metrics of dropped messages.
-    pub(super) fn count(&self, key: &QueueKey, effect: CounterDelta) {
-        if effect.hot != 0 {
-            self.hot.fetch_add(effect.hot as i64, Ordering::Relaxed);
+    /// Applies `delta` to the memory counters and to the metrics of dropped messages.
+    pub(super) fn apply_delta(&self, key: &QueueKey, delta: CounterDelta) {
+        if delta.hot != 0 {
+            self.hot.fetch_add(delta.hot as i64, Ordering::Relaxed);
         }
-        if effect.packed != 0 {
-            self.packed.fetch_add(effect.packed as i64, Ordering::Relaxed);
+        if delta.packed != 0 {
+            self.unstored_chunk_bytes.fetch_add(delta.packed as i64, Ordering::Relaxed);
         }
         for (reason, lost) in [
-            (DropReason::QueueLimitExceeded, effect.dropped),
-            (DropReason::MessageExpired, effect.expired),
-            (DropReason::StorageDamaged, effect.damaged),
+            (DropReason::QueueLimitExceeded, delta.dropped),
+            (DropReason::MessageExpired, delta.expired),
+            (DropReason::StorageDamaged, delta.damaged),
         ] {
             if lost != 0 {
                 record_dropped(reason, Direction::Outbound, key.name(), "", lost);
@@ -203,26 +205,26 @@ impl Queues {
         match kind {
             FrameKind::QueueOpen => {
                 let (key, incarnation) = read_queue_frame(metadata)?;
-                self.opened(offset, key, incarnation);
+                self.apply_open(offset, key, incarnation);
             }
             FrameKind::QueueRemove => {
                 let (key, incarnation) = read_queue_frame(metadata)?;
-                self.removed(offset, &key, incarnation);
+                self.apply_remove(offset, &key, incarnation);
             }
             FrameKind::Received => {
                 let (key, incarnation, seqs) = read_received_frame(metadata)?;
-                self.with(&key, incarnation, |queue| queue.mark_received(&seqs));
+                self.modify(&key, incarnation, |queue| queue.mark_received(&seqs));
             }
             FrameKind::PacketIdRange => {
                 let (key, incarnation, range) = read_id_range_frame(metadata)?;
-                self.with(&key, incarnation, |queue| queue.reserve(range));
+                self.modify(&key, incarnation, |queue| queue.reserve(range));
             }
             FrameKind::Publishes | FrameKind::Direct | FrameKind::Rows => {}
         }
         Ok(())
     }
 
-    fn opened(&self, offset: u64, key: QueueKey, incarnation: u64) {
+    fn apply_open(&self, offset: u64, key: QueueKey, incarnation: u64) {
         let mut shard = self.shard(&key);
         if let Some(known) = shard.queues.get(&key) {
             // A queue whose number is at or above the offset was opened by this frame or a later
@@ -238,10 +240,10 @@ impl Queues {
                 shard.dirty.retain(|dirty| *dirty != key);
             }
         }
-        shard.change(&key, incarnation);
+        shard.find_and_mark_dirty(&key, incarnation);
     }
 
-    fn removed(&self, offset: u64, key: &QueueKey, incarnation: u64) {
+    fn apply_remove(&self, offset: u64, key: &QueueKey, incarnation: u64) {
         let mut shard = self.shard(key);
         let Entry::Occupied(known) = shard.queues.entry(key.clone()) else { return };
         let meta = &known.get().meta;
@@ -260,26 +262,28 @@ impl Queues {
 
     /// Releases a removed queue, and counts the messages that are lost with its session (DEV-8).
     fn discard(&self, key: &QueueKey, old: &Queue) {
-        let lost = old.discarded_at_end();
+        let lost = old.lost_on_removal();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, key.name(), "", lost);
-        self.count(key, old.removal_delta());
+        self.apply_delta(key, old.removal_delta());
         self.removed.lock().push((key.clone(), old.meta.number));
     }
 
-    fn with(&self, key: &QueueKey, incarnation: u64, change: impl FnOnce(&mut Queue)) {
-        if let Some(queue) = self.shard(key).change(key, incarnation) {
+    fn modify(&self, key: &QueueKey, incarnation: u64, change: impl FnOnce(&mut Queue)) {
+        if let Some(queue) = self.shard(key).find_and_mark_dirty(key, incarnation) {
             change(queue);
         }
     }
 
     // === called by `EmbeddedQueues` ===
 
+    /// Prepares the queue for a new connection, and returns its state. Returns `None` if it does
+    /// not exist or is being removed.
     pub(super) fn attach(&self, key: &QueueKey, incarnation: u64) -> Option<QueueState> {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).filter(|queue| !queue.closing)?;
         let (state, lost) = queue.attach();
         drop(shard);
-        self.count(key, CounterDelta { dropped: lost, ..CounterDelta::default() });
+        self.apply_delta(key, CounterDelta { dropped: lost, ..CounterDelta::default() });
         Some(state)
     }
 
@@ -297,25 +301,27 @@ impl Queues {
         }
         let pressure = self.memory_pressure();
         let mut shard = self.shard(&key);
-        let Some(queue) = shard.change(&key, incarnation) else { return Appended::NoQueue };
+        let Some(queue) = shard.find_and_mark_dirty(&key, incarnation) else { return Appended::NoQueue };
         let is_replay = entries.first().is_some_and(|entry| {
             entry.source.position.offset < self.replay_end.load(Ordering::Relaxed)
         });
-        let (appended, mut effect) = queue.append(entries, limit, pressure, log_range, now_ms);
+        let (appended, mut delta) = queue.append(entries, limit, pressure, log_range, now_ms);
         if is_replay {
-            effect.dropped = 0;
+            delta.dropped = 0;
             queue.forget_trimmed();
         }
         let (search_due, queue_number) = (queue.take_search_due(), queue.meta.number);
         drop(shard);
-        self.count(&key, effect);
+        self.apply_delta(&key, delta);
         if search_due {
-            self.to_search.lock().push((key, queue_number));
+            self.expiry_scans.lock().push((key, queue_number));
         }
         appended
     }
 
-    /// `None`: nothing was added, because these messages need [`Self::append`].
+    /// A faster [`Self::append`] for the queue of a lagging integration: adds only pointers into
+    /// the log. If it returns `None`, it has added nothing, and the caller must use
+    /// [`Self::append`].
     pub(super) fn append_pointers(
         &self,
         key: &QueueKey,
@@ -330,16 +336,16 @@ impl Queues {
         }
         let (_, ttl_ms) = self.settings.limits_of(key);
         let mut shard = self.shard(key);
-        let queue = shard.change(key, incarnation)?;
-        let effect = queue.append_pointers(batch, pointers, ttl_ms, log_range)?;
+        let queue = shard.find_and_mark_dirty(key, incarnation)?;
+        let delta = queue.append_pointers(batch, pointers, ttl_ms, log_range)?;
         drop(shard);
-        self.count(key, effect);
+        self.apply_delta(key, delta);
         Some(())
     }
 
     /// Locates the page of messages above `after`. The connection has sent nothing above `sent_to`,
-    /// so trimmed entries above it are counted as dropped.
-    pub(super) fn plan(
+    /// so entries above it that the queue limit has removed are now counted as dropped.
+    pub(super) fn locate_page(
         &self,
         key: &QueueKey,
         incarnation: u64,
@@ -351,7 +357,7 @@ impl Queues {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).ok_or(StorageError::Fenced)?;
         let next_seq = queue.meta.next_seq;
-        let effect =
+        let delta =
             CounterDelta { dropped: queue.drop_unsent_trimmed(sent_to), ..CounterDelta::default() };
         let plan = match queue.cold_page(after, max_messages) {
             None => PagePlan::Hot(queue.hot_page(after, max_messages, max_bytes), next_seq),
@@ -360,7 +366,7 @@ impl Queues {
             }
         };
         drop(shard);
-        self.count(key, effect);
+        self.apply_delta(key, delta);
         Ok(plan)
     }
 
@@ -390,13 +396,13 @@ impl Queues {
             QueueLimit::Messages(limit) => limit / ACKED_DIVISOR,
             QueueLimit::Bytes(_) => ACKED_MAX,
         };
-        let (mut effect, mut is_due) = (CounterDelta::default(), false);
-        self.with(key, incarnation, |queue| {
+        let (mut delta, mut is_due) = (CounterDelta::default(), false);
+        self.modify(key, incarnation, |queue| {
             let before = queue.acked;
-            effect = queue.ack(seqs, sent_below);
+            delta = queue.ack(seqs, sent_below);
             is_due = before <= acked_max && queue.acked > acked_max;
         });
-        self.count(key, effect);
+        self.apply_delta(key, delta);
         is_due
     }
 
@@ -411,7 +417,8 @@ impl Queues {
         queue.with_history()
     }
 
-    /// The size of the messages in the largest queue of an integration.
+    /// The size of the largest integration queue, including its history: the messages that it keeps
+    /// after they have been sent.
     pub(super) fn largest_history_bytes(&self) -> u64 {
         let keys = self.integrations.lock().clone();
         let bytes = |key| Some(self.shard(key).queues.get(key)?.meta.extents.bytes());
@@ -428,18 +435,19 @@ impl Queues {
     }
 
     pub(super) fn limit_history(&self, key: &QueueKey, incarnation: u64, max_bytes: u64) {
-        let mut effect = CounterDelta::default();
-        self.with(key, incarnation, |queue| effect = queue.limit_history(max_bytes));
-        self.count(key, effect);
+        let mut delta = CounterDelta::default();
+        self.modify(key, incarnation, |queue| delta = queue.limit_history(max_bytes));
+        self.apply_delta(key, delta);
     }
 
     pub(super) fn remove_history(&self, key: &QueueKey, incarnation: u64, end: u64) {
-        let mut effect = CounterDelta::default();
-        self.with(key, incarnation, |queue| queue.remove_history(end, &mut effect));
-        self.count(key, effect);
+        let mut delta = CounterDelta::default();
+        self.modify(key, incarnation, |queue| queue.remove_history(end, &mut delta));
+        self.apply_delta(key, delta);
     }
 
-    /// Returns whether the next checkpoint must start early, as in [`Self::ack`].
+    /// Marks all messages below `next_seq` as sent. Returns whether the next checkpoint must start
+    /// early, as in [`Self::ack`].
     pub(super) fn set_position(
         &self,
         key: &QueueKey,
@@ -447,13 +455,13 @@ impl Queues {
         next_seq: u64,
         log_range: &LogRange,
     ) -> bool {
-        let (mut effect, mut is_due) = (CounterDelta::default(), false);
-        self.with(key, incarnation, |queue| {
+        let (mut delta, mut is_due) = (CounterDelta::default(), false);
+        self.modify(key, incarnation, |queue| {
             let before = queue.acked;
-            effect = queue.set_position(next_seq, log_range);
+            delta = queue.set_position(next_seq, log_range);
             is_due = before <= ACKED_MAX && queue.acked > ACKED_MAX;
         });
-        self.count(key, effect);
+        self.apply_delta(key, delta);
         is_due
     }
 
@@ -463,9 +471,9 @@ impl Queues {
     }
 
     pub(super) fn remove_entries(&self, key: &QueueKey, incarnation: u64, seqs: &[u64]) {
-        let mut effect = CounterDelta::default();
-        self.with(key, incarnation, |queue| effect = queue.remove_entries(seqs));
-        self.count(key, effect);
+        let mut delta = CounterDelta::default();
+        self.modify(key, incarnation, |queue| delta = queue.remove_entries(seqs));
+        self.apply_delta(key, delta);
     }
 
     /// Called when a removal is written to the log. From now on, `open` must go through the log,
@@ -483,14 +491,14 @@ impl Queues {
     // === expired entries in full queues ===
 
     pub(super) fn has_pending_expiry_scans(&self) -> bool {
-        !self.to_search.lock().is_empty()
+        !self.expiry_scans.lock().is_empty()
     }
 
     pub(super) fn take_pending_expiry_scans(&self) -> Vec<(QueueKey, u64)> {
-        let mut to_search = std::mem::take(&mut *self.to_search.lock());
-        to_search.sort_unstable_by_key(|(_, queue_number)| *queue_number);
-        to_search.dedup_by_key(|(_, queue_number)| *queue_number);
-        to_search
+        let mut expiry_scans = std::mem::take(&mut *self.expiry_scans.lock());
+        expiry_scans.sort_unstable_by_key(|(_, queue_number)| *queue_number);
+        expiry_scans.dedup_by_key(|(_, queue_number)| *queue_number);
+        expiry_scans
     }
 
     /// The next entries that are not in memory, or `None` if there are no more.
@@ -502,7 +510,7 @@ impl Queues {
     ) -> Option<(Vec<u64>, PageSources)> {
         let shard = self.shard(key);
         let queue = shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?;
-        queue.cold_page(after, SEARCH_PAGE)
+        queue.cold_page(after, EXPIRY_SCAN_PAGE)
     }
 
     pub(super) fn expire(&self, key: &QueueKey, queue_number: u64, cold: &[Expiry], now_ms: u64) {
@@ -542,13 +550,13 @@ impl Queues {
         else {
             return;
         };
-        let (effect, again) = change(queue);
+        let (delta, again) = change(queue);
         let incarnation = queue.meta.incarnation;
         if again {
-            shard.change(key, incarnation);
+            shard.find_and_mark_dirty(key, incarnation);
         }
         drop(shard);
-        self.count(key, effect);
+        self.apply_delta(key, delta);
     }
 }
 

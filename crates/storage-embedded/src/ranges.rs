@@ -19,7 +19,8 @@ impl Ranges {
         self.ranges.front().map(|range| range.0)
     }
 
-    /// Adds `count` numbers from `start` on. `start` must be above all others.
+    /// Adds `count` consecutive numbers, beginning with `start`, which must be greater than all
+    /// numbers in the set.
     pub(super) fn extend(&mut self, start: u64, count: u64) {
         debug_assert!(self.ranges.back().is_none_or(|last| last.1 <= start));
         if count == 0 {
@@ -109,7 +110,7 @@ mod tests {
             let (mut ranges, mut plain, mut next) = (Ranges::default(), BTreeSet::new(), 1);
             for (add, number) in steps {
                 if add {
-                    // Sequence numbers that were trimmed immediately leave a gap.
+                    // Leave a gap, as a queue does when it trims new entries right away.
                     let start = next + number % 3;
                     ranges.extend(start, number % 7);
                     plain.extend(start..start + number % 7);

@@ -20,7 +20,7 @@ pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 pub(super) struct Checkpoint {
     /// The incarnation of the log.
     pub(super) log: u64,
-    /// Table rows and queue frames below this offset are in the projection.
+    /// All frames below this log offset that change tables or queues are applied to the projection.
     pub(super) applied: u64,
     /// The consumer's last commit, and the dispatcher's state at that offset.
     pub(super) committed: u64,
@@ -71,7 +71,8 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<(u64, &[u8]), StorageError> {
 const QUEUE_VERSION: u8 = 2;
 /// The value of an unused field.
 const RESERVED: u64 = u64::MAX;
-/// A longer list of chunks has its own record, which is written only when the list changes.
+/// A list of up to this many chunks is part of the queue record. A longer list has its own record,
+/// which is written only when the list changes.
 const SHORT_LIST: usize = 8;
 
 pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8> {
@@ -156,7 +157,7 @@ pub(super) fn read_queue(
     for _ in 0..reader.u32()? {
         meta.received.insert(reader.u64()?);
     }
-    // Entries below this number are in a format that was never released.
+    // Entries below this sequence number are in a format that was never released.
     let supported_from = reader.u64()?;
     if meta.unacked.first().is_some_and(|first| first < supported_from) {
         return Err(reader.damaged("the format of its entries is not supported"));
@@ -210,6 +211,7 @@ pub(super) fn read_chunk_list(bytes: &[u8]) -> Result<VecDeque<Chunk>, StorageEr
 
 // === entries ===
 
+/// The key of the chunk that starts at `seq` in the queue with this `number`.
 pub(super) fn entry_key(number: u64, seq: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(16);
     key.put_u64(number);

@@ -2,8 +2,8 @@
 //!
 //! If the log exceeds its size limit, the needed messages of the oldest segment are copied into the
 //! projection (the fjall database). Each message is copied once, however many queues contain it. A
-//! record contains the needed messages of one frame, and its key is the frame's offset, so pointers
-//! stay valid.
+//! database record contains the needed messages of one log frame. Its key is the frame's offset in
+//! the log, so queue entries that point to this offset stay valid.
 
 use std::sync::Arc;
 

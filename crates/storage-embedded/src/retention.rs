@@ -31,8 +31,8 @@ const COPY_BYTES: u64 = 2 << 20;
 /// If the log is far above its limit, a checkpoint may relocate a sixteenth of the excess, so that
 /// the log does not grow faster than it shrinks.
 const EXCESS_DIVISOR: u64 = 16;
-/// Relocated messages are swept when their size has doubled since the last sweep, and has grown by
-/// at least this many bytes.
+/// A sweep starts when the total size of the relocated messages has doubled since the last one, and
+/// has grown by at least this many bytes.
 const SWEEP_BYTES: u64 = 64 << 20;
 /// How many bytes of relocated messages one checkpoint sweeps.
 const SWEEP_STEP: usize = 4 << 20;
@@ -93,8 +93,8 @@ fn bytes(segments: &[SegmentInfo]) -> u64 {
 }
 
 impl Checkpointer {
-    /// Removes segments below `retention.floor` that are no longer needed. `synced` tells whether
-    /// this checkpoint has just synced the projection with all queues.
+    /// Removes segments below `retention.floor` that are no longer needed. `synced` is true if this
+    /// checkpoint has just written all queues to the projection and synced it.
     pub(super) fn remove_segments(
         &self,
         retention: &mut Retention,
@@ -129,7 +129,7 @@ impl Checkpointer {
             }
         }
         if synced {
-            self.forget_relocated(&mut retention.relocated)?;
+            self.delete_oldest_relocated(&mut retention.relocated)?;
         }
         self.sweep_relocated(&mut retention.relocated)
     }
@@ -175,8 +175,8 @@ impl Checkpointer {
         })
     }
 
-    /// All positions in this part of the log that queues point to, in order. It includes entries
-    /// acknowledged since the last checkpoint, because a crash would restore them.
+    /// All positions in this part of the log that queues point to, in ascending order. This
+    /// includes entries acknowledged since the last checkpoint, because a crash would restore them.
     fn pointers(&self, range: &Range<u64>) -> Result<Vec<(u64, u32)>, StorageError> {
         let mut records = Vec::new();
         for shard in self.queues.shards() {
@@ -191,7 +191,7 @@ impl Checkpointer {
             let (from, to) = (entry_key(number, first), entry_key(number, last + 1));
             self.projection.scan(Space::Entries, &from, &to, &mut |key, record| {
                 visit_chunk(entry_seq(key)?, record, &mut |seq, entry| {
-                    if let MessageLocation::Pointer { offset, index } = entry.stored
+                    if let MessageLocation::Pointer { offset, index } = entry.location
                         && range.contains(&offset)
                         && seq >= floor
                     {
@@ -206,8 +206,8 @@ impl Checkpointer {
         Ok(pointers)
     }
 
-    /// Copies messages from the end of the list until about `max_bytes` bytes are copied. Returns
-    /// the number of bytes.
+    /// Takes messages from the end of `left`, and copies them into the projection until about
+    /// `max_bytes` bytes are copied. Returns the number of bytes.
     fn copy(&self, left: &mut Vec<(u64, u32)>, max_bytes: u64) -> Result<u64, StorageError> {
         let mut messages = MessageReader::new(&self.wal, &*self.projection);
         let (mut copied, mut changes) = (0, WriteBatch::default());
@@ -243,14 +243,14 @@ impl Checkpointer {
 
     /// Deletes relocated messages below the lowest pointer of any queue. The current state of all
     /// queues must have been synced.
-    fn forget_relocated(&self, relocated: &mut RelocatedSweep) -> Result<(), StorageError> {
+    fn delete_oldest_relocated(&self, relocated: &mut RelocatedSweep) -> Result<(), StorageError> {
         if relocated.added == 0 && relocated.needed == 0 {
             return Ok(());
         }
         let mut lowest = self.wal.first();
         for shard in self.queues.shards() {
             let shard = shard.lock();
-            let pointers = shard.queues.values().filter_map(|queue| queue.chunks().lowest());
+            let pointers = shard.queues.values().filter_map(|queue| queue.chunks().lowest_offset());
             lowest = pointers.min().map_or(lowest, |pointer| pointer.min(lowest));
         }
         if lowest > relocated.floor {
@@ -260,7 +260,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Deletes relocated messages that no queue points to, in several steps.
+    /// Deletes relocated messages that no queue points to. Each call continues the sweep for about
+    /// [`SWEEP_STEP`] bytes.
     fn sweep_relocated(&self, relocated: &mut RelocatedSweep) -> Result<(), StorageError> {
         let due = relocated.added >= SWEEP_BYTES.max(relocated.needed);
         let Some(from) = relocated.at.or_else(|| due.then_some(relocated.floor)) else {
@@ -294,7 +295,8 @@ impl Checkpointer {
         if changes.is_empty() { Ok(()) } else { self.projection.commit(changes) }
     }
 
-    /// Rewrites the record if less than half of its messages are needed, and returns its new size.
+    /// If fewer than half of the relocated messages at `offset` are needed, rewrites their record
+    /// with only those, and returns its new size.
     fn keep_only(
         &self,
         offset: u64,

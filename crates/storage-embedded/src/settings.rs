@@ -11,7 +11,7 @@ pub struct EmbeddedSettings {
     pub wal: WalConfig,
     /// The interval between checkpoints.
     pub checkpoint_every: Duration,
-    /// The maximum time until changes in the projection are synced.
+    /// The maximum time until changes that checkpoints have written to the database are synced.
     pub sync_every: Duration,
     /// Limits for messages that wait for the dispatcher in memory. Older ones are read from the
     /// log.
@@ -29,19 +29,19 @@ pub struct EmbeddedSettings {
     pub application_bytes: Option<u64>,
     /// How long an APPLICATION client's queue keeps a message. `None`: forever.
     pub application_ttl: Option<Duration>,
-    /// The same for APPLICATION groups (SHR-4).
+    /// The same limits for the backlog of a shared group of APPLICATION clients (SHR-4).
     pub shared_bytes: Option<u64>,
     pub shared_ttl: Option<Duration>,
     /// Size limit for queued messages in memory. Above it, messages are evicted early. Above twice
-    /// the limit, new messages are not kept in memory. A checkpoint starts early when the unstored
-    /// chunks exceed this size.
+    /// the limit, new messages are not kept in memory. A checkpoint starts early when the chunks of
+    /// queue entries that await a checkpoint exceed this size.
     pub hot_bytes: u64,
     /// Size limit for table rows that no checkpoint has stored yet. Above it, further rows are
     /// rejected (`NotStored`) until a checkpoint succeeds.
     pub row_bytes: u64,
-    /// Size limit of the log. Above it, messages that queues still need are copied, and the oldest
-    /// segments are removed. Messages that have not been dispatched yet always stay (IN-8). The
-    /// size of the largest queue of an integration is added to this limit.
+    /// Size limit of the log. Above it, messages that queues still need are copied out of the
+    /// oldest segments, which are then removed. Messages that have not been dispatched yet always
+    /// stay (IN-8). The size of the largest queue of an integration is added to this limit.
     pub retain_bytes: u64,
     /// fjall's block cache. A small one is enough: only consecutive pages of a queue read the same
     /// block twice.

@@ -1,5 +1,5 @@
 //! Opens the engine: locks the folder, loads the last checkpoint, replays the log and starts the
-//! background loops.
+//! background loops. The last checkpoint is stored in the [`Projection`], the state database.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -36,7 +36,7 @@ const PAUSE_FACTOR: u32 = 9;
 /// The maximum pause. After a crash, everything since the last checkpoint is routed again before
 /// clients can connect.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// The minimum pause before a checkpoint that makes acknowledgements durable.
+/// The minimum pause before a checkpoint that stores which messages subscribers have acknowledged.
 const ACK_PAUSE: Duration = Duration::from_millis(50);
 
 /// The state after recovery, before any loop runs.
@@ -76,14 +76,14 @@ pub(super) fn build(
     let recovered = recover(disk, &*projection, &config, startup)?;
     let Recovered { wal, tables, queues, checkpoint, decided } = recovered;
     let end = wal.end();
-    // A log without a commit starts at its first segment.
+    // If the dispatcher has never committed, it starts at the first segment.
     let committed = checkpoint.committed.max(wal.first());
     let state = checkpoint.state.clone();
     queues.set_replay_end(end);
     let feed = Arc::new(Feed::new(config.clone(), wal.incarnation(), committed, state, end));
     let (synced, synced_to) = (Instant::now(), checkpoint.applied);
-    let floor = checkpoint.applied.min(checkpoint.committed);
-    let retention = Retention::new(floor, projection.bytes(Space::Relocated));
+    let replay_from = checkpoint.applied.min(checkpoint.committed);
+    let retention = Retention::new(replay_from, projection.bytes(Space::Relocated));
     let progress = Progress { last: checkpoint, synced, synced_to, unsynced: false, retention };
     let checkpointer = Arc::new(Checkpointer {
         projection,
@@ -143,7 +143,7 @@ fn stores(
         tables: Arc::clone(&checkpointer.tables),
         wal: checkpointer.wal.clone(),
         projection: Arc::clone(&checkpointer.projection),
-        row_bytes: config.row_bytes,
+        max_dirty_bytes: config.row_bytes,
     };
     let queues = EmbeddedQueues {
         queues: Arc::clone(&checkpointer.queues),
@@ -208,11 +208,13 @@ fn recover(
     let wal = Wal::open(disk, config.wal.clone(), from, &mut |offset, kind, metadata, body| {
         startup.add_read_bytes((metadata.len() + body.len()) as u64);
         if stored_checkpoint.is_none() {
-            // The checkpoint record is written before the first frame.
+            // The checkpoint record is written before the first frame, so it must have been lost.
             let text =
                 format!("the log contains a record at {offset}, but there is no state folder");
             return Err(StorageError::Damaged(text));
         }
+        // Collect the decisions, such as which member of a shared group got a message, that the
+        // dispatcher must not make again during the replay.
         if kind == FrameKind::Direct && offset >= checkpoint.committed {
             let (.., copies) = read_direct_frame(&metadata)?;
             let position = Position { partition: 0, offset };
@@ -221,8 +223,8 @@ fn recover(
         if offset < applied && kind != FrameKind::Rows {
             return Ok(());
         }
-        // The projection already contains the rows below `applied`, except possibly those of the
-        // routing tables.
+        // The projection already contains the rows below `applied`, except possibly subscriptions
+        // and retained messages, which it contains only up to the dispatcher's last commit.
         let is_applied = offset < applied;
         replay(&tables, &queues, offset, kind, &metadata, &body, is_applied)
     })?;
@@ -235,8 +237,8 @@ fn recover(
     if !checkpoint.clean {
         queues.recovered();
     }
-    // From now on, the last shutdown no longer counts as clean. This also links the projection to
-    // the log before the first frame is written.
+    // Clear the `clean` flag, so that the next startup detects a crash. Also store the log's
+    // incarnation before the first frame is written, for the check above.
     let log = wal.incarnation();
     let checkpoint = Checkpoint { log, clean: false, ..checkpoint };
     let mut changes = WriteBatch::default();

@@ -1,5 +1,5 @@
 //! Implements `TableStore`: rows are written to the log and then applied. They stay in memory until
-//! the next checkpoint has stored them.
+//! the next checkpoint has stored them in the database (the [`Projection`]).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
@@ -22,6 +22,7 @@ use super::wal::{Decoded, Frame, FrameKind, Wal};
 /// commit.
 pub(super) const ROUTING_TABLES: [Table; 2] = [Table::Subscriptions, Table::Retained];
 
+/// Changed rows by key: the offset in the log, and the value (`None`: deleted).
 type Dirty = HashMap<Bytes, (u64, Option<Bytes>), ahash::RandomState>;
 
 #[derive(Default)]
@@ -90,8 +91,8 @@ impl Tables {
         }
     }
 
-    /// Called when the consumer has committed `offset`. Earlier rows of the routing tables belong
-    /// to the next checkpoint.
+    /// Called when the consumer has committed `offset`. The next checkpoint may now store the rows
+    /// of the routing tables below it.
     pub(super) fn committed(&self, offset: u64) {
         let mut after_commit = self.after_commit.lock();
         while after_commit.front().is_some_and(|(at, _)| *at < offset) {
@@ -120,8 +121,11 @@ impl Tables {
         self.tables[table_index(table)].lock().observer = Some(observer);
     }
 
-    /// Takes the changed rows of these tables for a checkpoint. [`Self::flushed`] must follow.
-    pub(super) fn flush(&self, tables: impl Iterator<Item = Table>) -> Vec<(Table, Arc<Dirty>)> {
+    /// Takes the changed rows of these tables for a checkpoint. [`Self::finish_flush`] must follow.
+    pub(super) fn start_flush(
+        &self,
+        tables: impl Iterator<Item = Table>,
+    ) -> Vec<(Table, Arc<Dirty>)> {
         let mut taken = Vec::new();
         for table in tables {
             let mut state = self.tables[table_index(table)].lock();
@@ -144,7 +148,9 @@ impl Tables {
         }
     }
 
-    pub(super) fn flushed(&self, table: Table, dirty: &Arc<Dirty>, stored: bool) {
+    /// Ends a flush. If it failed (`stored` is `false`), the rows become dirty again, unless newer
+    /// ones have replaced them.
+    pub(super) fn finish_flush(&self, table: Table, dirty: &Arc<Dirty>, stored: bool) {
         let mut state = self.tables[table_index(table)].lock();
         state.flushing = Arc::default();
         let mut bytes = 0;
@@ -194,7 +200,8 @@ pub(super) struct EmbeddedTables {
     pub(super) tables: Arc<Tables>,
     pub(super) wal: Wal,
     pub(super) projection: Arc<dyn Projection>,
-    pub(super) row_bytes: u64,
+    /// Durable rows are rejected while more bytes than this await a checkpoint.
+    pub(super) max_dirty_bytes: u64,
 }
 
 impl TableStore for EmbeddedTables {
@@ -202,7 +209,7 @@ impl TableStore for EmbeddedTables {
     /// durable rows of the same key. Recovery ignores them.
     fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64) {
         let relaxed = durability == Durability::Relaxed;
-        if !relaxed && self.tables.dirty_bytes() > self.row_bytes {
+        if !relaxed && self.tables.dirty_bytes() > self.max_dirty_bytes {
             sink.settled(ticket, AppendOutcome::NotStored);
             return;
         }
@@ -245,12 +252,12 @@ mod tests {
         }
         assert_eq!(tables.dirty_bytes(), row_bytes(&row("").key, row("s").value.as_ref()));
         for stored in [false, true] {
-            let taken = tables.flush(Table::ALL.into_iter());
+            let taken = tables.start_flush(Table::ALL.into_iter());
             tables.record_row(3, &row("newer"));
-            taken.iter().for_each(|(table, dirty)| tables.flushed(*table, dirty, stored));
+            taken.iter().for_each(|(table, dirty)| tables.finish_flush(*table, dirty, stored));
         }
-        let taken = tables.flush(Table::ALL.into_iter());
-        taken.iter().for_each(|(table, dirty)| tables.flushed(*table, dirty, true));
+        let taken = tables.start_flush(Table::ALL.into_iter());
+        taken.iter().for_each(|(table, dirty)| tables.finish_flush(*table, dirty, true));
         assert_eq!(tables.dirty_bytes(), 0);
     }
 }

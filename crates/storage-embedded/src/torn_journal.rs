@@ -1,14 +1,14 @@
 //! Truncates the incomplete end of fjall's journal after a power failure, before fjall reads it.
 //!
-//! fjall syncs its journal only when a checkpoint asks for it. A power failure can keep any part of
-//! the later writes, for example the last sector of a batch but not the first. fjall handles a tail
-//! that is merely cut short. In all other cases it refuses to open the database
+//! fjall syncs its journal only when a checkpoint asks for it. After a power failure, any subset of
+//! the later writes may be on disk, for example the last sector of a batch but not the first. fjall
+//! handles a tail that is merely cut short. In all other cases it refuses to open the database
 //! (`ChecksumMismatch`, `InsufficientLength`), or it allocates as much memory as a damaged length
 //! field says. As of fjall 3.1.13, there is no option to ignore such a tail.
 //!
-//! This loses nothing: the write-ahead log keeps everything since the last sync of the
-//! projection and is replayed. If damage reaches further back, the checkpoint is older than the
-//! log's first segment, and the log refuses to open.
+//! Truncating loses no data: Sluice's write-ahead log keeps everything since fjall was last synced,
+//! and recovery replays it. If the damage reaches further back, so that the remaining checkpoint is
+//! older than the log's first segment, the log refuses to open.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, Read, Seek};
@@ -177,7 +177,7 @@ mod tests {
             }
             let file = OpenOptions::new().write(true).open(&torn).expect("opens");
             let hole = SECTOR.min(length - sector * SECTOR) as usize;
-            file.write_all_at(&vec![0; hole], sector * SECTOR).expect("tears");
+            file.write_all_at(&vec![0; hole], sector * SECTOR).expect("overwrites");
             truncate(folder.path()).expect("truncates");
             assert!(valid_len(&torn) <= sector * SECTOR, "sector {sector}");
             let found = last_batch(folder.path());

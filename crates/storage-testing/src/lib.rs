@@ -1,5 +1,5 @@
-//! Test support for storage: the cases that every engine must pass ([`contract`]), and in-memory
-//! engines that can inject faults, for a single node ([`memory`]) and for several ([`cluster`]).
+//! Test support for storage: the tests that every engine must pass ([`contract`]), and in-memory
+//! engines that can inject faults, for a single node ([`memory`]) and for a cluster ([`cluster`]).
 //! This crate is not part of the broker binary.
 
 pub mod cluster;

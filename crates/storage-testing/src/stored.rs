@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-/// The records of a release are written into a new file if this variable is set.
+/// If this environment variable is set, [`check`] writes the samples into the file for the current
+/// release.
 const WRITE: &str = "SLUICE_TESTS_WRITE_DATA";
 
 /// Compares the records in `folder` with `samples`, which the current code has encoded. The path is
 /// relative to the test's crate. There is a file for each release, with the name and the bytes of
 /// one record in each line.
 ///
-/// `read` decodes a record, and describes all of its fields. The name says which kind it is.
+/// `read` receives the name and the bytes of a record. It decodes the record according to its name,
+/// and returns a text with all of its fields, which is then compared.
 ///
 /// # Panics
 ///

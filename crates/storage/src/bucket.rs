@@ -25,32 +25,33 @@ pub struct LocalBucket {
 struct State {
     window: Window,
     tokens: u64,
-    /// Tokens are refilled up to this time. Time that does not add up to a whole token carries over
-    /// to the next refill.
-    filled: Instant,
+    /// `tokens` includes the refill up to this time. Time that does not add up to a whole token
+    /// carries over to the next refill.
+    refilled_until: Instant,
 }
 
 impl State {
     fn refill(&mut self, now: Instant) {
         let Window { capacity, period } = self.window;
         let nanos = period.as_nanos().max(1);
-        let passed = now.duration_since(self.filled).as_nanos();
+        let passed = now.duration_since(self.refilled_until).as_nanos();
         let fresh = passed * u128::from(capacity) / nanos;
         if u128::from(self.tokens) + fresh >= u128::from(capacity) {
             self.tokens = capacity;
-            self.filled = now;
+            self.refilled_until = now;
         } else if fresh > 0 {
             self.tokens += fresh as u64;
             let spent = fresh * nanos / u128::from(capacity);
-            self.filled += Duration::from_nanos(spent as u64);
+            self.refilled_until += Duration::from_nanos(spent as u64);
         }
     }
 }
 
 impl LocalBucket {
     pub fn new(windows: &[Window]) -> Self {
-        let filled = Instant::now();
-        let full = |window: &Window| State { window: *window, tokens: window.capacity, filled };
+        let refilled_until = Instant::now();
+        let full =
+            |window: &Window| State { window: *window, tokens: window.capacity, refilled_until };
         Self { windows: Mutex::new(windows.iter().map(full).collect()) }
     }
 

@@ -22,7 +22,7 @@ const _: () = assert!(WRITTEN_FORMAT <= READABLE_FORMAT);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataFormat {
     pub number: u32,
-    /// The release that first wrote this format here.
+    /// The Sluice release that first wrote this format to this data folder or cluster.
     pub release: String,
 }
 

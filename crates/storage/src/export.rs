@@ -11,10 +11,11 @@ use super::queue_key::QueueKey;
 use super::record::MessageRef;
 use super::traits::{LogItem, QueueState, QueuedMessage, StorageError};
 
-/// A backup fails if the returned messages that it has collected exceed this size.
+/// A backup fails if its [`ReturnedMessages`] exceed this size.
 const RETURNED_BYTES: usize = 64 << 20;
 
-/// Receives a message of a queue, with its packet id if it may have been sent.
+/// A callback for each message of a queue. It also gets the packet id if the message may already
+/// have been sent to the client.
 pub type VisitQueued<'a> =
     dyn FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), StorageError> + 'a;
 
@@ -38,8 +39,8 @@ pub trait ClusterExport: Send + Sync {
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError>;
 
-    /// Collects [`ReturnedMessages`] from the log until the collector is dropped. Returns `None` if
-    /// another collector is still active.
+    /// Starts to collect [`ReturnedMessages`] from the log, and continues until the result is
+    /// dropped. Returns `None` if the result of an earlier call still exists.
     fn collect_returned(&self) -> Option<Arc<ReturnedMessages>>;
 }
 
@@ -71,7 +72,7 @@ struct Collected {
 }
 
 impl ReturnedMessages {
-    /// Adds the returned messages in a record of the log.
+    /// Adds the messages that this log record moves from a member's queue back to a shared group.
     pub fn add(&self, item: &LogItem) {
         let LogItem::Direct { batch, deliveries, .. } = item else { return };
         let mut collected = self.0.lock();

@@ -2,7 +2,8 @@
 
 use super::traits::StorageError;
 
-/// Reads fields in order, numbers in little endian. Its errors name the record.
+/// Reads the fields of a record in order. Numbers are little-endian. `record` is the name of the
+/// record type, for error messages.
 #[derive(Debug)]
 pub struct FieldReader<'a> {
     record: &'static str,

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use super::queue_key::QueueKey;
 use super::traits::{DirectCopy, Position};
 
-/// A decision about which member of a shared group receives a message.
+/// Identifies the decision about which member of a shared group receives a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupDecision {
-    /// The position of the message.
+    /// The position of the message's batch.
     pub position: Position,
+    /// The index of the message in its batch.
     pub index: u32,
-    /// The hash of the group's complete filter.
+    /// The hash of the group's filter, including `$share/` and the group's name.
     pub group: u64,
 }
 
@@ -43,7 +44,7 @@ pub enum CopyOrigin {
     Retained,
     /// The copy records which member of a shared group was selected.
     Decided(GroupDecision),
-    /// The message of a shared group was moved from another queue.
+    /// A message for a shared group was moved from another queue.
     Moved(MovedFrom),
 }
 

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use crate::cluster::{FailureDetector, Members, MembershipRecord, hash_name};
 
-/// The maximum time between two of this node's heartbeats in the log while Kafka is available.
+/// If this node does not read back its own heartbeats for this long, it assumes that Kafka is
+/// unavailable, and declares no other node failed.
 const OWN_HEARTBEAT_MS: u64 = 3000;
 
 #[derive(Debug)]
@@ -26,8 +27,10 @@ pub struct Peers {
     /// that it is fenced.
     joined: AtomicBool,
     has_seen_other_heartbeat: AtomicBool,
-    /// The positions to report in the next heartbeat.
+    /// The offset of this node's last stored commit. The next heartbeat reports it.
     commit: AtomicU64,
+    /// The compacted Kafka topics contain all table rows below this offset. The next heartbeat
+    /// reports it, if this node is the table writer.
     tables: AtomicU64,
     decided_below: u64,
 }
@@ -57,8 +60,8 @@ impl Peers {
         }
     }
 
-    /// An earlier run of this node has routed the log up to this position, including the decisions
-    /// for shared groups.
+    /// An earlier run of this node has routed all messages below this offset. This includes picking
+    /// the members of shared groups that receive them.
     pub fn decided_below(&self) -> u64 {
         self.decided_below
     }
@@ -81,14 +84,14 @@ impl Peers {
         self.members.subscribe()
     }
 
-    /// Whether this node owns the client's session, which the node `claimed_by` claimed at position
-    /// `claimed`.
+    /// Whether this node owns the client's session. The node `claimed_by` claimed it at position
+    /// `claimed`, and remains the owner until that run ends. Then the session is reassigned.
     pub fn owns(&self, client: &str, claimed_by: &str, claimed: u64) -> bool {
         let members = self.members.borrow();
         members.owner(hash_name(client), claimed_by, claimed) == Some(&*self.node)
     }
 
-    /// Whether this node writes the table topics.
+    /// Whether this node is the one that copies table rows to their compacted Kafka topics.
     pub fn is_table_writer(&self) -> bool {
         self.members.borrow().table_writer() == Some(&*self.node)
     }
@@ -115,7 +118,7 @@ impl Peers {
         self.has_seen_other_heartbeat.load(Ordering::Acquire)
     }
 
-    // === called by the log ===
+    // === called by the storage engine ===
 
     /// Sets the members found at startup. They include this node, unless the other nodes have
     /// declared it failed.
@@ -178,7 +181,7 @@ impl Peers {
     }
 
     /// Records the offsets of a stored commit, which the next heartbeat reports.
-    pub fn set_durable(&self, commit: u64, tables: u64) {
+    pub fn record_commit(&self, commit: u64, tables: u64) {
         self.commit.fetch_max(commit, Ordering::Release);
         self.tables.fetch_max(tables, Ordering::Release);
     }

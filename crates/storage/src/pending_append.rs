@@ -44,7 +44,7 @@ pub fn pending_append() -> (Arc<dyn AppendSink>, PendingAppend) {
     (Arc::new(OnceSink(Mutex::new(Some(sender)))), PendingAppend { receiver, known: None })
 }
 
-/// A sink that only logs failures.
+/// A sink that only logs failures. The string says what was to be stored.
 #[derive(Debug)]
 pub struct WarnOnFailure(pub &'static str);
 

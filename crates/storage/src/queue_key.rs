@@ -19,12 +19,13 @@ pub fn is_integration(client_id: &str) -> bool {
 pub enum QueueKey {
     /// The queue of a persistent DEVICE session. It is limited by its number of messages (DEV-5).
     Device(ClientId),
-    /// The backlog of a shared DEVICE group: messages that no member can take at the moment. The
-    /// name is the group's complete filter, including `$share/`. Limited like `Device` (SHR-3).
+    /// The backlog of a shared group of DEVICE clients: messages that no member can take at the
+    /// moment. The name is the group's complete filter, including `$share/`. Limited like `Device`
+    /// (SHR-3).
     DeviceGroup(Arc<str>),
     /// The queue of a persistent APPLICATION session. It is limited by size and age (APP-3).
     Application(ClientId),
-    /// The backlog of a shared APPLICATION group. Limited like `Application` (SHR-4).
+    /// The backlog of a shared group of APPLICATION clients. Limited like `Application` (SHR-4).
     ApplicationGroup(Arc<str>),
 }
 
@@ -67,7 +68,7 @@ impl QueueKey {
         }
     }
 
-    /// Whether the queue is limited by size and age. With Kafka, such queues are stored there.
+    /// Whether the queue is limited by size and age. In a cluster, such queues are stored in Kafka.
     pub fn is_application(&self) -> bool {
         matches!(self, QueueKey::Application(_) | QueueKey::ApplicationGroup(_))
     }

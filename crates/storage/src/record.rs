@@ -22,7 +22,7 @@ use sluice_mqtt::{ClientId, PacketId, QoS};
 use super::field_reader::FieldReader;
 use super::traits::StorageError;
 
-/// The only supported version.
+/// The only supported version of the batch format.
 pub const BATCH_VERSION: u8 = 1;
 
 const HEADER: usize = 28;
@@ -70,7 +70,7 @@ struct Entry {
     flags: u8,
 }
 
-/// An immutable batch of messages: the encoded bytes, and the position of each message in them.
+/// An immutable batch of messages: the encoded bytes, and where each message starts in them.
 #[derive(Clone)]
 pub struct Batch {
     publisher: Arc<Publisher>,
@@ -85,7 +85,7 @@ pub struct MessageView<'a> {
     pub kind: Kind,
     pub qos: QoS,
     pub retain: bool,
-    /// Set for QoS 2 and for releases.
+    /// Set for QoS 2 messages and for PUBRELs.
     pub packet_id: Option<PacketId>,
     /// The Message Expiry Interval in seconds, counted from `received_at_ms`.
     pub expiry_s: Option<u32>,
@@ -115,7 +115,7 @@ impl Batch {
         &self.publisher
     }
 
-    /// When the batch arrived, by the receiving node's wall clock, in milliseconds since the epoch.
+    /// When the batch arrived, by the receiving node's wall clock, as Unix time in milliseconds.
     pub fn received_at_ms(&self) -> u64 {
         self.received_at_ms
     }
@@ -166,26 +166,26 @@ impl Batch {
         self.body.slice(at..at + entry.payload_len as usize)
     }
 
-    /// The memory to account to a reference to the payload: the payload's share of the batch,
+    /// How much memory to count for a reference to the payload: the payload's share of the batch,
     /// including the overhead of the allocator.
     pub fn payload_memory(&self, index: usize) -> usize {
         let payload = self.entries[index].payload_len as usize;
-        let records = std::mem::size_of_val(&*self.entries);
-        payload * (allocated(self.body.len()) + records) / self.body.len().max(1)
+        let entry_bytes = std::mem::size_of_val(&*self.entries);
+        payload * (allocated(self.body.len()) + entry_bytes) / self.body.len().max(1)
     }
 
     /// Memory used by the whole batch.
     pub fn memory(&self) -> usize {
         let publisher = size_of::<Publisher>() + self.publisher.client_id.as_str().len();
-        let records = std::mem::size_of_val(&*self.entries);
-        size_of::<Self>() + publisher + allocated(self.body.len()) + allocated(records)
+        let entry_bytes = std::mem::size_of_val(&*self.entries);
+        size_of::<Self>() + publisher + allocated(self.body.len()) + allocated(entry_bytes)
     }
 
     pub fn views(&self) -> impl Iterator<Item = MessageView<'_>> {
         (0..self.len()).map(|index| self.view(index))
     }
 
-    /// When the message expires (MQTT-3.3.2-5), in milliseconds since the epoch.
+    /// When the message expires (MQTT-3.3.2-5), as Unix time in milliseconds.
     #[inline]
     pub fn expires_at_ms(&self, index: usize) -> Option<u64> {
         let entry = &self.entries[index];
@@ -441,21 +441,21 @@ mod tests {
     #[test]
     fn batches_are_decoded_as_they_were_encoded() {
         let batch = sample().finish();
-        let back = Batch::parse(batch.body().clone()).expect("parses");
-        assert_eq!(back.publisher(), batch.publisher());
-        assert_eq!(back.received_at_ms(), 1_000);
-        assert!(back.views().eq(batch.views()));
-        assert_eq!(back.expires_at_ms(0), Some(11_000));
-        assert_eq!(back.view(1).kind, Kind::Release);
-        let alone = MessageRef::new(Arc::new(back), 0);
-        assert_eq!(alone.detached().view(), alone.view());
+        let parsed = Batch::parse(batch.body().clone()).expect("parses");
+        assert_eq!(parsed.publisher(), batch.publisher());
+        assert_eq!(parsed.received_at_ms(), 1_000);
+        assert!(parsed.views().eq(batch.views()));
+        assert_eq!(parsed.expires_at_ms(0), Some(11_000));
+        assert_eq!(parsed.view(1).kind, Kind::Release);
+        let message = MessageRef::new(Arc::new(parsed), 0);
+        assert_eq!(message.detached().view(), message.view());
     }
 
-    /// OUT-1: the memory accounted to payloads matches what they really use.
+    /// OUT-1: the memory counted for payloads matches what they really use.
     #[test]
     fn payloads_share_the_memory_of_their_batch() {
-        for (bytes, takes) in [(1, 128), (129, 160), (8300, 10_240), (16_384, 20_480)] {
-            assert_eq!(allocated(bytes), takes, "{bytes}");
+        for (bytes, expected) in [(1, 128), (129, 160), (8300, 10_240), (16_384, 20_480)] {
+            assert_eq!(allocated(bytes), expected, "{bytes}");
         }
         assert_eq!((allocated(20_481), allocated(65_537)), (28_672, 86_016));
         let mut builder = sample();

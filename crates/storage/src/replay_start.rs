@@ -24,11 +24,13 @@ impl ReplayStart {
     /// entries in the write if the queue already had all of them, and otherwise 0.
     pub fn include(&mut self, next_seq: u64, repeated: u64) {
         if repeated == 0 {
-            // Keep the lower number: later writes may have repeated entries that another node had
-            // stored before this write.
+            // Keep the lower number: newer writes may contain duplicates of entries that another
+            // node had stored before this write, and those entries must be replayed with their old
+            // numbers.
             *self = Self { seq: self.seq.min(next_seq), is_estimate: false };
         } else {
-            // These entries directly precede those of the following write.
+            // Redis did not report the sequence numbers of these duplicates. They directly precede
+            // those of the next newer write, so count back from there.
             self.seq = self.seq.saturating_sub(repeated).max(1);
         }
     }

@@ -35,7 +35,8 @@ pub enum StorageError {
     /// Stored data is not what was written. It must not be used.
     #[error("stored data is damaged: {0}")]
     Damaged(String),
-    /// A newer owner exists (docs/decisions/019). The caller must stop working on this session.
+    /// A newer connection or another node has taken over (docs/decisions/019). The caller must stop
+    /// working on this session.
     #[error("fenced: a newer owner has taken over")]
     Fenced,
 }
@@ -75,7 +76,7 @@ pub enum Durability {
 pub enum AppendOutcome {
     /// Stored at this position, with the requested durability.
     Stored(Position),
-    /// Not stored, and it never will be. The client may receive an error (IN-2).
+    /// Not stored, and it never will be. It is safe to report an error to the client (IN-2).
     NotStored,
     /// It is unknown whether the record is stored. Only a retransmission by the client can resolve
     /// this (docs/decisions/021).
@@ -143,9 +144,10 @@ pub struct Committed {
     pub position: Position,
     /// The encoded state of the dispatcher at that position. Empty at the first start.
     pub state: Vec<u8>,
-    /// Decisions for shared groups that follow that position in the log, in order, each with the
-    /// position of its copy. The same messages will be routed again, and must go to the same
-    /// members. An entry can occur twice if its first append was in doubt.
+    /// Which members of shared groups were picked for the messages after that position. The
+    /// decisions are in log order, each with the position of the record that contains it. The same
+    /// messages will be routed again, and must go to the same members. An entry can occur twice if
+    /// its first append was in doubt.
     pub decided: Vec<(Position, GroupDecision)>,
 }
 
@@ -174,7 +176,7 @@ pub trait PublishLog: Send + Sync {
     /// Whether [`Self::append_retaining`] is supported. If it is not, a retained message and its
     /// table row are two records, and the caller must ensure that no other record for that topic
     /// comes between them.
-    fn supports_retained(&self) -> bool {
+    fn supports_append_retaining(&self) -> bool {
         false
     }
 
@@ -185,7 +187,7 @@ pub trait PublishLog: Send + Sync {
     ///
     /// # Panics
     ///
-    /// Panics if [`Self::supports_retained`] returns `false`.
+    /// Panics if [`Self::supports_append_retaining`] returns `false`.
     fn append_retaining(
         &self,
         _batch: Arc<Batch>,
@@ -193,7 +195,7 @@ pub trait PublishLog: Send + Sync {
         _sink: Arc<dyn AppendSink>,
         _ticket: u64,
     ) {
-        unreachable!("the caller must check `supports_retained` first")
+        unreachable!("the caller must check `supports_append_retaining` first")
     }
 
     /// Appends copies that this node has created for one queue.
@@ -245,7 +247,8 @@ pub trait LogConsumer: Send {
 
     /// Commits everything up to `position`. The engine calls `state` only if it is about to store
     /// the commit. It stores position and state together: after a crash, both are from the same
-    /// commit. If the state changes between two batches, the last position is committed again.
+    /// commit. If the state changes between two batches, the caller commits the same position
+    /// again.
     fn commit(&mut self, position: Position, state: &mut dyn FnMut() -> Vec<u8>);
 }
 
@@ -296,8 +299,8 @@ pub struct Row {
 pub trait TableObserver: Send + Sync {
     fn apply(&self, position: Position, row: &Row);
 
-    /// Applies a retained row of a log that several nodes write. Returns `false` if the row is
-    /// outdated, in which case it must not be stored either.
+    /// In a cluster, called instead of `apply` for the row of a retained message. Returns `false`
+    /// if the row is outdated, in which case it must not be stored either.
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);
         true
@@ -347,7 +350,7 @@ impl fmt::Debug for Resolver {
 ///   both before the first `put`.
 /// * For subscriptions and retained messages, `load` visits the rows that were valid at the
 ///   consumer's last commit. Later durable rows follow in order: subscriptions when `observe` is
-///   called, and retained messages when the consumer passes them. This ensures that the records
+///   called, and retained messages when the consumer reaches them. This ensures that the records
 ///   after the commit are routed as they were the first time.
 /// * The rows of one `put` are applied together. For each key, rows settle in order.
 pub trait TableStore: Send + Sync {
@@ -375,14 +378,14 @@ pub struct QueueEntry {
     /// The QoS is 1 or 2.
     pub delivery: Delivery,
     pub subscription_ids: Arc<[u32]>,
-    /// The message is not delivered after this time, in milliseconds since the epoch (DEV-4,
+    /// The message is not delivered after this time, in milliseconds since the Unix epoch (DEV-4,
     /// DEV-6).
     pub expires_at_ms: Option<u64>,
-    /// For a message of a shared group: the group's number.
+    /// For a message of a shared group: the hash of the group's filter, which identifies the group.
     pub group: Option<u64>,
 }
 
-/// Entries for one queue. Their sources are from the same partition, in order.
+/// Entries for one queue. Their messages are from the same partition of the log, in log order.
 #[derive(Clone, Debug)]
 pub struct QueueAppend {
     pub queue: QueueKey,
@@ -470,8 +473,8 @@ pub struct Page {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backlog {
     pub messages: u64,
-    /// When the broker received the oldest one, in milliseconds since the epoch. `None`: there is
-    /// none, or the engine does not know the time.
+    /// When the broker received the oldest one, in milliseconds since the Unix epoch. `None`: there
+    /// is none, or the engine does not know the time.
     pub oldest_ms: Option<u64>,
 }
 
@@ -482,8 +485,8 @@ pub struct RetentionLimits {
     pub max_age: Duration,
 }
 
-/// The content of an integration's queue. It keeps messages after they have been sent, so that they
-/// can be sent again.
+/// Describes an integration's queue. Such a queue keeps messages after they have been sent, so that
+/// they can be sent again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueHistory {
     /// The sequence number of the oldest message.
@@ -501,14 +504,14 @@ pub struct QueueHistory {
 /// The durable queues of persistent clients and shared groups. APPLICATION queues are limited by
 /// size and age instead of a number of messages (APP-3).
 ///
-/// * A queue contains each source only once. An entry is visible to `read` when the future of
-///   `append` resolves. It becomes durable no later than the consumer commit that covers it. If a
-///   crash removes the end of a queue, it also removes the commits that cover the lost entries, so
-///   the replay adds the entries again. The replay must route them in the same way. Then each entry
-///   gets the same sequence number, packet id and PUBREC mark as before.
+/// * A queue contains each message ([`SourceId`]) only once. An entry is visible to `read` when the
+///   future of `append` resolves. It becomes durable no later than the consumer commit that covers
+///   it. If a crash removes the end of a queue, it also removes the commits that cover the lost
+///   entries, so the replay adds the entries again. The replay must route them in the same way.
+///   Then each entry gets the same sequence number, packet id and `received` flag as before.
 /// * Above the limit, the oldest entries are removed and counted as `Queue limit exceeded` (DEV-5).
-///   Entries whose PUBREC has arrived stay. An entry that may be in flight is counted only if it is
-///   never acknowledged.
+///   Entries whose PUBREC has arrived stay. A removed entry that may be in flight is counted only
+///   if it is never acknowledged.
 /// * Entries without an expiry time get the configured time to live, counted from the time of
 ///   receipt (DEV-6).
 /// * `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
@@ -546,7 +549,8 @@ pub trait DurableQueues: Send + Sync {
         appends: Vec<QueueAppend>,
     ) -> BoxFuture<'_, Result<Vec<Appended>, StorageError>>;
 
-    /// A faster [`Self::append`] for an integration whose queue keeps no messages in memory. If it
+    /// A faster [`Self::append`] that stores only the messages' positions in the log. It works only
+    /// for an integration that lags so far behind that its queue keeps no messages in memory. If it
     /// returns `false`, nothing was added, and the caller must use `append`.
     fn try_append_pointers(
         &self,
@@ -558,9 +562,9 @@ pub trait DurableQueues: Send + Sync {
         false
     }
 
-    /// Recreates the queue of an existing session after the store has lost it. Its sequence numbers
-    /// continue where this node's connection expects them. Without a connection, they start above
-    /// all earlier ones. An existing queue keeps its messages.
+    /// Recreates the queue of an existing session after the store has lost it. If the client is
+    /// connected to this node, the sequence numbers continue without a gap. Otherwise, they start
+    /// above all earlier ones. An existing queue keeps its messages.
     fn restore(
         &self,
         _queue: &QueueKey,
@@ -574,9 +578,9 @@ pub trait DurableQueues: Send + Sync {
         0
     }
 
-    /// Returns the time before which all acknowledged writes are safe from loss, or `None` if the
-    /// store may still lose any write. A commit waits until its writes are safe, so that a
-    /// restarted node repeats any write that may have been lost.
+    /// Writes that completed before the returned time can no longer be lost, for example in a Redis
+    /// failover. Returns `None` if the store may still lose any write. A commit waits until its
+    /// writes are safe, so that a restarted node repeats any write that may have been lost.
     fn safe_before(&self) -> Option<Instant> {
         Some(Instant::now())
     }
@@ -596,14 +600,15 @@ pub trait DurableQueues: Send + Sync {
     /// Removes messages that need not be sent again: they were acknowledged, have expired, or are
     /// too large for the client.
     ///
-    /// `sent_below` is the sender's position, which determines the messages that are later resent
-    /// with DUP=1. A call without `seqs` is the sender's last one: nothing from `sent_below` on was
-    /// sent. Without such a call, and after a crash, all reserved packet ids count as sent.
+    /// The connection has sent the messages below `sent_below`; a later connection resends them
+    /// with DUP=1. A connection's last call has an empty `seqs`, and guarantees that nothing from
+    /// `sent_below` on was sent. Without such a call, and after a crash, every message with a
+    /// reserved packet id counts as sent.
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64);
 
     /// Removes entries that were moved to another queue or dropped. Unlike [`Self::ack`], the
-    /// caller need not be the connection that uses the queue, and the sender's position does not
-    /// change. The removal is as durable as an append, and ignores unknown sequence numbers.
+    /// caller need not be the connection that uses the queue, and `sent_below` does not change. The
+    /// removal is as durable as an append, and ignores unknown sequence numbers.
     fn remove_entries(
         &self,
         queue: &QueueKey,
@@ -674,7 +679,7 @@ pub trait DurableQueues: Send + Sync {
 
     /// Returns the sequence number of the first message in an integration's queue that the broker
     /// received at this time or later.
-    fn find_received(
+    fn find_by_time(
         &self,
         _queue: &QueueKey,
         _incarnation: u64,
@@ -699,7 +704,8 @@ pub trait TokenBucket: Send + Sync {
     /// Takes up to `n` tokens, and returns how many.
     fn draw(&self, n: u64) -> BoxFuture<'_, Result<u64, StorageError>>;
 
-    /// Like [`Self::draw`], without waiting. Returns `None` if another process stores the tokens.
+    /// Like [`Self::draw`], without waiting. Returns `None` if the bucket is in another process,
+    /// such as Redis.
     fn draw_now(&self, _n: u64) -> Option<u64> {
         None
     }
@@ -708,7 +714,7 @@ pub trait TokenBucket: Send + Sync {
     fn give_back(&self, n: u64) -> BoxFuture<'_, Result<(), StorageError>>;
 }
 
-/// The name and the encoded content of a row of drop statistics.
+/// The key and the encoded value of a row of drop statistics.
 pub type DropStatsRow = (Vec<u8>, Vec<u8>);
 
 /// Dropped-message statistics shared by the nodes of a cluster. They are for operators only, so a
@@ -756,7 +762,7 @@ pub struct Stores {
     pub queues: Arc<dyn DurableQueues>,
     /// Limits the PUBLISH packets of all clients (QUO-1).
     pub bucket: Arc<dyn TokenBucket>,
-    /// Limits the copies into DEVICE queues (DEV-7).
+    /// Limits the rate at which messages are stored in DEVICE queues (DEV-7).
     pub device_bucket: Arc<dyn TokenBucket>,
     /// The other nodes. `None` for a single node.
     pub peers: Option<Arc<Peers>>,

@@ -11,7 +11,8 @@ use parking_lot::RwLock;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-/// Read only if `FOLLOWS_TOKIO` is set, so that production code needs only one relaxed load.
+/// When [`follow_tokio`] was last called. This is only read if `FOLLOWS_TOKIO` is set, so that
+/// production code needs only one relaxed load.
 static START: RwLock<Option<Instant>> = RwLock::new(None);
 static FOLLOWS_TOKIO: AtomicBool = AtomicBool::new(false);
 /// The time that [`wall_ms`] returns right after a call of [`follow_tokio`].

@@ -48,7 +48,7 @@ impl ConnectionDrops {
         } else if !self.add_counter(reason, client, topic) {
             return drop_stats::record_dropped(reason, Direction::Outbound, client, topic, 1);
         }
-        // Update the metric after the counter, as in `record_dropped`.
+        // Update the metric after the counter; `record_dropped` explains why.
         dropped(reason, Direction::Outbound, 1);
     }
 
@@ -91,6 +91,7 @@ impl DropCounters {
         });
     }
 
+    /// For tests: calls `call` while the lock is held.
     pub(super) fn while_locked<T>(&self, call: impl FnOnce() -> T) -> T {
         let _locked = self.0.lock();
         call()

@@ -2,7 +2,7 @@
 
 use super::metrics::UpDownCounter;
 
-/// Increments a counter, and decrements it when this is dropped.
+/// Increments a counter, and decrements it when the guard is dropped.
 #[derive(Debug)]
 pub struct CountGuard(&'static UpDownCounter);
 
@@ -21,21 +21,21 @@ impl Drop for CountGuard {
 
 #[cfg(test)]
 mod tests {
-    use super::super::metrics::HELD_READERS;
+    use super::super::metrics::PAUSED_READERS;
     use super::*;
 
     /// MET-1.
     #[tokio::test]
     async fn an_aborted_task_is_no_longer_counted() {
-        let before = HELD_READERS.get();
+        let before = PAUSED_READERS.get();
         let task = super::super::task::spawn("test", async {
-            let _guard = CountGuard::new(&HELD_READERS);
+            let _guard = CountGuard::new(&PAUSED_READERS);
             std::future::pending::<()>().await;
         });
         tokio::task::yield_now().await;
-        assert_eq!(HELD_READERS.get(), before + 1);
+        assert_eq!(PAUSED_READERS.get(), before + 1);
         task.abort();
         assert!(task.await.unwrap_err().is_cancelled());
-        assert_eq!(HELD_READERS.get(), before);
+        assert_eq!(PAUSED_READERS.get(), before);
     }
 }

@@ -1,12 +1,12 @@
 //! The reasons for dropped messages. Each dropped message is counted under exactly one of them
-//! (INV-7, MET-3).
+//! (INV-7).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::named_values::named_values;
 
 named_values! {
-    /// Why a message was not delivered, or not delivered to one of its subscribers (MET-3).
+    /// Why a message was dropped, either entirely or for one of its subscribers.
     /// `docs/metrics.md` explains each reason.
     pub enum DropReason {
         NoSubscribers = "No subscribers",

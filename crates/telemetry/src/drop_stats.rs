@@ -28,8 +28,8 @@ const RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 const SHARDS: usize = 16;
 /// Maximum number of rows in a shard. Further drops are counted without client and topic.
 const SHARD_ROWS_MAX: usize = 1024;
-/// Maximum length of client id and topic together. With longer ones, drops are counted without
-/// them.
+/// Maximum length of client id and topic together. If they are longer, the drop is counted without
+/// client and topic.
 const NAME_BYTES_MAX: usize = 512;
 const MERGE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -53,7 +53,7 @@ pub struct DroppedRow {
     pub reason: DropReason,
     pub direction: Direction,
     pub count: u64,
-    /// Milliseconds since the epoch, with a precision of one second.
+    /// Milliseconds since 1970-01-01 UTC, with a precision of one second.
     pub first_ms: u64,
     pub last_ms: u64,
 }
@@ -89,7 +89,7 @@ impl DroppedRow {
     }
 }
 
-/// The position of a reader that wants only changed rows.
+/// Remembers when a caller of [`changes`] last read the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     read_at_ms: u64,
@@ -101,7 +101,8 @@ pub struct Cursor {
 #[derive(Debug)]
 pub struct Changes {
     pub rows: Vec<DroppedRow>,
-    /// Whether `rows` contains the whole table. Rows that are not in it have been removed.
+    /// Whether `rows` contains the whole table. If so, all other rows that the caller has seen have
+    /// been removed.
     pub is_complete: bool,
     /// For the next call of [`changes`].
     pub cursor: Cursor,
@@ -318,7 +319,7 @@ pub async fn run() {
 }
 
 /// Returns all rows, in any order. The sum of their counts is equal to `droppedMsgs_total`, if
-/// [`clear`] was never called. Reads the whole table, so do not call it for single messages.
+/// [`clear`] was never called. Reads the whole table, so do not call it once per message.
 pub fn rows() -> Vec<DroppedRow> {
     STATS.merge(clock::wall_ms());
     STATS.table.lock().since(0, false)

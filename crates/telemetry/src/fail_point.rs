@@ -2,11 +2,11 @@
 //! none of this.
 //!
 //! With `SLUICE_FAIL_POINT=queue.appended:200:FILE`, the process aborts when it reaches the fail
-//! point `queue.appended` for the 200th time or later, if the file exists. If the file contains
-//! exactly `stop`, the process stops (SIGSTOP) instead, and continues after SIGCONT.
+//! point `queue.appended` for the 200th time or later, provided that `FILE` exists. If `FILE`
+//! contains exactly `stop`, the process stops (SIGSTOP) instead, and continues after SIGCONT.
 
 #[cfg(debug_assertions)]
-mod armed {
+mod enabled {
     use std::path::{Path, PathBuf};
     use std::sync::OnceLock;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,11 +14,12 @@ mod armed {
 
     struct FailPoint {
         name: String,
-        /// The fail point triggers only after it has been reached this many times.
-        passes: u64,
+        /// The fail point triggers only when `hits` has reached this number.
+        min_hits: u64,
         /// The fail point triggers only while this file exists.
         trigger: PathBuf,
-        passed: AtomicU64,
+        /// How often the fail point has been reached.
+        hits: AtomicU64,
     }
 
     fn configured() -> Option<&'static FailPoint> {
@@ -26,23 +27,23 @@ mod armed {
         let read = || {
             let text = std::env::var("SLUICE_FAIL_POINT").ok()?;
             let mut parts = text.splitn(3, ':');
-            let (name, passes, trigger) = (parts.next()?, parts.next()?, parts.next()?);
+            let (name, min_hits, trigger) = (parts.next()?, parts.next()?, parts.next()?);
             Some(FailPoint {
                 name: name.to_owned(),
-                passes: passes.parse().ok()?,
+                min_hits: min_hits.parse().ok()?,
                 trigger: PathBuf::from(trigger),
-                passed: AtomicU64::new(0),
+                hits: AtomicU64::new(0),
             })
         };
         FAIL_POINT.get_or_init(read).as_ref()
     }
 
-    pub(super) fn pass(name: &'static str) {
+    pub(super) fn hit(name: &'static str) {
         let Some(fail_point) = configured().filter(|fail_point| fail_point.name == name) else {
             return;
         };
-        let passed = fail_point.passed.fetch_add(1, Ordering::Relaxed) + 1;
-        if passed < fail_point.passes {
+        let hits = fail_point.hits.fetch_add(1, Ordering::Relaxed) + 1;
+        if hits < fail_point.min_hits {
             return;
         }
         match std::fs::read_to_string(&fail_point.trigger) {
@@ -56,7 +57,7 @@ mod armed {
         use rustix::process::{Signal, getpid, kill_process};
         let stopped =
             std::fs::remove_file(trigger).is_ok() && kill_process(getpid(), Signal::STOP).is_ok();
-        // The signal may stop the other threads first. This thread must not continue until then.
+        // SIGSTOP may take effect a little later. Keep this thread at the fail point until it does.
         std::thread::sleep(Duration::from_millis(500));
         tracing::warn!(stopped, "stopped at a fail point");
     }
@@ -64,9 +65,9 @@ mod armed {
 
 /// Marks this place in the code as the fail point `name`.
 #[inline]
-pub fn pass(name: &'static str) {
+pub fn hit(name: &'static str) {
     #[cfg(debug_assertions)]
-    armed::pass(name);
+    enabled::hit(name);
     #[cfg(not(debug_assertions))]
     let _ = name;
 }

@@ -1,7 +1,7 @@
 //! Logs and metrics. Also contains the reasons for dropped messages, the clock, and named tasks.
 //!
 //! Log lines go to standard error, metrics to `/actuator/prometheus`. No metric has a label whose
-//! values come from traffic, and updating a metric takes no lock. All other crates may depend on
+//! values come from clients, and updating a metric takes no lock. All other crates may depend on
 //! this one; it depends on none of them.
 
 pub mod clock;

@@ -48,7 +48,7 @@ named_values! {
 const KINDS: usize = ListenerKind::ALL.len();
 static ACCEPTED: [AtomicU64; KINDS] = [const { AtomicU64::new(0) }; KINDS];
 static OPEN: [AtomicI64; KINDS] = [const { AtomicI64::new(0) }; KINDS];
-/// Full handshakes, then resumed ones.
+/// For each kind of listener: full handshakes at index 0, and resumed ones at index 1.
 static TLS_HANDSHAKES: [[AtomicU64; 2]; KINDS] =
     [const { [const { AtomicU64::new(0) }; 2] }; KINDS];
 static REJECTED: [[AtomicU64; RejectReason::ALL.len()]; KINDS] =

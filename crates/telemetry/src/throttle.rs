@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Use one `static` for each log line.
+/// A rate limiter for one log statement. Use a separate `static` for each statement.
 ///
 /// ```
 /// static LIMITED: sluice_telemetry::Throttle = sluice_telemetry::Throttle::per_minute();
@@ -18,9 +18,11 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct Throttle {
     period_ms: u64,
-    /// How far `next_ms` may be in the future. A burst of n lines needs n - 1 periods.
+    /// How long before it is due a line may be written. To allow a burst of n lines, this is n - 1
+    /// periods.
     burst_ms: u64,
-    /// When the next line is due, in milliseconds since the first use in this process, plus 1.
+    /// When the next line is due, in milliseconds. The clock starts at 1 when the process first
+    /// uses any throttle.
     next_ms: AtomicU64,
     suppressed: AtomicU64,
 }

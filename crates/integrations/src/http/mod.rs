@@ -113,13 +113,13 @@ impl HttpTarget {
             format,
             request_format,
         };
-        target.check_batch(settings);
+        target.check_settings_for_batches(settings);
         Some(target)
     }
 
     /// Rejects per-message templates if requests contain several messages, because those messages
     /// share one URL and one set of headers.
-    fn check_batch(&self, settings: &mut Fields<'_>) {
+    fn check_settings_for_batches(&self, settings: &mut Fields<'_>) {
         if self.request_format == RequestFormat::Single {
             return;
         }
@@ -171,10 +171,11 @@ impl HttpTarget {
             headers.insert(name, value);
         }
         headers.extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
-        Ok(Request { path: self.path.fill(&view, Escape::Url)?, headers, body: self.join(items) })
+        let path = self.path.fill(&view, Escape::Url)?;
+        Ok(Request { path, headers, body: self.body_of(items) })
     }
 
-    fn join(&self, items: &[Item<'_, Bytes>]) -> Bytes {
+    fn body_of(&self, items: &[Item<'_, Bytes>]) -> Bytes {
         let (start, separator, end): (&[u8], &[u8], &[u8]) = match self.request_format {
             RequestFormat::Single => return items[0].content.clone(),
             RequestFormat::JsonArray => (b"[", b",", b"]"),
@@ -187,7 +188,7 @@ impl HttpTarget {
     fn content_type(&self, message: &Message) -> HeaderValue {
         let default = match self.request_format {
             RequestFormat::JsonLines => "application/x-ndjson",
-            RequestFormat::Single if self.body.is_none() && self.format.is_payload() => {
+            RequestFormat::Single if self.body.is_none() && self.format.is_raw_payload() => {
                 let declared = message.content_type.as_deref();
                 let declared = declared.and_then(|text| HeaderValue::from_str(text).ok());
                 return declared.unwrap_or(HeaderValue::from_static("application/octet-stream"));
@@ -200,7 +201,7 @@ impl HttpTarget {
     async fn send(&self, items: &[Item<'_, Bytes>]) -> Result<(), Failure> {
         let Request { path, headers, body } = self.request(items).map_err(Failure::Rejected)?;
         match self.client.request(self.method.clone(), &path, headers, body).await {
-            Ok(response) => self.result(&response),
+            Ok(response) => self.check_status(&response),
             // `open` has validated the fixed part of the path, so a value from the message has made
             // the URL too long.
             Err(error @ RequestError::InvalidPath) => Err(Failure::Rejected(error.to_string())),
@@ -208,7 +209,7 @@ impl HttpTarget {
         }
     }
 
-    fn result(&self, response: &HttpResponse) -> Result<(), Failure> {
+    fn check_status(&self, response: &HttpResponse) -> Result<(), Failure> {
         if (200..300).contains(&response.status) {
             return Ok(());
         }
@@ -233,7 +234,8 @@ impl HttpTarget {
     fn is_rejection(&self, status: u16) -> bool {
         match status {
             400 | 409 | 413 | 414 | 415 | 422 | 431 => true,
-            // If the path contains expressions, the message has selected the missing resource.
+            // If the path contains expressions, the missing resource was named by values from the
+            // message.
             404 | 410 => self.path.has_expressions(),
             _ => false,
         }

@@ -248,7 +248,7 @@ async fn temporary_errors_do_not_reject_messages() {
 }
 
 #[tokio::test]
-async fn the_check_finds_wrong_credentials_and_addresses() {
+async fn the_connection_check_finds_wrong_credentials_and_addresses() {
     let server = Server::start(|request| {
         let is_known =
             request.headers.get("authorization").is_some_and(|value| value == "Bearer t");
@@ -340,7 +340,7 @@ async fn the_preview_shows_the_request_without_secrets() {
 }
 
 #[tokio::test]
-async fn the_check_sends_the_headers_that_need_no_message() {
+async fn the_connection_check_omits_headers_that_depend_on_a_message() {
     let server = Server::start(|_| status(200)).await;
     let client = json!({"headers": {"X-Api-Key": "k", "Idempotency-Key": "${id}"}});
     assert_eq!(server.target(client, json!({})).check().await, Ok(()));
@@ -373,7 +373,7 @@ async fn a_rejection_does_not_reveal_the_url() {
 }
 
 #[tokio::test]
-async fn no_request_begins_after_a_stop() {
+async fn no_request_is_sent_after_delivery_is_stopped() {
     let server = Server::start(|_| status(200)).await;
     let target = server.target(json!({}), json!({}));
     let messages = ["1", "2", "3"].map(|payload| message("a", payload));

@@ -43,8 +43,8 @@ pub(crate) struct MqttTarget {
     retain: Option<bool>,
     format: Format,
     receiver: Option<Receiver>,
-    /// One connection for all batches. It is taken out while a batch is sent, so that a cancelled
-    /// call closes it.
+    /// One connection for all batches. It is taken out of the `Option` while a batch is sent, so
+    /// that cancelling the call drops it, which closes the connection.
     session: Arc<Mutex<Option<Session>>>,
     keep_alive_started: Once,
 }
@@ -124,15 +124,15 @@ impl MqttTarget {
     }
 
     fn properties(&self, message: &Message) -> Result<Vec<u8>, String> {
-        let is_payload = self.format.is_payload();
+        let is_raw_payload = self.format.is_raw_payload();
         let mut properties = Vec::new();
         let mut put = |property| {
             put_forwarded_property(&mut properties, property).map_err(|error| error.to_string())
         };
-        if is_payload && message.payload_is_text {
+        if is_raw_payload && message.payload_is_text {
             put(ForwardedProperty::PayloadIsText(true))?;
         }
-        if let Some(content_type) = message.content_type.as_deref().filter(|_| is_payload) {
+        if let Some(content_type) = message.content_type.as_deref().filter(|_| is_raw_payload) {
             put(ForwardedProperty::ContentType(content_type))?;
         }
         if let Some(topic) = &message.response_topic {

@@ -1,7 +1,8 @@
-//! Receives messages from the other broker.
+//! The inbound half of an MQTT bridge: receives messages from the other broker.
 //!
 //! The receiver has a connection of its own with a persistent session, so the other broker keeps
-//! messages while this one is down. It acknowledges a message when the [`Inbox`] has stored it.
+//! messages while this one is down. The receiver acknowledges a message when the [`Inbox`] has
+//! stored it.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -48,14 +49,16 @@ pub(super) struct Receiver {
     unreleased: Mutex<HashSet<PacketId>>,
 }
 
-/// A received packet that is acknowledged once its message is stored.
+/// The remaining work for a received packet: wait until its message is stored, and then send the
+/// acknowledgement.
 struct Pending {
     storing: Option<BoxFuture<'static, Result<(), String>>>,
-    answer: Option<(AckKind, PacketId)>,
+    ack: Option<(AckKind, PacketId)>,
 }
 
 impl Receiver {
-    /// Returns `None` if the bridge is not configured to receive messages.
+    /// Creates the receiver from the bridge's settings. Returns `None` if the bridge is not
+    /// configured to receive messages.
     pub(super) fn read(settings: &mut Fields<'_>) -> Option<Self> {
         let topic = settings.text(TOPIC).map(Template::parse).transpose();
         let topic = settings.checked(TOPIC, topic);
@@ -73,7 +76,8 @@ impl Receiver {
         (!filters.is_empty()).then_some(Self { filters, topic, unreleased })
     }
 
-    /// Stores all messages of the other broker in the inbox, until the connection fails.
+    /// Subscribes on the other broker, and stores the received messages in the inbox, until the
+    /// connection fails.
     pub(super) async fn run(
         &self,
         broker: &Broker,
@@ -103,18 +107,18 @@ impl Receiver {
             {
                 pending.push(packet);
             }
-            let mut answers = Vec::new();
-            for Pending { storing, answer } in pending {
+            let mut acks = Vec::new();
+            for Pending { storing, ack } in pending {
                 if let Some(storing) = storing {
                     storing.await.map_err(SessionError::NotStored)?;
                 }
-                let Some((kind, id)) = answer else { continue };
+                let Some((kind, id)) = ack else { continue };
                 if kind == AckKind::Pubrec {
                     unreleased.insert(id);
                 }
-                answers.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
+                acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
             }
-            session.write(&answers).await?;
+            session.write(&acks).await?;
             session.read_or_ping().await?;
         }
     }
@@ -153,7 +157,7 @@ impl Receiver {
         broker: &Broker,
         inbox: &dyn Inbox,
     ) -> Result<Pending, SessionError> {
-        let (storing, answer) = match packet {
+        let (storing, ack) = match packet {
             Packet::Publish(publish) => {
                 let is_repeated = publish.qos == QoS::ExactlyOnce
                     && publish.packet_id.is_some_and(|id| unreleased.contains(&id));
@@ -180,11 +184,12 @@ impl Receiver {
             }
             other => return Err(SessionError::Invalid(format!("unexpected {}", other.name()))),
         };
-        Ok(Pending { storing, answer })
+        Ok(Pending { storing, ack })
     }
 
-    /// Returns `None` for messages that have already crossed this bridge, and for those that match
-    /// only stale subscriptions, which the other broker has kept from an earlier configuration.
+    /// Converts a PUBLISH into a message for the inbox. Returns `None` for messages that have
+    /// already crossed this bridge, and for those that match only stale subscriptions, which the
+    /// other broker has kept from an earlier configuration.
     fn message(&self, publish: &Publish<'_>, broker: &Broker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
         let own =

@@ -80,6 +80,7 @@ pub(super) struct Session {
     max_qos: QoS,
     retain_available: bool,
     next_id: PacketId,
+    /// The topics for which the broker has answered "not authorized".
     denials: Denials,
 }
 
@@ -210,6 +211,8 @@ impl Session {
             self.ping().await?;
             at_most_once.into_iter().for_each(|index| outcomes[index] = Some(Outcome::Delivered));
         }
+        // If the broker has accepted another message since, it denies only this topic: give up on
+        // the message. Otherwise, it may be denying everything: retry later.
         for index in denied {
             let reason = ReasonCode::NotAuthorized.text();
             match self.denials.has_accepted_since_denying(&messages[index].topic) {
@@ -220,8 +223,8 @@ impl Session {
         not_accepted.map_or(Ok(()), |reason| Err(SessionError::NotAccepted(reason)))
     }
 
-    /// Appends the packet. Returns its identifier, or `None` at QoS 0. Fails if the message cannot
-    /// be encoded, or if the broker would close the connection because of it.
+    /// Appends a PUBLISH to `packets`. Returns its packet identifier, or `None` at QoS 0. Fails if
+    /// the message cannot be encoded, or if the broker would close the connection because of it.
     fn encode(
         &mut self,
         message: &Publication,
@@ -328,7 +331,7 @@ impl Session {
     async fn read_next(&mut self) -> Result<(), SessionError> {
         self.received.reserve(READ_BYTES);
         match self.stream.read_buf(&mut self.received).await? {
-            0 => Err(SessionError::Closed("without a reason".into())),
+            0 => Err(SessionError::Closed("no reason given".into())),
             _ => Ok(()),
         }
     }
@@ -370,7 +373,7 @@ fn is_rejection(reason: ReasonCode) -> bool {
     )
 }
 
-/// The return codes of MQTT 3.1.1 (section 3.2.2.3).
+/// Describes a CONNACK return code of MQTT 3.1.1 (section 3.2.2.3).
 fn refusal(code: u8) -> &'static str {
     match code {
         1 => "unacceptable protocol version",

@@ -29,7 +29,7 @@ fn message(topic: &str, payload: &'static [u8], qos: u8) -> Message {
 }
 
 /// Runs `mosquitto_sub` with JSON output. Its session is persistent, so it also receives the
-/// messages that are published between two runs.
+/// messages that are published while the command is not running.
 struct Subscriber {
     port: String,
     qos: &'static str,
@@ -90,7 +90,7 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
 /// Without loop detection, bridges that send to each other, or to their own broker, would forward a
 /// message forever.
 #[tokio::test]
-async fn a_message_that_returns_is_not_sent_again() {
+async fn a_message_that_loops_back_is_not_sent_again() {
     if !is_installed("mosquitto") {
         return;
     }
@@ -118,7 +118,7 @@ async fn many_messages_arrive_in_order_even_after_a_broker_restart() {
     }
     let mut server = mosquitto("allow_anonymous true\nmax_queued_messages 10000").await;
     for qos in [1, 2] {
-        // Mosquitto 2.0.11 loses queued messages with QoS 2.
+        // Subscribe at QoS 1, because Mosquitto 2.0.11 loses queued QoS 2 messages.
         let subscriber = Subscriber::new(&server, "1");
         let target = target(&server, json!({"mqttVersion": 4, "qos": qos}));
         let messages: Vec<_> = (0..3000)
@@ -151,7 +151,7 @@ async fn many_messages_arrive_in_order_even_after_a_broker_restart() {
 }
 
 #[tokio::test]
-async fn the_check_finds_wrong_credentials() {
+async fn the_connection_test_finds_wrong_credentials() {
     if !is_installed("mosquitto") {
         return;
     }

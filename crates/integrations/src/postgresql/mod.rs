@@ -35,7 +35,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a transaction with server-side timeouts. The server must time out before Sluice does,
-/// because a server that waits for a lock does not notice a closed connection. `SET LOCAL` is
+/// because a server that is waiting for a lock does not notice a closed connection. `SET LOCAL` is
 /// needed for PgBouncer, which refuses these settings as startup options, and would leak a plain
 /// `SET` to other clients.
 const BEGIN: &str = "BEGIN; SET LOCAL lock_timeout = '10s'; SET LOCAL statement_timeout = '50s'; \
@@ -61,7 +61,8 @@ struct Session {
 }
 
 impl Session {
-    /// The explicit transaction ensures that an abandoned statement is never committed.
+    /// Uses an explicit transaction, so that the server does not commit a statement that finishes
+    /// after Sluice has stopped waiting for it.
     async fn execute(&self, statement: &str, rows: &str) -> Result<(), tokio_postgres::Error> {
         self.client.batch_execute(BEGIN).await?;
         let executed = self.client.query_typed(statement, &[(&rows, Type::TEXT)]).await;

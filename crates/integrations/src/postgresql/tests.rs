@@ -104,7 +104,7 @@ fn message(seq: u64, payload: &str) -> Message {
 }
 
 #[tokio::test]
-async fn rows_have_the_types_of_their_columns_and_are_not_repeated() {
+async fn values_are_converted_to_column_types_and_rows_are_not_duplicated() {
     let Some(server) = postgresql().await else { return };
     let client = connect(&server).await;
     let table = "CREATE TABLE samples (id text PRIMARY KEY, time timestamptz, \"Device\" smallint, \
@@ -139,7 +139,7 @@ async fn rows_have_the_types_of_their_columns_and_are_not_repeated() {
 }
 
 #[tokio::test]
-async fn the_check_names_the_wrong_setting() {
+async fn the_check_reports_which_setting_is_wrong() {
     let Some(server) = postgresql().await else { return };
     let client = connect(&server).await;
     client.batch_execute("CREATE TABLE t (a text)").await.expect("the table is created");
@@ -152,7 +152,7 @@ async fn the_check_names_the_wrong_setting() {
         let errors = target.check().await.expect_err("a setting is wrong");
         assert_eq!(errors[0].field, field, "{errors:?}");
         let error = target.deliver(&[message(1, "")]).await;
-        assert!(error.is_err(), "a wrong setting must not reject messages");
+        assert!(error.is_err(), "messages must wait for a retry instead of being rejected");
     }
 }
 
@@ -241,7 +241,7 @@ async fn eventually(client: &tokio_postgres::Client, query: &str) {
 }
 
 #[tokio::test]
-async fn an_abandoned_insert_ends_without_a_commit() {
+async fn an_abandoned_insert_is_not_committed() {
     let Some(server) = postgresql().await else { return };
     let client = connect(&server).await;
     let table = "CREATE TABLE t (a text, timeouts text DEFAULT \

@@ -1,4 +1,5 @@
-//! The alert "throughput quota exceeded" (QUO-9). Operators see it in the log and over REST.
+//! The alert "throughput quota exceeded" (QUO-9). Operators see it in the log output and through
+//! the REST API.
 
 use std::time::Duration;
 

@@ -62,7 +62,8 @@ impl Quota {
     async fn draw(&self) {
         let wanted = std::mem::take(&mut self.state.lock().wanted_tokens);
         let owed = self.owed.load(Ordering::Relaxed);
-        // Fills the lease up to one block, or to what is wanted now if that is more.
+        // Fill the lease up to one block, or up to the number of tokens that tasks are waiting for
+        // if that is more.
         let missing = wanted.max(self.settings.block).saturating_sub(self.lease.tokens());
         let asked = (missing + owed).max(1);
         let drawn = with_timeout(self.bucket.draw(asked)).await;
@@ -88,8 +89,9 @@ impl Quota {
         }
     }
 
-    /// Whether a draw that was granted in full has probably exhausted the bucket. If so, drawing
-    /// again immediately would find it empty.
+    /// Whether a draw that got all requested tokens has probably emptied the bucket, because the
+    /// previous draw found it nearly empty a moment ago. If so, drawing again immediately would
+    /// find it empty.
     fn is_still_scarce(&self, state: &BucketState, drawn: u64, now: Instant) -> bool {
         let is_recent = |at: Instant| now.duration_since(at) < 2 * self.settings.back_off;
         self.settings.paced

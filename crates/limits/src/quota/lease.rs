@@ -40,9 +40,9 @@ impl Lease {
         }
     }
 
-    /// Takes all tokens that were not needed since the last call, if there are more than `keep`.
-    pub(super) fn take_unused(&self, keep: u64) -> u64 {
-        let unused = |lowest: u64| if lowest > keep { lowest } else { 0 };
+    /// Takes all tokens that were not needed since the last call, if they exceed `threshold`.
+    pub(super) fn take_unused(&self, threshold: u64) -> u64 {
+        let unused = |lowest: u64| if lowest > threshold { lowest } else { 0 };
         let before = self.update(|tokens, lowest| {
             let left = tokens - unused(lowest);
             Some((left, left))
@@ -70,7 +70,7 @@ mod tests {
 
     /// QUO-7.
     #[test]
-    fn only_tokens_that_were_never_needed_are_unused() {
+    fn only_tokens_that_were_never_needed_are_returned() {
         let lease = Lease::default();
         lease.add(100);
         assert_eq!(lease.take_unused(0), 0, "the lease was empty at first");

@@ -6,9 +6,9 @@
 //! [`TokenBucket`] and returns unused ones. The caller decides how to refuse a message.
 //!
 //! ```text
-//!          draw returned fewer tokens than asked          a block has refilled
-//! drawing ──────────────────────────────────────→ pause ──────────────────────→ drawing
-//! any ──draw failed or timed out──→ unavailable ──probe──→ drawing
+//!           got fewer tokens than requested          time to refill one block has passed
+//! drawing ──────────────────────────────────→ pause ─────────────────────────────────────→ drawing
+//! any state ──draw failed or timed out──→ unavailable ──a retry succeeded──→ drawing
 //! ```
 //!
 //! While the bucket is unavailable, all messages are admitted for 30 s. After that, only the leased
@@ -58,10 +58,12 @@ pub struct QuotaSettings {
     pub purpose: Purpose,
     /// Tokens per draw (QUO-6).
     pub block: u64,
-    /// The pause after a draw that found the bucket empty: the time in which a block refills.
+    /// The pause after a draw that found the bucket empty: the time that the bucket needs to refill
+    /// one block, clamped to `BACK_OFF`.
     pub back_off: Duration,
-    /// Whether a block takes at least `back_off` to refill. If so, and while tokens are scarce,
-    /// each draw is followed by a pause.
+    /// Whether to pause even after a draw that got all requested tokens, if a recent draw found the
+    /// bucket empty. This is off if the bucket refills more than one block during a pause, because
+    /// pausing would then limit the node to less than the quota.
     pub paced: bool,
     /// How often to return unused tokens; `None`: never (QUO-7).
     pub lease_return: Option<Duration>,
@@ -137,7 +139,8 @@ impl TokenReservation {
     }
 }
 
-/// The state of the connection to the bucket. Only needed when the lease is used up.
+/// What this node knows about the bucket from its recent draws. Only needed when the lease is used
+/// up.
 #[derive(Debug, Default)]
 struct BucketState {
     /// The last draw found the bucket empty: do not draw again before this time.
@@ -208,7 +211,7 @@ impl Quota {
     pub async fn reserve_up_to(&self, n: u64) -> TokenReservation {
         let mut reservation = TokenReservation::EMPTY;
         if n == 0 {
-            // Do not draw ahead: another node may need the tokens.
+            // Do not top up the lease: another node may need the tokens.
             return reservation;
         }
         loop {
@@ -233,9 +236,9 @@ impl Quota {
         }
     }
 
-    /// Takes `n` tokens without waiting, for messages that cannot wait. If the bucket cannot answer
-    /// at once, the message is admitted and the next draw pays for it. Returns `None` if it is
-    /// refused.
+    /// Takes `n` tokens without waiting, for messages that cannot wait. If the lease has too few
+    /// and the bucket is in Redis, the message is admitted, and its tokens are deducted from the
+    /// next draw. Returns `None` if the message is refused.
     pub fn take_now(&self, n: u64) -> Option<Charge> {
         match self.attempt(n) {
             Attempt::Admitted(charge) => Some(charge),

@@ -94,7 +94,7 @@ impl Node {
         Self { quota, task: task::spawn("quota", async move { running.run().await }) }
     }
 
-    async fn takes(&self, n: u64) -> bool {
+    async fn admits(&self, n: u64) -> bool {
         self.quota.take(n).await.is_some()
     }
 }
@@ -109,15 +109,15 @@ async fn sleep(seconds: f64) {
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
 }
 
-/// QUO-6: by default, a block holds the tokens for 100 ms, and at least one token.
+/// QUO-6: by default, a block contains 100 ms worth of tokens, but at least one.
 #[test]
 fn the_block_is_a_tenth_of_the_sustained_rate() {
     let settings = |text: &str, block| {
         let windows = RateWindows::parse(text).expect("valid windows");
         QuotaSettings::new(Purpose::Throughput, &windows, block, None)
     };
-    let built_in = settings("1000:1,50000:60", None);
-    assert_eq!((built_in.block, built_in.back_off.as_millis()), (83, 99));
+    let by_default = settings("1000:1,50000:60", None);
+    assert_eq!((by_default.block, by_default.back_off.as_millis()), (83, 99));
     assert_eq!(settings("1:60", None).block, 1);
     assert_eq!(settings("1000:1", Some(7)).block, 7);
 }
@@ -130,7 +130,7 @@ async fn an_idle_node_draws_no_tokens() {
     assert_eq!(idle.quota.reserve_up_to(0).await.available(), 0);
     sleep(0.5).await;
     assert_eq!(bucket.draws(), 0);
-    assert!(Node::new(&bucket, 1, None).takes(1).await);
+    assert!(Node::new(&bucket, 1, None).admits(1).await);
 }
 
 /// QUO-6: there is at most one draw at a time. Requests during a draw are served by the next one.
@@ -155,24 +155,25 @@ async fn draws_do_not_overlap() {
 async fn missing_tokens_are_drawn_on_demand() {
     let bucket = FaultyBucket::new(10_000, 1);
     let node = Node::new(&bucket, 10_000, Some(10));
-    assert!(node.takes(1).await && node.takes(5000).await);
+    assert!(node.admits(1).await && node.admits(5000).await);
     assert!(bucket.draws() <= 3, "{} draws", bucket.draws());
     assert_eq!(node.quota.reserve_up_to(20_000).await.available(), 10_000 - 5001);
 }
 
-/// QUO-6: after a draw that found the bucket empty, messages are refused without asking it, until a
-/// block has refilled. So the whole budget is used with at most 12 round trips a second.
+/// QUO-6: after a draw that found the bucket empty, messages are refused without another draw until
+/// the bucket has had time to refill one block. The node still uses the whole budget, with at most
+/// 12 round trips a second.
 #[tokio::test(start_paused = true)]
 async fn an_empty_draw_is_followed_by_a_pause() {
     let bucket = FaultyBucket::new(1000, 1);
     let node = Node::new(&bucket, 1000, None);
-    assert!(node.takes(1000).await && !node.takes(500).await);
+    assert!(node.admits(1000).await && !node.admits(500).await);
     let (mut admitted, before, began) = (0, bucket.draws(), Instant::now());
     for _ in 0..10_000 {
         sleep(0.001).await;
         for _ in 0..3 {
             admitted += u64::from(matches!(node.quota.attempt(1), Attempt::Admitted(_)));
-            admitted += u64::from(node.takes(1).await);
+            admitted += u64::from(node.admits(1).await);
         }
     }
     let (round_trips, seconds) = (bucket.draws() - before, began.elapsed().as_secs_f64());
@@ -189,19 +190,19 @@ async fn a_steady_stream_costs_few_round_trips() {
     let began = Instant::now();
     for _ in 0..10_000 {
         sleep(0.001).await;
-        node.takes(1).await;
+        node.admits(1).await;
     }
     let round_trips = bucket.draws() + bucket.returns.load(Ordering::Relaxed);
     let seconds = began.elapsed().as_secs_f64();
     assert!(round_trips as f64 <= 12.0 * seconds, "{round_trips} round trips in {seconds} s");
 }
 
-/// QUO-7, QUO-10: an idle node returns its lease within two intervals.
+/// QUO-7, QUO-10: an idle node returns its lease within twice the `lease_return` interval.
 #[tokio::test(start_paused = true)]
 async fn an_idle_lease_is_returned() {
     let bucket = FaultyBucket::new(1000, 3600);
     let node = Node::new(&bucket, 1000, Some(400));
-    assert!(node.takes(100).await);
+    assert!(node.admits(100).await);
     assert_eq!(node.quota.leased(), 300);
     sleep(2.1).await;
     assert_eq!(node.quota.leased(), 0);
@@ -214,9 +215,9 @@ async fn a_charge_that_is_given_back_is_used_again() {
     let bucket = FaultyBucket::new(10, 3600);
     let node = Node::new(&bucket, 10, Some(10));
     let charge = node.quota.take(10).await.expect("there are ten");
-    assert!(!node.takes(1).await);
+    assert!(!node.admits(1).await);
     node.quota.give_back(charge);
-    assert!(node.takes(10).await);
+    assert!(node.admits(10).await);
 }
 
 /// QUO-8: while the bucket is unavailable, all messages are admitted for 30 s, and then only those
@@ -225,31 +226,31 @@ async fn a_charge_that_is_given_back_is_used_again() {
 async fn messages_are_not_limited_at_the_beginning_of_an_outage() {
     let bucket = FaultyBucket::new(1000, 1);
     let node = Node::new(&bucket, 1000, Some(100));
-    assert!(node.takes(1).await);
+    assert!(node.admits(1).await);
     bucket.set_fails(true);
     let degraded = metrics::QUOTA_DEGRADED.get();
     let lease = node.quota.leased();
     for _ in 0..lease + 200 {
-        assert!(node.takes(1).await, "in the grace period");
+        assert!(node.admits(1).await, "in the grace period");
     }
     assert!(metrics::QUOTA_DEGRADED.get() >= degraded + 150);
     assert_eq!(node.quota.reserve_up_to(500).await.available(), 500, "in the grace period");
-    // This charge has no tokens, so nothing can be returned.
+    // The message is admitted without tokens, so giving its charge back adds nothing to the lease.
     let charge = node.quota.take(50).await.expect("in the grace period");
     node.quota.give_back(charge);
     assert_eq!(node.quota.leased(), 0);
     let draws = bucket.draws();
     sleep(29.0).await;
-    assert!(node.takes(1).await, "still in the grace period");
+    assert!(node.admits(1).await, "still in the grace period");
     let probes = bucket.draws() - draws;
     assert!((25..=31).contains(&probes), "{probes} probes in 29 s");
     sleep(2.0).await;
-    assert!(!node.takes(1).await, "the grace period is over");
+    assert!(!node.admits(1).await, "the grace period is over");
     assert_eq!(node.quota.reserve_up_to(5).await.available(), 0);
     assert_eq!(node.quota.alert().since_ms(), None, "an outage must not raise the alert");
     bucket.set_fails(false);
     sleep(2.0).await;
-    assert!(node.takes(1).await, "the bucket is available again");
+    assert!(node.admits(1).await, "the bucket is available again");
 }
 
 /// QUO-7, QUO-8: during an outage, no tokens are returned, and leased tokens are still used after
@@ -258,28 +259,28 @@ async fn messages_are_not_limited_at_the_beginning_of_an_outage() {
 async fn leased_tokens_are_used_during_an_outage() {
     let bucket = FaultyBucket::new(1000, 3600);
     let node = Node::new(&bucket, 1000, Some(100));
-    assert!(node.takes(10).await);
+    assert!(node.admits(10).await);
     bucket.set_fails(true);
-    assert!(node.takes(500).await, "in the grace period");
+    assert!(node.admits(500).await, "in the grace period");
     sleep(40.0).await;
     assert_eq!(bucket.returns.load(Ordering::Relaxed), 0);
     for _ in 0..90 {
-        assert!(node.takes(1).await);
+        assert!(node.admits(1).await);
     }
-    assert!(!node.takes(1).await);
+    assert!(!node.admits(1).await);
 }
 
-/// QUO-8: a bucket that does not respond is unavailable.
+/// QUO-8: a bucket that does not respond counts as unavailable.
 #[tokio::test(start_paused = true)]
 async fn a_bucket_that_hangs_delays_messages_only_briefly() {
     let bucket = FaultyBucket::new(1000, 1);
     let node = Node::new(&bucket, 1000, None);
     bucket.hangs.store(true, Ordering::Relaxed);
     let began = Instant::now();
-    assert!(node.takes(1).await);
+    assert!(node.admits(1).await);
     assert!(began.elapsed() <= Duration::from_secs(2), "{:?}", began.elapsed());
     let began = Instant::now();
-    assert!(node.takes(1).await);
+    assert!(node.admits(1).await);
     assert!(began.elapsed() < Duration::from_millis(1));
 }
 
@@ -289,15 +290,15 @@ async fn a_bucket_that_hangs_delays_messages_only_briefly() {
 async fn the_alert_ends_after_five_minutes() {
     let bucket = FaultyBucket::new(1, 3600);
     let node = Node::new(&bucket, 1, None);
-    assert!(node.takes(1).await);
+    assert!(node.admits(1).await);
     assert_eq!(node.quota.alert().since_ms(), None);
-    assert!(!node.takes(1).await);
+    assert!(!node.admits(1).await);
     assert!(node.quota.alert().since_ms().is_some());
     sleep(290.0).await;
-    assert!(!node.takes(1).await, "a further refusal does not prolong the alert");
+    assert!(!node.admits(1).await, "a further refusal does not prolong the alert");
     sleep(11.0).await;
     assert_eq!(node.quota.alert().since_ms(), None);
-    assert!(!node.takes(1).await);
+    assert!(!node.admits(1).await);
     assert!(node.quota.alert().since_ms().is_some());
     node.quota.alert().acknowledge();
     assert_eq!(node.quota.alert().since_ms(), None);
@@ -365,7 +366,7 @@ async fn three_overloaded_nodes_share_the_budget() {
             for _ in 0..2 {
                 seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 let node = &nodes[(seed >> 33) as usize % nodes.len()];
-                admitted += u64::from(node.takes(1).await);
+                admitted += u64::from(node.admits(1).await);
             }
         }
         // The bucket was full at the beginning.
@@ -378,7 +379,7 @@ async fn three_overloaded_nodes_share_the_budget() {
 /// An exact model of the budget, without leases.
 struct Model {
     capacity: i128,
-    /// Tokens times the nanoseconds of a window.
+    /// The number of tokens, multiplied by `SCALE` (the length of the window in nanoseconds).
     tokens: i128,
     at: Instant,
 }

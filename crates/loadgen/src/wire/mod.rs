@@ -76,8 +76,8 @@ impl Wire {
         self.layers.as_ref().is_some_and(|layers| layers.has_unsent())
     }
 
-    /// Reads bytes of MQTT packets. Returns 0 at the end of the stream, and `WouldBlock` if there
-    /// are no such bytes, even if the socket is blocking.
+    /// Reads bytes of MQTT packets. Returns 0 at the end of the stream. If only TLS or WebSocket
+    /// protocol data has arrived, returns `WouldBlock`, even if the socket is blocking.
     pub(super) fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
             let Some(layers) = &mut self.layers else {
@@ -112,8 +112,8 @@ impl Wire {
         }
     }
 
-    /// Over TLS and WebSocket, accepts all bytes, and returns `WouldBlock` if an earlier write is
-    /// incomplete. Over plain TCP, accepts as many bytes as the socket does.
+    /// Over TLS and WebSocket, accepts either all bytes or, while an earlier write is incomplete,
+    /// none (`WouldBlock`). Over plain TCP, accepts as many bytes as the socket does.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(layers) = &mut self.layers else { return (&self.socket).write(bytes) };
         layers.flush(&self.socket)?;

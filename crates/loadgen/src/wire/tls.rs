@@ -19,7 +19,8 @@ thread_local! {
 #[derive(Debug)]
 pub(super) struct TlsLayer {
     conn: ClientConnection,
-    /// Encrypted bytes that were read, but did not fit into the caller's buffer after decryption.
+    /// Bytes that were read from the socket, but not decrypted yet because the caller's buffer was
+    /// full.
     raw: Vec<u8>,
     /// The broker has closed the TLS session or the socket.
     ended: bool,
@@ -36,6 +37,7 @@ impl TlsLayer {
         Ok(TlsLayer { conn, raw: Vec::new(), ended: false })
     }
 
+    /// Whether the handshake is complete.
     pub(super) fn is_open(&self) -> bool {
         !self.conn.is_handshaking()
     }

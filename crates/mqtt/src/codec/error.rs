@@ -21,7 +21,7 @@ pub struct DecodeError {
     /// The return code for a CONNACK of v3.x. `None`: there is no matching code, and the connection
     /// is closed without a response.
     pub connack_v3: Option<u8>,
-    /// For the log: the violated rule, and its number in the specification.
+    /// For log output: the violated rule, and its number in the specification.
     pub detail: &'static str,
 }
 

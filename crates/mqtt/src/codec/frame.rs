@@ -84,7 +84,8 @@ pub fn frame_length(
         if index == 3 {
             return Err(DecodeError::malformed("Remaining Length has five bytes (MQTT-1.5.5-1)"));
         }
-        // Another byte follows. It cannot be 0, which gives a lower bound for the length.
+        // Another byte follows. The last byte cannot be 0, which gives a lower bound for the
+        // length.
         min_remaining = 128 << (7 * index);
     }
     if min_remaining > max_packet_size { Err(too_large()) } else { Ok(None) }
@@ -233,7 +234,7 @@ pub fn peek_protocol_level(buf: &[u8]) -> Option<u8> {
 }
 
 /// Returns the size of a packet, and the topic if it is a PUBLISH, as far as `buf` contains them.
-/// For log messages about packets that are too large.
+/// Used for log messages about packets that are too large.
 pub fn peek_size_and_topic(buf: &[u8]) -> (Option<usize>, Option<&str>) {
     let Some((&first, rest)) = buf.split_first() else { return (None, None) };
     let Some(last) = rest.iter().take(4).position(|byte| byte & 0x80 == 0) else {

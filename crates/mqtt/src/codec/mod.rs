@@ -1,9 +1,9 @@
 //! Converts bytes to [`Packet`]s and back, for protocol levels 3, 4 and 5.
 //!
 //! [`frame_length`] returns the length of the next packet. A decoded packet borrows from its bytes.
-//! An invalid packet is a [`DecodeError`], which contains the reason code for the response. Encoded
-//! packets are appended to the caller's buffer. Lengths from the network are never used to allocate
-//! memory.
+//! An invalid packet results in a [`DecodeError`], which contains the reason code for the response.
+//! Encoded packets are appended to the caller's buffer. Lengths from the network are never used to
+//! allocate memory.
 
 #![deny(clippy::cast_possible_truncation)]
 

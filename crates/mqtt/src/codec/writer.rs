@@ -1,5 +1,6 @@
-//! Appends the data types of MQTT 5 section 1.5 to a buffer. If a length is known only after its
-//! content, it is appended and then rotated to the front, which needs no other buffer.
+//! Appends the data types of MQTT 5 section 1.5 to a buffer. A length prefix that is not known in
+//! advance is appended after the content, and then moved in front of it with `rotate_right`. This
+//! avoids a temporary buffer.
 
 use super::frame::{MAX_PACKET_SIZE, MAX_REMAINING};
 use super::{EncodeError, UserProperty, properties::id};
@@ -64,8 +65,8 @@ pub(super) fn put_packet(
     written
 }
 
-/// Appends a list of properties: its length, and what `block` appends.
-pub(super) fn put_block(out: &mut Vec<u8>, block: impl FnOnce(&mut Vec<u8>) -> Result) -> Result {
+/// Appends a list of properties: its length, followed by the properties that `block` appends.
+pub(super) fn put_property_list(out: &mut Vec<u8>, block: impl FnOnce(&mut Vec<u8>) -> Result) -> Result {
     let start = out.len();
     block(out)?;
     let block_end = out.len();

@@ -89,6 +89,7 @@ pub struct ConfiguredProvider {
     /// Whether the settings enable it.
     pub(super) enabled: bool,
     pub(super) authenticator: Arc<dyn Authenticator>,
+    /// The metrics that count its outcomes.
     results: &'static Authentications,
 }
 
@@ -124,7 +125,7 @@ fn read(providers: &[Provider], settings: &mut Reader<'_>) -> Vec<ConfiguredProv
             let warning = format!("{name} is enabled, but not listed in security.mqtt.auth-order");
             settings.warnings.push(warning);
         }
-        // Disabled providers are on the metrics page, too.
+        // Register the counters here, so that the metrics include disabled providers, too.
         let results = Authentications::of(name);
         let enabled = is_enabled && position.is_some();
         if let Some(authenticator) = create(settings, enabled) {

@@ -79,7 +79,7 @@ fn incomplete_settings_are_an_error_if_the_provider_is_enabled() {
     assert_eq!(rejected("token", "true", ""), (vec![error.into()], vec![]));
 }
 
-/// Holds the lock while it runs in the background.
+/// An authenticator whose background task holds the mutex for as long as it runs.
 struct BackgroundWork(Arc<Mutex<()>>);
 
 impl Authenticator for BackgroundWork {

@@ -40,7 +40,7 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
     }
     for cn in &certificate.common_names {
         let exact = security.credentials.find(&CredentialKey::Cn(cn.clone()));
-        let Some(credential) = exact.or_else(|| security.credentials.find_expression(cn)) else {
+        let Some(credential) = exact.or_else(|| security.credentials.find_by_cn_regex(cn)) else {
             continue;
         };
         let identity = Identity {

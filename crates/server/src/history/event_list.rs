@@ -15,7 +15,8 @@ use super::Config;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of events waiting to be stored. Further ones are not recorded.
 const PENDING_MAX: usize = 50_000;
-/// Limits the memory for JSON text when many clients connect at once.
+/// The maximum number of events in one write to storage. This limits the memory used for their JSON
+/// text when many clients connect at once.
 const EVENTS_PER_APPEND: usize = 500;
 
 pub trait Event: Serialize + DeserializeOwned + Clone + Send + Sync {

@@ -21,7 +21,7 @@ pub struct Config {
     pub ttl_ms: u64,
 }
 
-/// A change by an administrator.
+/// An entry in the audit log: a change that an administrator has made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Change {
@@ -81,7 +81,8 @@ impl std::fmt::Debug for Stores {
 }
 
 /// Stores and loads events until the task is aborted. Calls `on_clients` with the client events
-/// from all nodes, each with its position: first with all stored ones, then with new ones.
+/// from all nodes, each with its position in the event log: first with all stored ones, then with
+/// new ones.
 pub async fn run(
     history: Arc<History>,
     stores: Stores,

@@ -1,4 +1,4 @@
-//! Publishes the messages that an integration receives from its target.
+//! Publishes the messages that an integration receives from its target, such as a remote broker.
 
 use std::convert::Infallible;
 use std::sync::Arc;

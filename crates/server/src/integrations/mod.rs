@@ -275,9 +275,9 @@ impl Integrations {
         }
     }
 
-    /// Returns the target that is already open, or opens it. Two instances of a target would
-    /// conflict: for example, only one can write to a folder, or connect with the client ID of an
-    /// MQTT bridge.
+    /// Returns the target if it is already open, and opens it otherwise. Two instances of a target
+    /// would conflict: for example, only one can write to a folder, or connect with the client ID
+    /// of an MQTT bridge.
     fn open_target(&self, integration: &Integration) -> Result<Arc<dyn Target>, IntegrationError> {
         let Integration { id, r#type, configuration, .. } = integration;
         let mut targets = self.targets.lock();
@@ -299,7 +299,8 @@ impl Integrations {
         Ok(target)
     }
 
-    /// Rewinds the queue position. Saving the updated integration then restarts it.
+    /// Rewinds the queue position, and then saves the integration without `rewind_to_ms`, which
+    /// restarts it.
     async fn rewind_queue(
         &self,
         stored: &StoredIntegration,
@@ -308,7 +309,7 @@ impl Integrations {
     ) -> Result<(), IntegrationError> {
         let queues = self.sessions.queues();
         let (key, incarnation) = (&queue.key, queue.incarnation);
-        let found = queues.find_received(key, incarnation, since_ms).await?;
+        let found = queues.find_by_time(key, incarnation, since_ms).await?;
         // Never move the position forward, which would skip unsent messages.
         queues.set_position(key, incarnation, found.min(queue.state.sent_below.max(1)));
         // Clear `rewind_to_ms` only after the position is durable, so that a crash cannot lose the
@@ -329,28 +330,28 @@ impl Integrations {
         queue: &IntegrationQueue,
         settings: &Settings,
         status: &Status,
-        is_idle: bool,
+        has_no_worker: bool,
     ) -> Result<(), IntegrationError> {
         loop {
-            self.apply_retention(queue, settings, status, is_idle).await?;
+            self.apply_retention(queue, settings, status, has_no_worker).await?;
             tokio::time::sleep(RETENTION_INTERVAL).await;
         }
     }
 
-    /// Applies the limits of the queue. If `is_idle` is set, no worker is running, so this also
-    /// reports the age of the oldest unsent message.
+    /// Applies the limits of the queue. If `has_no_worker` is set, this also reports the age of the
+    /// oldest unsent message, which the worker does otherwise.
     async fn apply_retention(
         &self,
         queue: &IntegrationQueue,
         settings: &Settings,
         status: &Status,
-        is_idle: bool,
+        has_no_worker: bool,
     ) -> Result<QueueHistory, IntegrationError> {
         let queues = self.sessions.queues();
         let (key, incarnation) = (&queue.key, queue.incarnation);
         let history = queues.apply_retention(key, incarnation, settings.retention).await?;
         status.set_history(history);
-        if is_idle {
+        if has_no_worker {
             let sent = history.position.max(1) - 1;
             let oldest = queues.read(key, incarnation, sent, 1, 1).await?.messages.pop();
             status.set_oldest(oldest.map(|oldest| oldest.message.batch().received_at_ms()));
@@ -505,15 +506,15 @@ impl Integrations {
     }
 
     /// Saves an integration. From then on, its queue receives all messages that match its filters.
-    /// If `checks_target` is set, fails when the target cannot be reached.
+    /// If `test_connection` is set, fails when the target cannot be reached.
     pub async fn save(
         &self,
         draft: Draft,
-        checks_target: bool,
+        test_connection: bool,
     ) -> Result<Integration, IntegrationError> {
         let _change = self.changes.lock().await;
         let Prepared { integration, settings, target, is_new } = self.prepare(draft)?;
-        if checks_target {
+        if test_connection {
             check_target(&*target).await?;
         }
         if is_new {

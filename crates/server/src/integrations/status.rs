@@ -15,7 +15,7 @@ pub enum State {
     /// Sending or receiving has failed, and will be retried. Unsent messages stay in the queue.
     Retrying {
         error: String,
-        /// When the next attempt begins, in milliseconds since the epoch.
+        /// When the next attempt begins, as Unix time in milliseconds.
         next_ms: u64,
     },
     /// The integration cannot run, for example because of an invalid setting. It is restarted
@@ -30,7 +30,7 @@ pub enum State {
 #[serde(rename_all = "camelCase")]
 pub struct ReceiveFailure {
     pub error: String,
-    /// When the first attempt failed, in milliseconds since the epoch.
+    /// When the first attempt failed, as Unix time in milliseconds.
     pub since_ms: u64,
     /// When the next attempt begins.
     pub next_ms: u64,
@@ -49,8 +49,9 @@ pub(super) struct Status {
     pub(super) rejected: AtomicU64,
     /// Requests that were retried.
     pub(super) retries: AtomicU64,
-    /// When the broker received the oldest message that is being sent, or 0 if there is none.
+    /// When the broker received the oldest unsent message, or 0 if there is none.
     oldest_ms: AtomicU64,
+    /// The sequence numbers and the size of the integration's queue.
     history: Mutex<QueueHistory>,
 }
 
@@ -64,12 +65,14 @@ pub struct StatusView {
     pub skipped: u64,
     pub rejected: u64,
     pub retries: u64,
+    /// Messages that the limits of the queue removed before they were sent.
     pub lost: u64,
     /// Messages that were not sent yet.
     pub lag_messages: u64,
     /// The age of the oldest unsent message.
     pub lag_ms: u64,
-    /// How much of the queue's limits the waiting messages use.
+    /// How close the unsent messages are to the queue's size limit or age limit, whichever is
+    /// closer.
     pub limit_used_percent: u64,
 }
 
@@ -121,6 +124,7 @@ impl Status {
         *self.history.lock() = history;
     }
 
+    /// Records that all messages below this sequence number have been sent.
     pub(super) fn set_position(&self, position: u64) {
         self.history.lock().position = position;
     }

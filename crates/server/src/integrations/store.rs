@@ -41,8 +41,8 @@ pub struct Integration {
     pub configuration: Value,
     #[serde(default)]
     pub additional_info: Value,
-    /// Messages that were received from this time on have to be sent again. The node that runs the
-    /// integration removes this value once it has rewound the queue.
+    /// A pending request to resend all messages that were received at or after this time. The node
+    /// that runs the integration removes this value once it has rewound the queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rewind_to_ms: Option<u64>,
 }

@@ -3,7 +3,8 @@
 //! The worker reads the queue in order, and distributes the messages among shards by publisher and
 //! topic. A shard sends one batch at a time. Messages that the target has neither accepted nor
 //! rejected go to the front of the next batch, so messages of one publisher and topic stay in
-//! order. The integration's position advances only past completed messages.
+//! order. The integration's position advances only past *completed* messages: those that were
+//! delivered, skipped, or stored as dead letters.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use crate::session::IntegrationQueue;
 /// How many batches per shard may be read but not yet completed. At this limit, the worker stops
 /// reading.
 const BATCHES_PER_SHARD: usize = 2;
-/// The byte limit for such messages across all shards. It can be exceeded by one page.
+/// The byte limit for messages that were read but not yet completed, across all shards. It can be
+/// exceeded by one page.
 const MAX_PENDING_BYTES: usize = 32 << 20;
 const PAGE_MESSAGES: usize = 1000;
 const PAGE_BYTES: usize = 4 << 20;
@@ -60,7 +62,7 @@ pub(super) struct Worker {
     shards: Vec<Shard>,
     hasher: ahash::RandomState,
     pending: PendingMessages,
-    /// Each request returns the number of its shard.
+    /// The requests in progress. Each returns the index of its shard, and its result.
     requests: JoinSet<(usize, SentBatch)>,
 }
 
@@ -425,7 +427,8 @@ mod tests {
     }
 
     fn rejecting_sender(storage: &Memory) -> Sender {
-        // `*` needs an object, so the target rejects the message without sending anything.
+        // The field `*` needs a payload that is a JSON object, so the target rejects the message
+        // without sending anything.
         let configuration = json!({
             "fields": { "*": "payload" },
             "clientConfiguration": { "restEndpointUrl": "http://127.0.0.1:1/" },
@@ -451,7 +454,7 @@ mod tests {
     /// INT-3: an integration can stop even if its dead letters cannot be stored. It resends those
     /// messages when it resumes.
     #[tokio::test]
-    async fn a_stop_does_not_wait_for_storage() {
+    async fn stopping_does_not_wait_for_storage() {
         let storage = Memory::new(MemoryConfig::default());
         let sender = rejecting_sender(&storage);
         let send = || {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Config;
 use super::rate::ConnectionRate;
 
-/// A connection keeps its handshake slot for at least this long.
+/// A connection keeps its handshake permit for at least this long.
 const GRACE: Duration = Duration::from_millis(HANDSHAKE_GRACE_MS);
 
 fn semaphore(limit: Option<usize>) -> Semaphore {
@@ -26,7 +26,7 @@ fn semaphore(limit: Option<usize>) -> Semaphore {
 #[derive(Debug)]
 pub(super) struct ConnectionLimits {
     connections: Semaphore,
-    handshakes: Arc<HandshakeSlots>,
+    handshakes: Arc<HandshakeLimit>,
     addresses: Option<Arc<AddressLimit>>,
     rate: ConnectionRate,
 }
@@ -39,7 +39,7 @@ impl ConnectionLimits {
         // Clients that never send a CONNECT can use at most half of the connections.
         let half = config.max_connections.map_or(usize::MAX, |limit| (limit / 2).max(1));
         let handshakes =
-            HandshakeSlots { limit: config.max_handshakes.min(half), ..HandshakeSlots::default() };
+            HandshakeLimit { limit: config.max_handshakes.min(half), ..HandshakeLimit::default() };
         Self {
             connections: semaphore(config.max_connections),
             handshakes: Arc::new(handshakes),
@@ -87,13 +87,13 @@ impl ListenerLimit {
         acquire(&self.connections).await;
     }
 
-    /// Admits an accepted connection. Waits while the total limit is reached or no handshake slot
+    /// Admits an accepted connection. Waits while the total limit is reached or no handshake permit
     /// is free. Call [`Self::ready`] first.
-    pub(super) async fn admit(self: &Arc<Self>) -> (ConnectionPermit, HandshakeSlot) {
+    pub(super) async fn admit(self: &Arc<Self>) -> (ConnectionPermit, HandshakePermit) {
         acquire(&self.limits.connections).await;
         self.listener.connection_accepted();
         let permit = ConnectionPermit(Arc::clone(self));
-        (permit, HandshakeSlots::acquire(&self.limits.handshakes).await)
+        (permit, HandshakeLimit::acquire(&self.limits.handshakes).await)
     }
 }
 
@@ -119,53 +119,54 @@ impl Drop for ConnectionPermit {
 
 // === connections that have not sent a CONNECT ===
 
-/// Limits how many connections may be between accept and CONNECT. If no slot is free, a new
-/// connection displaces the oldest one.
+/// Limits how many accepted connections may be waiting for their CONNECT. If no permit is free, a
+/// new connection displaces the oldest one.
 #[derive(Debug, Default)]
-struct HandshakeSlots {
+struct HandshakeLimit {
     limit: usize,
-    used: Mutex<UsedSlots>,
-    /// Wakes a listener that waits for a free slot.
+    used: Mutex<UsedPermits>,
+    /// Wakes a listener that waits for a free permit.
     released: Notify,
 }
 
 #[derive(Debug, Default)]
-struct UsedSlots {
+struct UsedPermits {
     last_id: u64,
     /// Keyed by increasing id, so the first entry is the oldest.
-    slots: BTreeMap<u64, (Instant, Arc<Notify>)>,
+    permits: BTreeMap<u64, (Instant, Arc<Notify>)>,
 }
 
-/// A handshake slot, released when this is dropped.
+/// A handshake permit, released when this is dropped.
 #[derive(Debug)]
-pub(super) struct HandshakeSlot {
-    all: Arc<HandshakeSlots>,
+pub(super) struct HandshakePermit {
+    all: Arc<HandshakeLimit>,
     id: u64,
     displaced: Arc<Notify>,
 }
 
-impl HandshakeSlots {
-    /// Waits until a slot is free, or until the oldest connection has had its slot for [`GRACE`].
-    async fn acquire(all: &Arc<Self>) -> HandshakeSlot {
+impl HandshakeLimit {
+    /// Waits until a permit is free, or until the oldest connection has had its permit for
+    /// [`GRACE`].
+    async fn acquire(all: &Arc<Self>) -> HandshakePermit {
         loop {
             let released = all.released.notified();
             let oldest = match all.try_acquire() {
                 Ok((id, displaced)) => {
-                    return HandshakeSlot { all: Arc::clone(all), id, displaced };
+                    return HandshakePermit { all: Arc::clone(all), id, displaced };
                 }
                 Err(since) => since,
             };
-            // Try again when a slot is released or the grace period ends.
+            // Try again when a permit is released or the grace period ends.
             drop(timeout_at(oldest + GRACE, released).await);
         }
     }
 
-    /// If no slot can be taken, returns `Err` with the time at which the oldest connection got its
-    /// slot.
+    /// If no permit can be taken, returns `Err` with the time at which the oldest connection got
+    /// its permit.
     fn try_acquire(&self) -> Result<(u64, Arc<Notify>), Instant> {
         let mut used = self.used.lock();
-        if used.slots.len() >= self.limit
-            && let Some(oldest) = used.slots.first_entry()
+        if used.permits.len() >= self.limit
+            && let Some(oldest) = used.permits.first_entry()
         {
             let since = oldest.get().0;
             if since.elapsed() < GRACE {
@@ -177,22 +178,22 @@ impl HandshakeSlots {
         used.last_id += 1;
         let id = used.last_id;
         let displaced = Arc::<Notify>::default();
-        used.slots.insert(id, (Instant::now(), Arc::clone(&displaced)));
+        used.permits.insert(id, (Instant::now(), Arc::clone(&displaced)));
         Ok((id, displaced))
     }
 }
 
-impl HandshakeSlot {
-    /// Waits until a newer connection takes this slot. Cancel safe: yes.
+impl HandshakePermit {
+    /// Waits until a newer connection takes this permit. Cancel safe: yes.
     pub(super) async fn displaced(&self) {
         self.displaced.notified().await;
     }
 }
 
-impl Drop for HandshakeSlot {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        // A displaced connection no longer has a slot to release.
-        if self.all.used.lock().slots.remove(&self.id).is_some() {
+        // A displaced connection no longer has a permit to release.
+        if self.all.used.lock().permits.remove(&self.id).is_some() {
             self.all.released.notify_one();
         }
     }
@@ -248,12 +249,12 @@ mod tests {
     }
 
     /// Accepts a connection like the accept loop.
-    async fn accept(listener: &Arc<ListenerLimit>) -> (ConnectionPermit, HandshakeSlot) {
+    async fn accept(listener: &Arc<ListenerLimit>) -> (ConnectionPermit, HandshakePermit) {
         listener.ready().await;
         listener.admit().await
     }
 
-    /// KAL-4: if all handshake slots are used, a new connection displaces the oldest one, but not
+    /// KAL-4: if all handshake permits are used, a new connection displaces the oldest one, but not
     /// before its grace period has passed.
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_displaces_the_oldest_after_its_grace_period() {
@@ -265,22 +266,22 @@ mod tests {
         first.displaced().await;
         drop(second);
         let (_, fourth) = accept(&listener).await;
-        assert_eq!(start.elapsed(), GRACE, "a released slot is available immediately");
+        assert_eq!(start.elapsed(), GRACE, "a released permit is available immediately");
         // The first connection was displaced, so dropping it releases nothing.
         drop(first);
         let fifth = tokio::time::timeout(GRACE / 2, accept(&listener)).await;
-        assert!(fifth.is_err(), "both slots are used");
+        assert!(fifth.is_err(), "both permits are used");
         drop((third, fourth));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_released_slot_wakes_a_waiting_listener() {
+    async fn a_released_permit_wakes_a_waiting_listener() {
         let listener = listener(&Config { max_handshakes: 1, ..Config::default() });
-        let (permit, slot) = accept(&listener).await;
+        let (permit, handshake_permit) = accept(&listener).await;
         let start = Instant::now();
         let release = async {
             tokio::time::sleep(GRACE / 4).await;
-            drop((permit, slot));
+            drop((permit, handshake_permit));
         };
         tokio::join!(accept(&listener), release);
         assert_eq!(start.elapsed(), GRACE / 4);
@@ -294,7 +295,7 @@ mod tests {
             ..Config::default()
         };
         let listener = listener(&config);
-        let (permit, _slot) = accept(&listener).await;
+        let (permit, _handshake_permit) = accept(&listener).await;
         assert_eq!(listener.limits.connections.available_permits(), 0);
         let check = |address: &str| listener.limits.check_address(Some(address.parse().unwrap()));
         let address_permit = check("192.0.2.7:1").unwrap();

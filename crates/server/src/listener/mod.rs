@@ -3,8 +3,8 @@
 //!
 //! The session gets a stream of MQTT bytes and an `IncomingConnection`, which contains the client's
 //! address and its verified certificates. The listener itself never reads an MQTT packet. The
-//! broker binds and starts the listeners. This module also provides TLS for the admin server and
-//! checks certificate files for the configuration.
+//! `broker` module binds and starts the listeners. This module also provides TLS for the admin
+//! server, and checks the certificate files when the configuration is validated.
 
 mod bind;
 mod config;
@@ -173,12 +173,12 @@ impl Listener {
         loop {
             self.limit.ready().await;
             let accepted = self.accept().await;
-            let (permit, slot) = self.limit.admit().await;
+            let (permit, handshake_permit) = self.limit.admit().await;
             let address = match &accepted {
                 Accepted::Tcp(_, address) => Some(*address),
                 Accepted::Unix(_) => None,
             };
-            let pending = PendingConnection::new(&self.context, address, slot);
+            let pending = PendingConnection::new(&self.context, address, handshake_permit);
             let sessions = sessions.clone();
             match (accepted, self.context.hibernation.clone()) {
                 (Accepted::Tcp(stream, _), Some(hibernation)) => {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::bind::Accepted;
 use super::hibernation::{Hibernation, TcpConnection};
-use super::limits::{AddressPermit, ConnectionLimits, ConnectionPermit, HandshakeSlot};
+use super::limits::{AddressPermit, ConnectionLimits, ConnectionPermit, HandshakePermit};
 use super::networks::Networks;
 use super::tcp_socket::TcpSocket;
 use super::tls::{self, ReloadableTls};
@@ -31,7 +31,8 @@ static REJECTED: Throttle = Throttle::every(Duration::from_secs(10));
 pub(super) struct ListenerContext {
     pub(super) kind: ListenerKind,
     pub(super) limits: Arc<ConnectionLimits>,
-    /// Networks whose PROXY headers and forwarding headers are used.
+    /// The networks of trusted proxies. Only they may report a client's address, in a PROXY header
+    /// or an HTTP header such as `X-Forwarded-For`.
     pub(super) trusted: Networks,
     pub(super) connect_timeout: Duration,
     pub(super) max_packet_bytes: usize,
@@ -121,7 +122,7 @@ pub(super) struct PendingConnection {
     context: Arc<ListenerContext>,
     peer: Peer,
     connect_by: Instant,
-    slot: HandshakeSlot,
+    handshake_permit: HandshakePermit,
 }
 
 /// Any transport except plain TCP. Plain TCP has its own code path, so that its idle connections
@@ -182,13 +183,13 @@ impl PendingConnection {
     pub(super) fn new(
         context: &Arc<ListenerContext>,
         address: Option<SocketAddr>,
-        slot: HandshakeSlot,
+        handshake_permit: HandshakePermit,
     ) -> Box<Self> {
         let address = address.map(canonical);
         let peer = Peer { listener: context.kind, address, may_be_remote: false, tls: None };
         tracing::trace!(step = 1, %peer, "accepted");
         let connect_by = Instant::now() + context.connect_timeout;
-        Box::new(Self { context: Arc::clone(context), peer, connect_by, slot })
+        Box::new(Self { context: Arc::clone(context), peer, connect_by, handshake_permit })
     }
 
     async fn establish_tcp(
@@ -234,14 +235,14 @@ impl PendingConnection {
         }
     }
 
-    /// Cancels `establish` at the deadline, or if a newer connection takes the handshake slot.
+    /// Cancels `establish` at the deadline, or if a newer connection takes the handshake permit.
     async fn before_deadline<T>(
         &self,
         establish: impl Future<Output = Result<T, Rejected>>,
     ) -> Result<T, Rejected> {
         tokio::select! {
             biased;
-            () = self.slot.displaced() => Err(RejectReason::Displaced.into()),
+            () = self.handshake_permit.displaced() => Err(RejectReason::Displaced.into()),
             result = timeout_at(self.connect_by, establish) => match result {
                 Ok(result) => result,
                 Err(_) => Err(RejectReason::Timeout.into()),
@@ -250,13 +251,13 @@ impl PendingConnection {
     }
 
     fn into_incoming(self) -> Box<IncomingConnection> {
-        let PendingConnection { context, peer, connect_by, slot } = self;
+        let PendingConnection { context, peer, connect_by, handshake_permit } = self;
         Box::new(IncomingConnection {
             peer,
             max_packet_bytes: context.max_packet_bytes as u32,
             connect_by,
             socket: None,
-            displaced: Box::pin(async move { slot.displaced().await }),
+            displaced: Box::pin(async move { handshake_permit.displaced().await }),
         })
     }
 
@@ -292,7 +293,8 @@ async fn read_proxy_header(
     if !context.proxy {
         return Ok(socket_address);
     }
-    // Clients of a UNIX socket have no address. The permissions of its file decide who is trusted.
+    // Clients of a UNIX socket have no address. The socket file's permissions decide who is
+    // trusted.
     if socket_address.is_some_and(|address| !context.trusted.contains(address.ip())) {
         return Err(RejectReason::Proxy.into());
     }

@@ -1,6 +1,6 @@
-//! Limits the rate of new connections, per node and per source. The limit applies as soon as the
-//! client's address is known, before the TLS handshake. A client that reconnects in a loop
-//! therefore costs only an accept and a close (QTA-2).
+//! Limits the rate of new connections, per node and per source (client address). The limit applies
+//! as soon as the client's address is known, before the TLS handshake. A client that reconnects in
+//! a loop therefore costs only an accept and a close (QTA-2).
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_telemetry::{Throttle, metrics};
 
-/// Each time this many connections have arrived, idle sources are removed from a part of the table.
+/// Once per this many connections, a part of the per-source table is checked for idle sources,
+/// which are removed.
 const SWEEP_INTERVAL: u32 = 64;
 
-static LIMITED: Throttle = Throttle::per_minute();
+static LOG_THROTTLE: Throttle = Throttle::per_minute();
 
 /// The settings under `listener.connection-rate`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,7 +23,8 @@ pub struct ConnectionRateConfig {
     pub source: Option<RateWindows>,
 }
 
-/// Memory use is bounded by the number of sources that connect within the longest window.
+/// The state of both limits. Its size is bounded by the number of sources that connect within the
+/// longest period of the per-source limit.
 #[derive(Debug)]
 pub(super) struct ConnectionRate {
     node: Option<RateTable>,
@@ -64,7 +66,7 @@ impl ConnectionRate {
 
 fn log_limited(limit: &'static str, address: IpAddr) {
     metrics::LIMITED_CONNECTIONS.inc();
-    if let Some(suppressed) = LIMITED.ready() {
+    if let Some(suppressed) = LOG_THROTTLE.ready() {
         tracing::info!(%address, limit, suppressed, "connection rate limit exceeded");
     }
 }

@@ -2,7 +2,7 @@
 //! that write to it directly.
 //!
 //! Unlike Tokio's `TcpStream`, it is registered with the runtime only while a task needs it, so a
-//! hibernating connection does not pay for the registration.
+//! hibernating connection uses no memory for the registration.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -34,7 +34,8 @@ impl TcpSocket {
         Arc::new(Self { registration: Mutex::default(), stream, runtime: Handle::current() })
     }
 
-    /// At most one half may read, and at most one may write.
+    /// Returns a handle to use as the read half or as the write half. At most one handle may read,
+    /// and at most one may write.
     pub(super) fn half(self: &Arc<Self>) -> TcpHalf {
         TcpHalf { registration: None, socket: Arc::clone(self) }
     }
@@ -99,7 +100,8 @@ impl TcpHalf {
         ready!(coop::poll_proceed(cx)).made_progress();
         match operation(&self.socket) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                // After an error, shut the socket down, so that the other half ends, too.
+                // If registering fails, shut the socket down, so that the task that uses the other
+                // half ends, too.
                 let shut_down = |_: &io::Error| drop(self.socket.stream.shutdown(Shutdown::Both));
                 self.registration = Some(self.socket.register().inspect_err(shut_down)?);
                 Poll::Ready(Ok(None))

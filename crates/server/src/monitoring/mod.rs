@@ -83,7 +83,7 @@ impl Monitoring {
 
     /// Returns the id and start time of each node that an administrator has asked to drain. Always
     /// empty on a single node.
-    pub async fn drained(&self) -> Result<Vec<(String, u64)>, StorageError> {
+    pub async fn drain_requests(&self) -> Result<Vec<(String, u64)>, StorageError> {
         match &self.store {
             Some(store) => store.drained().await,
             None => Ok(Vec::new()),
@@ -121,7 +121,7 @@ impl Monitoring {
             let load = others
                 .iter()
                 .filter(|report| report.updated_at + DOWN_AFTER_MS >= now_ms)
-                .fold(own.load, |sum, report| sum.and(&report.load));
+                .fold(own.load, |sum, report| sum.plus(&report.load));
             self.recorder.lock().add(now_ms, &load);
             *self.reports.write() = std::iter::once(own).chain(others).collect();
             tokio::time::sleep(INTERVAL).await;

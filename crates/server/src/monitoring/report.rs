@@ -64,7 +64,7 @@ pub struct Load {
 
 impl Load {
     /// The combined load of two nodes.
-    pub fn and(self, other: &Load) -> Load {
+    pub fn plus(self, other: &Load) -> Load {
         Load {
             connections: self.connections + other.connections,
             connects_per_second: self.connects_per_second + other.connects_per_second,
@@ -80,6 +80,7 @@ impl Load {
 }
 
 impl NodeReport {
+    /// Marks the node as down because this report is too old.
     pub(super) fn set_down(&mut self) {
         self.status = "DOWN".into();
         self.load = Load::default();
@@ -129,7 +130,7 @@ impl Totals {
     }
 }
 
-/// Writes the reports of this node.
+/// Creates the reports of this node.
 #[derive(Debug)]
 pub(super) struct Reporter {
     node: Arc<str>,

@@ -8,13 +8,14 @@ use super::report::Load;
 
 const FINE: Step = Step { ms: 5_000, kept: 181 };
 const COARSE: Step = Step { ms: 60_000, kept: 7 * 24 * 60 + 1 };
-/// Steps are merged so that a series has at most this many values, plus one if its start time is
-/// rounded down to a whole step.
+/// Consecutive steps are averaged so that a series has at most this many values. It can have one
+/// more, because its start is rounded down to a multiple of the resulting step length.
 const VALUES_MAX: u64 = 500;
 
 #[derive(Clone, Copy, Debug)]
 struct Step {
     ms: u64,
+    /// How many steps are kept.
     kept: usize,
 }
 
@@ -108,14 +109,14 @@ impl Recorder {
         let is_short = period_ms <= FINE.ms * (FINE.kept as u64 - 1);
         let (samples, step) = if is_short { (&self.fine, FINE) } else { (&self.coarse, COARSE) };
         let steps = (period_ms / step.ms).clamp(1, step.kept as u64 - 1);
-        let merged = steps.div_ceil(VALUES_MAX);
+        let steps_per_value = steps.div_ceil(VALUES_MAX);
         // The current step is incomplete, so it is left out.
         let end = now_ms / step.ms;
-        let start = (end - steps) / merged * merged;
-        let count = (end - start).div_ceil(merged) as usize;
+        let start = (end - steps) / steps_per_value * steps_per_value;
+        let count = (end - start).div_ceil(steps_per_value) as usize;
         let mut sums = vec![(0_u32, Values::default()); count];
         for (at, _, values) in samples.0.iter().filter(|(at, ..)| (start..end).contains(at)) {
-            let (samples, sum) = &mut sums[((at - start) / merged) as usize];
+            let (samples, sum) = &mut sums[((at - start) / steps_per_value) as usize];
             *samples += 1;
             sum.iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
         }
@@ -126,7 +127,7 @@ impl Recorder {
             (measure, sums.iter().map(average).collect())
         };
         let series = Measure::ALL.into_iter().enumerate().map(series_of).collect();
-        TimeSeries { from: start * step.ms, step_ms: merged * step.ms, series }
+        TimeSeries { from: start * step.ms, step_ms: steps_per_value * step.ms, series }
     }
 }
 

@@ -42,8 +42,8 @@ pub enum PublishError {
     NotConfirmed,
 }
 
-/// Releases the reservation for a retained message that was not stored, even if the caller has
-/// stopped waiting.
+/// A retained message reserves space within the limit for retained messages. This sink releases
+/// that space if the message was not stored, even if the caller has stopped waiting.
 struct ReleaseOnFailure {
     table: Arc<RetainedTable>,
     topic: String,
@@ -80,10 +80,10 @@ impl Sessions {
     ) -> Result<impl Future<Output = Result<(), PublishError>> + Send + use<>, PublishError> {
         let context = &self.context;
         let ServerMessage { topic, payload, qos, retain, expiry_s, properties } = message;
-        let levels = context.config.max_topic_segments.map_or(usize::MAX, usize::from);
+        let max_levels = context.config.max_topic_segments.map_or(usize::MAX, usize::from);
         if check_topic_name(topic).is_err()
             || is_reserved(topic)
-            || topic.split('/').count() > levels
+            || topic.split('/').count() > max_levels
         {
             return Err(PublishError::InvalidTopic);
         }
@@ -128,7 +128,8 @@ impl Sessions {
         })
     }
 
-    /// Returns the messages that are routed from now on and match the filter.
+    /// Returns a stream of the messages that are routed from now on and match the filter. If
+    /// `publisher` is set, it contains only the messages from this client id.
     pub fn live_messages(
         &self,
         filter: TopicFilter,

@@ -55,7 +55,7 @@ pub(super) struct Authenticated {
     pub(super) data: Option<Vec<u8>>,
 }
 
-/// Returns what the transport proves about the client.
+/// Returns the client's listener, address and TLS certificate, as the transport reports them.
 pub(super) fn peer_identity(peer: &Peer) -> PeerIdentity {
     let chain = peer.tls.as_ref().map(|tls| tls.chain.as_slice()).unwrap_or_default();
     PeerIdentity {
@@ -147,7 +147,7 @@ pub(super) fn reauthenticate(
         peer: &peer,
     };
     let data = packet.authentication_data.as_deref();
-    // DISCONNECT has no reason code for a ban (MQTT 5 table 2-6).
+    // DISCONNECT cannot have the reason code Banned (MQTT 5 table 2-6).
     let end_reason = |error: AuthError| match error.reason {
         ReasonCode::Banned => EndReason::Server(ReasonCode::AdministrativeAction),
         reason => EndReason::Server(reason),

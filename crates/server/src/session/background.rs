@@ -23,8 +23,9 @@ const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Offline sessions are stored again only if the wall clock has jumped by at least this much.
 const MIN_CLOCK_CHANGE_MS: u64 = 60_000;
-/// After such a jump, this many sessions are stored at a time, with a pause after each page.
-/// Otherwise, publishers would wait until a million sessions are stored.
+/// After such a jump, sessions are stored in pages of this size, with a pause after each page.
+/// Otherwise, publishers would have to wait until the log has stored all sessions, possibly
+/// millions.
 const CLOCK_CHECK_PAGE: usize = 1000;
 const CLOCK_CHECK_PAUSE: Duration = Duration::from_millis(100);
 
@@ -173,7 +174,8 @@ async fn monitor_log(context: Arc<Context>) {
     loop {
         tokio::time::sleep(LOG_CHECK_INTERVAL).await;
         let (bytes, age_ms) = context.log.lag();
-        // Unavailable queues do not count here: the queue writer has its own limit.
+        // The queue writer reports no lag while the durable queues are unavailable. In that case,
+        // its own memory limit applies.
         let age_ms = age_ms.max(context.queue_writer.lag().as_millis() as u64);
         metrics::LOG_LAG_BYTES.set(bytes as i64);
         metrics::LOG_LAG_MS.set(age_ms as i64);

@@ -80,8 +80,8 @@ async fn a_single_message_is_appended_at_once() {
     }
 }
 
-/// IN-6: if messages arrive faster than they are appended, a batch is closed when it has reached
-/// its size. The remaining messages are not delayed either.
+/// IN-6: if messages arrive faster than they are appended, a batch is appended as soon as it
+/// reaches its size limit. The last, partial batch is not delayed either.
 #[tokio::test(start_paused = true)]
 async fn a_full_batch_is_appended() {
     for payload in [1, 2000] {

@@ -1,5 +1,5 @@
-//! Limits the memory that a node uses for messages that are not in the log yet (IN-4). Readers get
-//! memory in the order of their requests.
+//! Limits the memory that a node uses for messages that are not in the log yet (IN-4). Connections
+//! get memory in the order in which they request it.
 
 use sluice_telemetry::metrics;
 use tokio::sync::Semaphore;
@@ -7,22 +7,22 @@ use tokio::sync::Semaphore;
 /// Bytes per permit. With one permit per byte, a large budget would exceed the semaphore's maximum.
 const PERMIT_BYTES: usize = 64;
 
-/// If the budget is exhausted, readers wait; no message is dropped.
+/// If the budget is exhausted, connections stop reading and wait; no message is dropped.
 #[derive(Debug)]
 pub(super) struct Budget {
-    units: Semaphore,
-    total: usize,
+    semaphore: Semaphore,
+    total_permits: usize,
 }
 
 impl Budget {
     pub(super) fn new(bytes: usize) -> Self {
-        let total = units(bytes).min(Semaphore::MAX_PERMITS);
-        Self { units: Semaphore::new(total), total }
+        let total_permits = permits_for(bytes).min(Semaphore::MAX_PERMITS);
+        Self { semaphore: Semaphore::new(total_permits), total_permits }
     }
 
     /// Takes `bytes` if they are available.
     pub(super) fn try_take(&self, bytes: usize) -> bool {
-        match self.units.try_acquire_many(self.permits(bytes)) {
+        match self.semaphore.try_acquire_many(self.capped_permits(bytes)) {
             Ok(permit) => {
                 permit.forget();
                 true
@@ -34,29 +34,29 @@ impl Budget {
     /// Waits for `bytes`. Cancel safe: yes.
     pub(super) async fn take(&self, bytes: usize) {
         // The semaphore is never closed.
-        if let Ok(permit) = self.units.acquire_many(self.permits(bytes)).await {
+        if let Ok(permit) = self.semaphore.acquire_many(self.capped_permits(bytes)).await {
             permit.forget();
         }
     }
 
     /// The number of permits for `bytes`. It is capped at the whole budget, so that a larger batch
     /// does not wait forever.
-    fn permits(&self, bytes: usize) -> u32 {
-        units(bytes).min(self.total) as u32
+    fn capped_permits(&self, bytes: usize) -> u32 {
+        permits_for(bytes).min(self.total_permits) as u32
     }
 
     pub(super) fn give_back(&self, bytes: usize) {
-        self.units.add_permits(self.permits(bytes) as usize);
+        self.semaphore.add_permits(self.capped_permits(bytes) as usize);
     }
 
     /// Reports the bytes in use as the metric `INBOUND_BUDGET_USED`.
     pub(super) fn update_metric(&self) {
-        let used = self.total.saturating_sub(self.units.available_permits());
+        let used = self.total_permits.saturating_sub(self.semaphore.available_permits());
         metrics::INBOUND_BUDGET_USED.set((used * PERMIT_BYTES) as i64);
     }
 }
 
-fn units(bytes: usize) -> usize {
+fn permits_for(bytes: usize) -> usize {
     bytes.div_ceil(PERMIT_BYTES)
 }
 

@@ -91,7 +91,8 @@ async fn claim_in_turn(
         Arc::clone(&context.delivery),
         Arc::clone(&context.queues),
     );
-    // A resumed session delivers its queued messages even if it ends with this connection.
+    // A resumed session keeps its queue even if its new expiry interval is 0, because the queued
+    // messages must still be delivered.
     let persistent = request.expiry_s > 0 || session_present;
     let conn =
         Conn::new(&request, &row, persistent, Arc::clone(&outbox), Arc::clone(&inbound_state));
@@ -140,8 +141,8 @@ async fn claim_in_turn(
     Ok(conn)
 }
 
-/// Locks the session after its older connection has handled all received packets. A session owned
-/// by another identity is left unchanged.
+/// Locks the session after its older connection has handled all received packets. Fails if another
+/// identity (user or certificate) owns the session.
 async fn lock<'a>(
     context: &'a Context,
     request: &ConnectRequest,
@@ -238,8 +239,8 @@ fn application_permit(
     permit.map(|permit| Some(Arc::new(permit))).ok_or_else(|| ExceededLimit::Applications.reject())
 }
 
-/// Stores the claim on a single node, which knows all sessions. Returns the previous session, the
-/// new row, and the value for [`Session::stored`].
+/// Stores the claim if this node is not part of a cluster. Returns the previous session, the new
+/// row, and the value for [`Session::stored`].
 async fn store_claim(
     context: &Arc<Context>,
     locked: &mut Locked<'_>,
@@ -321,8 +322,9 @@ async fn store_rows(
 /// In a cluster, opens the session's queue before CONNACK: the queue is on another server, so
 /// opening it can fail. The previous connection has finished its changes to the queue by now.
 ///
-/// The queue is opened only once: opening it again would treat all reserved packet ids as used.
-/// Returns `None` if there is no queue, or if it is to be opened after CONNACK.
+/// The queue is opened only once: opening it again would treat all messages with reserved packet
+/// ids as already sent. Returns `None` if there is no queue, or if it is to be opened after
+/// CONNACK.
 async fn open_before_connack(
     context: &Context,
     queue: Option<&QueueKey>,
@@ -353,7 +355,8 @@ fn abandon_claim(context: &Arc<Context>, client_id: &ClientId, locked: &mut Lock
 
 fn attach_to_routing(context: &Context, client_id: &ClientId, view: SlotView) {
     if context.directory.is_some() {
-        // The table observer sets the other fields in log order.
+        // In a cluster, only the outbox is set here. `table_observer` sets the slot's other fields
+        // when it reads the claim from the log.
         if let (Some(slot), Some(outbox)) =
             (context.slots.by_client(client_id.as_str()), view.outbox)
         {

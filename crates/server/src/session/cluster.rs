@@ -1,6 +1,6 @@
-//! Follows changes of session ownership that no local CONNECT has caused. This node gives up
-//! sessions that other nodes have claimed, and takes over sessions of nodes that have left the
-//! cluster.
+//! Handles changes of session ownership that were not caused by a CONNECT on this node. This node
+//! gives up sessions that other nodes have claimed, and takes over sessions of nodes that have left
+//! the cluster.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(super) async fn run(context: Arc<Context>) {
             changed = members.changed() => if changed.is_err() { return },
         }
         let work = directory.take_work();
-        for rows in work.stale_rows.chunks(ROWS_PER_WRITE) {
+        for rows in work.subscription_deletions.chunks(ROWS_PER_WRITE) {
             context.put(rows.to_vec(), "subscriptions of a session that has ended");
         }
         for client_id in &work.clients {
@@ -43,13 +43,15 @@ pub(super) async fn run(context: Arc<Context>) {
         }
         let latest = Arc::clone(&members.borrow_and_update());
         let previous = std::mem::replace(&mut known, latest);
-        // Every heartbeat replaces the member list. The new list may show whether the node of a
-        // displaced connection has read the claim, or has failed.
+        // Every heartbeat replaces the member list. If a claim has displaced a connection on
+        // another node, and that node failed before it read the claim, it never recorded the
+        // disconnect. Record it in the history here.
         if !Arc::ptr_eq(&previous, &known) {
             for lost in directory.displaced.take_lost(&known) {
                 context.record_lost_connection(&lost.client_id, &lost.row, lost.displaced_ms);
             }
         }
+        // A node has joined, left or failed, so any session may have a new owner.
         if previous.changed() != known.changed() {
             for client_id in directory.clients() {
                 reconcile(&context, directory, &client_id).await;
@@ -87,8 +89,8 @@ async fn reconcile(context: &Arc<Context>, directory: &Directory, client_id: &Cl
     }
 }
 
-/// Takes over a session from a node that has left the cluster. If its row contains no disconnect
-/// time, the client is offline from now on.
+/// Takes over a session from a node that has left the cluster. If the client was still connected to
+/// that node, it counts as offline from now on.
 fn take_over(
     context: &Arc<Context>,
     directory: &Directory,
@@ -100,8 +102,8 @@ fn take_over(
     if was_connected {
         context.record_lost_connection(client_id, &row, clock::wall_ms());
         // If the node has been restarted, its clients may reconnect soon.
-        let is_back = directory.peers.members().is_alive(&row.node);
-        let grace_ms = if is_back { WILL_GRACE_MS } else { 0 };
+        let has_restarted = directory.peers.members().is_alive(&row.node);
+        let grace_ms = if has_restarted { WILL_GRACE_MS } else { 0 };
         row.offline_since_ms = Some(clock::wall_ms() + grace_ms);
     }
     // The clock of the other node may have been ahead.

@@ -17,16 +17,16 @@ use super::request::ConnectRequest;
 use super::rows::{ClientDetails, SessionRow};
 use super::{groups, lifecycle, wills};
 
-/// An epoch that no connection has. It is set as the owner so that no connection may append while a
-/// claim is being stored.
+/// An epoch that no connection has. Only the connection with the owner's epoch may append to the
+/// log, so setting this as the owner blocks all appends while a claim is being stored.
 const NO_OWNER: u64 = u64::MAX;
 
 /// How often to check whether a connection to another node has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Claims the session. Returns the previous session and the new row. When this returns, this node
-/// has routed all records before the claim, and the session's queue contains the resulting
-/// messages.
+/// Claims the session. Returns the previous session and the new row. If the session is resumed,
+/// this waits until this node has routed all records before the claim, and has stored the resulting
+/// messages in the session's queue.
 pub(super) async fn claim(
     context: &Arc<Context>,
     directory: &Directory,
@@ -53,28 +53,28 @@ pub(super) async fn claim(
             false => ReasonCode::ServerUnavailable,
         });
     };
-    let ClaimResult { before, now, was_member, exceeded_limit } = result;
+    let ClaimResult { before, after, was_member, exceeded_limit } = result;
     if let Some(limit) = exceeded_limit {
-        withdraw(context, client_id, locked, before, now);
+        withdraw(context, client_id, locked, before, after);
         return Err(limit.reject());
     }
-    let resumes = before.as_ref().is_some_and(|old| old.incarnation == now.incarnation);
+    let resumes = before.as_ref().is_some_and(|old| old.incarnation == after.incarnation);
     if resumes {
-        let queue = QueueKey::of(client_id, now.is_application());
+        let queue = QueueKey::of(client_id, after.is_application());
         let queued = async {
             context.progress.wait_routed(position.offset + 1).await;
             context.queue_writer.wait_stored(&queue).await;
-            context.groups.fence_earlier_owners(&queue, now.incarnation, now.epoch).await;
+            context.groups.fence_earlier_owners(&queue, after.incarnation, after.epoch).await;
         };
         if timeout_at(deadlines.claim, queued).await.is_err() {
-            abandon(context, client_id, locked, before, now);
+            complete_offline(context, client_id, locked, before, after);
             return Err(ReasonCode::ServerUnavailable);
         }
     } else if was_member && !has_returned_messages(locked, before.as_ref()) {
-        // The session joined its group after this node had written the claim.
-        return_group_messages(context, client_id, before.as_ref(), &now, deadlines.claim).await;
+        // The old session joined a shared group too late for `store_claim` to notice it.
+        return_group_messages(context, client_id, before.as_ref(), &after, deadlines.claim).await;
     }
-    Ok((take_previous(context, client_id, locked, before), now))
+    Ok((take_previous(context, client_id, locked, before), after))
 }
 
 /// Claims the session of an integration, which has no connection, and creates it if necessary.
@@ -89,23 +89,24 @@ pub(super) async fn claim_offline(
 ) -> Option<()> {
     let row = row.claiming(false, ClientDetails::default());
     let (_, result) = store_claim(context, directory, client_id, locked, row, deadlines).await?;
-    let ClaimResult { before, now, exceeded_limit, .. } = result;
+    let ClaimResult { before, after, exceeded_limit, .. } = result;
     if exceeded_limit.is_some() {
-        withdraw(context, client_id, locked, before, now);
+        withdraw(context, client_id, locked, before, after);
         return None;
     }
     // An integration has no connection, so its session is offline.
-    abandon(context, client_id, locked, before, now);
+    complete_offline(context, client_id, locked, before, after);
     Some(())
 }
 
 /// Stores the claim. Returns its position and its result, or `None` if the claim has no effect.
 ///
-/// A claim has no effect if another one overtakes it. It is then retried, unless its CONNECT has
-/// been refused by then. So the claim of a refused CONNECT never displaces a newer connection.
+/// A claim has no effect if the log contains an earlier claim for the session that this node did
+/// not know of. It is then retried, unless its CONNECT has been refused by then. So the claim of a
+/// refused CONNECT never displaces a newer connection.
 ///
-/// If the claim ends the session of a member of shared groups, the member's messages must go back
-/// to the groups first, because a crash after the claim would lose them. In that case, a
+/// If the claim ends a session that is a member of shared groups, its unacknowledged messages must
+/// go back to the groups first, because a crash after the claim would lose them. In that case, a
 /// preliminary claim moves the session to this node, which then returns the messages.
 async fn store_claim(
     context: &Arc<Context>,
@@ -141,7 +142,7 @@ async fn store_claim(
             Ok(AppendOutcome::Stored(position)) => position,
             Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => return None,
         };
-        fail_point::pass("claim.stored");
+        fail_point::hit("claim.stored");
         match directory.take_claim_result(client_id, position) {
             Some(result) if member.is_some() && result.exceeded_limit.is_none() => {
                 let prepared = prepare_end(context, client_id, locked, result);
@@ -167,12 +168,12 @@ async fn prepare_end(
     context: &Arc<Context>,
     client_id: &ClientId,
     locked: &mut Locked<'_>,
-    ClaimResult { before, mut now, .. }: ClaimResult,
+    ClaimResult { before, mut after, .. }: ClaimResult,
 ) {
     if let Some(before) = before.clone() {
-        now.pending_wills = before.wills_after_claim(false, clock::wall_ms());
+        after.pending_wills = before.wills_after_claim(false, clock::wall_ms());
     }
-    abandon(context, client_id, locked, before, now);
+    complete_offline(context, client_id, locked, before, after);
     let Some(session) = locked.session() else { return };
     if !session.pending_wills.is_empty() {
         lifecycle::store(context, client_id, session);
@@ -200,18 +201,18 @@ async fn wait_for_disconnect(
     }
 }
 
-/// Moves the messages of the `ended` session back to their shared groups. `now` is the claim that
+/// Moves the messages of the `ended` session back to their shared groups. `after` is the claim that
 /// ended the session. This must happen before the new session uses the queue. Messages that are not
 /// returned in time are counted as lost.
 async fn return_group_messages(
     context: &Arc<Context>,
     client_id: &ClientId,
     ended: Option<&SessionRow>,
-    now: &SessionRow,
+    after: &SessionRow,
     deadline: Instant,
 ) {
     let Some(ended) = ended else { return };
-    let returned = groups::return_messages_of_ended_session(context, client_id, ended, now.epoch);
+    let returned = groups::return_messages_of_ended_session(context, client_id, ended, after.epoch);
     drop(timeout_at(deadline, returned).await);
 }
 
@@ -219,13 +220,13 @@ async fn return_group_messages(
 pub(super) async fn undo(context: &Arc<Context>, directory: &Directory, client_id: &ClientId) {
     let mut locked = context.registry.lock(client_id).await;
     let Some(result) = directory.take_abandoned_claim(client_id) else { return };
-    let ClaimResult { before, now, was_member, exceeded_limit } = result;
+    let ClaimResult { before, after, was_member, exceeded_limit } = result;
     if was_member && !has_returned_messages(&mut locked, before.as_ref()) {
         let deadline = Instant::now() + context.config.claim_timeout;
-        return_group_messages(context, client_id, before.as_ref(), &now, deadline).await;
+        return_group_messages(context, client_id, before.as_ref(), &after, deadline).await;
     }
-    let undo = if exceeded_limit.is_some() { withdraw } else { abandon };
-    undo(context, client_id, &mut locked, before, now);
+    let undo = if exceeded_limit.is_some() { withdraw } else { complete_offline };
+    undo(context, client_id, &mut locked, before, after);
 }
 
 /// Returns the session before the claim: from this node's memory if it is current, otherwise from
@@ -244,7 +245,7 @@ fn take_previous(
     before.map(|row| session_of_other_node(context, client_id, row))
 }
 
-/// Creates the session that another node owned, from its row in the log.
+/// Uses a row from the log to rebuild a session that another node owned.
 pub(super) fn session_of_other_node(
     context: &Context,
     client_id: &ClientId,
@@ -256,7 +257,8 @@ pub(super) fn session_of_other_node(
     let session = context.existing_session(row);
     let mut open = session.inbound_state.exchanges();
     for id in context.dedup.open_exchanges_of(client_id, session.incarnation) {
-        // The message is in the log, but its retained row may be missing.
+        // The QoS 2 message is in the log. But if it has the RETAIN flag, the row for the retained
+        // message may not have been stored.
         open.set(id, ExchangeState::InDoubt);
     }
     drop(open);
@@ -265,19 +267,19 @@ pub(super) fn session_of_other_node(
 
 /// Completes a stored claim without a connection, for example because the CONNECT has failed. The
 /// session then belongs to this node, and its client is offline.
-fn abandon(
+fn complete_offline(
     context: &Arc<Context>,
     client_id: &ClientId,
     locked: &mut Locked<'_>,
     before: Option<SessionRow>,
-    mut now: SessionRow,
+    mut after: SessionRow,
 ) {
-    let resumes = before.as_ref().is_some_and(|old| old.incarnation == now.incarnation);
+    let resumes = before.as_ref().is_some_and(|old| old.incarnation == after.incarnation);
     let old = take_previous(context, client_id, locked, before);
-    now.offline_since_ms = Some(clock::wall_ms());
+    after.offline_since_ms = Some(clock::wall_ms());
     // The client has not received CONNACK, so its Will was not accepted.
-    now.will = None;
-    let mut session = context.existing_session(now);
+    after.will = None;
+    let mut session = context.existing_session(after);
     if let Some(old) = &old {
         wills::inherit(&mut session, old);
         if resumes {
@@ -297,8 +299,8 @@ fn withdraw(
     client_id: &ClientId,
     locked: &mut Locked<'_>,
     before: Option<SessionRow>,
-    mut now: SessionRow,
+    mut after: SessionRow,
 ) {
-    now.expiry_s = 0;
-    abandon(context, client_id, locked, before, now);
+    after.expiry_s = 0;
+    complete_offline(context, client_id, locked, before, after);
 }

@@ -10,20 +10,21 @@ pub struct Config {
     /// The maximum time from CONNECT until its claim is stored. After that, the client gets CONNACK
     /// 0x88 (v3: 3).
     pub claim_timeout: Duration,
-    /// The maximum time that a CONNECT waits for the client's connection to another node to end.
+    /// If the client is still connected to another node, the maximum time that a CONNECT waits
+    /// until that connection has ended.
     pub disconnect_wait: Duration,
     /// Packets that a client may send before CONNACK. If exceeded, the connection is closed, and
     /// the packets are counted as `Quota exceeded` (MET-3).
     pub pre_connect_packets: usize,
-    /// Messages of one connection that may wait for the log (IN-4). While the limit is reached, the
+    /// Messages of one connection that may await storage (IN-4). While the limit is reached, the
     /// socket is not read.
     pub read_ahead_messages: usize,
     /// The same limit in bytes; one larger packet is allowed (IN-4).
     pub read_ahead_bytes: usize,
-    /// Bytes of all connections that may wait for the log (IN-4). While the limit is reached,
-    /// readers wait in turn.
+    /// Bytes of all connections that may await storage (IN-4). While the limit is reached,
+    /// connections are read in turn.
     pub inbound_budget_bytes: usize,
-    /// How long a publisher may wait for the log (IN-7).
+    /// A publisher is disconnected if one of its appends has not settled within this time (IN-7).
     pub append_timeout: Duration,
     /// Publishers are paused while more bytes than this wait to be routed (IN-8).
     pub dispatch_lag_max_bytes: u64,

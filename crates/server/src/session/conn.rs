@@ -50,7 +50,7 @@ pub(crate) enum EndReason {
 }
 
 impl EndReason {
-    /// Returns the reason for a DISCONNECT packet.
+    /// Converts the client's DISCONNECT packet into an `EndReason`.
     pub(super) fn of_disconnect(packet: &Disconnect) -> EndReason {
         if packet.reason == ReasonCode::Success {
             EndReason::Disconnect(packet.session_expiry_s)
@@ -100,8 +100,8 @@ pub(super) struct Conn {
     pub(super) version: ProtocolVersion,
     /// The Session Expiry Interval in CONNECT.
     pub(super) expiry_s: u32,
-    /// Whether the session has a queue: either this connection or the previous one requested a
-    /// persistent session.
+    /// Whether the session has a queue: the client has requested a persistent session, or has
+    /// resumed an existing one.
     pub(super) persistent: bool,
     pub(super) outbox: Arc<Outbox>,
     /// QoS 2 exchanges of the session.
@@ -122,7 +122,8 @@ pub(super) struct Conn {
     last_packet_ms: AtomicU64,
     /// The broker has paused reading. Meanwhile the keep alive does not expire (IN-5).
     read_paused: AtomicBool,
-    /// The client has recently published or acknowledged a message, or has pinged rapidly.
+    /// The client has recently published or acknowledged a message, or has sent PINGREQs at short
+    /// intervals. An active connection does not hibernate.
     is_active: AtomicBool,
     /// When the oldest pending append began, in milliseconds since `started`, plus one. 0 means
     /// that no append is pending.
@@ -162,7 +163,7 @@ impl ApplicationGauges {
 }
 
 impl Owner for Conn {
-    /// The peer may keep its side open, so the session task is told to end. (The reader detects a
+    /// The peer may keep its side open, so the session task is told to end. (That task detects a
     /// failed socket itself, after it has read the remaining packets, such as a DISCONNECT.)
     fn write_side_ended(&self) {
         self.end(EndReason::Closed);
@@ -257,8 +258,8 @@ impl Conn {
 
     /// Asks the session task to process all packets that its socket has already received, because
     /// they may include a DISCONNECT. Returns the number of the request, for `caught_up`. The
-    /// caller must hold the session's lock, because the end of the connection also completes the
-    /// request.
+    /// caller must hold the session's lock. Otherwise, the connection could end and call
+    /// [`Self::complete_all_catch_ups`] just before this request, which would then never complete.
     pub(super) fn request_catch_up(&self) -> u32 {
         let request = self.catch_up_requests.fetch_add(1, Ordering::SeqCst) + 1;
         self.wake_reader();
@@ -297,10 +298,11 @@ impl Conn {
         if let Some(end) = self.end_reason() {
             return Poll::Ready(Err(end));
         }
-        // Load this before reading: a later request needs another read.
+        // Load this before reading: this read cannot complete catch-up requests made after it.
         let catch_up_requests = self.catch_up_requests.load(Ordering::SeqCst);
         let filled = buffer.poll_fill(cx, read, frame);
-        // When the task has exhausted its Tokio budget, the socket was not read.
+        // `Pending` means that all received data has been read, unless the task has exhausted its
+        // Tokio budget: then the socket was not read at all.
         if filled.is_pending() && has_budget_remaining() {
             self.complete_catch_ups(catch_up_requests);
         }

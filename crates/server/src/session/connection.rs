@@ -158,7 +158,7 @@ struct SessionTask {
     needed: usize,
     /// `None` until the client sends PUBLISH or PUBREL.
     inbound: Option<Box<Inbound>>,
-    /// Memory for a packet that is larger than one read.
+    /// The memory reserved for a packet that is larger than one read.
     packet_memory: Option<Box<PacketMemory>>,
     /// Acknowledgements that the client sent in this read.
     acks: Vec<ClientAck>,
@@ -192,7 +192,7 @@ impl SessionTask {
                 Box::pin(self.wait_for(*step)).await?;
                 continue;
             }
-            // Everything before this read has been appended to the log.
+            // All earlier packets have been appended to the log, so their memory can be released.
             self.packet_memory = None;
             if is_large(self.needed, &self.buffer) {
                 Box::pin(self.read_large(read)).await?;
@@ -252,8 +252,8 @@ impl SessionTask {
         }
     }
 
-    /// Appends the batch to the log, then carries out the step. This may wait for the quota, for a
-    /// stored row, or for space for further packets.
+    /// Appends the batch to the log, then carries out the step. This may wait until the quota has
+    /// tokens, until a table row is stored, or until there is room for further packets.
     async fn wait_for(&mut self, step: Step) -> Result<(), EndReason> {
         self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
@@ -371,7 +371,7 @@ impl SessionTask {
     /// Whether reading from the socket has to pause.
     fn must_pause(&mut self) -> bool {
         let inbound = self.inbound.as_mut();
-        inbound.is_some_and(|inbound| inbound.is_full() || inbound.is_paused_by_lag())
+        inbound.is_some_and(|inbound| inbound.read_ahead_is_full() || inbound.is_paused_by_lag())
             || self.outbox_is_full()
     }
 
@@ -385,10 +385,10 @@ impl SessionTask {
         self.context.delivery.write_buffer_high_bytes + CONTROL_PACKET_BYTES
     }
 
-    /// Waits until reading may continue. Meanwhile the keep alive does not expire (IN-5).
+    /// Waits until reading may continue. Meanwhile the keep-alive timer is paused (IN-5).
     async fn pause_reading(&mut self) -> Result<(), EndReason> {
         self.conn.set_read_paused(true);
-        let paused = CountGuard::new(&metrics::HELD_READERS);
+        let paused = CountGuard::new(&metrics::PAUSED_READERS);
         let result = self.wait_for_capacity().await;
         drop(paused);
         self.conn.set_read_paused(false);
@@ -398,10 +398,10 @@ impl SessionTask {
     async fn wait_for_capacity(&mut self) -> Result<(), EndReason> {
         let append_timeout = self.context.config.append_timeout;
         loop {
-            // Check every reason once, and use the same result for the decision to wait and for
-            // what to wait for. Otherwise a reason could disappear in between, and nothing would
-            // wake this task.
-            let read_ahead_is_full = self.inbound().is_full();
+            // Evaluate each condition once, and use the result both to decide whether to wait and
+            // to select the events to wait for. Otherwise a condition could clear in between, and
+            // nothing would wake this task.
+            let read_ahead_is_full = self.inbound().read_ahead_is_full();
             let dispatch_lags = self.inbound().is_paused_by_lag();
             let outbox_is_full = self.outbox_is_full();
             if !read_ahead_is_full && !dispatch_lags && !outbox_is_full {

@@ -64,7 +64,7 @@ pub struct Handles {
     pub peers: Option<Arc<Peers>>,
     /// Moves messages between shared groups and their members.
     pub groups: GroupRedelivery,
-    /// How many retained messages may wait in the queue of a session.
+    /// A retained replay fills the session's durable queue only up to this many messages.
     pub refill_limit: u64,
 }
 
@@ -72,8 +72,8 @@ pub struct Handles {
 /// the number of sessions.
 #[derive(Debug, Default)]
 pub(super) struct GroupMembers {
-    /// Offline clients, and when to try next to reassign their messages. After a failed attempt,
-    /// the next one is delayed.
+    /// Offline members, each with the time of the next attempt to reassign its messages. After a
+    /// failed attempt, the next one is delayed.
     pub(super) offline: Mutex<BTreeMap<ClientId, Instant>>,
     /// Clients that have left a group, and may still hold its messages.
     pub(super) left: Mutex<BTreeSet<ClientId>>,
@@ -101,13 +101,14 @@ pub(super) struct Context {
     /// Routing is too far behind the log, so publishers are paused (IN-8).
     lagging: AtomicBool,
     caught_up: Notify,
+    /// Recent CONNECTs whose sessions could not be claimed, for the health check.
     pub(super) rejections: Rejections,
     /// Counts connections from CONNECT until all their data is stored. The tracker is closed when
     /// the node shuts down.
     pub(super) connections: TaskTracker,
     /// Whether an administrator has taken the node out of service.
     pub(super) draining: watch::Sender<bool>,
-    /// The last reported problem of the log, so that only changes are logged.
+    /// The last problem that the publish log has reported. Only changes are logged.
     pub(super) log_problem: Mutex<Option<String>>,
     /// Limits log lines about disconnected clients. `None` if disconnects are not logged.
     pub(super) disconnect_log: Option<Throttle>,
@@ -176,8 +177,8 @@ impl Context {
         }
     }
 
-    /// Records the end of a connection that was lost with its node. `row` is the session's row at
-    /// that time.
+    /// Adds a history event for a connection that ended because its node failed. `row` is the
+    /// session's row at that time.
     pub(super) fn record_lost_connection(&self, client_id: &ClientId, row: &SessionRow, time: u64) {
         let client = row.client.as_deref();
         let address = client.and_then(|client| client.address);
@@ -222,8 +223,8 @@ impl Context {
         }
     }
 
-    /// Creates the session of a stored row, without a connection. It is counted even if it exceeds
-    /// a lowered limit.
+    /// Creates a session without a connection from a stored row. This succeeds even if it exceeds a
+    /// session limit, which may have been lowered since the row was stored.
     pub(super) fn existing_session(&self, row: SessionRow) -> Session {
         let permit = Arc::new(self.session_counter.acquire());
         let application =
@@ -231,16 +232,16 @@ impl Context {
         Session::new(row, permit, application)
     }
 
-    /// Updates the metric for shared groups of an APPLICATION client.
+    /// Updates the gauge that counts an APPLICATION client's shared subscriptions.
     pub(super) fn update_group_gauge(&self, conn: &Conn) {
         let Some(gauges) = &conn.application else { return };
         let slot = self.slots.by_client(conn.client_id.as_str());
         gauges.set_groups(slot.map_or(0, |slot| self.subscriptions.count_shared(slot.id())));
     }
 
-    /// Returns the memory that `mqtt.sessions-max-bytes` leaves for further sessions and
-    /// subscriptions. Clients that are checked at the same time may together exceed the limit
-    /// slightly.
+    /// Returns how many bytes further sessions and subscriptions may use before they reach
+    /// `mqtt.sessions-max-bytes`. Clients that are checked at the same time may together exceed the
+    /// limit slightly.
     pub(super) fn free_bytes(&self) -> u64 {
         let Some(max) = self.config.sessions_max_bytes else { return u64::MAX };
         let sessions = match &self.directory {

@@ -11,8 +11,8 @@ use super::sessions::Sessions;
 /// A snapshot of a client's backlog and flow control state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryState {
-    /// The messages that the client has not acknowledged. `None` if only the client's node knows
-    /// them, or if storage is unavailable.
+    /// The messages that the client has not acknowledged. `None` if only another node knows them
+    /// (for an APPLICATION client that it owns), or if storage is unavailable.
     pub backlog: Option<Backlog>,
     /// `None` if the client is not connected to this node.
     pub connection: Option<ConnectionState>,
@@ -50,7 +50,8 @@ impl Sessions {
         Some(DeliveryState { backlog, connection })
     }
 
-    /// Returns the limits for messages from each client, and for QoS 0 messages to each client.
+    /// Returns the rate limits for messages from each client, and for QoS 0 messages to each
+    /// client.
     pub fn rate_limits(&self) -> (Option<&RateWindows>, Option<&RateWindows>) {
         let context = &self.context;
         (context.config.incoming_rate.as_ref(), context.delivery.outgoing_rate.as_ref())

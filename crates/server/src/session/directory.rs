@@ -21,14 +21,14 @@ pub(super) struct ClaimResult {
     /// The session's row before the claim.
     pub(super) before: Option<SessionRow>,
     /// The session's row after the claim.
-    pub(super) now: SessionRow,
+    pub(super) after: SessionRow,
     /// The claim has ended a session that was a member of shared groups.
     pub(super) was_member: bool,
     /// The limit that the claim exceeds. The claim has to be withdrawn.
     pub(super) exceeded_limit: Option<ExceededLimit>,
 }
 
-/// This node's view of all sessions in the cluster. Its size is bounded by their number.
+/// This node's view of all sessions in the cluster. Its size is bounded by the number of sessions.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) peers: Arc<Peers>,
@@ -63,14 +63,14 @@ impl Drop for ClaimInProgress<'_> {
 /// Work that the log reader thread defers to a task. It contains each session only once.
 #[derive(Debug, Default)]
 pub(super) struct PendingWork {
-    /// Sessions that this node has to compare with the log.
+    /// Sessions whose local state this node has to reconcile with their rows in the log.
     pub(super) clients: BTreeSet<ClientId>,
     /// Sessions that this node has claimed although nobody waits for the claim any more.
     pub(super) abandoned_claims: BTreeSet<ClientId>,
     /// Commands from other nodes for this node's sessions, with the session's epoch.
     pub(super) commands: BTreeMap<ClientId, (u64, SessionCommand)>,
     /// Rows that delete subscriptions of ended sessions.
-    pub(super) stale_rows: Vec<Row>,
+    pub(super) subscription_deletions: Vec<Row>,
 }
 
 impl Directory {
@@ -91,7 +91,7 @@ impl Directory {
         self.index.lock().get(client_id)
     }
 
-    /// Returns the fencing epoch of the session, as of the last log record read.
+    /// Returns the epoch of the session, as of the last log record read.
     pub(super) fn epoch(&self, client_id: &ClientId) -> Option<u64> {
         self.index.lock().epoch(client_id)
     }
@@ -106,8 +106,8 @@ impl Directory {
     }
 
     /// Whether the limit is reached, as of the last log record read.
-    pub(super) fn is_full(&self, of: ExceededLimit) -> bool {
-        self.index.lock().is_full(of)
+    pub(super) fn is_full(&self, limit: ExceededLimit) -> bool {
+        self.index.lock().is_full(limit)
     }
 
     /// Returns the memory used by all sessions.
@@ -158,7 +158,7 @@ impl Directory {
     /// newer claim.
     pub(super) fn take_abandoned_claim(&self, client_id: &ClientId) -> Option<ClaimResult> {
         let result = self.claim_results.lock().remove(client_id)?;
-        (self.epoch(client_id) == Some(result.now.epoch)).then_some(result)
+        (self.epoch(client_id) == Some(result.after.epoch)).then_some(result)
     }
 
     /// Takes the result of the claim at `position`. Returns `None` if the claim had no effect.
@@ -169,7 +169,7 @@ impl Directory {
     ) -> Option<ClaimResult> {
         let mut results = self.claim_results.lock();
         let result = results.get(client_id)?;
-        if result.now.epoch != position.offset {
+        if result.after.epoch != position.offset {
             return None;
         }
         let result = results.remove(client_id)?;

@@ -1,4 +1,4 @@
-//! Finds connections that were lost with their node before the other nodes noticed its failure.
+//! Finds connections whose node has failed before it could record that they were taken over.
 //!
 //! When a client moves to another node, its old node ends the old connection and records why. If
 //! the old node has failed, the node that has claimed the session records the event instead.
@@ -61,7 +61,7 @@ mod tests {
 
     /// ADM-1: a connection is lost if its node fails before it has read the claim.
     #[test]
-    fn a_connection_is_lost_if_its_node_has_failed_before_the_claim() {
+    fn a_connection_is_lost_if_its_node_fails_before_reading_the_claim() {
         let joined = |node: &str| MembershipRecord::Joined { node: node.into(), commit: 0 };
         let heartbeat =
             |commit| MembershipRecord::Heartbeat { node: "old".into(), commit, tables: 0 };
@@ -84,10 +84,10 @@ mod tests {
             assert!(displaced.take_lost(&members).is_empty());
             members.apply(30, run, &record);
             assert_eq!(displaced.take_lost(&members).len(), usize::from(is_lost), "{record:?}");
-            let is_still_possible = record == heartbeat(20);
+            let can_still_be_lost = record == heartbeat(20);
             members.apply(31, 1, &failed);
             let lost_later = displaced.take_lost(&members).len();
-            assert_eq!(lost_later, usize::from(is_still_possible), "{record:?}");
+            assert_eq!(lost_later, usize::from(can_still_be_lost), "{record:?}");
         }
     }
 }

@@ -16,8 +16,9 @@ use super::context::Context;
 use super::registry::Session;
 use super::rows::SessionRow;
 
-/// The polling interval while messages are waiting and no member can take them, because
-/// acknowledgements do not wake the task. It doubles up to the maximum.
+/// While messages are waiting and no member can take them, the task must poll, because
+/// acknowledgements do not wake it. The interval starts at this value, and doubles up to the
+/// maximum.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(80);
 /// A short pause after a wake-up, so that one pass handles wake-ups that arrive close together.
@@ -87,7 +88,7 @@ pub(super) async fn run(context: Arc<Context>) {
 async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
     let mut group_states = HashMap::new();
     let mut members_busy = false;
-    let mut has_waited = false;
+    let mut has_waited_for_assigned = false;
     let now = Instant::now();
     let due = |(client_id, at): (&ClientId, &Instant)| (*at <= now).then(|| client_id.clone());
     let offline: Vec<ClientId> =
@@ -103,11 +104,11 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
         if !has_left && can_redeliver != Some(true) {
             continue;
         }
-        if !has_waited {
-            has_waited = true;
+        if !has_waited_for_assigned {
+            has_waited_for_assigned = true;
             wait_for_assigned_messages(context).await;
         }
-        if reclaim_messages(context, &client_id).await? {
+        if return_messages_of_offline_member(context, &client_id).await? {
             context.group_members.offline.lock().remove(&client_id);
             context.group_members.left.lock().remove(&client_id);
         } else {
@@ -126,7 +127,7 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
 
 /// Moves messages of an offline member back to its groups. Returns `true` if none are left, or if
 /// the session is not on this node.
-async fn reclaim_messages(context: &Context, client_id: &ClientId) -> Result<bool, StorageError> {
+async fn return_messages_of_offline_member(context: &Context, client_id: &ClientId) -> Result<bool, StorageError> {
     let mut locked = context.registry.lock(client_id).await;
     let Some(session) = locked.session().as_ref().filter(|session| session.conn.is_none()) else {
         return Ok(true);
@@ -155,8 +156,8 @@ pub(super) fn close_and_collect_unacknowledged(
     context: &Context,
     conn: &Conn,
 ) -> Option<ReturnedCopies> {
-    let left = conn.outbox.close_group_messages();
-    (!left.is_empty()).then(|| context.groups.prepare_return(&conn.client_id, conn.epoch, &left))
+    let unacked = conn.outbox.close_and_list_group_messages();
+    (!unacked.is_empty()).then(|| context.groups.prepare_return(&conn.client_id, conn.epoch, &unacked))
 }
 
 /// A client has connected, and can now take messages of its groups.
@@ -192,8 +193,8 @@ pub(super) fn must_return_messages(
     may_have_messages && !session.group_messages_returned && is_member(context, client_id)
 }
 
-/// Moves a session's messages back to its groups after a claim has ended the session. The session
-/// may have been on another node.
+/// Moves a session's messages back to its groups after a new connection has replaced the session
+/// with a new one. The old session may have been on another node.
 pub(super) async fn return_messages_of_ended_session(
     context: &Context,
     client_id: &ClientId,
@@ -220,8 +221,9 @@ pub(super) async fn return_messages(
     session.group_messages_returned = true;
 }
 
-/// Waits until all messages that were assigned to members are in their queues. This takes two
-/// steps, because an assignment is a log record of its own, after the message.
+/// Waits until all messages that were assigned to members are in their queues. It waits for the end
+/// of the log twice, because routing a message can append another record, which assigns the message
+/// to a member.
 async fn wait_for_assigned_messages(context: &Context) {
     for _ in 0..2 {
         context.progress.wait_stored(context.log.end(0).offset).await;

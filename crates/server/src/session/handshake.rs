@@ -80,7 +80,8 @@ where
     None
 }
 
-/// Answers a CONNECT. The first failed step determines the reason code in CONNACK.
+/// Answers a CONNECT. The first failed step determines the reason code in CONNACK. The steps have
+/// the same numbers as in ARCHITECTURE.md, "Life of a CONNECT".
 async fn answer<R, W>(
     context: &Arc<Context>,
     stream: &mut HandshakeStream<R, W>,
@@ -91,12 +92,12 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    // 1. Check the limits of this node. From here on, a shutdown waits for this connection.
+    // 5. Check the limits of this node. From here on, a shutdown waits for this connection.
     let tracker_token = context.connections.token();
     check_early_packets(context, &stream.buffer, &connect, stream.max_packet_bytes)?;
     check_limits(context, &connect)?;
 
-    // 2. Authenticate the client. Nothing about it is stored before that.
+    // 6. Authenticate the client. Nothing about it is stored before that.
     let assigned_client_id = connect.client_id.is_empty().then(generated_id);
     let client_id = ClientId::new(assigned_client_id.as_deref().unwrap_or(&connect.client_id));
     let identity = peer_identity(&peer);
@@ -115,13 +116,13 @@ where
         return Err(ReasonCode::NotAuthorized.into());
     }
 
-    // 3. Determine the effective session expiry and keep alive. CONNACK tells the client if they
+    // 7. Determine the effective session expiry and keep alive. CONNACK tells the client if they
     // differ from its request.
     let expiry_s = effective_expiry(context, &connect);
     let keep_alive_s = effective_keep_alive(context, &connect);
     let (config, requested) = (&context.config, &connect.properties);
     let connack = Connack {
-        // The claim sets this.
+        // `claim` sets this flag.
         session_present: false,
         code: ReasonCode::Success.byte(),
         properties: ConnackProperties {
@@ -153,7 +154,8 @@ where
         method,
     };
 
-    // 4. Claim the session. This closes an older connection of the client, and sends CONNACK.
+    // 8. Claim the session. This closes an older connection of the client, and puts CONNACK into
+    // the outbox (steps 9 to 11).
     let claimed = claim(context, request, connack).await;
     if let Err(ReasonCode::NotAuthorized) = &claimed {
         context.security.record_session_owner_mismatch(&attempt);
@@ -193,7 +195,8 @@ where
     let packet = packet.map_err(|error| malformed(unread, error))?;
     let Packet::Connect(connect) = packet else { return Err(RejectReason::InvalidConnect.into()) };
     stream.buffer.consume(length);
-    // Thousands of clients can be waiting for authentication or storage at the same time.
+    // Release unused memory: thousands of clients can be waiting for authentication or storage at
+    // the same time.
     stream.buffer.shrink();
     Ok(connect)
 }
@@ -215,7 +218,7 @@ fn connack_for_malformed(unread: &[u8], error: DecodeError) -> Option<ErrorConna
 }
 
 /// Rejects a client that sent too many packets without waiting for CONNACK (MET-3).
-/// Nothing else is read before CONNACK, so the buffer contains all of them.
+/// Only the packets that were read together with the CONNECT are counted.
 fn check_early_packets(
     context: &Context,
     buffer: &ReadBuffer,
@@ -257,6 +260,7 @@ fn check_limits(context: &Context, connect: &Connect) -> Result<(), ReasonCode> 
     if v31 && connect.client_id.chars().count() > context.config.v31_max_client_id_chars {
         return Err(ReasonCode::ClientIdentifierNotValid);
     }
+    // Client ids that start with `$integration/` are reserved.
     if is_integration(&connect.client_id) {
         return Err(ReasonCode::ClientIdentifierNotValid);
     }

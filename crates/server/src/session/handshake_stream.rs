@@ -10,7 +10,8 @@ use tokio::time::timeout;
 
 use super::read_buffer::ReadBuffer;
 
-/// How long a peer may take to receive its last packet.
+/// How long a peer may take to receive the last packet that the broker sends before it closes the
+/// connection.
 pub(super) const LAST_PACKET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// After the last packet, at most this many bytes are read and discarded before the socket is
@@ -33,7 +34,7 @@ pub(super) enum NoPacket {
 
 impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
     /// Reads until the buffer begins with a whole packet, and returns its length. The client is not
-    /// authenticated yet, so its packets have a limit of their own.
+    /// authenticated yet, so its packets are also limited to [`CONNECT_BYTES`].
     pub(super) async fn next_packet(
         &mut self,
         version: Option<ProtocolVersion>,

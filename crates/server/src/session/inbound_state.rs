@@ -12,20 +12,21 @@ pub(super) enum ExchangeState {
     /// PUBLISH is in the log, or is being stored. A repeated PUBLISH gets PUBREC and is not stored
     /// again.
     Received,
-    /// PUBREL is being stored. A repeated PUBREL gets PUBCOMP after that.
+    /// PUBREL is being stored. A repeated PUBREL gets its PUBCOMP once the first one is stored.
     Releasing,
-    /// It is unknown whether PUBLISH or its retained row is in the log. A repeated PUBLISH is
-    /// stored again, and can no longer be rejected. The dispatcher drops the second copy.
+    /// It is unknown whether the PUBLISH, or the table row for its retained message, is in the log.
+    /// A repeated PUBLISH is stored again, and can no longer be rejected. The dispatcher drops the
+    /// second copy.
     InDoubt,
     /// A repeated PUBLISH is being stored after the first result was in doubt.
     Repeated,
 }
 
-/// The *owner* is the connection that may append to the log. A claim changes it before its own row
-/// is appended. No record from an earlier connection can therefore follow the claim in the log, so
-/// a message cannot arrive late and an old retained value cannot overwrite a newer one. The earlier
-/// connection's records also settle before the claim, so the new connection never acknowledges a
-/// repeated QoS 2 packet before the original is durable.
+/// The *owner* is the connection that may append to the log. A new connection becomes the owner
+/// before it appends its claim. No record from an earlier connection can therefore follow the claim
+/// in the log, so a message cannot arrive late and an old retained value cannot overwrite a newer
+/// one. The earlier connection's records also settle before the claim, so the new connection never
+/// acknowledges a repeated QoS 2 packet before the original is durable.
 #[derive(Debug, Default)]
 pub(super) struct InboundState {
     owner: Mutex<u64>,
@@ -45,7 +46,7 @@ impl InboundState {
         (*owner == epoch).then_some(owner)
     }
 
-    /// Locks the QoS 2 ids in use.
+    /// Locks the open QoS 2 exchanges.
     pub(super) fn exchanges(&self) -> MutexGuard<'_, OpenExchanges> {
         self.open.lock()
     }
@@ -58,8 +59,8 @@ pub(super) struct OpenExchanges(Option<Box<Ids>>);
 
 type Ids = HashMap<PacketId, ExchangeState, ahash::RandomState>;
 
-/// A table up to this capacity is kept when it becomes empty, because a busy publisher needs it
-/// again at once.
+/// A hash map up to this capacity stays allocated when it becomes empty, because a busy publisher
+/// needs it again at once.
 const KEPT_CAPACITY: usize = 256;
 
 impl OpenExchanges {
@@ -112,7 +113,7 @@ impl OpenExchanges {
 
     pub(super) fn ids(&self) -> Vec<PacketId> {
         let mut ids: Vec<PacketId> = self.0.iter().flat_map(|ids| ids.keys()).copied().collect();
-        // Sorted, so that the resulting records are always the same.
+        // Sorted, so that the log records that callers build from them are deterministic.
         ids.sort_unstable();
         ids
     }

@@ -27,9 +27,9 @@ pub struct Peer {
     /// The client's own address, even behind a load balancer that forwards it. `None` for a UNIX
     /// socket.
     pub address: Option<SocketAddr>,
-    /// The client may be on another host although `address` is local: a browser on this machine
-    /// runs a web page from another site, or a proxy has forwarded the connection without an
-    /// address that proves it local.
+    /// Set if the client may be remote even though `address` is local: a web page from another site
+    /// has opened the connection in a local browser, or a proxy that is untrusted or on another
+    /// machine has forwarded it.
     pub may_be_remote: bool,
     /// `None` if the connection is not encrypted.
     pub tls: Option<Arc<TlsPeer>>,
@@ -54,14 +54,14 @@ pub struct IncomingConnection {
     /// The underlying socket, if it can be written to directly. Then a writer task is only needed
     /// while the socket is full.
     pub socket: Option<Arc<dyn Socket>>,
-    /// Resolves when the listener closes this connection in favour of a newer one. Only awaited
-    /// until CONNECT has arrived.
+    /// Resolves when the listener evicts this connection to make room for a new one, because
+    /// `listener.max_handshakes` is reached. Only awaited until CONNECT has arrived.
     pub displaced: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
 impl IncomingConnection {
-    /// A connection that no listener ever displaces.
-    pub fn of(peer: Peer, max_packet_bytes: u32, connect_by: Instant) -> Box<Self> {
+    /// Creates a connection for tests. Its `displaced` future never resolves.
+    pub fn new(peer: Peer, max_packet_bytes: u32, connect_by: Instant) -> Box<Self> {
         let displaced = Box::pin(std::future::pending());
         Box::new(Self { peer, max_packet_bytes, connect_by, socket: None, displaced })
     }

@@ -26,7 +26,8 @@ pub(crate) struct IntegrationQueue {
     pub(crate) key: QueueKey,
     pub(crate) incarnation: u64,
     pub(crate) state: QueueState,
-    /// The publisher of the messages that the integration receives from its target.
+    /// The identity under which the integration publishes the messages that it receives from its
+    /// target.
     pub(crate) publisher: Publisher,
 }
 
@@ -54,7 +55,7 @@ impl Sessions {
         &self.context.queues
     }
 
-    /// Waits while routing is behind, like a connection that publishes. Cancel safe: yes.
+    /// Waits while the dispatcher lags behind the log, as publishing clients do. Cancel safe: yes.
     pub(crate) async fn routing_caught_up(&self) {
         self.context.dispatch_caught_up().await;
     }
@@ -83,7 +84,7 @@ impl Sessions {
     }
 
     /// Opens the integration's queue on this node, and creates its session if necessary. In a
-    /// cluster, this takes the queue from the node that has used it before.
+    /// cluster, this takes over the queue from the node that used it before.
     pub(crate) async fn open_integration(
         &self,
         id: &str,
@@ -193,7 +194,7 @@ async fn create(
         outbox: None,
     });
     let session = context.existing_session(row);
-    session.count_bytes(client_id);
+    session.update_memory_use(client_id);
     *locked.session() = Some(session);
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! Limits the memory for packets that are larger than one read. Each connection can buffer one such
-//! packet. Before its buffer grows, it takes the memory from a node-wide budget. The memory is
-//! returned when the log has stored the message.
+//! Limits the memory for packets that are larger than one socket read. Each connection can buffer
+//! one such packet. Before its buffer grows, it takes the memory from a node-wide budget. The
+//! memory is returned when the message has been appended to the log.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use super::budget::Budget;
 use super::conn::{Conn, EndReason};
 use super::read_buffer::ReadBuffer;
 
-/// If the budget is exhausted, readers wait in turn, and connections that hold memory but send
-/// almost nothing are closed.
+/// The node-wide budget. If it is exhausted, readers wait in turn, and connections that hold memory
+/// but send almost nothing are closed.
 #[derive(Debug)]
 pub(super) struct LargePackets {
     budget: Budget,
@@ -56,7 +56,8 @@ impl Drop for WaitingReader<'_> {
     }
 }
 
-/// Whether the current packet, of `needed` bytes, is about to need more memory than one read.
+/// Whether memory must now be reserved for the current packet, which has `needed` bytes: it is
+/// larger than one read, and more than half a read of it is already buffered.
 pub(super) fn is_large(needed: usize, buffer: &ReadBuffer) -> bool {
     needed > READ_CHUNK_BYTES && buffer.unread().len() > READ_CHUNK_BYTES / 2
 }
@@ -91,9 +92,9 @@ impl LargePackets {
             memory = self.take(needed) => memory,
         };
         conn.set_read_paused(false);
-        let pace = Duration::from_millis(LARGE_PACKET_PACE_MS);
-        let bytes_if_others_wait = LARGE_PACKET_PACE_BYTES.max(needed / LARGE_PACKET_PERIODS);
-        let mut next_check = Instant::now() + pace;
+        let check_interval = Duration::from_millis(LARGE_PACKET_PACE_MS);
+        let min_bytes_if_others_wait = LARGE_PACKET_PACE_BYTES.max(needed / LARGE_PACKET_PERIODS);
+        let mut next_check = Instant::now() + check_interval;
         let mut bytes_before = buffer.unread().len();
         while buffer.unread().len() < needed {
             tokio::select! {
@@ -105,13 +106,13 @@ impl LargePackets {
                     let bytes = buffer.unread().len();
                     let received = bytes - bytes_before;
                     let others_wait = self.waiting.load(Ordering::Relaxed) > 0;
-                    if others_wait && received < bytes_if_others_wait {
+                    if others_wait && received < min_bytes_if_others_wait {
                         return Err(EndReason::Server(ReasonCode::QuotaExceeded));
                     }
                     if received >= LARGE_PACKET_PACE_BYTES {
                         conn.packet_received();
                     }
-                    next_check = Instant::now() + pace;
+                    next_check = Instant::now() + check_interval;
                     bytes_before = bytes;
                 }
             }

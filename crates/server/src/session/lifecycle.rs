@@ -23,8 +23,8 @@ use super::unstored_sessions::UnstoredRow;
 use super::{groups, rows, wills};
 use crate::history::ClientEventKind;
 
-/// Updates the session after its connection has ended. If a newer connection owns the session, it
-/// does not change (TKO-2).
+/// Updates the session after its connection has ended. If a newer connection owns the session, the
+/// session is left unchanged (TKO-2).
 pub(super) async fn disconnected(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
     // This has to happen while the client is still a member of its groups.
     let returned = groups::close_and_collect_unacknowledged(context, conn);
@@ -77,8 +77,8 @@ pub(super) async fn timer_due(context: &Arc<Context>, client_id: &ClientId) {
     advance(context, client_id, &mut locked, false);
 }
 
-/// Performs the due steps of an offline session: publishes its Will, ends it, or sets its next
-/// timer. Set `changed` if the session's row has to be stored.
+/// Does whatever is due for an offline session: publishes its Will, ends the session, or sets its
+/// next timer. Set `changed` if the session's row has to be stored.
 pub(super) fn advance(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -195,8 +195,8 @@ pub(super) fn disconnect(session: &Session) -> bool {
     session.conn.is_some()
 }
 
-/// Ends the session at an administrator's request: together with its connection, or at once if
-/// there is none.
+/// Ends the session at an administrator's request. If the client is connected, this disconnects it,
+/// and the session ends with the connection. Otherwise, the session ends at once.
 pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut Locked<'_>) {
     let Some(session) = locked.session() else { return };
     if !is_integration(client_id.as_str()) {
@@ -211,8 +211,8 @@ pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut 
 /// Deletes everything that belongs to a session: subscriptions, queue, QoS 2 exchanges, row.
 fn end_session(context: &Context, client_id: &ClientId, session: &Session) {
     if context.directory.is_some() {
-        // Every node deletes its own state of the session when it reads this row, unless a newer
-        // claim precedes it.
+        // In a cluster, every node deletes its local state for the session when it reads this row,
+        // unless a newer claim precedes the row in the log.
         store_end(context, client_id, session.epoch);
         return close_exchanges(context, client_id, session);
     }
@@ -286,8 +286,9 @@ pub(super) fn close_connection(context: &Context, client_id: &ClientId, session:
     metrics::TAKEOVERS.inc();
 }
 
-/// Removes the previous session `old` after a claim. The claim has already dealt with its Will.
-/// Unless the claim `resumes` the session, the session's data is deleted.
+/// Cleans up the previous session `old` after a claim: cancels its timer, and closes its
+/// connection. Its Will is not published here, because the claim has already dealt with it. Unless
+/// the claim `resumes` the session, the session's data is deleted.
 pub(super) fn displace(
     context: &Context,
     client_id: &ClientId,
@@ -317,7 +318,7 @@ pub(super) fn leave_to_other_node(
 /// Stores the current row of the session without waiting for the result.
 pub(super) fn store(context: &Context, client_id: &ClientId, session: &mut Session) {
     session.stored = true;
-    session.count_bytes(client_id);
+    session.update_memory_use(client_id);
     let row = session.row(&context.node.0).row(client_id);
     let retry_info = UnstoredRow { epoch: session.epoch, is_end: false };
     context.put_session(client_id, row, retry_info);

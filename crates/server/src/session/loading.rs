@@ -20,21 +20,23 @@ const ROWS_PER_WRITE: usize = 1000;
 
 /// The maximum number of rows per page.
 const PAGE_ROWS: usize = 1024;
-/// Pages that may wait to be applied. If all are used, reading pauses.
-const PAGES: usize = 8;
+/// Reading pauses while this many pages are waiting to be applied.
+const MAX_WAITING_PAGES: usize = 8;
 
 /// Loads the stored sessions, subscriptions and retained messages, and follows their changes from
 /// then on. Clients that were connected when the process ended have `will_grace` to reconnect
 /// before their Wills are published.
 pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), StorageError> {
+    let is_cluster = context.directory.is_some();
     let mut first_error = Ok(());
+    // Rows to write after loading: disconnect times, and deletions of stale subscriptions.
     let mut corrections = Vec::new();
     let mut collect = |result: Result<Option<Row>, StorageError>| match result {
         Ok(row) => corrections.extend(row),
         Err(error) if first_error.is_ok() => first_error = Err(error),
         Err(_) => {}
     };
-    if context.directory.is_some() {
+    if is_cluster {
         let sessions = Resolver { resolve: Arc::new(rows::resolve), needs_previous: true };
         context.tables.set_resolver(Table::Sessions, sessions);
         context.tables.set_resolver(Table::Subscriptions, subscription_resolver(context));
@@ -43,13 +45,14 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
         let client_id = ClientId::new(&String::from_utf8_lossy(key));
         collect(load_session(context, &client_id, (position, value), will_grace));
     })?;
-    if context.directory.is_some() {
+    if is_cluster {
         let observer = Arc::new(SessionsObserver(Arc::downgrade(context)));
         context.tables.observe(Table::Sessions, observer);
     }
     load_on_thread(&*context.tables, Table::Subscriptions, |position, key, value| {
         let is_current = context.subscriptions.load(position, key, value);
-        // If the row is not current, its session ended while the row was being stored.
+        // A subscription is stale if its session ended while the row was being stored. Delete such
+        // rows.
         let key = Bytes::copy_from_slice(key);
         let stale = Row { table: Table::Subscriptions, key, value: None };
         collect(is_current.map(|is_current| (!is_current).then_some(stale)));
@@ -59,8 +62,9 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
         collect(context.retained.load(value).map(|()| None));
     })?;
     first_error?;
-    // A stale subscription may have been created again since. If other nodes are running, that
-    // can happen at any time, so a node deletes such rows only if no other node is running.
+    // The client may have subscribed to the same filter again, and the deletion must not remove
+    // that new row. On other nodes, this can happen at any time, so a node deletes stale rows only
+    // if no other node is running.
     let is_only_node = context
         .directory
         .as_ref()
@@ -128,7 +132,7 @@ fn load_session(
         metrics::LAST_WILL_CLIENTS.inc();
     }
     let mut session = context.existing_session(row);
-    session.count_bytes(client_id);
+    session.update_memory_use(client_id);
     let due_ms = session.due_ms();
     context.timers.set(&mut session.timer_ms, due_ms, client_id);
     // Store the disconnect time, so that another restart does not extend the session.
@@ -148,9 +152,9 @@ struct Page {
 impl Page {
     fn each(&self, apply: &mut impl FnMut(Position, &[u8], &[u8])) {
         let mut rest = &self.bytes[..];
-        for &(position, key, value) in &self.rows {
-            let (row, remaining) = rest.split_at(key + value);
-            let (key, value) = row.split_at(key);
+        for &(position, key_len, value_len) in &self.rows {
+            let (row, remaining) = rest.split_at(key_len + value_len);
+            let (key, value) = row.split_at(key_len);
             apply(position, key, value);
             rest = remaining;
         }
@@ -164,7 +168,7 @@ fn load_on_thread(
     table: Table,
     mut apply: impl FnMut(Position, &[u8], &[u8]) + Send,
 ) -> Result<(), StorageError> {
-    let (send, receive): (SyncSender<Page>, Receiver<Page>) = sync_channel(PAGES);
+    let (send, receive): (SyncSender<Page>, Receiver<Page>) = sync_channel(MAX_WAITING_PAGES);
     std::thread::scope(|scope| {
         scope.spawn(move || receive.iter().for_each(|page| page.each(&mut apply)));
         let mut page = Page::default();

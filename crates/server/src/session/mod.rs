@@ -5,15 +5,16 @@
 //! does not write to the socket itself, and does not match messages with subscriptions. The broker
 //! starts and stops this module.
 //!
-//! To follow a client, begin with `connection` and read ARCHITECTURE.md, "Life of a CONNECT". A
-//! module imports only modules on the same or a lower line of this table, and never in a cycle:
+//! To follow a client through the code, begin with `connection` and read ARCHITECTURE.md, "Life of
+//! a CONNECT". This table lists only the main modules. Each imports only modules on the same or a
+//! lower line, and never in a cycle:
 //!
 //! ```text
 //! sessions, drain, overview, shares, orphan_topics,  the interface for other modules
 //! integrations
 //! connection, handshake, claim                       one connection, from its CONNECT to its end
 //! inbound, subscribe, authentication                 how packets of a client are handled
-//! lifecycle, wills, groups, cluster                  sessions without a connection
+//! lifecycle, wills, groups, cluster                  the life of a session beyond its connections
 //! context, registry, directory                       state that all sessions share
 //! conn, request, rows, inbound_state                 data types
 //! ```

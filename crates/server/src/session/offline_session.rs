@@ -12,7 +12,7 @@ use super::rows::{NEVER, SessionRow};
 /// A session from another broker, or from a backup.
 #[derive(Clone, Debug)]
 pub struct OfflineSession {
-    /// Higher than that of any earlier session of the client.
+    /// Must be higher than the incarnation of any earlier session of the client.
     pub incarnation: u64,
     /// The Session Expiry Interval in seconds, or `None` if the session never expires.
     pub expiry_s: Option<u32>,
@@ -39,7 +39,7 @@ impl OfflineSession {
 
     pub fn row(self, client_id: &ClientId, node: &NodeId) -> Row {
         let Self { incarnation, expiry_s, offline_since_ms, owner, application } = self;
-        // The next CONNECT replaces the protocol version.
+        // A placeholder: the next CONNECT stores the real protocol version.
         let version = ProtocolVersion::V311;
         let (expiry_s, since_ms) = (expiry_s.unwrap_or(NEVER), Some(offline_since_ms));
         SessionRow::new(incarnation, incarnation, &node.0, version, expiry_s, since_ms, None)

@@ -1,5 +1,5 @@
-//! Sessions, subscriptions and retained messages for administration. Views are copies, so no lock
-//! is held while they are used.
+//! Lets administrators view sessions, subscriptions and retained messages, disconnect clients, and
+//! delete sessions and retained messages. Views are copies, so no lock is held while they are used.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::registry::{Session, all_clients};
 use super::rows::{self, SessionCommand, SessionRow};
 use super::sessions::Sessions;
 
-/// How often to check whether a command has been executed.
+/// How often to check whether a disconnect or the removal of a session has taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A snapshot of a session.
@@ -42,8 +42,8 @@ pub struct SessionView {
     pub address: Option<String>,
     pub keep_alive_s: Option<u64>,
     pub subscriptions: usize,
-    /// A persistent session keeps the type with which it was created. Otherwise, this is the type
-    /// of the client.
+    /// A persistent session keeps the type with which it was created. For other sessions, this is
+    /// the type that the client got when it authenticated.
     pub client_type: ClientType,
     /// Messages that are waiting or unacknowledged, if this node knows the number without querying
     /// the storage engine.
@@ -238,8 +238,8 @@ impl Sessions {
         });
     }
 
-    /// Ends the client's connection with 0x98. Fails if the client is not connected, or has a
-    /// connection other than `session_id`.
+    /// Ends the client's connection with 0x98. Fails if the client is not connected, or if
+    /// `session_id` is given and differs from [`SessionView::session_id`].
     pub async fn disconnect(
         &self,
         client_id: &str,
@@ -259,8 +259,9 @@ impl Sessions {
     }
 
     /// Ends the session and deletes its data. A connected client is disconnected with 0x98 first.
-    /// Fails if the session does not exist, or has a connection other than `session_id`. The
-    /// session of an integration is deleted with the integration.
+    /// Fails if the session does not exist, or if `session_id` is given and differs from
+    /// [`SessionView::session_id`]. Also fails for the session of an integration, which is only
+    /// deleted together with the integration.
     pub async fn remove(
         &self,
         client_id: &str,
@@ -352,8 +353,9 @@ impl Sessions {
                 Some(session) if session.epoch == epoch => {}
                 Some(_) => return,
                 None => {
-                    // This row follows all rows that the end of the session has written, and
-                    // precedes any later claim.
+                    // In the log, this row follows all rows that were written when the session
+                    // ended, so they are durable once it is. The lock ensures that it precedes any
+                    // later claim on this node.
                     let row = match self.context.directory {
                         Some(_) => rows::ended(client_id, epoch),
                         None => rows::tombstone(client_id),

@@ -1,5 +1,5 @@
-//! Buffers bytes of one socket that are not decoded yet. An idle connection holds no memory: large
-//! buffers belong to the thread, and connections share them.
+//! Buffers bytes of one socket that are not decoded yet. An idle connection holds no memory: it
+//! takes a large buffer from a thread-local pool only while it reads.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -35,7 +35,7 @@ pub(crate) fn return_to_pool(buffer: Vec<u8>) {
 }
 
 /// The undecoded bytes are `bytes[start..end]`. The buffer grows at most to the size of the current
-/// packet, which was checked against the limit before.
+/// packet, which the caller has already checked against the maximum packet size.
 #[derive(Debug, Default)]
 pub(super) struct ReadBuffer {
     bytes: Vec<u8>,
@@ -55,23 +55,23 @@ impl ReadBuffer {
         debug_assert!(self.start <= self.end, "consumed more bytes than were read");
     }
 
-    /// Reads once, and returns 0 at the end of the stream. `frame` is the length of the current
-    /// packet, or 0 if it is not known yet. Cancel safe: yes.
+    /// Reads once, and returns 0 at the end of the stream. `packet_len` is the length of the
+    /// current packet, or 0 if it is not known yet. Cancel safe: yes.
     pub(super) async fn fill(
         &mut self,
         io: &mut (impl AsyncRead + Unpin),
-        frame: usize,
+        packet_len: usize,
     ) -> io::Result<usize> {
-        poll_fn(|cx| self.poll_fill(cx, io, frame)).await
+        poll_fn(|cx| self.poll_fill(cx, io, packet_len)).await
     }
 
     pub(super) fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,
         io: &mut (impl AsyncRead + Unpin),
-        frame: usize,
+        packet_len: usize,
     ) -> Poll<io::Result<usize>> {
-        self.make_room(frame);
+        self.make_room(packet_len);
         let mut buf = ReadBuf::new(&mut self.bytes[self.end..]);
         match Pin::new(io).poll_read(cx, &mut buf) {
             Poll::Ready(result) => {
@@ -86,17 +86,17 @@ impl ReadBuffer {
         }
     }
 
-    fn make_room(&mut self, frame: usize) {
+    fn make_room(&mut self, packet_len: usize) {
         let held = self.end - self.start;
         // Grow towards the size of the packet by doubling, so that a client cannot reserve memory
         // just by announcing a length.
-        let needed = frame.min((held * 2).max(READ_CHUNK_BYTES)).max(READ_CHUNK_BYTES);
+        let needed = packet_len.min((held * 2).max(READ_CHUNK_BYTES)).max(READ_CHUNK_BYTES);
         let is_oversized = self.bytes.len() > READ_CHUNK_BYTES && needed == READ_CHUNK_BYTES;
         if self.bytes.len() < needed || is_oversized {
-            let mut larger =
+            let mut resized =
                 if needed == READ_CHUNK_BYTES { take_from_pool() } else { vec![0; needed] };
-            larger[..held].copy_from_slice(&self.bytes[self.start..self.end]);
-            return_to_pool(std::mem::replace(&mut self.bytes, larger));
+            resized[..held].copy_from_slice(&self.bytes[self.start..self.end]);
+            return_to_pool(std::mem::replace(&mut self.bytes, resized));
             (self.start, self.end) = (0, held);
         } else if self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);

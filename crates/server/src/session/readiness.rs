@@ -13,7 +13,7 @@ const MAX_REJECTED_CLIENTS: u32 = 3;
 /// The node is ready again this long after the latest rejection. Otherwise a node that receives no
 /// clients would never become ready again. The count is kept, so one more rejection makes the node
 /// unready again.
-const REJECTIONS_EXPIRE: Duration = Duration::from_secs(10);
+const REJECTION_TTL: Duration = Duration::from_secs(10);
 
 /// Clients rejected since the last successful connection because their sessions could not be
 /// claimed.
@@ -45,7 +45,7 @@ impl Rejections {
 
     fn problem(&self) -> Option<String> {
         let Rejected { clients, at, .. } = self.0.lock().clone()?;
-        let is_problem = clients >= MAX_REJECTED_CLIENTS && at.elapsed() < REJECTIONS_EXPIRE;
+        let is_problem = clients >= MAX_REJECTED_CLIENTS && at.elapsed() < REJECTION_TTL;
         is_problem.then(|| {
             format!("rejected the last {clients} clients: their sessions could not be opened")
         })
@@ -73,7 +73,7 @@ mod tests {
         assert_eq!(rejections.problem(), None, "one client alone does not make the node unready");
         reject("c");
         assert!(rejections.problem().is_some());
-        tokio::time::advance(REJECTIONS_EXPIRE).await;
+        tokio::time::advance(REJECTION_TTL).await;
         assert_eq!(rejections.problem(), None, "old rejections are ignored");
         reject("d");
         assert!(rejections.problem().is_some());

@@ -1,5 +1,5 @@
-//! The sessions and connections of this node. Each session has a lock, so that its connections,
-//! timers and its end are handled one after another.
+//! The sessions and connections of this node. Each session has a lock, so that events such as a
+//! CONNECT, a disconnect or the session's expiry are handled one at a time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -59,7 +59,8 @@ impl Deadlines {
         Self { catch_up, disconnect, claim: now + claim_timeout }
     }
 
-    /// The catch-up deadline for a CONNECT of the session's owner that starts to wait now.
+    /// The catch-up deadline, extended if necessary so that the previous connection gets
+    /// [`MIN_CATCH_UP_WAIT`] from now, but at most half of the time that is left for the claim.
     fn catch_up_from_now(self) -> Instant {
         let now = Instant::now();
         let remaining = self.claim.saturating_duration_since(now);
@@ -69,9 +70,9 @@ impl Deadlines {
 
 /// The state of a session, protected by its lock.
 pub(super) struct Session {
-    /// The number of the session. A clean start creates a session with a new number.
+    /// Distinguishes the session from earlier ones of the same client. A clean start changes it.
     pub(super) incarnation: u64,
-    /// The number of its newest connection.
+    /// The epoch of its newest connection.
     pub(super) epoch: u64,
     pub(super) version: ProtocolVersion,
     pub(super) expiry_s: u32,
@@ -89,18 +90,19 @@ pub(super) struct Session {
     pub(super) grant: Option<Arc<Grant>>,
     /// The identity that owns the session. If `None`, any client may take it over.
     pub(super) owner: Option<Arc<str>>,
-    /// QoS 2 messages from the client that are not complete. They outlive a connection.
+    /// The open QoS 2 exchanges for the client's PUBLISHes. They outlive a connection.
     pub(super) inbound_state: Arc<InboundState>,
     /// When the session's timer expires.
     pub(super) timer_ms: Option<u64>,
-    /// The session has a permanent row in the table, which has to be deleted when the session ends.
+    /// The session has a durable row in the table, which has to be deleted when the session ends.
     pub(super) stored: bool,
     /// Counts the session for `mqtt.sessions-limit`.
     pub(super) permit: Arc<SessionPermit>,
-    /// Present if the session was created for an APPLICATION client, whose messages are in a log of
-    /// its own. The permit counts the session for `mqtt.application-clients-limit`.
+    /// Present if the session was created for an APPLICATION client. The permit counts the session
+    /// for `mqtt.application-clients-limit`.
     pub(super) application: Option<Arc<SessionPermit>>,
-    /// The session has returned the messages of its shared groups, and may end.
+    /// The session has returned its unacknowledged shared subscription messages to their groups,
+    /// and may end.
     pub(super) group_messages_returned: bool,
 }
 
@@ -132,7 +134,7 @@ impl Session {
         }
     }
 
-    /// Returns the current row, as written by this `node`.
+    /// Returns the session's table row. `node` is the name of this node.
     pub(super) fn row(&self, node: &str) -> SessionRow {
         SessionRow::new(
             self.incarnation,
@@ -149,7 +151,7 @@ impl Session {
     }
 
     /// Updates the session's memory use for `mqtt.sessions-max-bytes`. It depends on the Will.
-    pub(super) fn count_bytes(&self, client_id: &ClientId) {
+    pub(super) fn update_memory_use(&self, client_id: &ClientId) {
         self.permit.set_bytes(memory_of(client_id, self.will.as_deref()));
     }
 
@@ -206,12 +208,13 @@ type SessionEntry = AsyncMutex<LockedState>;
 #[derive(Default)]
 struct LockedState {
     session: Option<Session>,
-    /// The entry was removed from the registry. Whoever has waited for its lock has to look up the
-    /// client id again.
+    /// The entry was removed from the registry. A task that has waited for its lock has to look up
+    /// the client id again.
     is_removed: bool,
 }
 
-/// Iterates over all clients, given a function that returns up to a number of clients after an id.
+/// Iterates over all clients, one page at a time. `clients_after(id, max)` returns up to `max`
+/// clients that follow `id`.
 pub(super) fn all_clients(
     clients_after: impl Fn(&str, usize) -> Vec<ClientId>,
 ) -> impl Iterator<Item = ClientId> {
@@ -248,7 +251,7 @@ impl Registry {
     }
 
     /// Returns the client's entry, or creates one.
-    fn ensure(&self, client_id: &ClientId) -> Arc<SessionEntry> {
+    fn get_or_create(&self, client_id: &ClientId) -> Arc<SessionEntry> {
         let mut shard = self.shard(client_id).lock();
         Arc::clone(shard.entry(client_id.clone()).or_default())
     }
@@ -256,7 +259,7 @@ impl Registry {
     /// Locks the client's session. Cancel safe: yes.
     pub(super) async fn lock(&self, client_id: &ClientId) -> Locked<'_> {
         loop {
-            let state = self.ensure(client_id).lock_owned().await;
+            let state = self.get_or_create(client_id).lock_owned().await;
             if !state.is_removed {
                 return Locked { registry: self, client_id: client_id.clone(), state };
             }
@@ -298,6 +301,7 @@ impl Registry {
 
     /// Returns up to `max` clients, in the order of their ids, beginning after `after`.
     pub(super) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
+        // Each shard is sorted, so merge them with a heap that holds the next id of each shard.
         let shards = self.entries.each_ref().map(|shard| shard.lock());
         let from = (Bound::Excluded(after), Bound::Unbounded);
         let mut rest = shards.each_ref().map(|shard| shard.range::<str, _>(from));
@@ -384,7 +388,7 @@ impl Drop for Locked<'_> {
         self.state.is_removed = true;
         let entry = OwnedMutexGuard::mutex(&self.state);
         let mut shard = self.registry.shard(&self.client_id).lock();
-        if shard.get(&self.client_id).is_some_and(|now| Arc::ptr_eq(now, entry)) {
+        if shard.get(&self.client_id).is_some_and(|current| Arc::ptr_eq(current, entry)) {
             shard.remove(&self.client_id);
         }
     }

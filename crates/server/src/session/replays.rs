@@ -28,9 +28,10 @@ struct PendingReplays {
 #[derive(Debug)]
 pub(super) struct ReplayRequest {
     pub(super) filter: TopicFilter,
-    /// When the dispatcher has passed this offset, the table contains all messages that the
-    /// subscription does not receive live.
-    pub(super) from: u64,
+    /// The end of the log when the request was made. Once the dispatcher has reached this offset,
+    /// the table of retained messages contains all those that were published too early for the
+    /// subscription to receive them live.
+    pub(super) log_end: u64,
 }
 
 impl Replays {

@@ -14,9 +14,9 @@ use super::rows::{ClientDetails, SessionRow, WillRow};
 pub(super) struct ConnectRequest {
     pub(super) client_id: ClientId,
     pub(super) peer: Peer,
-    /// The client's permissions. `None` for an anonymous client, which has all permissions.
+    /// The client's permissions. `None` for an anonymous client, to which no topic rules apply.
     pub(super) grant: Option<Arc<Grant>>,
-    /// The authentication method of the CONNECT.
+    /// The Authentication Method property of the CONNECT (MQTT 5).
     pub(super) method: Option<String>,
     pub(super) clean_start: bool,
     /// The effective Session Expiry Interval.

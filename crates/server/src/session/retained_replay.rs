@@ -2,8 +2,9 @@
 //!
 //! Each connection has one task for this. It handles SUBSCRIBE packets in order, and sends as fast
 //! as the client reads. Messages for the queue of a persistent session go through the log. Their
-//! number is limited, so that they never displace live messages from the queue. Long replays work
-//! in short steps, and only a few at the same time, so that they do not delay other connections.
+//! number is limited, so that they never displace live messages from the queue. A long replay is
+//! split into short steps, and only a few such steps run at the same time, so that replays do not
+//! delay other connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,15 +22,16 @@ use super::conn::Conn;
 use super::context::Context;
 use super::replays::ReplayRequest;
 
-/// Bytes of one replay that may wait for the session's queue; one larger batch is allowed.
+/// How many bytes a replay may append to the log before it waits for them to reach the session's
+/// queue. The last batch may exceed this limit.
 const APPENDING_BYTES: usize = 1 << 20;
 /// How often a replay checks whether the session's queue has space. The interval is doubled up to
 /// the maximum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
 
-/// A replay is short until it has found this many messages. Each search counts as [`SEARCH_COST`]
-/// messages.
+/// A replay counts as short, and needs no permits, until it has found this many messages. Each
+/// search for a page of retained messages counts as another [`SEARCH_COST`] messages.
 const SHORT_REPLAY: usize = 1024;
 const SEARCH_COST: usize = 16;
 
@@ -43,8 +45,8 @@ pub(super) fn replay(
     filters: Vec<TopicFilter>,
     guard: RetainedReplayGuard,
 ) {
-    let from = context.log.end(0).offset;
-    let requests = filters.into_iter().map(|filter| ReplayRequest { filter, from });
+    let log_end = context.log.end(0).offset;
+    let requests = filters.into_iter().map(|filter| ReplayRequest { filter, log_end });
     if conn.replays.add(requests, guard) {
         // A task is running, and sends these messages, too.
         return;
@@ -92,7 +94,7 @@ impl Replay {
                 all_stored(&mut space.appends).await;
             }
             let Some(request) = self.conn.replays.next() else { return };
-            self.context.progress.wait_routed(request.from).await;
+            self.context.progress.wait_routed(request.log_end).await;
             self.send_matching(&request.filter, &mut space).await;
         }
     }
@@ -174,7 +176,8 @@ impl Replay {
             && !is_incomplete
     }
 
-    /// QUO-4: retained messages are charged on SUBSCRIBE. If the quota is exhausted, the replay
+    /// Returns how many of the copies the throughput quota allows. Retained messages count towards
+    /// it when they are sent to a new subscription (QUO-4). If the quota is exhausted, the replay
     /// ends early, and nothing is counted as dropped (QUO-5).
     async fn reserve_quota(&self, copies: usize) -> usize {
         match &self.context.limits.throughput {
@@ -268,13 +271,13 @@ impl Replay {
                 message.batch().publisher() == first.batch().publisher()
                     && message.batch().received_at_ms() == first.batch().received_at_ms()
             };
-            let run = rest.iter().take(space.copies).take_while(is_same_batch).count();
-            let (chunk, later) = rest.split_at(run);
+            let count = rest.iter().take(space.copies).take_while(is_same_batch).count();
+            let (chunk, later) = rest.split_at(count);
             rest = later;
-            let is_newest = |(message, _): &&RetainedCopy| {
+            let is_current = |(message, _): &&RetainedCopy| {
                 !self.conn.outbox.was_sent_live(message.view().topic)
             };
-            let chunk: Vec<&RetainedCopy> = chunk.iter().filter(is_newest).collect();
+            let chunk: Vec<&RetainedCopy> = chunk.iter().filter(is_current).collect();
             if chunk.is_empty() {
                 continue;
             }
@@ -292,7 +295,7 @@ impl Replay {
         copies: &[&RetainedCopy],
         ids: &Arc<[u32]>,
     ) -> PendingAppend {
-        let (sink, settled) = pending_append();
+        let (sink, pending) = pending_append();
         let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
         let direct = |(_, delivery): &&RetainedCopy| DirectCopy {
             delivery: *delivery,
@@ -300,21 +303,21 @@ impl Replay {
             origin: CopyOrigin::Retained,
         };
         let deliveries = copies.iter().map(direct).collect();
-        // The dispatcher checks that the copy is still the topic's retained message at its position
-        // in the log. The copy must therefore not be written between a newer message and its
-        // retained row.
+        // When the dispatcher reaches the copy in the log, it checks that this is still the topic's
+        // retained message. The copy must therefore not be written between a newer retained PUBLISH
+        // and the table row that stores it.
         self.context.retained.append_in_order(|| {
             self.context.log.append_direct(to, self.conn.incarnation, batch, deliveries, sink, 0);
         });
-        settled
+        pending
     }
 }
 
 /// Waits until all these appends are in the log. Returns `false` if one could not be stored.
 async fn all_stored(appends: &mut Vec<PendingAppend>) -> bool {
     let mut all_stored = true;
-    for mut settled in std::mem::take(appends) {
-        all_stored &= matches!(settled.outcome().await, AppendOutcome::Stored(_));
+    for mut pending in std::mem::take(appends) {
+        all_stored &= matches!(pending.outcome().await, AppendOutcome::Stored(_));
     }
     all_stored
 }

@@ -42,9 +42,9 @@ pub(super) struct PendingWill {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionRow {
     pub(super) incarnation: u64,
-    /// The fencing epoch of the newest connection. In an unresolved claim, this is the epoch that
-    /// the claim expects to replace (possibly [`NO_CONNECTION`]), or 0 if the claim is
-    /// unconditional.
+    /// The epoch of the newest connection. In a claim that [`resolve`] has not processed yet, this
+    /// is the epoch that the claim expects to replace (possibly [`NO_SESSION`]), or 0 if the
+    /// claim is unconditional.
     pub(super) epoch: u64,
     /// The node that the client is or was connected to.
     pub(super) node: String,
@@ -65,8 +65,8 @@ pub(super) struct SessionRow {
     pub(super) client: Option<Box<ClientDetails>>,
     /// In a cluster: a command that an administrator has sent from another node.
     pub(super) command: Option<SessionCommand>,
-    /// The identity that owns the session. This field must stay the last one, because rows written
-    /// by earlier versions do not have it.
+    /// The authenticated identity, such as a user name, that owns the session. This field must stay
+    /// the last one, because rows written by earlier versions do not have it.
     #[serde(deserialize_with = "missing_as_none")]
     pub(super) owner: Option<Arc<str>>,
 }
@@ -105,7 +105,7 @@ struct Claim {
 
 /// The epoch that a claim expects if its node knows of no session for the client (see
 /// [`SessionRow::expecting`]).
-const NO_CONNECTION: u64 = u64::MAX;
+const NO_SESSION: u64 = u64::MAX;
 
 /// Flag in the field `version`: the session was created for an APPLICATION client.
 const APPLICATION: u8 = 0x80;
@@ -161,8 +161,8 @@ impl SessionRow {
     ///
     /// A Will is published if it has no delay and the claim displaces its connection, if its delay
     /// is over, or if the session ends. It is cancelled if the client reconnects before that
-    /// (MQTT-3.1.3-9). This also applies to clients that reconnect after a restart of their node:
-    /// until their grace period is over, `offline_since_ms` is in the future.
+    /// (MQTT-3.1.3-9). After a node restarts, its clients have a grace period in which reconnecting
+    /// cancels their Wills. During that period, `offline_since_ms` is in the future.
     pub(super) fn wills_after_claim(self, resumes: bool, now_ms: u64) -> Vec<PendingWill> {
         let expires_at_ms = self.expires_at_ms();
         let Self { incarnation, epoch, offline_since_ms, will, mut pending_wills, .. } = self;
@@ -202,10 +202,11 @@ impl SessionRow {
         Self { claim, offline_since_ms, expiry_s: known.expiry_s, will: None, ..self }
     }
 
-    /// Makes the claim conditional on the newest claim that this node knows of (`None` if there is
-    /// no session). Claims written by earlier versions are unconditional.
+    /// Makes the claim conditional: it takes effect only if the session has no claim newer than
+    /// `epoch`. `None` means that this node knows of no session. Claims written by earlier versions
+    /// are unconditional.
     pub(super) fn expecting(mut self, epoch: Option<u64>) -> Self {
-        self.epoch = epoch.unwrap_or(NO_CONNECTION);
+        self.epoch = epoch.unwrap_or(NO_SESSION);
         self
     }
 
@@ -213,7 +214,7 @@ impl SessionRow {
     /// example, if that node refused the CONNECT after a timeout, and the client has reconnected
     /// since.
     fn is_overtaken(&self, known: &SessionRow) -> bool {
-        self.epoch == NO_CONNECTION || (1..known.epoch).contains(&self.epoch)
+        self.epoch == NO_SESSION || (1..known.epoch).contains(&self.epoch)
     }
 
     /// Applies this claim to the previous row `before`, and returns the session's new row. Single
@@ -229,7 +230,7 @@ impl SessionRow {
         let Some(before) = before else { return self };
         if resumes {
             self.incarnation = before.incarnation;
-            // The type determines where the messages of the session are stored.
+            // The client type determines where the messages of the session are stored.
             self = self.with_application(before.is_application());
         }
         self.with_pending_wills(before.wills_after_claim(resumes, now_ms))
@@ -265,19 +266,20 @@ pub(super) fn tombstone(client_id: &ClientId) -> Row {
     Row { table: Table::Sessions, key: key(client_id), value: None }
 }
 
-/// First byte of a row that ends a session, in place of the version byte.
+/// First byte of a row that ends a session. Other rows start with their format version.
 const ENDED: u8 = 0xFF;
 /// First byte of a row that contains a command.
 const COMMAND: u8 = 0xFE;
 
-/// Returns the row that ends a session, unless it has been claimed since.
+/// Returns the row that ends a session. It has no effect if the session has a claim newer than
+/// `epoch`.
 pub(super) fn ended(client_id: &ClientId, epoch: u64) -> Row {
     let value = Bytes::from([&[ENDED], &epoch.to_le_bytes()[..]].concat());
     Row { table: Table::Sessions, key: key(client_id), value: Some(value) }
 }
 
-/// Returns the row with a command for the session's node. It has no effect if the session has been
-/// claimed since.
+/// Returns the row with a command for the session's node. It has no effect if the session has a
+/// claim newer than `epoch`.
 pub(super) fn command(client_id: &ClientId, epoch: u64, command: SessionCommand) -> Row {
     let code = match command {
         SessionCommand::Disconnect => 0,
@@ -297,8 +299,9 @@ fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
 }
 
 /// Validates a row from the log against the previous one, and returns the row to store, or `None`
-/// if it is invalid. A claim is valid unless the session belongs to another identity, or another
-/// claim has overtaken it. Any other row is valid only if it belongs to the newest claim.
+/// if it is invalid. A claim is valid unless the session belongs to another identity, or has a
+/// claim that the claiming node did not know of. Any other row is valid only if it has the epoch of
+/// the newest claim.
 ///
 /// A claim does not check whether the session has expired, because the clocks of the nodes may
 /// differ. The node that owns the session deletes it when it expires.
@@ -330,7 +333,8 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
     {
         return None;
     }
-    // A session that is about to end can still move to another node, but gets no new connection.
+    // A session with an expiry interval of 0 cannot be resumed by a new connection. But a claim
+    // from `transfer_only` can move it to another node before it ends.
     let moves_ending_session = new_row.offline_since_ms.is_some() && new_row.expiry_s == 0;
     let resumes = !claim.clean_start
         && known.as_ref().is_some_and(|known| known.expiry_s > 0 || moves_ending_session);
@@ -381,8 +385,9 @@ impl WillRow {
         builder.finish()
     }
 
-    /// Returns the retained row of the Will, if it is to be retained. If the limit of retained
-    /// messages is reached, the Will is only sent to current subscribers, and counted as dropped.
+    /// Returns the row for the table of retained messages if the Will has the RETAIN flag. If the
+    /// limit of retained messages is reached, the Will is only sent to current subscribers, and
+    /// counted as dropped.
     pub(super) fn retained(&self, table: &RetainedTable, batch: &Arc<Batch>) -> Option<Row> {
         if !self.retain {
             return None;
@@ -452,7 +457,7 @@ mod tests {
     /// wrong, so a claim treats even a session that seems expired as existing: the same identity
     /// resumes it, and another identity is refused.
     #[test]
-    fn a_claim_does_not_end_a_session_because_of_its_clock() {
+    fn a_claim_treats_a_session_that_seems_expired_as_existing() {
         let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
         let mut offline = read(&first).owned_by(Some("me".into()));
         offline.offline_since_ms = Some(clock::wall_ms() - 3 * 24 * 3600 * 1000);
@@ -559,7 +564,8 @@ mod tests {
                 properties: vec![],
             };
             let will = Some(Box::new(will));
-            // `false`: the node has restarted, and the grace period of its clients is not over.
+            // `Some(false)`: the node has restarted, and the grace period of its clients is not
+            // over.
             let in_a_minute = clock::wall_ms() + 60_000;
             let since_ms = is_offline.map(|is_offline| if is_offline { 1 } else { in_a_minute });
             SessionRow::new(10, 10, "a", version, NEVER, since_ms, will).row(&ClientId::new("c"))

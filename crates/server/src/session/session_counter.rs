@@ -22,7 +22,7 @@ struct Totals {
     bytes: AtomicU64,
 }
 
-/// Counts one session until it is dropped.
+/// Counts one session for as long as this permit exists.
 #[derive(Debug)]
 pub(super) struct SessionPermit {
     totals: Arc<Totals>,

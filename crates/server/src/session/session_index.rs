@@ -33,8 +33,8 @@ impl ExceededLimit {
     }
 }
 
-/// A session. Its row stays encoded, because most sessions are offline and on other nodes, and the
-/// sessions table shares the encoded bytes.
+/// A session. Its row stays encoded, because most sessions are offline and on other nodes, and
+/// because these bytes are shared with the sessions table instead of being copied.
 #[derive(Debug)]
 struct IndexEntry {
     client_id: ClientId,
@@ -75,7 +75,7 @@ impl LimitedCount {
     }
 }
 
-/// Bounded by the number of sessions in the cluster plus the claims in progress.
+/// Its size is bounded by the number of sessions in the cluster plus the claims in progress.
 #[derive(Debug, Default)]
 pub(super) struct SessionIndex {
     entries: BTreeSet<ByClientId<Box<IndexEntry>>>,
@@ -129,15 +129,15 @@ impl SessionIndex {
         range.take(max).map(|one| one.0.client_id.clone()).collect()
     }
 
-    pub(super) fn is_full(&self, of: ExceededLimit) -> bool {
-        match of {
+    pub(super) fn is_full(&self, limit: ExceededLimit) -> bool {
+        match limit {
             ExceededLimit::Sessions => self.sessions.is_full(),
             ExceededLimit::Applications => self.applications.is_full(),
         }
     }
 
-    /// Applies a claim. Returns the session before it, and the limit that the claim exceeds, if
-    /// any.
+    /// Applies a claim. Returns the session's previous row, and the limit that the claim exceeds,
+    /// if any.
     pub(super) fn claim(
         &mut self,
         client_id: &ClientId,
@@ -215,7 +215,7 @@ mod tests {
         row.with_application(application)
     }
 
-    fn claims(index: &mut SessionIndex, name: &str, row: SessionRow) -> Option<ExceededLimit> {
+    fn claim(index: &mut SessionIndex, name: &str, row: SessionRow) -> Option<ExceededLimit> {
         let value = row.row(&id(name)).value.expect("not a tombstone");
         index.claim(&id(name), &row, (row.epoch, value)).1
     }
@@ -240,11 +240,11 @@ mod tests {
         let exceeded_limit: Vec<Option<ExceededLimit>> = ["a", "b", "c", "d"]
             .iter()
             .zip(1..)
-            .map(|(name, at)| claims(&mut index, name, row(at, false)))
+            .map(|(name, at)| claim(&mut index, name, row(at, false)))
             .collect();
         let too_many = Some(ExceededLimit::Sessions);
         assert_eq!(exceeded_limit, [None, None, too_many, too_many]);
-        assert_eq!(claims(&mut index, "a", row(5, false)), None, "its session exists");
+        assert_eq!(claim(&mut index, "a", row(5, false)), None, "its session exists");
         let again = row(3, false);
         index.update(&id("c"), &again, (3, again.row(&id("c")).value.expect("not a tombstone")));
         assert!(index.remove(&id("b")).is_some() && !index.is_full(ExceededLimit::Sessions));
@@ -262,12 +262,12 @@ mod tests {
     #[test]
     fn applications_are_counted_among_the_sessions() {
         let mut index = limited(3, 1);
-        assert_eq!(claims(&mut index, "a", row(1, true)), None);
-        assert_eq!(claims(&mut index, "b", row(2, false)), None);
-        assert_eq!(claims(&mut index, "b", row(3, true)), Some(ExceededLimit::Applications));
-        assert_eq!(claims(&mut index, "a", row(4, true)), None, "it is already counted");
-        assert_eq!(claims(&mut index, "a", row(5, false)), None);
-        assert_eq!(claims(&mut index, "b", row(6, true)), None, "client a is a DEVICE client now");
+        assert_eq!(claim(&mut index, "a", row(1, true)), None);
+        assert_eq!(claim(&mut index, "b", row(2, false)), None);
+        assert_eq!(claim(&mut index, "b", row(3, true)), Some(ExceededLimit::Applications));
+        assert_eq!(claim(&mut index, "a", row(4, true)), None, "it is already counted");
+        assert_eq!(claim(&mut index, "a", row(5, false)), None);
+        assert_eq!(claim(&mut index, "b", row(6, true)), None, "client a is a DEVICE client now");
         let stored = row(7, true);
         index.load(&id("c"), &stored, (7, stored.row(&id("c")).value.expect("not a tombstone")));
         assert_eq!(index.applications.current, 2, "stored sessions are kept");

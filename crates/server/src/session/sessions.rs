@@ -53,7 +53,7 @@ impl Sessions {
             };
             if session.incarnation == incarnation {
                 let mut open = session.inbound_state.exchanges();
-                // The message is in the log, but its retained row may be missing.
+                // The message is in the log, but if it is retained, its table row may be missing.
                 ids.into_iter().for_each(|id| open.set(id, ExchangeState::InDoubt));
             }
         }
@@ -105,8 +105,8 @@ impl Sessions {
     /// Returns the reason if this node is not ready for clients.
     pub fn problem(&self) -> Option<String> {
         let (_, age_ms) = self.context.log.lag();
-        let late = Duration::from_millis(age_ms).max(self.context.queue_writer.age());
-        readiness::problem(late, &self.context.rejections)
+        let delay = Duration::from_millis(age_ms).max(self.context.queue_writer.age());
+        readiness::problem(delay, &self.context.rejections)
     }
 
     /// The client history and audit log of all nodes.

@@ -58,9 +58,10 @@ pub struct GroupView {
     /// The whole filter, including `$share/…`.
     pub filter: TopicFilter,
     pub policy: Policy,
+    /// The settings that an administrator has created for this group, if any.
     pub entity: Option<Arc<SharedSubscription>>,
     pub members: Vec<MemberView>,
-    /// Messages that wait for the members, as far as this node knows.
+    /// The number of messages in the backlog of the group, as far as this node knows.
     pub waiting: u64,
 }
 

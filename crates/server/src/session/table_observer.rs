@@ -1,5 +1,5 @@
-//! Applies session rows to the directory and to routing, in a cluster. The thread that reads the
-//! log calls it in log order.
+//! In a cluster, applies session rows to the [`Directory`] (this node's view of all sessions) and
+//! to the dispatcher's slots. The thread that reads the log calls the observer in log order.
 
 use std::sync::Weak;
 
@@ -58,7 +58,8 @@ pub(super) fn load(
     let slot = context.slots.ensure(client_id);
     slot.set(SlotView {
         incarnation: row.incarnation,
-        // A resumed session keeps its queue, even if it ends with this connection.
+        // If incarnation and epoch differ, the session was resumed. It then keeps its queue, even
+        // if it ends with this connection.
         persistent: row.expiry_s > 0 || row.incarnation != row.epoch,
         application: row.is_application(),
         outbox: None,
@@ -109,7 +110,7 @@ fn session_claimed(
     }
     slot.set_connected_remotely(!is_local && new_row.offline_since_ms.is_none());
     if is_local {
-        let result = ClaimResult { before, now: new_row, was_member, exceeded_limit };
+        let result = ClaimResult { before, after: new_row, was_member, exceeded_limit };
         directory.add_claim_result(client_id, result);
         return;
     }
@@ -121,7 +122,8 @@ fn session_claimed(
     directory.add_work(|work| work.clients.insert(client_id.clone()));
 }
 
-/// The owner of the session has updated its row, or another node has sent it a command.
+/// The node that owns the session has updated its row, or another node has sent the owner an
+/// administrator's command (disconnect or remove).
 fn row_updated(
     context: &Context,
     directory: &Directory,
@@ -168,5 +170,5 @@ fn discard_subscriptions(
     let filters = context.subscriptions.filters(slot.id());
     context.subscriptions.remove_all(slot.id());
     let row = |filter: &TopicFilter| SubscriptionRow::deletion(client_id, filter, incarnation);
-    directory.add_work(|work| work.stale_rows.extend(filters.iter().map(row)));
+    directory.add_work(|work| work.subscription_deletions.extend(filters.iter().map(row)));
 }

@@ -1,4 +1,4 @@
-//! Sessions on storage that rejects appends, is slow, or reports uncertain results.
+//! Tests sessions with storage that rejects appends, is slow, or reports uncertain results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +92,8 @@ impl Node {
         Self::with_storage(Memory::new(MemoryConfig::default()), config, Duration::ZERO)
     }
 
-    /// Crashes the node, and restarts it with the remaining data and working storage.
+    /// Crashes the node, and restarts it with the data that has survived. Storage faults are turned
+    /// off.
     pub(super) fn crash(mut self, will_grace: Duration) -> Self {
         self.dispatcher.abort();
         self.recover();
@@ -166,7 +167,7 @@ impl Node {
 
     /// Stores rows, but rejects messages.
     pub(super) fn reject_messages(&self) {
-        self.memory.set_faults(Faults { no_messages: true, ..Faults::default() });
+        self.memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
     }
 
     pub(super) fn recover(&self) {
@@ -191,7 +192,7 @@ impl Node {
         let peer =
             Peer { listener: ListenerKind::Tcp, address: None, may_be_remote: false, tls: None };
         let connect_by = tokio::time::Instant::now() + Duration::from_secs(10);
-        let incoming = IncomingConnection::of(peer, 1 << 20, connect_by);
+        let incoming = IncomingConnection::new(peer, 1 << 20, connect_by);
         task::spawn("connection", async move { sessions.serve(read, write, incoming).await });
         let mut client = Client { stream: ours, level };
         client.send(0x10, body).await;
@@ -213,8 +214,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) async fn send(&mut self, first: u8, body: &[u8]) {
-        let mut bytes = vec![first, u8::try_from(body.len()).expect("a short packet")];
+    pub(super) async fn send(&mut self, first_byte: u8, body: &[u8]) {
+        let mut bytes = vec![first_byte, u8::try_from(body.len()).expect("a short packet")];
         bytes.extend(body);
         self.stream.write_all(&bytes).await.expect("the connection is open");
     }
@@ -252,10 +253,10 @@ impl Client {
         Some((first, body))
     }
 
-    pub(super) async fn expect(&mut self, first: u8) -> Vec<u8> {
+    pub(super) async fn expect(&mut self, first_byte: u8) -> Vec<u8> {
         let packet = tokio::time::timeout(Duration::from_secs(30), self.recv()).await;
         let (got, body) = packet.expect("an answer in time").expect("the connection is open");
-        assert_eq!(got, first, "a packet of the type {first:#x}; its body is {body:02x?}");
+        assert_eq!(got, first_byte, "unexpected packet type; its body is {body:02x?}");
         body
     }
 
@@ -284,8 +285,8 @@ impl Client {
     }
 }
 
-/// QOS-1, IN-2: if a QoS 2 message was not stored, a repeated one is stored. The first failure
-/// disconnects an MQTT 3.1.1 client and is reported to an MQTT 5 client as an error.
+/// QOS-1, IN-2: if a QoS 2 message was not stored, it is stored when the client resends it. The
+/// failure disconnects an MQTT 3.1.1 client and is reported to an MQTT 5 client as an error.
 #[tokio::test(start_paused = true)]
 async fn a_repeated_message_is_stored_if_the_first_one_was_not() {
     for level in [4, 5] {
@@ -309,8 +310,8 @@ async fn a_repeated_message_is_stored_if_the_first_one_was_not() {
     }
 }
 
-/// QOS-1: if a PUBREL was not stored, a repeated one is stored, so that the packet id can be used
-/// for the next message.
+/// QOS-1: if a PUBREL was not stored, it is stored when the client resends it, so that the packet
+/// id can be used for the next message.
 #[tokio::test(start_paused = true)]
 async fn a_repeated_pubrel_is_stored_if_the_first_one_was_not() {
     for level in [4, 5] {
@@ -352,10 +353,10 @@ async fn a_message_interrupted_by_a_takeover_is_delivered_once() {
     tokio::time::sleep(Duration::from_millis(1)).await;
     client.publish(false, 7, b"m").await;
     tokio::time::sleep(Duration::from_millis(1)).await;
-    let mut again = node.connect(5, b'p').await;
+    let mut new = node.connect(5, b'p').await;
     client.expect_end().await;
-    again.publish(true, 7, b"m").await;
-    again.complete_exchange(7).await;
+    new.publish(true, 7, b"m").await;
+    new.complete_exchange(7).await;
     let mut got: Vec<u8> = Vec::new();
     for _ in 0..10 {
         got.push(subscriber.receive().await);
@@ -381,7 +382,8 @@ async fn acknowledgements_keep_their_order() {
 }
 
 /// TKO-2: while a claim is being stored, the previous connection cannot append. None of its
-/// messages follows the claim, or marks the packet id of the repeated message as known.
+/// messages follows the claim in the log, and a message that the new connection resends is not
+/// mistaken for a duplicate.
 #[tokio::test(start_paused = true)]
 async fn the_previous_connection_cannot_append_after_a_claim() {
     let node = Node::new(1 << 20);
@@ -424,8 +426,8 @@ async fn publishers_are_paused_while_routing_is_behind() {
     assert_eq!(client.expect(PUBREC).await[..2], [0, 7]);
 }
 
-/// IN-5, INV-10: a connection whose reader is paused still receives acknowledgements and messages.
-/// Packets that it sent meanwhile are handled afterwards.
+/// IN-5, INV-10: while reading from a client is paused, the client still receives acknowledgements
+/// and messages. Packets that it sent meanwhile are handled afterwards.
 #[tokio::test(start_paused = true)]
 async fn a_paused_connection_still_receives_messages() {
     let node = Node::new(1 << 20);
@@ -510,13 +512,13 @@ async fn an_outdated_retained_message_is_not_delivered() {
     // Simulates a replay that read the first value before the second one was stored.
     for value in &values {
         let delivery = Delivery { qos: QoS::AtLeastOnce, retain: true };
-        let none = Arc::from([]);
-        let copy = DirectCopy { delivery, subscription_ids: none, origin: CopyOrigin::Retained };
+        let subscription_ids = Arc::from([]);
+        let copy = DirectCopy { delivery, subscription_ids, origin: CopyOrigin::Retained };
         let copies = Arc::from([copy]);
         let (to, batch) = (QueueKey::Device(client_id.clone()), Arc::clone(value.batch()));
-        let (sink, mut settled) = pending_append();
+        let (sink, mut pending) = pending_append();
         context.log.append_direct(to, incarnation, batch, copies, sink, 0);
-        settled.outcome().await;
+        pending.outcome().await;
     }
     let retained = subscriber.expect(0x33).await;
     assert_eq!(retained.last(), Some(&2), "the outdated value is skipped");

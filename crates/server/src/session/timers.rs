@@ -9,17 +9,18 @@ use sluice_mqtt::ClientId;
 use sluice_telemetry::clock;
 use tokio::sync::Notify;
 
-/// The due times, by [`clock::steady_ms`]. Each offline session has at most one entry, however
-/// often its client reconnects.
+/// The due times, on the clock of [`clock::steady_ms`]. Each offline session has at most one entry,
+/// however often its client reconnects.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     due: Mutex<BTreeSet<(u64, ClientId)>>,
+    /// Notified when a new timer is due before all others.
     earlier_added: Notify,
 }
 
 impl Timers {
-    /// Moves the entry of a session from `timer_ms` to `due_ms`, or removes it if `due_ms` is
-    /// `None`.
+    /// Sets the timer of a session to `due_ms`, or cancels it if that is `None`. `timer_ms` is
+    /// where the session keeps its current due time, and is updated.
     pub(super) fn set(
         &self,
         timer_ms: &mut Option<u64>,

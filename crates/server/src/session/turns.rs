@@ -17,7 +17,7 @@ pub(super) struct ClaimOrder(Mutex<HashMap<ClientId, Arc<AsyncMutex<()>>, ahash:
 /// A guard that exists while a claim waits or runs. Dropping it lets the next claim proceed.
 #[derive(Debug)]
 pub(super) struct Turn<'a> {
-    turns: &'a ClaimOrder,
+    claim_order: &'a ClaimOrder,
     client_id: &'a ClientId,
     mutex: Arc<AsyncMutex<()>>,
     held: Option<OwnedMutexGuard<()>>,
@@ -27,7 +27,7 @@ impl ClaimOrder {
     /// Waits for the claims before this one. Cancel safe: yes.
     pub(super) async fn next<'a>(&'a self, client_id: &'a ClientId) -> Turn<'a> {
         let mutex = Arc::clone(self.0.lock().entry(client_id.clone()).or_default());
-        let mut turn = Turn { turns: self, client_id, mutex, held: None };
+        let mut turn = Turn { claim_order: self, client_id, mutex, held: None };
         turn.held = Some(Arc::clone(&turn.mutex).lock_owned().await);
         turn
     }
@@ -35,7 +35,7 @@ impl ClaimOrder {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        let mut mutexes = self.turns.0.lock();
+        let mut mutexes = self.claim_order.0.lock();
         self.held = None;
         // Only the map and this turn refer to the mutex, so nobody is waiting.
         if Arc::strong_count(&self.mutex) == 2 {
@@ -56,19 +56,19 @@ mod tests {
     /// behind.
     #[tokio::test(start_paused = true)]
     async fn claims_take_turns() {
-        let (turns, client_id) = (ClaimOrder::default(), ClientId::new("c"));
-        let first = turns.next(&client_id).await;
+        let (claim_order, client_id) = (ClaimOrder::default(), ClientId::new("c"));
+        let first = claim_order.next(&client_id).await;
         let short = Duration::from_millis(1);
-        assert!(timeout(short, turns.next(&client_id)).await.is_err());
+        assert!(timeout(short, claim_order.next(&client_id)).await.is_err());
         let order = Mutex::new(Vec::new());
         let wait = async |number: usize| {
-            let _turn = turns.next(&client_id).await;
+            let _turn = claim_order.next(&client_id).await;
             order.lock().push(number);
             tokio::time::sleep(short).await;
         };
         let release = async { drop(first) };
         tokio::join!(biased; wait(1), wait(2), wait(3), release);
         assert_eq!(*order.lock(), [1, 2, 3]);
-        assert!(turns.0.lock().is_empty());
+        assert!(claim_order.0.lock().is_empty());
     }
 }

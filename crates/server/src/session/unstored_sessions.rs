@@ -1,5 +1,5 @@
-//! In a cluster, tracks sessions whose last change could not be stored so that the write can be
-//! retried. Otherwise, other nodes would treat their clients as connected, and publish their Wills.
+//! In a cluster, tracks sessions whose last change could not be stored. These writes must be
+//! retried: otherwise, other nodes would treat their clients as connected, and publish their Wills.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

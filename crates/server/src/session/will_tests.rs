@@ -1,4 +1,4 @@
-//! Wills when storage accepts rows but rejects messages, and after a crash.
+//! Tests Wills when storage accepts table rows but rejects messages, and after a crash.
 
 use std::time::Duration;
 
@@ -8,9 +8,10 @@ use super::tests::{Client, Node};
 
 /// Longer than the pause between retries, shorter than any session expiry.
 const A_WHILE: Duration = Duration::from_secs(5);
+/// How long clients have to reconnect after a crash before their Wills are published.
 const GRACE: Duration = Duration::from_secs(600);
 
-/// Connects an MQTT 5 client with a Will with QoS 1 on topic `t`.
+/// Connects the MQTT 5 client `w`. Its Will has QoS 1, the topic `t`, and the payload `will`.
 async fn with_will(node: &Node, expiry_s: u8, will: u8) -> Client {
     let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x0C, 0, 0];
     body.extend([5, 0x11, 0, 0, 0, expiry_s]);
@@ -18,8 +19,8 @@ async fn with_will(node: &Node, expiry_s: u8, will: u8) -> Client {
     node.connect_with(5, &body).await
 }
 
-/// WIL-9, INV-1: the session's row keeps the Will until it is stored, so that a crash cannot lose
-/// it.
+/// WIL-9, INV-1: the session's row keeps the Will until its message is stored in the log, so that a
+/// crash cannot lose it.
 #[tokio::test(start_paused = true)]
 async fn a_pending_will_survives_a_crash() {
     for expiry_s in [0, 255] {
@@ -89,8 +90,8 @@ async fn a_will_is_retried_until_it_is_stored() {
     }
 }
 
-/// MQTT-3.14.4-3: the previous connection gets time for its DISCONNECT even if it first has to wait
-/// for slow storage.
+/// MQTT-3.14.4-3: during a take-over, the older connection gets time to process the DISCONNECT that
+/// it has received, even if earlier packets have to wait for slow storage.
 #[tokio::test(start_paused = true)]
 async fn a_disconnect_behind_a_slow_subscribe_deletes_the_will() {
     let node = Node::new(1 << 20);

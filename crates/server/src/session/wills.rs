@@ -48,9 +48,9 @@ fn count_denied() {
     sluice_telemetry::dropped(DropReason::NotAuthorized, Direction::Inbound, 1);
 }
 
-/// Passes the pending Wills of the previous session to the new one, whose row already contains
-/// them. Returns `true` if one of them is no longer allowed, so that the row has to be stored
-/// again.
+/// Called when `session` replaces `old`. `session` already contains the pending Wills of `old`;
+/// this copies the list of those that are being published. If the client may no longer publish the
+/// Will of `old`, removes it and returns `true`: the session's row must then be stored again.
 pub(super) fn inherit(session: &mut Session, old: &Session) -> bool {
     session.wills_in_progress.clone_from(&old.wills_in_progress);
     if old.will.as_ref().is_none_or(|will| is_allowed(old, will)) {
@@ -115,37 +115,38 @@ pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
     charged
 }
 
-/// Appends a message and its retained row. `wrap_row_sink` can observe the outcome of the row.
+/// Appends a message and, if it is retained, its row in the table of retained messages. To learn
+/// whether that row was stored, the caller can wrap its sink with `wrap_row_sink`.
 pub(super) fn append(
     context: &Context,
     batch: &Arc<Batch>,
     retained: Option<&Row>,
     wrap_row_sink: impl FnOnce(Arc<dyn AppendSink>) -> Arc<dyn AppendSink>,
 ) -> Vec<PendingAppend> {
-    let (sink, settled) = pending_append();
-    let mut appends = vec![settled];
+    let (sink, pending) = pending_append();
+    let mut appends = vec![pending];
     let batch = Arc::clone(batch);
     let Some(row) = retained else {
         context.log.append(batch, Durability::Durable, sink, 0);
         return appends;
     };
-    if context.log.supports_retained() {
+    if context.log.supports_append_retaining() {
         context.log.append_retaining(batch, &[0], wrap_row_sink(sink), 0);
         return appends;
     }
-    let (row_sink, settled) = pending_append();
+    let (row_sink, pending) = pending_append();
     context.retained.append_message(|| {
         context.log.append(batch, Durability::Durable, sink, 0);
         context.tables.put(vec![row.clone()], Durability::Durable, wrap_row_sink(row_sink), 0);
     });
-    appends.push(settled);
+    appends.push(pending);
     appends
 }
 
 pub(super) async fn all_stored(appends: &mut [PendingAppend]) -> bool {
     let mut all = true;
-    for settled in appends {
-        all &= matches!(settled.outcome().await, AppendOutcome::Stored(_));
+    for pending in appends {
+        all &= matches!(pending.outcome().await, AppendOutcome::Stored(_));
     }
     all
 }

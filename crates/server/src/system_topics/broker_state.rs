@@ -38,7 +38,7 @@ impl BrokerState {
     /// Clients and subscriptions of the whole cluster.
     fn cluster_counts(&mut self, sessions: u64) -> [(&'static str, u64); 7] {
         let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
-        // Skip this node's own report: its live gauge is more recent.
+        // Skip the first report, which is this node's own: the gauge is more recent.
         let others = self.monitoring.reports().into_iter().skip(1);
         let connected = count(metrics::CONNECTED_SESSIONS.get())
             + others.map(|report| report.load.connections).sum::<u64>();

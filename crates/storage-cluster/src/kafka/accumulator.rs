@@ -5,9 +5,9 @@
 //! period, a record is sent at once.
 //!
 //! The `linger.ms` of librdkafka does not achieve this. When an idempotent producer has five
-//! requests in flight and another record is overdue, librdkafka polls the socket in a busy loop, so
-//! a stalled Kafka broker keeps a whole CPU core busy. Therefore librdkafka only gets records that
-//! it can send immediately.
+//! requests in flight and the linger time of another record has passed, librdkafka polls the socket
+//! in a busy loop, so a stalled Kafka broker keeps a whole CPU core busy. Therefore librdkafka only
+//! gets records that it can send immediately.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 const FULL_BYTES: usize = 16 << 10;
 /// If no record arrived while the last request was in flight, the clients are waiting for its
 /// acknowledgements. Their next records arrive within this time, so waiting longer is useless.
-const REPLY_TIME: Duration = Duration::from_micros(500);
+const CLIENT_RESPONSE_TIME: Duration = Duration::from_micros(500);
 /// While this node reads the log more slowly than it writes it, the linger time is multiplied by
 /// this number, whatever the size of the request: records sent earlier would only wait to be read.
 const BACKLOG_FACTOR: u32 = 2;
@@ -119,7 +119,7 @@ impl<T> RecordAccumulator<T> {
         } else if inner.bytes >= FULL_BYTES {
             return None;
         } else if let Some(idle_since) = inner.idle_since {
-            due = due.min(idle_since + REPLY_TIME);
+            due = due.min(idle_since + CLIENT_RESPONSE_TIME);
         }
         let remaining = due.saturating_duration_since(now);
         (!remaining.is_zero()).then_some(remaining)

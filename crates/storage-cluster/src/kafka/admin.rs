@@ -40,7 +40,8 @@ pub(super) enum TopicKind {
     Table,
     /// Commits and other state: compacted, with few but large records.
     State,
-    /// The log of one APPLICATION client or group. The operator configures its retention (APP-3).
+    /// The queue of one APPLICATION client, shared group or integration. Its retention is
+    /// configurable (APP-3).
     Application,
 }
 
@@ -55,8 +56,9 @@ pub(super) struct TopicAdmin {
     timeout: Duration,
 }
 
-/// Waits until a broker answers. Fails at once if Kafka rejects this node: in that case the
-/// metadata request alone would just time out.
+/// Waits until a Kafka broker responds. Fails without retrying if Kafka rejects this node's
+/// credentials or certificate. Only the error callback reports that; the metadata request just
+/// times out.
 pub(super) fn await_broker(
     settings: &KafkaSettings,
     health: &Arc<KafkaHealth>,
@@ -215,11 +217,11 @@ impl TopicAdmin {
         }
     }
 
-    /// Asks Kafka's controller whether a topic exists. The other brokers learn of a new topic
-    /// later.
+    /// Asks Kafka's controller whether a topic exists, because the metadata of other brokers may
+    /// not contain a new topic yet.
     pub(super) fn topic_exists(&self, name: &str) -> Result<bool, StorageError> {
         let what = format!("cannot look up topic {name}");
-        // The controller only checks whether it could create the topic.
+        // With `validate_only`, the controller checks the request but does not create the topic.
         let options = AdminOptions::new().request_timeout(Some(self.timeout)).validate_only(true);
         let topic = NewTopic::new(name, 1, TopicReplication::Fixed(1));
         let results = block_on(self.client.create_topics(&[topic], &options))
@@ -312,7 +314,7 @@ impl TopicAdmin {
                         value,
                         expected,
                         "{}",
-                        topic.kind.consequence()
+                        topic.kind.warning()
                     );
                 }
             }
@@ -456,7 +458,7 @@ impl TopicKind {
     }
 
     /// The warning to log if a topic deviates from [`Self::fixed_settings`].
-    fn consequence(self) -> &'static str {
+    fn warning(self) -> &'static str {
         match self {
             Self::Log | Self::Application => "this topic setting can cause message loss",
             Self::Table | Self::State => "this topic setting can cause table rows to be lost",

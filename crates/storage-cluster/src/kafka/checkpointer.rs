@@ -1,7 +1,8 @@
 //! The thread that makes the dispatcher's progress durable.
 //!
 //! It writes the dispatcher's commit and state to the state topic, and copies the rows that the
-//! commit covers from the log to the table topics. It also deletes log records that no node needs.
+//! commit covers from the log to the table topics. Here, one round of both steps is called a
+//! checkpoint. The thread also deletes log records that no node needs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use super::tables::Tables;
 use super::transactional_writer::{OutgoingRecord, TransactionalWriter};
 use super::{KafkaSettings, position};
 
-/// Encoding a dispatcher's state above this size is expensive, so it is done less often.
+/// Encoding the dispatcher's state above this size is expensive, so it is done less often.
 const LARGE_STATE_BYTES: usize = 4096;
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(200);
 const ROWS_PER_WRITE: usize = 4096;
@@ -67,7 +68,7 @@ struct ThreadState {
     unneeded_below: VecDeque<(Instant, u64)>,
     last_maintenance: Instant,
     /// The cluster members at the last maintenance, to detect nodes that have left since.
-    committed_nodes: BTreeSet<String>,
+    previous_members: BTreeSet<String>,
     /// The last error, kept so that it is not logged repeatedly.
     last_error: Option<String>,
 }
@@ -120,7 +121,7 @@ impl Checkpointer {
             committed,
             unneeded_below: VecDeque::new(),
             last_maintenance: Instant::now(),
-            committed_nodes: BTreeSet::new(),
+            previous_members: BTreeSet::new(),
             last_error: None,
         };
         while !stopped() {
@@ -199,9 +200,9 @@ impl Checkpointer {
             self.pending.lock().commit.get_or_insert(commit);
             return written;
         }
-        fail_point::pass("commit.written");
+        fail_point::hit("commit.written");
         *self.tables.committed.lock() = commit.position;
-        self.peers.set_durable(commit.position, commit.tables);
+        self.peers.record_commit(commit.position, commit.tables);
         thread.committed = commit;
         Ok(())
     }
@@ -224,7 +225,7 @@ impl Checkpointer {
         if !tables.is_loaded() {
             return Ok(());
         }
-        if !self.become_row_writer(thread, cancelled)? {
+        if !self.become_table_writer(thread, cancelled)? {
             thread.row_writer = None;
             // Another node is the table writer, so discard the rows that it has already written.
             let members = self.peers.members();
@@ -283,7 +284,7 @@ impl Checkpointer {
     /// The node's view of the cluster may be outdated, for example after the process was suspended.
     /// So it first fences all earlier writers, then catches up with the log, and checks that it is
     /// still the table writer. Any later writer fences this node in turn.
-    fn become_row_writer(
+    fn become_table_writer(
         &self,
         thread: &mut ThreadState,
         cancelled: &dyn Fn() -> bool,
@@ -341,7 +342,7 @@ impl Checkpointer {
         let members = self.peers.members();
         let current: BTreeSet<String> = members.names().map(str::to_owned).collect();
         if self.peers.is_table_writer() {
-            for node in thread.committed_nodes.difference(&current) {
+            for node in thread.previous_members.difference(&current) {
                 let record = OutgoingRecord {
                     topic: self.state_topic.clone(),
                     partition: 0,
@@ -357,7 +358,7 @@ impl Checkpointer {
                 }
             }
         }
-        thread.committed_nodes = current;
+        thread.previous_members = current;
     }
 
     /// Deletes the log records that no node has needed for the configured time.

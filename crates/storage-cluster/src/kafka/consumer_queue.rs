@@ -21,7 +21,7 @@ use super::tables::Tables;
 const QUEUE_BYTES: usize = 32 << 20;
 const QUEUE_MESSAGES: usize = 262_144;
 
-/// The size of one batch for the dispatcher.
+/// Limits on the size of one batch for the dispatcher.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_MESSAGES: usize = 4096;
 
@@ -43,9 +43,10 @@ enum Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the batch contains direct copies. These may move out of a session's queue, and must
-    /// be checked against the connection that owned the session at their position in the log.
-    AfterMoves,
+    /// Only if the batch contains direct copies ([`LogItem::Direct`]). These may move messages out
+    /// of a session's queue, and must be checked against the connection that owned the session at
+    /// their position in the log.
+    AfterDirectCopies,
     Always,
 }
 
@@ -85,7 +86,8 @@ impl ConsumerQueue {
         Self { inner: Mutex::new(inner), has_entries: Notify::new(), has_space: Condvar::new() }
     }
 
-    /// Adds a record of messages to the lag. Returns the total size of all unrouted records.
+    /// Counts a record of messages towards [`Self::lag`]. Returns the total size of all unrouted
+    /// records.
     pub(super) fn add_lag(&self, offset: u64, item: &LogItem) -> u64 {
         let bytes = item.batch().body().len() as u64;
         let received_at_ms = match item {
@@ -143,7 +145,8 @@ impl ConsumerQueue {
         self.has_entries.notify_one();
     }
 
-    /// Blocks the reader while the queue is full. Returns `false` after the timeout.
+    /// Blocks the reader while the queue is full. Returns `false` if it is still full after the
+    /// timeout.
     pub(super) fn wait_for_space(&self, timeout: Duration) -> bool {
         let mut inner = self.inner.lock();
         let is_full = |inner: &Inner| {
@@ -192,7 +195,7 @@ impl ConsumerQueue {
         let mut bytes = 0;
         let mut messages = 0;
         let mut retained = None;
-        let mut has_moves = false;
+        let mut has_direct = false;
         loop {
             let is_full = bytes >= BATCH_BYTES || messages >= BATCH_MESSAGES;
             match inner.entries.pop_front() {
@@ -202,7 +205,7 @@ impl ConsumerQueue {
                     messages += count;
                     inner.bytes -= size;
                     inner.messages -= count;
-                    has_moves |= matches!(item, LogItem::Direct { .. });
+                    has_direct |= matches!(item, LogItem::Direct { .. });
                     items.push((at(offset), item));
                     if !rows.is_empty() {
                         // These rows must take effect before the next messages are routed.
@@ -213,7 +216,7 @@ impl ConsumerQueue {
                 Some((offset, Entry::Change(change, new_batch)))
                     if match new_batch {
                         NewBatch::Never => true,
-                        NewBatch::AfterMoves => !has_moves,
+                        NewBatch::AfterDirectCopies => !has_direct,
                         NewBatch::Always => items.is_empty(),
                     } =>
                 {
@@ -334,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_ends_when_the_log_can_be_read_again() {
+    fn an_error_is_cleared_when_the_log_can_be_read_again() {
         let queue = ConsumerQueue::new(1);
         queue.fail(StorageError::Unavailable("not authorized".into()));
         assert!(matches!(queue.take(1), Next::Error(_)));

@@ -1,7 +1,7 @@
 //! The format of records in Kafka.
 //!
-//! Each record has a header with its kind, the run of the program that wrote it, and a number. The
-//! payload depends on the kind:
+//! Each record has a header with its kind, the id of the run (the node process) that wrote it, and
+//! a number. The payload depends on the kind:
 //!
 //! ```text
 //! header `sluice`: version u8 · kind u8 · writer u64 · number u64, little endian
@@ -11,12 +11,12 @@
 //! Retaining    count u32 · index u32 of each retained message ·      as above
 //!              the batch
 //! Direct       metadata length u32 · metadata · the batch            as above
-//! Moved        as Direct, with the source of each copy in the        as above
-//!              metadata
+//! Moved        as Direct, with the source queue of each copy in      as above
+//!              the metadata
 //! Rows         the rows of one put                                   writer's put counter
 //! RelaxedRows  as above                                              as above
 //! TableRow     version u8 · value; no payload if deleted             position in the log
-//! State        version u8 · fields                                   position, for a commit
+//! State        version u8 · fields                                   a commit's position, or 0
 //! Membership   version u8 · fields                                   0
 //! ```
 
@@ -59,7 +59,7 @@ pub(super) enum RecordKind {
     Membership = 7,
     /// Like `Publishes`, but some of the messages set or delete a retained message.
     Retaining = 8,
-    /// Direct copies that move from other queues.
+    /// Direct copies that are moved here from other queues.
     Moved = 9,
 }
 

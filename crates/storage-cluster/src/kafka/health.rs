@@ -12,7 +12,7 @@ use sluice_telemetry::Throttle;
 
 static CONNECTION_FAILED: Throttle = Throttle::per_minute();
 
-/// The current problem with Kafka, if any. All clients of a backend share it.
+/// The current problem with Kafka, if any. All Kafka clients of this node share it.
 #[derive(Debug, Default)]
 pub(super) struct KafkaHealth {
     problem: Mutex<Option<String>>,
@@ -42,7 +42,7 @@ impl KafkaHealth {
         self.rejection.lock().clone().map(StorageError::Rejected)
     }
 
-    /// Handles an error that a client reports outside of a call.
+    /// Handles an error that a Kafka client reports through its error callback.
     pub(super) fn client_error(&self, error: &KafkaError, reason: &str) {
         tracing::debug!(%error, reason, "kafka client error");
         match error.rdkafka_error_code() {

@@ -34,8 +34,8 @@ impl Heartbeat {
                 continue;
             }
             last_sent = Some(Instant::now());
-            // No timeout: a late heartbeat is as good as the next one, and replacing the producer
-            // would take even longer.
+            // The write has no timeout. A late heartbeat is still useful, whereas a cancelled write
+            // forces the writer to create a new producer, which would delay heartbeats even more.
             self.announce(&mut writer, &self.peers.heartbeat(), stopped);
             for (node, run) in self.peers.failed_nodes() {
                 tracing::warn!(node, "a node has missed its heartbeats, declaring it dead");

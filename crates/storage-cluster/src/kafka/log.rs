@@ -47,7 +47,7 @@ impl PublishLog for KafkaLog {
         self.writer.append(RecordKind::Publishes, Content::Batch(batch), sink, ticket);
     }
 
-    fn supports_retained(&self) -> bool {
+    fn supports_append_retaining(&self) -> bool {
         true
     }
 
@@ -98,7 +98,8 @@ impl PublishLog for KafkaLog {
         (committed, Box::new(consumer))
     }
 
-    /// The end as far as this node knows it: from what it has read and from its own appends.
+    /// The end of the log as far as this node knows, based on the records that it has read or
+    /// appended.
     fn end(&self, _partition: u32) -> Position {
         let pending = &self.writer.pending;
         let appended = pending.messages.end().max(pending.rows.end());

@@ -51,8 +51,8 @@ use crate::Redis;
 pub use application::ApplicationLogs;
 pub use settings::KafkaSettings;
 
-// The phases of a backend. The threads run until `STOPPING` or `STOPPED`; in `STOPPING`, the
-// checkpointer writes the last commit and the remaining rows before it exits.
+// The phases of the backend's lifecycle. The threads run until `STOPPING` or `STOPPED`; in
+// `STOPPING`, the checkpointer writes the last commit and the remaining rows before it exits.
 const RUNNING: u8 = 0;
 const STOPPING: u8 = 1;
 const STOPPED: u8 = 2;
@@ -109,7 +109,7 @@ impl Kafka {
     }
 
     /// Waits until all appends have settled, writes the last commit and leaves the cluster. Blocks.
-    /// After an error, the next start recovers what was not written.
+    /// If this fails, the next start recovers from the log, as after a crash.
     pub fn stop(&self) -> Result<(), StorageError> {
         let timeout = self.settings.config.command_timeout;
         let is_drained = self.log.writer.drain(timeout);

@@ -1,7 +1,7 @@
 //! Opens the backend.
 //!
-//! This creates missing topics, reads the commits in the state topic, joins the cluster, reads the
-//! part of the log that the table topics do not cover, and starts the threads.
+//! This creates missing topics, reads the commits in the state topic, joins the cluster, recovers
+//! from the log the rows that are not in the table topics yet, and starts the threads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ impl StoredState {
                 }
             }
         } else if key.starts_with(PINNED_KEY) && self.pinned.is_none() {
-            // If several nodes have started at the same time, the first record counts.
+            // If several nodes have started at the same time, the first record applies.
             self.pinned = payload.map(decode_state).transpose()?;
         } else if key.starts_with(FORMAT_KEY)
             && let Some(payload) = payload
@@ -79,8 +79,8 @@ impl StoredState {
         Ok(())
     }
 
-    /// The commit from which this node starts: the oldest one of all cluster members, because all
-    /// nodes have processed everything below it.
+    /// The commit from which this node starts: the oldest among the commits of all cluster members,
+    /// because all nodes have processed everything below it.
     fn start_commit(&self) -> Commit {
         let newest = self.commits.values().max_by_key(|commit| commit.position);
         let Some(newest) = newest else {
@@ -97,8 +97,8 @@ impl StoredState {
 
 /// The key of the [`PinnedProperties`] that this run writes at the cluster's first start. Each run
 /// uses its own key, because compaction keeps only the last record per key. With a shared key,
-/// nodes that start later would read a different incarnation from the running nodes. Queues would
-/// then accept the same messages twice.
+/// nodes that start later could read an incarnation that differs from the one that the running
+/// nodes use. Queues would then accept the same messages twice.
 fn pinned_key(run: u64) -> String {
     format!("{PINNED_KEY}/{run:016x}")
 }
@@ -114,7 +114,7 @@ struct Startup {
     run: u64,
     log_topic: String,
     state_topic: String,
-    /// Used by the heartbeat after startup.
+    /// Writes state and membership records during startup, and heartbeats afterwards.
     writer: Arc<Mutex<TransactionalWriter>>,
     phase: Arc<AtomicU8>,
 }
@@ -189,7 +189,7 @@ impl Startup {
         let timeout_ms = self.settings.failure_timeout.as_millis() as u64;
         let (node, members) = (&self.settings.node, committed.members.clone());
         let peers = Arc::new(Peers::new(node, self.run, members, own_position, timeout_ms));
-        peers.set_durable(committed.position, committed.tables);
+        peers.record_commit(committed.position, committed.tables);
         self.join(&committed)?;
         if !stored.commits.contains_key(&self.settings.node) {
             self.write_first_commit(&committed)?;
@@ -325,12 +325,12 @@ impl Startup {
         self.write_state(pinned_key(self.run), encode_state(&pinned))?;
         // Another node may have written its record first. A record that was just written can take a
         // moment to become readable.
-        let is_late = deadline_check(Instant::now() + self.settings.config.command_timeout);
+        let is_timed_out = deadline_check(Instant::now() + self.settings.config.command_timeout);
         loop {
             if let Some(pinned) = self.read_state()?.pinned {
                 return Ok(pinned);
             }
-            if is_late() {
+            if is_timed_out() {
                 let text = "the cluster's initial state record is not readable yet";
                 return Err(StorageError::Unavailable(text.into()));
             }
@@ -358,8 +358,8 @@ impl Startup {
             payload: Some(payload),
             header: RecordHeader { kind: RecordKind::State, writer: self.run, number: 0 },
         };
-        let is_late = deadline_check(Instant::now() + self.settings.config.command_timeout);
-        self.writer.lock().write(&[record], &is_late)
+        let is_timed_out = deadline_check(Instant::now() + self.settings.config.command_timeout);
+        self.writer.lock().write(&[record], &is_timed_out)
     }
 
     /// Checks that the log still contains everything after the commit. Returns the end of the log.
@@ -384,19 +384,20 @@ impl Startup {
             node: self.settings.node.clone(),
             commit: committed.position,
         };
-        let is_late = deadline_check(Instant::now() + self.settings.config.command_timeout);
-        announce(&mut self.writer.lock(), &self.log_topic, self.run, &record, &is_late)
+        let is_timed_out = deadline_check(Instant::now() + self.settings.config.command_timeout);
+        announce(&mut self.writer.lock(), &self.log_topic, self.run, &record, &is_timed_out)
     }
 
     /// Stores a new node's starting commit under its own name. Otherwise, another node that starts
-    /// before this node's next commit could skip messages that only this node has yet to store.
+    /// before this node's next commit could skip messages that this node has not stored in their
+    /// queues yet.
     fn write_first_commit(&self, committed: &Commit) -> Result<(), StorageError> {
         let key = format!("{}{}", commit_key_prefix(&self.settings), self.settings.node);
         self.write_state(key, encode_state(committed))
     }
 
-    /// Reads the log from the commit or from the position that the table topics cover, whichever is
-    /// lower, and passes the rows to `tables`.
+    /// Reads the log from the commit's position, or from the first row that is not in the table
+    /// topics yet if that is earlier. Passes these missing rows to `tables`.
     fn read_tail(
         &self,
         tables: &Tables,

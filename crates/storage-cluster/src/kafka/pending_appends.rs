@@ -44,8 +44,8 @@ pub(super) struct PendingAppends {
 }
 
 impl PendingAppends {
-    /// Assigns the next number and calls `send` with it, under one lock. If `send` fails, the
-    /// producer's thread reports that after the outcomes of earlier appends.
+    /// Assigns the next number and calls `send` with it, under one lock. If `send` fails, its error
+    /// is the outcome, which the next [`Self::settle`] reports after those of earlier appends.
     pub(super) fn push(
         &self,
         sink: Arc<dyn AppendSink>,

@@ -1,7 +1,7 @@
 //! The thread that reads the log.
 //!
-//! It passes messages to the dispatcher's queue, applies rows to the tables, and completes the
-//! appends of this node when it reads them back.
+//! It passes messages to the dispatcher through the `ConsumerQueue`, and applies rows to the
+//! tables. When it reads a record that this node has written, it settles the corresponding append.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -129,7 +129,7 @@ impl LogReader {
         self.queue.skip(position(record.offset).offset);
     }
 
-    /// Completes the append of a record, if this node wrote it.
+    /// Settles the append of a record, if this node wrote it.
     fn complete_append(&self, record: &StoredRecord<'_>, outcome: AppendOutcome) {
         if record.header.writer != self.writer.run {
             return;
@@ -183,7 +183,7 @@ impl LogReader {
         }
         for (client, by) in self.tables.apply(at.offset, rows, durable) {
             let change = ClusterChange::Claimed { client, by };
-            self.queue.push_change(at.offset, change, NewBatch::AfterMoves);
+            self.queue.push_change(at.offset, change, NewBatch::AfterDirectCopies);
         }
     }
 

@@ -1,4 +1,4 @@
-//! The configuration of Kafka clients, from the operator's settings and our own.
+//! The configuration of Kafka clients, from the operator's settings and Sluice's defaults.
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use sluice_storage::Table;
 
 use crate::{KafkaConfig, TopicConfig};
 
-/// The largest record of the state topic.
+/// The maximum size of a record in the state topic, which stores the dispatcher's commits.
 pub(super) const STATE_BYTES: usize = 16 << 20;
 
-/// The log producer's `linger.ms`. At 5 000 messages a second, Kafka and the
-/// node use half as much CPU time as with 1 ms.
+/// The log producer's `linger.ms`. Compared with 1 ms, this halves the CPU time of Kafka and the
+/// node at 5,000 messages per second.
 const LOG_LINGER_MS: &str = "3";
 const LINGER_MS: &str = "1";
 
-/// Settings that operators cannot change: durability, order and identity depend on them.
+/// Settings that operators cannot change: durability, ordering and fencing depend on them.
 const FIXED: &[&str] = &[
     "acks",
     "allow.auto.create.topics",
@@ -57,10 +57,10 @@ pub struct KafkaSettings {
     pub config: KafkaConfig,
     /// This node's name. If two processes use the same name, the later one fences the other.
     pub node: String,
-    /// The name of the consumer. It appears in its client id, its consumer group and the keys of
-    /// its commits.
+    /// The name of the log's consumer. It is part of Kafka's `client.id`, `group.id` and
+    /// `transactional.id`, and of the keys under which commits are stored.
     pub consumer_name: String,
-    /// The largest payload that is appended: the batch of one read, or one packet, and its metadata.
+    /// The maximum size of a log record: the messages from one socket read, and their metadata.
     pub max_record_bytes: usize,
     /// The minimum time between two commits.
     pub commit_interval: Duration,
@@ -133,7 +133,8 @@ impl KafkaSettings {
         self.producer_with_linger(LOG_LINGER_MS, &self.config.topics.log)
     }
 
-    /// A producer that never skips a record (docs/decisions/020).
+    /// A producer that never stores a record after an earlier one has failed, so that the topic has
+    /// no gaps (docs/decisions/020).
     pub(super) fn producer(&self, topic: &TopicConfig) -> ClientConfig {
         self.producer_with_linger(LINGER_MS, topic)
     }
@@ -164,7 +165,7 @@ impl KafkaSettings {
         let max_bytes = self.max_message_bytes().max(STATE_BYTES);
         producer.set("message.max.bytes", max_bytes.to_string());
         // `max.message.bytes` of a topic limits whole batches, and table topics have a lower limit
-        // than the state topic.
+        // than the state topic. `row_producer` writes to them with this batch size.
         let configured = producer.get("batch.size").and_then(|bytes| bytes.parse().ok());
         let batch_bytes = configured.unwrap_or(usize::MAX).min(self.max_message_bytes());
         producer.set("batch.size", batch_bytes.to_string());
@@ -205,7 +206,8 @@ impl KafkaSettings {
         consumer
     }
 
-    /// The consumers that all logs of APPLICATION clients share (docs/decisions/009).
+    /// A consumer of application logs. All these logs share a few such consumers
+    /// (docs/decisions/009).
     pub(super) fn application_consumer(&self, topic: &TopicConfig) -> ClientConfig {
         let mut consumer = self.consumer(topic);
         let group = format!("{}application-persisted-msg-consumer-group", self.config.prefix);
@@ -320,11 +322,11 @@ mod tests {
 
     #[test]
     fn an_invalid_linger_time_is_rejected() {
-        for wrong in ["soon", "-1", "1e300", "inf"] {
-            let config = settings(&[("linger.ms", wrong)]).log_producer();
-            let made = LogWriter::new(config, "t".into(), 1, 1, Arc::default());
-            let text = made.err().expect(wrong).to_string();
-            assert!(text.contains("linger.ms"), "{wrong}: {text}");
+        for invalid in ["soon", "-1", "1e300", "inf"] {
+            let config = settings(&[("linger.ms", invalid)]).log_producer();
+            let writer = LogWriter::new(config, "t".into(), 1, 1, Arc::default());
+            let text = writer.err().expect(invalid).to_string();
+            assert!(text.contains("linger.ms"), "{invalid}: {text}");
         }
     }
 }

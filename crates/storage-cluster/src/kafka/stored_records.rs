@@ -1,4 +1,4 @@
-//! Reads records that earlier releases have written.
+//! Tests that records written by earlier releases can still be read.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -89,7 +89,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-fn messages(batch: &Batch) -> String {
+fn describe_batch(batch: &Batch) -> String {
     let views: Vec<_> = (0..batch.len()).map(|index| batch.view(index)).collect();
     format!("{:?} {} {views:?}", batch.publisher(), batch.received_at_ms())
 }
@@ -109,7 +109,7 @@ fn read(name: &str, bytes: &[u8]) -> String {
             }
             LogItem::Publishes(_) | LogItem::Direct { .. } => Vec::new(),
         };
-        return format!("{item:?} {} {retained:?}", messages(item.batch()));
+        return format!("{item:?} {} {retained:?}", describe_batch(item.batch()));
     }
     match name {
         "header" => format!("{:?}", RecordHeader::decode(bytes)),

@@ -1,7 +1,8 @@
 //! `TableStore` on Kafka.
 //!
-//! A put is one record of the log. The reader applies its rows, and the checkpointer copies them to
-//! the compacted topic of their table, from which `load` reads.
+//! A put is one record of the log. The Kafka reader thread applies its rows. The checkpointer
+//! thread copies them to the *table topic*, the compacted topic of their table, from which `load`
+//! reads.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -118,11 +119,11 @@ impl Observers {
 /// Rows that are in the log but not in their table topics, in order of their positions.
 #[derive(Default)]
 pub(super) struct UnwrittenRows {
-    /// Rows that can be written at once.
+    /// Rows that can be written without waiting for a commit.
     pub(super) immediate: VecDeque<(u64, Row)>,
     /// Subscriptions and retained messages. They must not be written until the committed position
-    /// is past them: a restart routes messages again from the last commit, with the rows as they
-    /// were then.
+    /// is past them: a restart routes messages again from the last commit, and needs the tables as
+    /// they were at that commit.
     pub(super) after_commit: VecDeque<(u64, Row)>,
 }
 
@@ -176,7 +177,7 @@ pub(super) struct Tables {
     observers: Mutex<Observers>,
     /// Set by the first `put`, which marks the end of startup. From then on, rows are not kept for
     /// observers that register later.
-    has_puts: AtomicBool,
+    is_startup_over: AtomicBool,
     /// The node has loaded its tables, so rows may be written to the table topics.
     is_loaded: AtomicBool,
     pub(super) unwritten: Mutex<UnwrittenRows>,
@@ -209,7 +210,7 @@ impl Tables {
             health,
             writer,
             observers: Mutex::default(),
-            has_puts: AtomicBool::new(false),
+            is_startup_over: AtomicBool::new(false),
             is_loaded: AtomicBool::new(false),
             unwritten: Mutex::default(),
             write_lock: Mutex::new(()),
@@ -219,8 +220,9 @@ impl Tables {
 
     /// Adds the rows of a put that was found in the log at startup.
     pub(super) fn add_recovered(&self, position: u64, rows: Vec<Row>) {
-        // The messages after the commit are routed again, with the subscriptions as they were then,
-        // so the observer gets later subscriptions in order.
+        // The messages after the last commit are routed again, each with the subscriptions that
+        // existed at its position. `load` therefore omits subscription rows after the commit, and
+        // the observer gets them in log order instead.
         if position >= *self.committed.lock() {
             let backlog = &mut self.observers.lock().backlog;
             for row in rows.iter().filter(|row| row.table == Table::Subscriptions) {
@@ -237,7 +239,7 @@ impl Tables {
         let mut observers = self.observers.lock();
         let mut claims = Vec::new();
         let mut accepted = Vec::with_capacity(rows.len());
-        let has_puts = self.has_puts.load(Ordering::Acquire);
+        let is_startup_over = self.is_startup_over.load(Ordering::Acquire);
         for row in rows {
             let Some(ResolvedRow { row, claimed }) = observers.resolve(position, row) else {
                 continue;
@@ -251,7 +253,7 @@ impl Tables {
             if row.table != Table::Retained {
                 if let Some(observer) = observers.by_table.get(&row.table) {
                     observer.apply(at(position), &row);
-                } else if !has_puts {
+                } else if !is_startup_over {
                     add_to_backlog(&mut observers.backlog, position, &row);
                 }
             }
@@ -344,7 +346,7 @@ impl Tables {
 impl TableStore for Tables {
     /// Relaxed rows are records of the log, too, but are not copied to their table's topic.
     fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64) {
-        if !self.has_puts.swap(true, Ordering::AcqRel) {
+        if !self.is_startup_over.swap(true, Ordering::AcqRel) {
             self.observers.lock().backlog.clear();
             self.set_loaded();
         }

@@ -160,7 +160,7 @@ async fn a_failed_producer_is_replaced() {
     fixture.stop().await;
 }
 
-/// IN-2: a record that no broker would accept is rejected at once; others are stored.
+/// IN-2: a record that is too large for Kafka is rejected at once; others are stored.
 #[tokio::test]
 async fn only_the_record_that_is_too_large_is_rejected() {
     let mut fixture = Fixture::new().await;

@@ -1,8 +1,9 @@
-//! Writes records and waits until they are durable.
+//! Writes records to Kafka, optionally in a transaction, and waits until they are durable.
 //!
-//! Each node writes its own commits and heartbeats, so these need no transactions. Only one node at
-//! a time may write table rows, but a node that has lost this role may not know it yet. So rows are
-//! written in transactions, and opening the writer fences all earlier ones (docs/decisions/019).
+//! The dispatcher's commits and the heartbeats need no transactions, because each node writes only
+//! its own. Only one node at a time may write table rows, but a node that has lost this role may
+//! not know it yet. So rows are written in transactions, and opening the writer fences all earlier
+//! ones (docs/decisions/019).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -140,7 +141,7 @@ impl TransactionalWriter {
             }
         }
         if is_transactional {
-            fail_point::pass("rows.sent");
+            fail_point::hit("rows.sent");
         }
         while producer.in_flight_count() > 0 && !cancelled() {
             // Sends lingering records at once. A timeout is not an error here.

@@ -25,22 +25,24 @@ use super::position;
 /// error. The timeout is just over a whole number of milliseconds, because librdkafka sleeps only
 /// in whole milliseconds and busy-polls for the remainder.
 const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
-/// With more unrouted bytes than this, the node is behind on the log, and the accumulator lingers
-/// longer. This is a few tens of milliseconds of traffic at full load.
+/// If more than this many bytes have been read from the log but not yet routed, the accumulator
+/// waits longer before it sends a request. This is a few tens of milliseconds of traffic at full
+/// load.
 const READ_BACKLOG_BYTES: u64 = 2 << 20;
-/// The `linger.ms` of librdkafka: long enough to pass all records of a request to it.
+/// The value for librdkafka's own `linger.ms`: just long enough to hand all records of one request
+/// to librdkafka.
 const HANDOVER_TIME: Duration = Duration::from_micros(50);
 /// Estimated size of a record's header, key length and so on in a request.
 const RECORD_OVERHEAD: usize = 128;
-/// How long a replaced producer may take to report its last deliveries.
+/// How long to wait for the last delivery reports of a producer that is being replaced.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Appends that wait for their outcome.
 pub(super) struct Pending {
-    /// Messages settle with their delivery report.
+    /// An append of messages settles when its delivery report arrives.
     pub(super) messages: PendingAppends,
-    /// Rows settle when the reader has applied them. Their delivery reports are used only to detect
-    /// failures.
+    /// An append of table rows settles when the log reader has applied them. Its delivery report is
+    /// used only to detect a failure.
     pub(super) rows: PendingAppends,
 }
 
@@ -152,7 +154,8 @@ fn outcome_of(error: &KafkaError) -> AppendOutcome {
 pub(super) struct LogWriter {
     config: ClientConfig,
     topic: String,
-    /// The id of this run. The reader uses it to recognize this node's records.
+    /// Identifies this run of the node process. The reader uses it to recognize this node's
+    /// records.
     pub(super) run: u64,
     pub(super) pending: Arc<Pending>,
     accumulator: Arc<RecordAccumulator<QueuedRecord>>,
@@ -234,11 +237,11 @@ impl LogWriter {
         });
     }
 
-    /// Sends requests until [`Self::stop_sending`]; runs on its own thread.
+    /// Sends produce requests until [`Self::stop_sending`] is called; runs on its own thread.
     pub(super) fn send_requests(&self) {
         while self.accumulator.wait() {
-            // Lock the producer before taking the request, so that no record of a replaced producer
-            // is sent by the next one.
+            // Lock the producer before taking the request, so that a new producer never sends
+            // records that were queued for the one it replaced.
             let producer = self.producer.read();
             if let Some(producer) = &*producer {
                 self.send_request(producer);
@@ -305,7 +308,7 @@ impl LogWriter {
                 producer.poll(POLL_TIMEOUT);
                 producer.client().fatal_error()
             };
-            // `append` leaves it to this thread to report records that it has rejected.
+            // Settle the appends that `append` has rejected. They get no delivery report.
             self.pending.settle();
             if let Some((code, reason)) = fatal_error {
                 tracing::warn!(topic = self.topic, %code, reason, "replacing a failed producer");

@@ -176,7 +176,7 @@ impl Appender {
                 Reply::Value(value) => match self.parse_reply(&append, value) {
                     Ok(reply) => {
                         replies[append.index] = reply;
-                        // An empty append changes nothing, so there is nothing to replay.
+                        // An empty append changes nothing, so a failover cannot lose it.
                         if let Appended::Added { first_seq, skipped } = reply
                             && !append.append.entries.is_empty()
                         {
@@ -196,8 +196,8 @@ impl Appender {
                     retries.push(append);
                 }
                 Reply::Moved => retries.push(append),
-                Reply::TryAgain { reason, is_server_lost } => {
-                    if is_server_lost {
+                Reply::TryAgain { reason, must_reconnect } => {
+                    if must_reconnect {
                         shard.drop_connection(Purpose::Append, connection);
                     }
                     failed = Some(refused(reason));
@@ -236,7 +236,7 @@ impl Appender {
         append.keys.count_dropped(DropReason::QueueLimitExceeded, dropped as u64);
         let (first_seq, skipped) = (first as u64, skipped as usize);
         let next_seq = first_seq + (append.append.entries.len() - skipped) as u64;
-        self.shards.open_queues.appended(append.keys.tag, depth as u64, next_seq);
+        self.shards.open_queues.update_after_append(append.keys.tag, depth as u64, next_seq);
         Ok(Appended::Added { first_seq, skipped })
     }
 }

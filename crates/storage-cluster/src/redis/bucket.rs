@@ -1,4 +1,5 @@
-//! Token buckets that all nodes of a cluster share (QUO-1). Each is one key, changed by one script.
+//! Token buckets that all nodes of a cluster share (QUO-1). Each bucket is one Redis key, which a
+//! Lua script updates atomically.
 
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ pub(super) struct RedisBucket {
     shards: Arc<Shards>,
     windows: Vec<Window>,
     key: Vec<u8>,
+    /// The Redis Cluster hash slot of `key`.
     slot: u16,
 }
 
@@ -23,7 +25,7 @@ impl RedisBucket {
     }
 
     /// Puts `returned` tokens back and takes up to `wanted`. Returns how many were taken.
-    async fn change(&self, wanted: u64, returned: u64) -> Result<u64, StorageError> {
+    async fn return_and_take(&self, wanted: u64, returned: u64) -> Result<u64, StorageError> {
         if self.windows.is_empty() {
             return Ok(wanted);
         }
@@ -46,10 +48,10 @@ impl RedisBucket {
 
 impl TokenBucket for RedisBucket {
     fn draw(&self, n: u64) -> BoxFuture<'_, Result<u64, StorageError>> {
-        Box::pin(self.change(n, 0))
+        Box::pin(self.return_and_take(n, 0))
     }
 
     fn give_back(&self, n: u64) -> BoxFuture<'_, Result<(), StorageError>> {
-        Box::pin(async move { self.change(0, n).await.map(|_| ()) })
+        Box::pin(async move { self.return_and_take(0, n).await.map(|_| ()) })
     }
 }

@@ -22,10 +22,11 @@ use tokio::time::Instant;
 use super::script::SCRIPTS;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, RedisTls, Secret};
 
-/// A replica that disappears may have been promoted. Sentinel announces that within this time.
+/// A replica that disappears may have been promoted to master. Sentinel announces a promotion
+/// within this time. Until then, writes still wait for a replica.
 const PROMOTION_DELAY: Duration = Duration::from_secs(4);
 
-/// A hash of a server's run id and replication id. All bytes zero: no term.
+/// A hash of the `run_id` and `master_replid` that a Redis server reports. All bytes zero: no term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct Term(pub(super) [u8; 8]);
 
@@ -60,12 +61,13 @@ fn failed(error: &RedisError) -> StorageError {
 }
 
 /// Codes of errors that only an operator can resolve.
-const REJECTIONS: [&str; 3] = ["NOAUTH", "NOPERM", "WRONGPASS"];
+const AUTH_ERROR_CODES: [&str; 3] = ["NOAUTH", "NOPERM", "WRONGPASS"];
 
-/// Converts a server error.
+/// Converts a Redis error to `Rejected` if an operator has to resolve it, and otherwise to
+/// `Unavailable`.
 fn server_error(server: &str, error: &RedisError) -> StorageError {
     let text = format!("{server}: {error}");
-    let is_rejected = error.code().is_some_and(|code| REJECTIONS.contains(&code))
+    let is_rejected = error.code().is_some_and(|code| AUTH_ERROR_CODES.contains(&code))
         || matches!(error.kind(), ErrorKind::AuthenticationFailed | ErrorKind::InvalidClientConfig);
     if is_rejected { StorageError::Rejected(text) } else { StorageError::Unavailable(text) }
 }
@@ -173,7 +175,7 @@ impl MasterConnection {
         values.map_err(|error| failed(&error))
     }
 
-    /// Sends commands. Returns their replies, except the ignored ones.
+    /// Sends commands. Returns their replies, except those marked with `Pipeline::ignore`.
     pub(super) async fn query<T: FromRedisValue>(&self, commands: &Pipeline) -> RedisResult<T> {
         commands.query_async(&mut self.connection.clone()).await
     }

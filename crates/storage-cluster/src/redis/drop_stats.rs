@@ -1,7 +1,7 @@
 //! Shares the statistics of dropped messages between the nodes.
 //!
-//! Each node writes its rows to its own hash, and reads those of the others. The caller defines the
-//! content of the rows. They are not in the log, because nothing depends on them.
+//! Each node writes its rows to its own Redis hash, and reads those of the others. The caller
+//! defines the content of the rows. They are not in the log, because nothing depends on them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,14 +15,15 @@ use super::shared_keys::SharedKeys;
 const ROWS_PER_COMMAND: usize = 500;
 /// Rows of a node that no longer updates them expire after a week.
 const EXPIRY_S: i64 = 7 * 24 * 3600;
-/// This node has not read the number of deletions yet.
+/// The value of `deletions` until this node has read the counter from Redis.
 const UNKNOWN: u64 = u64::MAX;
 
 /// The rows of all nodes.
 pub(super) struct ClusterDropStats {
     keys: SharedKeys,
     node: String,
-    /// How many times the rows of all nodes were deleted, as far as this node knows.
+    /// The last value that this node has seen of a Redis counter. [`DropStats::delete`] increments
+    /// the counter, which tells the other nodes that their rows were deleted.
     deletions: AtomicU64,
 }
 
@@ -90,7 +91,7 @@ impl ClusterDropStats {
         remove.srem(&nodes, node).ignore().exists(self.node_key(node));
         let (has_rows,): (bool,) = self.keys.run(&remove).await?;
         if has_rows {
-            // The node has written its first rows since this node found none.
+            // The node has written rows in the meantime, so register it again.
             let () = self.keys.run(Pipeline::new().sadd(&nodes, node).ignore()).await?;
         }
         Ok(())

@@ -6,9 +6,9 @@
 //! · properties (length, bytes) · payload
 //! ```
 //!
-//! Numbers are little endian. Lengths, counts and ids have a variable length, with seven bits per
-//! byte. When a PUBREC arrives, a script sets the lowest bit of the flags. Fields that only the
-//! dispatcher needs, such as the packet id, are not included.
+//! Numbers are little endian. Lengths, counts and subscription ids are varints, with seven bits per
+//! byte. When a PUBREC arrives, a Lua script in Redis sets the lowest bit of the flags. Fields that
+//! only the dispatcher needs, such as the packet id, are not included.
 
 use std::sync::Arc;
 
@@ -70,8 +70,8 @@ fn put_bytes(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-/// Decodes the entries of one page. Consecutive entries share equal publishers and subscription
-/// ids.
+/// Decodes the entries of one page. If consecutive entries have the same publisher or subscription
+/// ids, they share one allocation.
 #[derive(Debug, Default)]
 pub(super) struct Decoder {
     publisher: Option<Arc<Publisher>>,

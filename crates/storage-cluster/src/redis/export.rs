@@ -20,6 +20,7 @@ const PAGE_BYTES: usize = 64 << 10;
 pub(crate) struct RedisExport(pub(super) Arc<Shards>);
 
 impl RedisExport {
+    /// A number that increases whenever this node sees a new or restarted Redis master.
     pub(crate) fn term_count(&self) -> usize {
         self.0.health.term_count()
     }

@@ -1,4 +1,4 @@
-//! The health of Redis: unavailable masters, and changes of masters.
+//! The health of Redis: which masters are unavailable, and when a master was last replaced.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,8 @@ pub(super) struct RedisHealth {
 struct Inner {
     /// Unavailable masters, each with the start of its outage and the reason.
     unavailable: BTreeMap<String, (Instant, String)>,
-    /// All terms that were ever seen.
+    /// All terms that this node has seen. A term is the period during which one server process is a
+    /// master (see [`super::connection`]).
     terms: Vec<Term>,
     /// Set once this node has connected to all masters. From then on, a new term means a new
     /// master.

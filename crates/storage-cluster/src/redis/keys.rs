@@ -1,8 +1,9 @@
 //! The keys of queues in Redis.
 //!
 //! A key contains a hash of the client id or group name instead of the id itself, which may be long
-//! or contain braces. All keys of a queue have the same hash tag, so they are in one slot. The
-//! scripts compare the full id, so that two ids never share a queue.
+//! or contain braces. All keys of a queue have the same hash tag, so Redis Cluster puts them in the
+//! same hash slot. The Lua scripts also compare the id itself, or the full digest of a long id, so
+//! that two ids with the same hash tag never share a queue.
 
 use sha2::{Digest, Sha256};
 use sluice_storage::QueueKey;
@@ -11,14 +12,14 @@ use sluice_telemetry::{Direction, DropReason, record_dropped};
 /// Scripts compare longer ids by their digest, so that calls stay small.
 const MAX_INLINE_ID: usize = 64;
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-/// 128 bits, six per digit.
+/// The length of a hash tag: 128 bits, at six bits per base64 digit.
 const TAG_DIGITS: usize = 22;
 pub(super) const SLOTS: u16 = 16_384;
 
 /// The keys of one queue, and its identity for scripts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RedisKeys {
-    /// The first half of the id's digest.
+    /// The hash tag as a number: the first half of the id's digest.
     pub(super) tag: u128,
     pub(super) slot: u16,
     /// The common part of all keys, up to the closing brace.
@@ -34,7 +35,9 @@ pub(super) struct RedisKeys {
 pub(super) enum KeyKind {
     Meta,
     List,
+    /// Unacknowledged entries that were moved out of the list.
     Parked,
+    /// Contains [`RedisKeys::long_id`].
     Id,
 }
 

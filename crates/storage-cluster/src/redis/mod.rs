@@ -68,7 +68,7 @@ impl Redis {
     /// Connects to all masters. Fails if one is unavailable.
     pub async fn connect(settings: RedisSettings) -> Result<Self, StorageError> {
         let redis = Self::start(settings);
-        redis.connected().await?;
+        redis.connect_to_masters().await?;
         Ok(redis)
     }
 
@@ -82,8 +82,8 @@ impl Redis {
         Self { shards, queues }
     }
 
-    /// Connects to all masters. Fails if one is unavailable; later calls try again.
-    pub async fn connected(&self) -> Result<(), StorageError> {
+    /// Connects to all masters. Fails if one is unavailable, and can then be called again.
+    pub async fn connect_to_masters(&self) -> Result<(), StorageError> {
         self.shards.refresh_slots().await;
         for shard in self.shards.masters() {
             self.shards.connection(&shard, Purpose::Session).await?;
@@ -122,7 +122,7 @@ impl Redis {
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "bucket", windows))
     }
 
-    /// The rate limit for copies into DEVICE queues in the whole cluster (DEV-7).
+    /// The cluster-wide rate limit for messages that are stored in DEVICE queues (DEV-7).
     pub fn device_bucket(&self) -> Arc<dyn TokenBucket> {
         let windows = self.shards.settings.device_bucket.clone();
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "device-bucket", windows))
@@ -133,7 +133,7 @@ impl Redis {
         Arc::new(ClusterDropStats::new(Arc::clone(&self.shards), node))
     }
 
-    /// A list of events for operators, with about `max_events` entries.
+    /// A list of events for operators, which keeps about the last `max_events` of them.
     pub fn events(&self, name: &str, max_events: usize) -> Arc<dyn EventLog> {
         Arc::new(EventStream::new(Arc::clone(&self.shards), name, max_events))
     }
@@ -145,7 +145,7 @@ impl Redis {
 
     /// Waits until Redis has executed all pending calls. Fails after `timeout`.
     pub async fn stop(self, timeout: Duration) -> Result<(), StorageError> {
-        self.report_unused_cursors();
+        self.restore_previous_cursors();
         let deadline = Instant::now() + timeout;
         let prefix = &self.shards.settings.prefix;
         let any_queue = QueueKey::Device(ClientId::new(""));
@@ -172,10 +172,10 @@ impl Redis {
     }
 
     /// Opening a queue invalidates the cursor (the final send position) that the previous
-    /// connection reported. This method restores the cursor of every queue that has sent nothing
-    /// since, so that the next connection does not set DUP needlessly.
-    fn report_unused_cursors(&self) {
-        for (epoch, cursor) in self.shards.open_queues.unused_cursors() {
+    /// connection reported. This method restores the cursor of every queue from which nothing has
+    /// been sent since, so that the next connection does not set DUP needlessly.
+    fn restore_previous_cursors(&self) {
+        for (epoch, cursor) in self.shards.open_queues.previous_cursors() {
             let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &cursor.queue));
             let shard = self.shards.of_slot(keys.slot);
             let operation = Operation::Ack {

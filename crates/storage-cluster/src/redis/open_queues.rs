@@ -20,13 +20,13 @@ pub(super) struct OpenQueue {
     pub(super) next_seq: u64,
     pub(super) epoch: u64,
     /// The final send position of the previous connection, until the current one sends something.
-    pub(super) unused_cursor: Option<UnusedCursor>,
+    pub(super) previous_cursor: Option<PreviousCursor>,
 }
 
-/// The cursor (final send position) of a queue's previous connection. It is still valid, because
-/// nothing has been sent since.
+/// The cursor that a queue's previous connection reported when it ended: no entry from `sent_below`
+/// on was sent. It is still valid, because the current connection has not sent anything.
 #[derive(Clone, Debug)]
-pub(super) struct UnusedCursor {
+pub(super) struct PreviousCursor {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
     pub(super) sent_below: u64,
@@ -58,7 +58,7 @@ impl OpenQueues {
     }
 
     /// Updates the depth and the end of an open queue. Other queues are ignored.
-    pub(super) fn appended(&self, tag: u128, depth: u64, next_seq: u64) {
+    pub(super) fn update_after_append(&self, tag: u128, depth: u64, next_seq: u64) {
         if let Some(queue) = self.part(tag).lock().get_mut(&tag) {
             queue.depth = depth;
             queue.next_seq = queue.next_seq.max(next_seq);
@@ -67,10 +67,10 @@ impl OpenQueues {
 
     /// Updates the depth and the end of a queue that was read. Adds it if this node has not opened
     /// it.
-    pub(super) fn read(&self, tag: u128, depth: u64, next_seq: u64) {
+    pub(super) fn update_after_read(&self, tag: u128, depth: u64, next_seq: u64) {
         let mut part = self.part(tag).lock();
         let queue =
-            part.entry(tag).or_insert(OpenQueue { depth, next_seq, epoch: 0, unused_cursor: None });
+            part.entry(tag).or_insert(OpenQueue { depth, next_seq, epoch: 0, previous_cursor: None });
         queue.depth = depth;
         queue.next_seq = queue.next_seq.max(next_seq);
     }
@@ -80,25 +80,25 @@ impl OpenQueues {
         self.part(tag).lock().get(&tag).map(|queue| queue.next_seq)
     }
 
-    /// The epoch with which this node has opened the queue, or 0 if it has not. A call with epoch 0
-    /// is never fenced, and fences no one.
+    /// The epoch with which this node has opened the queue, or 0 if it has not. Redis skips the
+    /// fencing check for a call with epoch 0, and leaves the queue's epoch unchanged.
     pub(super) fn epoch(&self, tag: u128) -> u64 {
         self.part(tag).lock().get(&tag).map_or(0, |queue| queue.epoch)
     }
 
-    /// Discards the previous cursor, because the connection is sending or has reported its own.
-    pub(super) fn cursor_used(&self, tag: u128) {
+    /// Discards the previous cursor, because the current connection has started to send.
+    pub(super) fn discard_previous_cursor(&self, tag: u128) {
         if let Some(queue) = self.part(tag).lock().get_mut(&tag) {
-            queue.unused_cursor = None;
+            queue.previous_cursor = None;
         }
     }
 
-    /// All unused cursors, with the epoch of their queue.
-    pub(super) fn unused_cursors(&self) -> Vec<(u64, UnusedCursor)> {
+    /// All previous cursors that are still valid, with the epoch of their queue.
+    pub(super) fn previous_cursors(&self) -> Vec<(u64, PreviousCursor)> {
         let mut cursors = Vec::new();
         for part in &self.parts {
             for queue in part.lock().values() {
-                if let Some(cursor) = &queue.unused_cursor {
+                if let Some(cursor) = &queue.previous_cursor {
                     cursors.push((queue.epoch, cursor.clone()));
                 }
             }

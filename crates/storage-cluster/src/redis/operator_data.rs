@@ -1,4 +1,4 @@
-//! Events and node reports for operators, in Redis.
+//! Stores the client history, the audit log and the monitoring reports of all nodes in Redis.
 
 use std::sync::Arc;
 

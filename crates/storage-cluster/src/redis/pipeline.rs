@@ -1,9 +1,9 @@
 //! The calls from sessions to one Redis master.
 //!
 //! All waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
-//! An acknowledgement, a PUBREC mark or a removal must not be lost, so it is retried until a master
-//! has executed it. All three can safely be sent twice. A call whose caller waits for a reply fails
-//! at its deadline.
+//! A call that acknowledges messages, records a PUBREC or removes a queue must not be lost, so it
+//! is retried until a master has executed it. All three can safely be sent twice. A call whose
+//! caller waits for a reply fails at its deadline.
 //!
 //! The callers limit the number of waiting calls: a queue's acknowledgements are merged and cannot
 //! outnumber its messages in flight, and every other call has a caller waiting for it.
@@ -60,7 +60,7 @@ pub(super) enum Waiter {
 pub(super) enum Cursor {
     /// The connection is still open and may already have sent more.
     Provisional,
-    /// The connection has ended: nothing was sent from the position on.
+    /// The connection has ended: it has sent nothing at or above `sent_below`.
     Final,
     /// The position is unaffected: the entries were not acknowledged, but moved to another queue or
     /// dropped.
@@ -326,13 +326,13 @@ pub(super) enum Reply {
     Value(Value),
     /// The server does not have the script. Load all scripts, and try again.
     NoScript,
-    /// Another master has the slot.
+    /// Another master owns the hash slot.
     Moved,
     /// The command may work later.
     TryAgain {
         reason: String,
         /// This server is no longer a usable master.
-        is_server_lost: bool,
+        must_reconnect: bool,
     },
     Failed(StorageError),
 }
@@ -348,18 +348,18 @@ impl Reply {
                 ServerErrorKind::BusyLoading
                 | ServerErrorKind::ReadOnly
                 | ServerErrorKind::MasterDown,
-            ) => Self::TryAgain { reason, is_server_lost: true },
+            ) => Self::TryAgain { reason, must_reconnect: true },
             Some(ServerErrorKind::ClusterDown | ServerErrorKind::TryAgain) => {
-                Self::TryAgain { reason, is_server_lost: false }
+                Self::TryAgain { reason, must_reconnect: false }
             }
             // An operator must free memory or disk space, or add replicas. The error can also come
             // from a command inside a script.
             _ if ["OOM ", "MISCONF ", "NOREPLICAS "].iter().any(|code| reason.contains(code)) => {
-                Self::TryAgain { reason, is_server_lost: false }
+                Self::TryAgain { reason, must_reconnect: false }
             }
             // The script itself raised this error.
             _ if reason.contains("user_script") => Self::Failed(StorageError::Damaged(reason)),
-            _ => Self::TryAgain { reason, is_server_lost: false },
+            _ => Self::TryAgain { reason, must_reconnect: false },
         }
     }
 }
@@ -440,8 +440,8 @@ async fn send(
     }
 }
 
-/// Sends the calls, and records the writes among them for a replay. Durable calls return when a
-/// replica has them.
+/// Sends the calls, and records the writes among them for a replay. For [`Purpose::Durable`], also
+/// waits until a replica has the writes.
 async fn execute(
     shards: &Arc<Shards>,
     shard: &Arc<Shard>,
@@ -490,7 +490,7 @@ async fn handle_replies(
     connection: &Arc<MasterConnection>,
     answered: impl Iterator<Item = (Call, Value)>,
 ) -> Result<(), StorageError> {
-    let mut unanswered = Vec::new();
+    let mut to_retry = Vec::new();
     let mut has_moved = false;
     let mut needs_scripts = false;
     let mut error = None;
@@ -500,18 +500,18 @@ async fn handle_replies(
             Reply::Failed(error) => call.fail(error),
             Reply::NoScript => {
                 needs_scripts = true;
-                unanswered.push(call);
+                to_retry.push(call);
             }
             Reply::Moved => {
                 has_moved = true;
-                unanswered.push(call);
+                to_retry.push(call);
             }
-            Reply::TryAgain { reason, is_server_lost } => {
-                if is_server_lost {
+            Reply::TryAgain { reason, must_reconnect } => {
+                if must_reconnect {
                     shard.drop_connection(pipeline.purpose, connection);
                 }
                 error = Some(refused(reason));
-                unanswered.push(call);
+                to_retry.push(call);
             }
         }
     }
@@ -519,26 +519,26 @@ async fn handle_replies(
         error = Some(not_loaded);
     }
     if has_moved {
-        redistribute(shards, shard, pipeline, unanswered).await;
-    } else if !unanswered.is_empty() {
-        pipeline.waiting.lock().put_back(unanswered);
+        redistribute(shards, shard, pipeline, to_retry).await;
+    } else if !to_retry.is_empty() {
+        pipeline.waiting.lock().put_back(to_retry);
     }
     error.map_or(Ok(()), Err)
 }
 
-/// Refreshes the slots, and passes all waiting calls to the shards that own their slots now. They
-/// are older than the calls already queued there, so they go to the front.
+/// Refreshes the map of hash slots, and passes all waiting calls to the shards that now own their
+/// keys. They are older than the calls already queued there, so they go to the front.
 async fn redistribute(
     shards: &Arc<Shards>,
     shard: &Arc<Shard>,
     pipeline: &CallPipeline,
-    unanswered: Vec<Call>,
+    to_retry: Vec<Call>,
 ) {
     shards.refresh_slots().await;
     let mut moved = Vec::new();
     {
         let mut waiting = pipeline.waiting.lock();
-        waiting.put_back(unanswered);
+        waiting.put_back(to_retry);
         let mut remaining = Vec::new();
         for call in waiting.take(usize::MAX) {
             let owner = shards.of_slot(call.keys.slot);
@@ -557,14 +557,15 @@ async fn redistribute(
     }
 }
 
-/// Waits until a replica has all writes of the connection, for as long as the server is a master.
+/// Waits until a replica has all writes of the connection. Fails if the server is no longer the
+/// master.
 async fn wait_for_replica(
     shards: &Shards,
     connection: &MasterConnection,
 ) -> Result<(), StorageError> {
     while !connection.wait_for_replica(REPLICA_TIMEOUT).await? {
         metrics::REDIS_REPLICA_LATE.inc();
-        // The replica may have become the master.
+        // The replica may not confirm because it was promoted to master. Ask the Sentinels.
         sentinel::poll(&shards.settings).await.confirm(&connection.address)?;
         // The replica may also have disconnected. Asking for the role also updates the number of
         // replicas.

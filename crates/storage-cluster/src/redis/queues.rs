@@ -17,7 +17,7 @@ use super::append::Appender;
 use super::connection::unavailable;
 use super::entry::Decoder;
 use super::keys::RedisKeys;
-use super::open_queues::{OpenQueue, UnusedCursor};
+use super::open_queues::{OpenQueue, PreviousCursor};
 use super::pipeline::{Call, Cursor, Operation, Waiter};
 use super::shards::Shards;
 
@@ -106,14 +106,16 @@ impl RedisQueues {
             id_ranges: parse_ranges(id_ranges)?,
         };
         let has_final_cursor = number(6)? == 1;
-        // The connection that reserved these ids may have ended before a replica had them.
+        // The connection that reserved these ids may have ended before the reservation reached a
+        // replica. Repeat the reservation, and wait for a replica to confirm it.
         if let Some(range) = state.unconfirmed_range(number(8)?) {
             let reserve = Operation::Reserve { range };
             let replicated = self.call(Arc::clone(&keys), incarnation, epoch, reserve);
             let no_replica = |_| unavailable("no Redis replica is responding");
             let replicated = timeout(self.shards.settings.read_timeout, receive(replicated)).await;
             if let Err(error) = replicated.map_err(no_replica).flatten() {
-                // Nothing was sent, so the cursor of the last connection is still valid.
+                // Nothing was sent, so the final send position of the previous connection is still
+                // valid. Store it again, because opening the queue has marked it as provisional.
                 if has_final_cursor {
                     let (sent_below, cursor) = (state.sent_below, Cursor::Final);
                     let operation = Operation::Ack { seqs: Vec::new(), sent_below, cursor };
@@ -122,12 +124,12 @@ impl RedisQueues {
                 return Err(error);
             }
         }
-        let unused_cursor = has_final_cursor.then(|| {
+        let previous_cursor = has_final_cursor.then(|| {
             let sent_below = state.sent_below;
-            UnusedCursor { queue, incarnation, sent_below }
+            PreviousCursor { queue, incarnation, sent_below }
         });
         let next_seq = state.next_seq;
-        let open_queue = OpenQueue { depth: number(5)?, next_seq, epoch, unused_cursor };
+        let open_queue = OpenQueue { depth: number(5)?, next_seq, epoch, previous_cursor };
         self.shards.open_queues.insert(keys.tag, open_queue);
         Ok(state)
     }
@@ -160,7 +162,7 @@ impl RedisQueues {
         };
         let (next_seq, depth, dropped, parked) = (number()?, number()?, number()?, number()?);
         keys.count_dropped(DropReason::QueueLimitExceeded, dropped);
-        self.shards.open_queues.read(keys.tag, depth, next_seq);
+        self.shards.open_queues.update_after_read(keys.tag, depth, next_seq);
         let messages = parse_page(&mut fields, parked)?;
         Ok(Page { messages, next_seq })
     }
@@ -180,9 +182,10 @@ pub(super) fn parse_ranges(raw: &[u8]) -> Result<Vec<PacketIdRange>, StorageErro
     raw.chunks_exact(10).map(range).collect()
 }
 
-/// Parses the entries of a page: first `parked` pairs of sequence number and entry, then the
-/// sequence number of the first entry of the list, and the entries from there on. Removed ones are
-/// empty.
+/// Parses the entries of a page. First come `parked` pairs of sequence number and entry: old
+/// entries that were moved from the queue's list to a hash (see `lua/core.lua`). Then come one
+/// sequence number, and the consecutive list entries from that number on. An entry that has been
+/// removed is an empty string.
 pub(super) fn parse_page(
     fields: &mut impl Iterator<Item = Value>,
     parked: u64,
@@ -263,11 +266,11 @@ impl DurableQueues for RedisQueues {
         let open_queues = &self.shards.open_queues;
         let epoch = open_queues.epoch(keys.tag);
         let cursor = if seqs.is_empty() {
-            // The connection has ended.
+            // An empty acknowledgement means that the connection has ended.
             open_queues.remove(keys.tag);
             Cursor::Final
         } else {
-            open_queues.cursor_used(keys.tag);
+            open_queues.discard_previous_cursor(keys.tag);
             Cursor::Provisional
         };
         let operation = Operation::Ack { seqs: seqs.to_vec(), sent_below, cursor };
@@ -321,7 +324,7 @@ impl DurableQueues for RedisQueues {
     ) {
         let keys = self.keys(queue);
         let epoch = self.shards.open_queues.epoch(keys.tag);
-        self.shards.open_queues.cursor_used(keys.tag);
+        self.shards.open_queues.discard_previous_cursor(keys.tag);
         let operation = Operation::Reserve { range };
         self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::Sink(sink, ticket) });
     }

@@ -18,8 +18,8 @@ pub(super) enum Script {
     DeliveryState,
 }
 
-/// Builds a script from `core.lua` and the given parts. A part that does not return continues in
-/// the next one, which sees its local variables.
+/// Builds a script from `core.lua` and the given parts. The files are concatenated: unless a part
+/// returns, execution continues in the next part, which can use its local variables.
 macro_rules! queue_script {
     ($($part:literal),+) => {
         concat!(include_str!("lua/core.lua"), $("\n", include_str!($part)),+)

@@ -16,7 +16,7 @@ use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, Secret};
 
 /// How long to wait for the other Sentinels once the first one has answered.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
-/// This is short, so that unreachable Sentinels do not hold up the work with a healthy master.
+/// This is short, so that unreachable Sentinels do not delay requests to a healthy master.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 static POLL_LOG: Throttle = Throttle::per_minute();
@@ -24,7 +24,7 @@ static POLL_LOG: Throttle = Throttle::per_minute();
 /// One Sentinel's view of the master.
 struct Answer {
     address: RedisAddress,
-    /// Grows with every failover.
+    /// Sentinel's `config-epoch`, which increases with every failover.
     config_epoch: Option<u64>,
 }
 
@@ -98,7 +98,7 @@ async fn query(
 ) -> Result<Answer, StorageError> {
     let mut connection = connect(&settings, &sentinel, password.as_ref(), None).await?;
     // During a failover, only the second command returns the new address. It comes last, so that
-    // the address is never older than the epoch.
+    // the address is never older than `config-epoch`.
     let mut commands = redis::pipe();
     commands.cmd("SENTINEL").arg("MASTER").arg(&master);
     commands.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&master);

@@ -1,4 +1,5 @@
-//! The Redis masters, the slots that they own, and the connections to them.
+//! The Redis masters, the hash slots that they own, and the connections to them. In this module,
+//! "slot" always means a Redis hash slot.
 //!
 //! The cluster connection of the `redis` crate cannot replace this module, because it reconnects by
 //! itself. After a failover, new writes would reach the new master before this node has replayed
@@ -36,8 +37,8 @@ const SCRIPT_ATTEMPTS: usize = 3;
 /// Writes per pipeline during a replay.
 const REPLAY_BATCH: usize = 256;
 
-/// What a connection is for. Each purpose has its own connection to every master, so that none
-/// waits for another.
+/// What a connection is for. Each purpose has its own connection to every master, so that one kind
+/// of call never waits behind another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// Large batches of new messages.
@@ -55,8 +56,8 @@ pub(super) struct Shard {
     address: Option<RedisAddress>,
     /// One for each [`Purpose`].
     connections: [ConnectionCell; 3],
-    /// The current master. Writes that another server has executed count as failed. `None` while
-    /// recent writes are replayed on a new master.
+    /// The current master. Writes that a former master executes from now on count as failed. `None`
+    /// while recent writes are replayed on a new master.
     master: Mutex<Option<Master>>,
     recent_writes: RecentWrites,
     /// Held while recent writes are replayed. The master is not used until the replay is complete.
@@ -68,6 +69,7 @@ pub(super) struct Shard {
 /// A master that this node uses.
 #[derive(Clone, Copy, Debug)]
 struct Master {
+    /// Identifies the server process and its replication history. A restart or failover changes it.
     term: Term,
     /// When the replay of recent writes was complete.
     since: Instant,
@@ -82,7 +84,7 @@ struct ConnectionCell {
 }
 
 struct SlotTable {
-    /// All shards that were ever known. A master that returns keeps its shard.
+    /// All shards that were ever known. A server that becomes a master again gets its old shard.
     shards: Vec<Arc<Shard>>,
     /// The indices of the shards that own slots.
     masters: Vec<u16>,
@@ -99,7 +101,7 @@ pub(super) struct Shards {
     last_refresh: tokio::sync::Mutex<Option<Instant>>,
     pub(super) open_queues: OpenQueues,
     pub(super) health: RedisHealth,
-    /// `None`: the backend has stopped.
+    /// The background tasks. `None` after [`Self::stop`].
     tasks: Mutex<Option<Vec<JoinHandle<()>>>>,
 }
 
@@ -177,7 +179,7 @@ impl Shards {
         }
     }
 
-    /// Adds a task that is aborted when the backend stops.
+    /// Adds a task that is aborted by [`Self::stop`].
     pub(super) fn add_task(&self, task: JoinHandle<()>) {
         match self.tasks.lock().as_mut() {
             Some(tasks) => tasks.push(task),
@@ -254,8 +256,8 @@ impl Shards {
                 Some(Reply::Value(value)) => return Ok((value, connection)),
                 Some(Reply::NoScript) => connection.load_scripts().await?,
                 Some(Reply::Moved) => self.refresh_slots().await,
-                Some(Reply::TryAgain { reason, is_server_lost }) => {
-                    if is_server_lost {
+                Some(Reply::TryAgain { reason, must_reconnect }) => {
+                    if must_reconnect {
                         drop_connection();
                     }
                     last_error = refused(reason);
@@ -336,7 +338,7 @@ impl Shards {
             if master.is_some_and(|master| master.term == connection.term) {
                 return Ok(());
             }
-            // From here on, `record_writes` rejects writes that another server has executed.
+            // From here on, `record_writes` rejects writes that the former master has executed.
             *master = None;
         }
         // Include the writes that were sent to the previous owner of these slots.
@@ -366,7 +368,7 @@ impl Shards {
 
     // === health ===
 
-    /// Asks the master on every open connection for its role, and drops connections to servers that
+    /// Asks for the server's role on every open connection, and drops connections to servers that
     /// do not respond or are no longer the master. Returns whether all connections were healthy.
     async fn check(&self, shard: &Shard) -> bool {
         let mut connections = shard.open_connections();
@@ -470,20 +472,21 @@ impl SlotTable {
     }
 }
 
-/// Sends writes that the server may already have executed.
+/// Sends recent writes to a new master. They are idempotent, so it may already have some of them.
 async fn replay(
     connection: &MasterConnection,
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> Result<(), StorageError> {
     let mut first_seqs = first_seqs(writes);
-    // A node that takes over a session may append entries again that it has already removed. Run
-    // the removals once more at the end, so that those entries stay removed.
+    // After taking over a session, this node may have appended entries again after it had removed
+    // them. Run the removals once more at the end, so that those entries stay removed.
     let removals = writes.iter().filter(|(_, write)| write.removes_entries);
     let writes: Vec<_> = writes.iter().chain(removals).collect();
     for batch in writes.chunks(REPLAY_BATCH) {
         let mut pipeline = Pipeline::with_capacity(2 * batch.len());
         for (_, write) in batch {
-            // The queue may be missing, or may end before the first replayed write.
+            // The new master may lack the queue, or the entries before the first replayed write. So
+            // first restore the queue and its next sequence number.
             if let Some((incarnation, _)) = write.queue
                 && let Some(start) = first_seqs.remove(&(write.keys.tag, incarnation))
             {
@@ -513,7 +516,7 @@ async fn replay(
     Ok(())
 }
 
-/// Checks all masters regularly, for as long as the backend runs.
+/// Checks all masters regularly, until [`Shards::stop`] is called.
 pub(super) async fn monitor(shards: Arc<Shards>) {
     let mut checks = 0_u32;
     loop {

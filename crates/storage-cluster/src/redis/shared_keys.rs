@@ -1,5 +1,5 @@
-//! Data that all nodes share and only operators need. Nothing depends on it, so it is not in the
-//! log. All its keys are in one slot.
+//! Redis keys for data that all nodes share and only operators need, such as the history. Message
+//! delivery does not depend on this data, so it is not in the log. All keys are in one hash slot.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl SharedKeys {
                 if error.is_io_error() {
                     shard.drop_connection(Purpose::Session, &connection);
                 }
-                // The slot may have moved. The caller tries again later.
+                // The hash slot may have moved to another master. The caller tries again later.
                 self.shards.refresh_slots().await;
                 Err(refused(error))
             }

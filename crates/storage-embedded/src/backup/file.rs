@@ -1,18 +1,19 @@
-//! The format of a backup file.
+//! The format of a backup file. A plain number after a field is its size in bytes. The capitalized
+//! names are the kinds of blocks, each followed by the data that it contains.
 //!
 //! ```text
 //! file:     magic 8 · version u32 · blocks
-//! block:    length u32 · kind u8 · zero 3 · crc u32 · data
+//! block:    length u32 · kind u8 · padding 3 · crc u32 · data
 //! Info:     created u64 (ms) · expected size u64 · data format, as in the file FORMAT
 //! File:     path in the data folder; its contents follow as Data
 //! Keyspace: name; its contents follow as Rows
 //! Rows:     key length u32 · value length u32 · key · value, repeated
-//! Messages: like Rows, with a queue of a cluster as the key, and its next message as the value
+//! Messages: like Rows; the key names a queue of a cluster, and the value is its next message
 //! Failed:   why the broker could not finish the backup
 //! End:      the backup is complete
 //! ```
-//! Numbers are little endian. The CRC-32C of a block continues that of the previous one, so a
-//! missing block is noticed, too.
+//! Numbers are little endian. The CRC-32C of a block starts from the CRC of the previous block, so
+//! it also detects a missing block.
 
 use std::io::{self, Read, Write};
 

@@ -1,4 +1,4 @@
-//! Keeps segments of the log until a backup has copied them.
+//! Prevents the deletion of log segments until a backup has copied them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

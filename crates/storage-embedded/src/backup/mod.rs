@@ -1,12 +1,13 @@
 //! Backups of the running storage.
 //!
 //! A backup is what a crash at one moment would leave on disk: the files of the log up to that
-//! moment, and the rows of the state database as of the last checkpoint before it. A broker starts
-//! from a restored folder as it would after a crash, by replaying the rest of the log.
+//! moment, and the rows of the projection (the fjall database) as of the last checkpoint before it.
+//! A broker starts from a restored folder as it would after a crash, by replaying the rest of the
+//! log.
 //!
-//! The broker keeps running during a backup. The state database provides a snapshot, and the log
-//! keeps its segments until they are copied. If that takes too much disk space, the broker cancels
-//! the backup.
+//! The broker keeps running during a backup. The projection provides a snapshot, and the log keeps
+//! its segments until they are copied. If that takes too much disk space, the broker cancels the
+//! backup.
 
 mod file;
 mod hold;
@@ -39,6 +40,7 @@ pub(super) use self::restore::finish_restore;
 #[derive(Clone, Debug)]
 pub struct Backups {
     checkpointer: Arc<Checkpointer>,
+    /// The folder with the client history and the audit log.
     events: PathBuf,
 }
 
@@ -48,7 +50,9 @@ pub struct Backup {
     segments: Vec<SegmentInfo>,
     /// The restored broker replays the log from this offset.
     replay_from: u64,
+    /// A snapshot of each key space of the projection.
     spaces: Vec<(Space, Rows)>,
+    /// Keeps the segments from being removed until they are copied.
     hold: Arc<LogHold>,
     source: Backups,
 }

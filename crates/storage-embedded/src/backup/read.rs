@@ -75,8 +75,8 @@ impl<R: Read> BackupReader<R> {
         self.blocks.version > FIRST_VERSION
     }
 
-    /// Reads the backup to its end, and checks that it is complete and not damaged. `progress`
-    /// receives the number of bytes after each block.
+    /// Reads the backup to its end, and checks that it is complete and not damaged. After each
+    /// block, `progress` receives the number of bytes read so far.
     pub fn verify(self, progress: &mut dyn FnMut(u64)) -> Result<Contents, BackupError> {
         self.read_into(&mut Discard, progress)
     }

@@ -1,8 +1,8 @@
 //! Restores a backup into the folder of a stopped broker.
 //!
 //! ```text
-//! restoring/  the data so far; an interrupted restore leaves it, and the next one removes it
-//! restored/   all data, durable; it replaces the old data now, or at the next start
+//! restoring/  incomplete data; if a restore is interrupted, the next one removes this folder
+//! restored/   complete, synced data; replaces the old data at once, or at startup after a crash
 //! ```
 //! So after a crash, the folder contains either the old data or the whole backup.
 
@@ -77,6 +77,7 @@ impl<R: Read> BackupReader<R> {
             rows: WriteBatch::default(),
         };
         let contents = self.read_into(&mut target, progress)?;
+        // Only the backup of a single node contains files.
         if target.file.is_none() {
             return Err(BackupError::new(
                 "this is the backup of a cluster: restore it with storage.type=cluster",

@@ -1,5 +1,5 @@
-//! Backups of a cluster. They have the same format as other backups, but contain queued messages
-//! instead of a log.
+//! Backups of a cluster. They have the same format as backups of a single node, but contain queued
+//! messages instead of a log.
 
 use std::io::{Read, Write};
 
@@ -15,7 +15,7 @@ use crate::projection::Space;
 /// Writes the backup of a cluster.
 pub struct ClusterBackupWriter<'a> {
     out: BlockWriter<'a>,
-    /// Rows that are not written yet.
+    /// Encoded rows or messages, depending on `kind`, that are not written yet.
     block: Vec<u8>,
     kind: BlockKind,
 }
@@ -35,9 +35,9 @@ impl<'a> ClusterBackupWriter<'a> {
         Ok(Self { out, block: Vec::new(), kind: BlockKind::Rows })
     }
 
-    /// The next rows belong to this table.
+    /// Starts a table: the rows that are added next belong to it.
     pub fn table(&mut self, table: Table) -> Result<(), BackupError> {
-        self.write_rows()?;
+        self.flush_block()?;
         self.out.block(BlockKind::Keyspace, keyspace_name(Space::Table(table)).as_bytes())
     }
 
@@ -52,14 +52,14 @@ impl<'a> ClusterBackupWriter<'a> {
 
     fn add(&mut self, kind: BlockKind, key: &[u8], value: &[u8]) -> Result<(), BackupError> {
         if kind != self.kind {
-            self.write_rows()?;
+            self.flush_block()?;
             self.kind = kind;
         }
         put_row(&mut self.block, key, value);
-        if self.block.len() < BATCH_BYTES { Ok(()) } else { self.write_rows() }
+        if self.block.len() < BATCH_BYTES { Ok(()) } else { self.flush_block() }
     }
 
-    fn write_rows(&mut self) -> Result<(), BackupError> {
+    fn flush_block(&mut self) -> Result<(), BackupError> {
         if !self.block.is_empty() {
             self.out.block(self.kind, &self.block)?;
             self.block.clear();
@@ -67,9 +67,10 @@ impl<'a> ClusterBackupWriter<'a> {
         Ok(())
     }
 
-    /// Ends the backup. If it failed, the reason is written to the file.
+    /// Ends the backup. `written` is the result of writing its contents; an error is recorded in
+    /// the file, and returned.
     pub fn finish(mut self, written: Result<(), BackupError>) -> Result<(), BackupError> {
-        match written.and_then(|()| self.write_rows()) {
+        match written.and_then(|()| self.flush_block()) {
             Ok(()) => self.out.block(BlockKind::End, &[]),
             Err(error) => {
                 self.out.block(BlockKind::Failed, error.to_string().as_bytes())?;
@@ -79,7 +80,7 @@ impl<'a> ClusterBackupWriter<'a> {
     }
 }
 
-/// A part of the backup of a cluster.
+/// A table row or a queued message from the backup of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub enum ClusterItem<'a> {
     Row { table: Table, key: &'a [u8], value: &'a [u8] },

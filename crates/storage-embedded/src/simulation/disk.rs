@@ -3,9 +3,9 @@
 //! It guarantees no more than a real disk does:
 //! * Written data is durable once the file has been synced. Before that, a power failure keeps any
 //!   subset of its sectors.
-//! * File names are durable once the folder has been synced. Before that, a power failure keeps an
-//!   arbitrary prefix of the changes.
-//! * A failed sync keeps any part of the data. A later sync does not repair this.
+//! * File names are durable once the folder has been synced. Before that, a power failure keeps
+//!   only the first N changes, where N is random.
+//! * A failed sync makes a random part of the data durable. A later sync does not store the rest.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -32,7 +32,7 @@ pub enum SimOp {
         bytes: usize,
     },
     Sync,
-    /// Set by the test itself.
+    /// A marker that the test has added with [`SimDisk::mark`].
     Mark(u64),
 }
 
@@ -57,12 +57,14 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Faults {
+    /// The number of upcoming writes that fail.
     writes: u64,
     /// This many bytes can be written before one write fails.
     write_bytes_left: Option<u64>,
+    /// The number of upcoming syncs that fail.
     syncs: u64,
     bytes_max: Option<u64>,
-    sync_takes: Duration,
+    sync_delay: Duration,
     /// The power fails after this many changes.
     crash_in: Option<u64>,
 }
@@ -126,10 +128,11 @@ impl Inode {
         }
     }
 
-    /// Keeps any subset of the pending changes, and of each write any subset of its sectors.
-    fn lose(&mut self, random: &mut Random) {
-        // Each sector or length change survives with probability `keep` / 4. Choosing among none,
-        // all and half makes the extreme cases frequent.
+    /// Makes a random subset of the pending changes durable, sector by sector, and discards the
+    /// rest.
+    fn sync_partially(&mut self, random: &mut Random) {
+        // Each sector or length change survives with probability `keep` / 4. The probability is 0,
+        // 1 or 1/2, so that losing everything and losing nothing are both common.
         let keep = [0, 4, 2][random.below(3) as usize];
         for change in std::mem::take(&mut self.pending) {
             match change {
@@ -178,7 +181,7 @@ impl State {
         let mut new = after.state.lock();
         for (name, inode) in names {
             let mut inode = inode.lock().clone();
-            inode.lose(&mut random);
+            inode.sync_partially(&mut random);
             inode.data.clone_from(&inode.durable);
             let inode = Arc::new(Mutex::new(inode));
             new.names.insert(name.clone(), Arc::clone(&inode));
@@ -277,7 +280,7 @@ impl SimDisk {
         self.state.lock().faults.write_bytes_left = Some(bytes);
     }
 
-    /// The next `count` syncs fail, and any part of their data becomes durable.
+    /// The next `count` syncs fail, and a random part of their data becomes durable.
     pub fn fail_syncs(&self, count: u64) {
         self.state.lock().faults.syncs = count;
     }
@@ -287,9 +290,9 @@ impl SimDisk {
         self.state.lock().faults.bytes_max = bytes_max;
     }
 
-    /// Makes each sync block its thread for this long. Do not use it with paused time.
-    pub fn slow_syncs(&self, takes: Duration) {
-        self.state.lock().faults.sync_takes = takes;
+    /// Makes each sync block its thread for this long. Do not use it while Tokio's clock is paused.
+    pub fn slow_syncs(&self, delay: Duration) {
+        self.state.lock().faults.sync_delay = delay;
     }
 
     /// The number of file syncs so far.
@@ -420,15 +423,15 @@ impl DiskFile for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let takes = self.disk.state.lock().faults.sync_takes;
-        if !takes.is_zero() {
-            std::thread::sleep(takes);
+        let delay = self.disk.state.lock().faults.sync_delay;
+        if !delay.is_zero() {
+            std::thread::sleep(delay);
         }
         let mut state = self.disk.state.lock();
         state.tick();
         if state.faults.syncs > 0 {
             state.faults.syncs -= 1;
-            self.inode.lock().lose(&mut state.random);
+            self.inode.lock().sync_partially(&mut state.random);
             return Err(io::Error::other("simulated sync error"));
         }
         self.inode.lock().sync();

@@ -1,5 +1,5 @@
-//! Simulated storage media, and the engine on top of them. This module is compiled only for tests,
-//! or with the `test-util` feature.
+//! A simulated disk and an in-memory database, on which tests can run the engine. This module is
+//! compiled only for tests, or with the `test-util` feature.
 
 mod disk;
 mod projection;
@@ -19,7 +19,8 @@ pub use disk::{SimDisk, SimOp};
 pub use projection::MemoryProjection;
 
 impl Embedded {
-    /// Opens the engine on simulated media. It runs as tasks of the current runtime.
+    /// Opens the engine on a simulated disk and database. Instead of threads, it uses tasks of the
+    /// current runtime.
     pub fn simulated(
         disk: Arc<dyn Disk>,
         projection: Arc<MemoryProjection>,

@@ -1,4 +1,4 @@
-//! The projection in memory.
+//! An in-memory [`Projection`] (the database for checkpoints), which replaces fjall in simulations.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::projection::{Projection, Rows, Space, Visit, Write, WriteBatch};
 
 /// The previous values of the keys that a batch has changed, in order.
 type Undo = Vec<(Space, Vec<u8>, Option<Vec<u8>>)>;
-type Image = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
+type Contents = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
 
 /// A projection in memory. A simulated power failure can discard batches that were not synced.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub struct MemoryProjection {
 
 #[derive(Debug, Default)]
 struct MemoryState {
-    image: Image,
+    contents: Contents,
     /// One entry for each batch since the last sync.
     unsynced: Vec<Undo>,
     failing: bool,
@@ -32,16 +32,16 @@ impl MemoryProjection {
     #[must_use]
     pub fn crash(&self, keep: usize) -> MemoryProjection {
         let state = self.state.lock();
-        let mut image = state.image.clone();
+        let mut contents = state.contents.clone();
         for undo in state.unsynced.iter().skip(keep).rev() {
             for (space, key, old) in undo.iter().rev() {
                 match old {
-                    Some(value) => image.insert((*space, key.clone()), value.clone()),
-                    None => image.remove(&(*space, key.clone())),
+                    Some(value) => contents.insert((*space, key.clone()), value.clone()),
+                    None => contents.remove(&(*space, key.clone())),
                 };
             }
         }
-        MemoryProjection { state: Mutex::new(MemoryState { image, ..MemoryState::default() }) }
+        MemoryProjection { state: Mutex::new(MemoryState { contents, ..MemoryState::default() }) }
     }
 
     /// The number of batches that a power failure can discard.
@@ -54,7 +54,7 @@ impl MemoryProjection {
         self.state.lock().failing = failing;
     }
 
-    /// Makes only the commits that change this space fail.
+    /// Makes only the commits that change this key space fail.
     #[cfg(test)]
     pub(crate) fn fail_space(&self, space: Option<Space>) {
         self.state.lock().failing_space = space;
@@ -72,7 +72,7 @@ impl MemoryState {
 
 impl Projection for MemoryProjection {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        Ok(self.state.lock().image.get(&(space, key.to_vec())).cloned())
+        Ok(self.state.lock().contents.get(&(space, key.to_vec())).cloned())
     }
 
     fn scan(
@@ -84,7 +84,7 @@ impl Projection for MemoryProjection {
     ) -> Result<(), StorageError> {
         let found: Vec<(Vec<u8>, Vec<u8>)> = {
             let state = self.state.lock();
-            let all = state.image.range((space, from.to_vec())..);
+            let all = state.contents.range((space, from.to_vec())..);
             let within = |key: &(Space, Vec<u8>)| key.0 == space && (to.is_empty() || *key.1 < *to);
             all.take_while(|(key, _)| within(key)).map(|(k, v)| (k.1.clone(), v.clone())).collect()
         };
@@ -98,7 +98,7 @@ impl Projection for MemoryProjection {
 
     fn snapshot(&self) -> Result<Vec<(Space, Rows)>, StorageError> {
         let mut spaces: BTreeMap<Space, Vec<_>> = BTreeMap::new();
-        for ((space, key), value) in self.state.lock().image.clone() {
+        for ((space, key), value) in self.state.lock().contents.clone() {
             spaces.entry(space).or_default().push(Ok((key, value)));
         }
         let rows = |rows: Vec<_>| -> Rows { Box::new(rows.into_iter()) };
@@ -115,8 +115,8 @@ impl Projection for MemoryProjection {
         for Write { space, key, value } in changes.list {
             let at = (space, key.clone());
             let old = match value {
-                Some(value) => state.image.insert(at, value),
-                None => state.image.remove(&at),
+                Some(value) => state.contents.insert(at, value),
+                None => state.contents.remove(&at),
             };
             undo.push((space, key, old));
         }
@@ -135,7 +135,7 @@ impl Projection for MemoryProjection {
         let mut state = self.state.lock();
         state.check()?;
         let is_deleted = |at: Space, key: &[u8]| at == space && key < end;
-        state.image.retain(|(at, key), _| !is_deleted(*at, key));
+        state.contents.retain(|(at, key), _| !is_deleted(*at, key));
         for undo in &mut state.unsynced {
             undo.retain(|(at, key, _)| !is_deleted(*at, key));
         }
@@ -144,7 +144,7 @@ impl Projection for MemoryProjection {
 
     fn bytes(&self, space: Space) -> u64 {
         let state = self.state.lock();
-        let all = state.image.iter().filter(|((at, _), _)| *at == space);
+        let all = state.contents.iter().filter(|((at, _), _)| *at == space);
         all.map(|((_, key), value)| (key.len() + value.len()) as u64).sum()
     }
 

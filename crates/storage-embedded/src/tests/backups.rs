@@ -37,7 +37,7 @@ fn back_up(engine: &Harness, change: impl FnOnce()) -> Vec<u8> {
     out.bytes
 }
 
-/// Opens the backup on a real disk, and reads the queue.
+/// Restores the backup into a temporary folder, and reads the queue.
 async fn restored(bytes: &[u8]) -> Vec<(u64, String)> {
     let folder = TempDir::new().expect("a folder");
     let backup = BackupReader::open(bytes).expect("is a backup");
@@ -49,7 +49,8 @@ async fn restored(bytes: &[u8]) -> Vec<(u64, String)> {
     page.messages.iter().map(|one| (one.seq, text(&one.message))).collect()
 }
 
-/// Acknowledged messages would be deleted with their segments, but not while a backup needs them.
+/// A backup contains messages that are acknowledged while it is being written. Their log segments
+/// are not deleted until the backup has finished.
 #[tokio::test]
 async fn later_changes_are_not_part_of_a_backup() {
     let mut settings = settings();

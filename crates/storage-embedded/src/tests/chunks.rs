@@ -11,13 +11,13 @@ use crate::chunks::{Chunks, Entry, MessageLocation, PageSources, visit_chunk};
 use crate::ranges::Ranges;
 
 fn entry(seq: u64) -> Entry {
-    let stored = match seq % 50 {
+    let location = match seq % 50 {
         0 => MessageLocation::Inline(Bytes::from(vec![seq as u8; 40])),
         _ => MessageLocation::Pointer { offset: seq * 1000, index: seq as u32 % 7 },
     };
     let qos = if seq.is_multiple_of(3) { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
     Entry {
-        stored,
+        location,
         delivery: Delivery { qos, retain: seq.is_multiple_of(11) },
         subscription_ids: ids_of(seq),
         expires_at_ms: (!seq.is_multiple_of(5)).then_some(1_000_000 - seq),
@@ -32,8 +32,8 @@ fn ids_of(seq: u64) -> Arc<[u32]> {
 
 proptest! {
     /// DEV-8: after any sequence of additions, acknowledgements and successful or failed
-    /// checkpoints, every unacknowledged entry is found unchanged. In the end, the projection
-    /// contains no other entries.
+    /// checkpoints, every unacknowledged entry is found unchanged. Once all entries are removed, no
+    /// chunk remains stored.
     #[test]
     fn entries_are_found_as_they_were_added(
         steps in prop::collection::vec((0_u8..6, 1_u64..200, any::<bool>()), 1..20)
@@ -60,7 +60,7 @@ proptest! {
                 _ => {
                     let mut batch = Vec::new();
                     let mut put = |first, record| batch.push((first, record));
-                    let deletes = chunks.unstored(&live, &mut put);
+                    let deletes = chunks.write_unstored(&live, &mut put);
                     if succeeds {
                         deletes.iter().for_each(|chunk| drop(stored.remove(&chunk.first)));
                         stored.extend(batch);
@@ -90,7 +90,7 @@ proptest! {
             }
         }
         chunks.drop_below(next);
-        let deletes = chunks.unstored(&Ranges::default(), &mut |_, _| ());
+        let deletes = chunks.write_unstored(&Ranges::default(), &mut |_, _| ());
         deletes.iter().for_each(|chunk| drop(stored.remove(&chunk.first)));
         prop_assert!(stored.is_empty() && chunks.unstored_bytes() == 0);
     }

@@ -1,5 +1,5 @@
-//! A checkpoint consists of several batches, and the engine keeps running between them. These tests
-//! make changes at the worst moments.
+//! A checkpoint writes several batches to its database (the projection), and the engine keeps
+//! running in the meantime. These tests change the queues between two of these batches.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,20 +19,20 @@ use crate::startup_progress::StartupProgress;
 
 type Hook = Box<dyn FnOnce() + Send>;
 
-/// A projection that runs a hook after a batch with changes in `space`.
+/// A projection that runs a hook once, after the first batch that changes the hook's key space.
 #[derive(Default)]
-struct Hooked {
+struct HookedProjection {
     inner: MemoryProjection,
     hook: Mutex<Option<(Space, Hook)>>,
 }
 
-impl fmt::Debug for Hooked {
+impl fmt::Debug for HookedProjection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Hooked")
+        f.write_str("HookedProjection")
     }
 }
 
-impl Projection for Hooked {
+impl Projection for HookedProjection {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.inner.get(space, key)
     }
@@ -78,13 +78,13 @@ impl Projection for Hooked {
 
 struct Node {
     disk: SimDisk,
-    projection: Arc<Hooked>,
+    projection: Arc<HookedProjection>,
     embedded: Embedded,
     stores: Stores,
 }
 
-fn open(disk: SimDisk, projection: Arc<Hooked>) -> Node {
-    let state: Arc<dyn Projection> = Arc::<Hooked>::clone(&projection);
+fn open(disk: SimDisk, projection: Arc<HookedProjection>) -> Node {
+    let state: Arc<dyn Projection> = Arc::<HookedProjection>::clone(&projection);
     let (embedded, stores) =
         build(disk.disk(), state, settings(), Driver::Task, &StartupProgress::default())
             .expect("opens");
@@ -95,7 +95,7 @@ impl Node {
     fn crash(self) -> Node {
         let (disk, inner) = (self.disk.crash(), self.projection.inner.crash(usize::MAX));
         drop((self.stores, self.embedded));
-        open(disk, Arc::new(Hooked { inner, hook: Mutex::default() }))
+        open(disk, Arc::new(HookedProjection { inner, hook: Mutex::default() }))
     }
 
     async fn publish(&self, texts: &[&str]) {
@@ -123,8 +123,8 @@ fn append(batch: &LogBatch) -> QueueAppend {
     QueueAppend { queue: client("c"), incarnation: 1, entries: entries(batch) }
 }
 
-/// DEV-8: an entry and the commit that covers it arrive during a checkpoint. After a crash, either
-/// both are stored or neither.
+/// DEV-8: during a checkpoint, the dispatcher appends a message to a queue, and then commits a log
+/// position after this message. After a crash, either both are stored or neither.
 #[tokio::test]
 async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let node = open(SimDisk::new(3), Arc::default());

@@ -1,5 +1,6 @@
-//! Runs the contract tests on simulated media that lose unsynced data in a crash: any part of the
-//! log's writes, and any number of the projection's last batches.
+//! Runs the tests that every storage engine must pass, with a simulated disk and database (the
+//! projection). A crash loses a random part of the log's unsynced writes, and a random number of
+//! the database's latest unsynced write batches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,9 +45,9 @@ impl Backend for SimBackend {
             // dropped.
             self.disk = self.disk.crash();
             let keep = self.random_below(self.projection.unsynced() + 1);
-            let frozen = Arc::new(self.projection.crash(keep));
+            let after_crash = Arc::new(self.projection.crash(keep));
             drop(self.open.take());
-            self.projection = frozen;
+            self.projection = after_crash;
             self.reopen();
         })
     }

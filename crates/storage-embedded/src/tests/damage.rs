@@ -23,7 +23,7 @@ async fn create_folder(path: &Path) {
     embedded.stop().expect("stops");
 }
 
-fn refused(path: &Path) -> String {
+fn open_error(path: &Path) -> String {
     match Embedded::open(path, EmbeddedSettings::default()) {
         Ok(_) => panic!("the folder was opened"),
         Err(error) => error.to_string(),
@@ -35,7 +35,7 @@ fn refused(path: &Path) -> String {
 async fn a_data_folder_can_be_opened_only_once() {
     let folder = tempfile::tempdir().expect("a folder");
     let first = Embedded::open(folder.path(), EmbeddedSettings::default()).expect("opens");
-    let text = refused(folder.path());
+    let text = open_error(folder.path());
     let path = folder.path().display().to_string();
     assert!(text.contains(&path) && text.contains("in use"), "{text}");
     first.0.stop().expect("stops");
@@ -51,7 +51,7 @@ async fn an_incomplete_data_folder_is_rejected() {
         create_folder(folder.path()).await;
         fs::remove_dir_all(folder.path().join(part)).expect("removes");
         for _ in 0..2 {
-            let text = refused(folder.path());
+            let text = open_error(folder.path());
             assert!(text.contains(expected), "without {part}: {text}");
         }
     }
@@ -79,10 +79,10 @@ async fn the_error_names_an_unsupported_record_version() {
     }
 }
 
-/// IN-2, IN-8: while the projection is failing, nothing is lost and `problem` reports the failure.
-/// The engine recovers without a restart.
+/// IN-2, IN-8: while writes to the projection (the checkpoint database) fail, nothing is lost and
+/// `problem` reports the failure. The engine recovers without a restart.
 #[tokio::test]
-async fn failed_checkpoints_are_reported_and_repeated() {
+async fn failed_checkpoints_are_reported_and_retried() {
     let mut engine = Harness::new(settings());
     engine.open().await;
     engine.publish(&["1"]).await;
@@ -180,7 +180,8 @@ async fn the_engine_recovers_from_a_full_disk() {
     }
 }
 
-/// IN-2, docs/decisions/021: after a failed sync, its data is in doubt. Later appends are safe.
+/// IN-2, docs/decisions/021: the appends that a failed sync covers are in doubt. Later appends are
+/// stored durably.
 #[tokio::test]
 async fn appends_succeed_again_after_a_failed_sync() {
     let mut engine = Harness::new(settings());
@@ -240,7 +241,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     engine.checkpoint();
     let segments = engine.embedded.checkpointer.wal.segments();
     assert!(segments.len() > 6, "{segments:?}");
-    let inside = |at: usize| {
+    let numbers_in_segment = |at: usize| {
         let (offsets, segment) = (&offsets, segments[at]);
         (1..=MESSAGES)
             .filter(move |n| (segment.base..segment.end).contains(&offsets[*n as usize - 1]))
@@ -248,20 +249,24 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     assert_eq!(engine.stores.log.damage(), None);
     // Damages one frame, truncates a segment, removes another one, and damages the header of a
     // third.
-    let flipped = inside(0).nth(3).expect("a frame");
-    let at = offsets[flipped as usize - 1] - segments[0].base + 4096;
+    let corrupted = numbers_in_segment(0).nth(3).expect("a frame");
+    let at = offsets[corrupted as usize - 1] - segments[0].base + 4096;
     engine.disk.damage(&segment_file(segments[0].base), at as usize + 40);
-    let half = offsets[inside(1).nth(9).expect("a frame") as usize - 1] - segments[1].base + 4096;
+    let first_truncated = numbers_in_segment(1).nth(9).expect("a frame");
+    let cut_at = offsets[first_truncated as usize - 1] - segments[1].base + 4096;
     let file = engine.disk.disk().open(&segment_file(segments[1].base)).expect("opens");
-    file.truncate(half).expect("truncates");
+    file.truncate(cut_at).expect("truncates");
     engine.disk.disk().remove(&segment_file(segments[2].base)).expect("removes");
     engine.disk.damage(&segment_file(segments[4].base), 30);
-    let lost_numbers: Vec<u64> =
-        [flipped].into_iter().chain(inside(1).skip(9)).chain(inside(2)).collect();
+    let lost_numbers: Vec<u64> = [corrupted]
+        .into_iter()
+        .chain(numbers_in_segment(1).skip(9))
+        .chain(numbers_in_segment(2))
+        .collect();
 
     let Harness { disk, projection, settings, embedded, .. } = engine;
     drop(embedded);
-    let mut engine = Harness::on(disk, projection, settings);
+    let mut engine = Harness::with_storage(disk, projection, settings);
     let damage = engine.stores.log.damage().expect("damage at the start");
     assert!(damage.contains("2 stored records") && damage.contains(".wal"), "{damage}");
     let before = lost();

@@ -1,4 +1,5 @@
-//! An engine on simulated media that writes checkpoints only when a test requests them.
+//! An engine for tests, with a simulated disk and an in-memory database (the projection). It writes
+//! checkpoints only when a test requests them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ pub(super) struct Harness {
     pub(super) stores: Stores,
     pub(super) consumer: Box<dyn LogConsumer>,
     pub(super) outcomes: Arc<AppendOutcomes>,
+    /// The last ticket that was used.
     pub(super) tickets: u64,
     pub(super) queue: QueueKey,
 }
@@ -41,10 +43,10 @@ pub(super) fn settings() -> EmbeddedSettings {
 
 impl Harness {
     pub(super) fn new(settings: EmbeddedSettings) -> Self {
-        Self::on(SimDisk::new(5), Arc::default(), settings)
+        Self::with_storage(SimDisk::new(5), Arc::default(), settings)
     }
 
-    pub(super) fn on(
+    pub(super) fn with_storage(
         disk: SimDisk,
         projection: Arc<MemoryProjection>,
         settings: EmbeddedSettings,
@@ -61,7 +63,7 @@ impl Harness {
         let Self { disk, projection, settings, embedded, .. } = self;
         let (disk, projection) = (disk.crash(), Arc::new(projection.crash(0)));
         drop(embedded);
-        Self::on(disk, projection, settings)
+        Self::with_storage(disk, projection, settings)
     }
 
     pub(super) async fn append(&mut self, texts: &[&str]) -> AppendOutcome {
@@ -143,6 +145,7 @@ impl Harness {
     }
 }
 
+/// Creates a queue entry for each message in the batch.
 pub(super) fn entries(batch: &LogBatch) -> Vec<QueueEntry> {
     let mut entries = Vec::new();
     for (position, item) in &batch.items {
@@ -166,6 +169,7 @@ pub(super) fn entries(batch: &LogBatch) -> Vec<QueueEntry> {
     entries
 }
 
+/// The expected result of [`Harness::read`] if each message's text is its sequence number.
 pub(super) fn numbers(seqs: std::ops::Range<u64>) -> Vec<(u64, String)> {
     seqs.map(|seq| (seq, seq.to_string())).collect()
 }

@@ -1,4 +1,6 @@
 //! Tests limits for memory, queues and the log.
+//!
+//! A queue entry is *hot* while its message is in memory, and *cold* after that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,7 +103,7 @@ async fn appends_never_wait_for_a_checkpoint() {
     assert_eq!(engine.read().await, numbers(1..401), "after a crash");
 }
 
-/// Entries that are acknowledged before a checkpoint are never written to the projection.
+/// Entries that are acknowledged before a checkpoint are never written to the database.
 #[tokio::test]
 async fn acknowledged_entries_are_never_stored() {
     let mut engine = Harness::new(settings());
@@ -230,12 +232,12 @@ async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
     // Other tests change the counter, too, so only a lower bound is possible.
     let before = count();
     engine.open().await;
-    assert!(count() > before, "sequence 2 is lost now");
+    assert!(count() > before, "entry 2 now counts as dropped");
     assert_eq!(engine.read().await, numbers(3..5));
 }
 
 /// IN-8: a segment is kept until its messages are dispatched, even above the size limit. Then the
-/// remaining queued messages are copied and the segments are removed.
+/// remaining queued messages are copied to the database, and the segments are removed.
 #[tokio::test]
 async fn segments_are_removed_when_they_are_no_longer_needed() {
     let mut settings = settings();
@@ -253,7 +255,7 @@ async fn segments_are_removed_when_they_are_no_longer_needed() {
     assert_eq!(wal.first(), first, "nothing was dispatched, so no segment is removed");
     assert!(wal.segments().len() > 5);
     engine.route().await;
-    // The large messages are acknowledged, so that the copies are small.
+    // The large messages are acknowledged, so that only the small ones have to be copied.
     engine.stores.queues.ack(&engine.queue, 1, &(1..=200).map(|n| 2 * n).collect::<Vec<_>>(), 1);
     engine.checkpoint();
     assert!(wal.segments().len() <= 3, "{} segments are left", wal.segments().len());

@@ -1,5 +1,5 @@
-//! The contract tests, on a real folder and on simulated media, and tests of this engine's own
-//! behaviour.
+//! Runs the tests that every storage engine must pass (`contract_*`), in a real folder and on a
+//! simulated disk. The other modules test behaviour that is specific to this engine.
 
 mod backups;
 mod chunks;

@@ -1,4 +1,5 @@
-//! Tests messages whose log segment is removed while queues need them.
+//! Tests relocation: before a log segment is removed, the messages in it that queues still need are
+//! copied to the database.
 
 use std::time::Duration;
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 pub trait Disk: Send + Sync + fmt::Debug {
     /// The names of all files, in any order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Creates a file with `bytes` zero bytes and allocates its space. Replaces an existing file of
-    /// that name.
+    /// Creates a file of length `bytes`, filled with zeros, and allocates its space. Replaces an
+    /// existing file of that name.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -24,12 +24,14 @@ pub trait Disk: Send + Sync + fmt::Debug {
 
 /// An open file. Several threads can use it at the same time.
 pub trait DiskFile: Send + Sync + fmt::Debug {
-    /// Writes some of the bytes at `at`, and returns how many.
+    /// Writes `parts` at offset `at`. Returns the number of bytes written, which may be fewer than
+    /// given.
     fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize>;
     /// Reads up to `into.len()` bytes. Returns fewer only at the end of the file.
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize>;
     /// Like `fdatasync`.
     fn sync(&self) -> io::Result<()>;
+    /// The length of the file.
     fn bytes(&self) -> io::Result<u64>;
     /// Grows the file to `bytes` with zeros and allocates the space.
     fn grow(&self, bytes: u64) -> io::Result<()>;

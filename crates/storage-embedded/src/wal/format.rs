@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! segment file: <base, 16 hex digits>.wal = header block (4096 bytes), then frames
-//! header, little endian: magic 8 · version u32 · crc u32 · base u64 · capacity u64
-//!          · incarnation u64 · previous u64 · previous end u64 · synced u64; a second header
-//!          of the same base at byte 2048 of the block replaces the first one
+//! header:  magic [u8; 8] · version u32 · crc u32 · base u64 · capacity u64
+//!          · incarnation u64 · previous u64 · previous end u64 · synced u64
 //! frame:   header crc u32 · data crc u32 · synced u64 · metadata length u32 · body length u32
-//!          · kind u8 · zero 7 · metadata · body · zero up to a multiple of 8
+//!          · kind u8 · 7 zero bytes · metadata · body · zero padding to a multiple of 8
 //! ```
+//! Numbers are little endian. A segment's *base* is the offset of its first frame. To update a
+//! header, the writer adds a second one at byte 2048 of the block, which overrides the first.
+//!
 //! An offset identifies a byte of the whole log: position in the file = offset - base + 4096. Both
 //! checksums are CRC-32C. The header checksum of a frame also covers its offset and the log's
 //! incarnation, so frames that were copied from elsewhere are not accepted.
@@ -26,7 +28,7 @@ pub(super) const SEGMENT_HEADER: usize = 64;
 pub(super) const SECOND_HEADER: u64 = 2048;
 /// The only supported version.
 pub(super) const FORMAT_VERSION: u32 = 1;
-/// Ends a segment. The next one continues without a gap.
+/// A *seal*: the frame that ends a complete segment. The log continues in the next segment.
 pub(super) const KIND_SEAL: u8 = 254;
 /// Ends the log after a clean shutdown.
 pub(super) const KIND_CLOSE: u8 = 255;
@@ -98,7 +100,7 @@ impl SegmentHeader {
         out
     }
 
-    /// Reads the valid header of a header block.
+    /// Returns the second header of a header block if it is valid, and otherwise the first.
     pub(super) fn of_block(block: &[u8]) -> Result<Self, BadHeader> {
         let first = Self::decode(block)?;
         let second = block.get(SECOND_HEADER as usize..).map(Self::decode);

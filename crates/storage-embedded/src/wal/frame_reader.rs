@@ -31,10 +31,10 @@ pub(super) enum FrameRead {
         end: u64,
     },
     /// The marker that ends a segment or the log.
-    Mark(u8),
+    EndMarker(u8),
     UnknownKind(u8),
-    /// No complete frame, for this reason.
-    Nothing(&'static str),
+    /// There is no complete, valid frame. Contains the reason.
+    Invalid(&'static str),
 }
 
 impl FrameReader {
@@ -51,10 +51,10 @@ impl FrameReader {
         let incarnation = self.incarnation;
         let header = FrameHeader::decode(self.bytes(at, FRAME_HEADER)?, at, incarnation);
         let Some(header) = header else {
-            return Ok(FrameRead::Nothing("no frame starts here"));
+            return Ok(FrameRead::Invalid("no frame starts here"));
         };
         if matches!(header.kind, format::KIND_SEAL | format::KIND_CLOSE) {
-            return Ok(FrameRead::Mark(header.kind));
+            return Ok(FrameRead::EndMarker(header.kind));
         }
         let Some(kind) = FrameKind::from_u8(header.kind) else {
             return Ok(FrameRead::UnknownKind(header.kind));
@@ -62,10 +62,10 @@ impl FrameReader {
         let metadata_len = header.metadata_len as usize;
         let frame = FRAME_HEADER..FRAME_HEADER + metadata_len + header.body_len as usize;
         let Some(data) = self.bytes(at, frame.end)?.get(frame.clone()) else {
-            return Ok(FrameRead::Nothing("the file ends inside a frame"));
+            return Ok(FrameRead::Invalid("the file ends inside a frame"));
         };
         if crc32c::crc32c(data) != header.data_crc {
-            return Ok(FrameRead::Nothing("frame checksum mismatch"));
+            return Ok(FrameRead::Invalid("frame checksum mismatch"));
         }
         let data = if self.start == at && self.buffer.len() == frame.end {
             Bytes::from(std::mem::take(&mut self.buffer)).slice(frame)
@@ -77,7 +77,7 @@ impl FrameReader {
         Ok(FrameRead::Frame { kind, metadata, body, end: at + header.frame_len() })
     }
 
-    /// Returns at least `len` bytes from `at` on, or fewer at the end.
+    /// Returns at least `len` bytes from `at` on, or fewer if the readable range ends before that.
     pub(super) fn bytes(&mut self, at: u64, len: usize) -> io::Result<&[u8]> {
         let buffered_to = self.start + self.buffer.len() as u64;
         if at < self.start || at + len as u64 > buffered_to {

@@ -2,7 +2,8 @@
 //!
 //! A sync costs about the same for one message as for fifty, so waiting saves CPU time and disk
 //! operations. But it slows down publishers that send their next message only after an
-//! acknowledgement. They send nothing during the wait, which is how the log recognizes them.
+//! acknowledgement. Such publishers fall silent during the wait. When the log sees this, it waits
+//! less often.
 
 use std::time::Duration;
 
@@ -38,8 +39,8 @@ impl GroupCommit {
         Some(started + self.interval).filter(|deadline| *deadline > now)
     }
 
-    /// Records a wait that lasted until its deadline. `silence` is the time between the last of
-    /// the `frames` and the deadline.
+    /// Records a wait that lasted until its deadline. `frames` is the number of durable frames that
+    /// it collected, and `silence` is the time between the last one and the deadline.
     pub(super) fn record_wait(&mut self, frames: usize, silence: Duration) {
         if frames >= FRAMES_MIN && silence < self.interval / 4 {
             self.back_off /= 2;

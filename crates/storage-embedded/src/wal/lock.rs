@@ -27,22 +27,22 @@ impl FolderLock {
     /// Locks the folder, and creates it if necessary. Fails if this process or another one has
     /// already locked it.
     pub fn take(folder: &Path) -> Result<FolderLock, StorageError> {
-        let refused = |what: &str, error: io::Error| {
+        let unavailable = |what: &str, error: io::Error| {
             StorageError::Unavailable(format!("{what} {}: {error}", folder.display()))
         };
-        create(folder, FOLDER_MODE).map_err(|error| refused("cannot create folder", error))?;
+        create(folder, FOLDER_MODE).map_err(|error| unavailable("cannot create folder", error))?;
         let mut options = File::options();
         options.create(true).truncate(false).read(true).write(true);
         let file = options
             .open(folder.join("LOCK"))
-            .map_err(|error| refused("cannot write to folder", error))?;
+            .map_err(|error| unavailable("cannot write to folder", error))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(FolderLock { file }),
             Err(rustix::io::Errno::WOULDBLOCK) => Err(StorageError::Unavailable(format!(
                 "folder {} is in use by another process",
                 folder.display()
             ))),
-            Err(error) => Err(refused("cannot lock folder", error.into())),
+            Err(error) => Err(unavailable("cannot lock folder", error.into())),
         }
     }
 }
@@ -56,11 +56,11 @@ impl FolderLock {
     /// Marks the folder as in use, and fails if it is such a copy. Call this before reading the
     /// data.
     pub fn begin_use(&self, folder: &Path) -> Result<(), StorageError> {
-        let refused = |error: io::Error| {
+        let unavailable = |error: io::Error| {
             StorageError::Unavailable(format!("cannot write to {}: {error}", folder.display()))
         };
         let mut found = Vec::new();
-        (&self.file).read_to_end(&mut found).map_err(refused)?;
+        (&self.file).read_to_end(&mut found).map_err(unavailable)?;
         let Some(in_use) = self.in_use_text() else { return Ok(()) };
         if found == in_use.as_bytes() {
             return Ok(());
@@ -75,7 +75,7 @@ impl FolderLock {
                 folder.display()
             )));
         }
-        self.write(&in_use).map_err(refused)
+        self.write(&in_use).map_err(unavailable)
     }
 
     /// Clears the in-use mark, so that the folder can be copied. Call this when all data is
@@ -99,8 +99,8 @@ impl FolderLock {
     }
 }
 
-/// Creates the folder and its missing parents, and syncs their names. Otherwise, a power failure
-/// could remove a folder whose files are durable.
+/// Creates the folder and its missing parents, and syncs their directory entries. Otherwise, a
+/// power failure could remove a folder whose files are durable.
 fn create(folder: &Path, mode: u32) -> io::Result<()> {
     // A relative path with one component has an empty parent.
     let parent = folder.parent().map(|parent| match parent.as_os_str().is_empty() {
@@ -115,7 +115,8 @@ fn create(folder: &Path, mode: u32) -> io::Result<()> {
         Ok(()) | Err(_) => {}
     }
     // Also sync if the folder exists: another process may have created it without syncing. If we
-    // lack permission to read the parent, someone else created the folder.
+    // lack permission to read the parent, someone else must have created the folder, so the sync is
+    // skipped.
     match parent.map(File::open) {
         Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Some(parent) => parent?.sync_all(),

@@ -1,8 +1,9 @@
 //! The write-ahead log.
 //!
-//! Any thread can submit frames. The log writes them in one order, makes them durable if requested,
-//! passes them to the [`Applier`], and then reports the outcome to the frame's sink exactly once.
-//! It does not interpret the contents of frames.
+//! Any thread can submit *frames*, the records of this log. The log writes them in a single
+//! sequence, makes them durable if requested, passes them to the [`Applier`], and then reports each
+//! frame's outcome exactly once to the [`AppendSink`] that was submitted with it. It does not
+//! interpret the contents of frames.
 
 mod disk;
 mod format;
@@ -34,7 +35,7 @@ use sluice_storage::{AppendSink, Durability, StorageError};
 use self::group_commit::GroupCommit;
 use self::segments::Segments;
 use self::writer::{Reply, Submission, Writer};
-use self::writer_loop::{SubmissionQueue, WriterLoop, WriterSlot};
+use self::writer_loop::{SharedWriterLoop, SubmissionQueue, WriterLoop};
 use super::driver::{Driver, LoopHandle};
 
 pub use disk::{Disk, DiskFile};
@@ -69,18 +70,19 @@ struct Inner {
     damage: Vec<SegmentDamage>,
     retry_after: Duration,
     group_commit: Duration,
-    /// `None` after `start`.
+    /// Holds the writer until `start` moves it into the loop.
     writer: Mutex<Option<Writer>>,
-    writer_slot: WriterSlot,
+    loop_state: SharedWriterLoop,
     writer_loop: Mutex<Option<LoopHandle>>,
 }
 
 impl Wal {
     /// Recovers the log and passes all frames from `replay_from` on to `replay`. Blocks.
     ///
-    /// A torn tail is removed. All replayed frames are durable when this function returns. Fails if
-    /// a segment that must be replayed is damaged, is missing, or has an unknown version. Damage in
-    /// older segments is reported by [`Self::damage`].
+    /// A torn tail (a write that a crash has interrupted) is removed. All replayed frames are
+    /// durable when this function returns. Fails if a segment that must be replayed is damaged, is
+    /// missing, or has an unknown version. Damage in older segments is reported by
+    /// [`Self::damage`].
     pub fn open(
         disk: Arc<dyn Disk>,
         config: WalConfig,
@@ -110,14 +112,14 @@ impl Wal {
             retry_after,
             group_commit,
             writer: Mutex::new(Some(writer)),
-            writer_slot: WriterSlot::default(),
+            loop_state: SharedWriterLoop::default(),
             writer_loop: Mutex::new(None),
         };
         Ok(Wal { inner: Arc::new(inner) })
     }
 
-    /// Starts writing, beginning with the frames that were already submitted. An applier that owns
-    /// a `Wal` keeps the log running until [`Self::stop`].
+    /// Starts writing, beginning with the frames that were already submitted. If the applier holds
+    /// a clone of this `Wal`, dropping all other clones does not stop the log: call [`Self::stop`].
     ///
     /// # Panics
     ///
@@ -127,7 +129,7 @@ impl Wal {
         let writer = inner.writer.lock().take();
         let mut writer = writer.expect("a log is started once");
         if driver == Driver::Thread {
-            writer.create_in_background();
+            writer.enable_background_creation();
         }
         let queue = Arc::clone(&inner.queue);
         // Waiting for more frames blocks the thread, which a task must not do.
@@ -138,9 +140,9 @@ impl Wal {
         });
         let writer =
             WriterLoop::new(writer, applier, Arc::clone(&queue), inner.retry_after, group_commit);
-        *inner.writer_slot.lock() = Some(writer);
-        let (slot, problem) = (Arc::clone(&inner.writer_slot), Arc::clone(&inner.problem));
-        let running = driver.spawn("log", writer_loop::run(slot, queue, problem))?;
+        *inner.loop_state.lock() = Some(writer);
+        let (state, problem) = (Arc::clone(&inner.loop_state), Arc::clone(&inner.problem));
+        let running = driver.spawn("log", writer_loop::run(state, queue, problem))?;
         *inner.writer_loop.lock() = Some(running);
         Ok(())
     }
@@ -186,7 +188,8 @@ impl Wal {
     }
 
     /// All segments, oldest first. The last one is being written. If recovery did not need to read
-    /// a segment, its `end` may be the end of its offset range.
+    /// a segment, its `end` may be the end of the offset range reserved for it, which can lie
+    /// beyond its last frame.
     pub fn segments(&self) -> Vec<SegmentInfo> {
         self.inner.segments.infos()
     }
@@ -241,7 +244,7 @@ impl Inner {
         if let Some(writer_loop) = &*self.writer_loop.lock() {
             writer_loop.join();
         }
-        let unfinished = self.writer_slot.lock().take();
+        let unfinished = self.loop_state.lock().take();
         if let Some(writer) = unfinished {
             writer.finish();
         }

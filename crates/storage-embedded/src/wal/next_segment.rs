@@ -17,11 +17,11 @@ pub(super) struct PreparedSegment {
 }
 
 /// Creates a segment file. It gets its final name only after its header is durable.
-pub(super) fn make(disk: &dyn Disk, header: SegmentHeader) -> io::Result<PreparedSegment> {
+pub(super) fn create(disk: &dyn Disk, header: SegmentHeader) -> io::Result<PreparedSegment> {
     let name = file_name(header.base);
     let temporary = format!("{name}{TEMPORARY}");
     let file = disk.create(&temporary, HEADER_BLOCK + header.capacity);
-    let prepared = file.and_then(|file| finish_segment(disk, &temporary, file, header));
+    let prepared = file.and_then(|file| initialize(disk, &temporary, file, header));
     if prepared.is_err() {
         // If this fails, recovery removes the file.
         drop(disk.remove(&temporary));
@@ -29,17 +29,17 @@ pub(super) fn make(disk: &dyn Disk, header: SegmentHeader) -> io::Result<Prepare
     prepared
 }
 
-/// Turns a removed segment's file into a new segment. Its old frames are invalid at their new
-/// offsets.
+/// Turns a spare file, which is left over from a removed segment, into a new segment. The old
+/// frames need not be erased: a frame is valid only at the log offset for which it was written.
 fn reuse_spare(disk: &dyn Disk, spare: &str, header: SegmentHeader) -> io::Result<PreparedSegment> {
-    let prepared = disk.open(spare).and_then(|file| finish_segment(disk, spare, file, header));
+    let prepared = disk.open(spare).and_then(|file| initialize(disk, spare, file, header));
     if prepared.is_err() {
         drop(disk.remove(spare));
     }
     prepared
 }
 
-fn finish_segment(
+fn initialize(
     disk: &dyn Disk,
     from: &str,
     file: Arc<dyn DiskFile>,
@@ -51,18 +51,18 @@ fn finish_segment(
     Ok(PreparedSegment { header, file })
 }
 
-fn make_or_reuse(
+fn create_or_reuse(
     disk: &dyn Disk,
     spare: Option<&str>,
     header: SegmentHeader,
 ) -> io::Result<PreparedSegment> {
     match spare {
-        Some(spare) => reuse_spare(disk, spare, header).or_else(|_| make(disk, header)),
-        None => make(disk, header),
+        Some(spare) => reuse_spare(disk, spare, header).or_else(|_| create(disk, header)),
+        None => create(disk, header),
     }
 }
 
-/// Writes a header that replaces the existing one, and syncs it.
+/// Writes and syncs the segment's second header, which supersedes the first one.
 pub(super) fn replace_header(file: &dyn DiskFile, header: &SegmentHeader) -> io::Result<()> {
     write_header(file, header, SECOND_HEADER)
 }
@@ -95,7 +95,7 @@ pub(super) struct NextSegment {
 #[derive(Debug)]
 enum State {
     Nothing,
-    Making(JoinHandle<io::Result<PreparedSegment>>),
+    Creating(JoinHandle<io::Result<PreparedSegment>>),
     Ready(PreparedSegment),
 }
 
@@ -104,7 +104,7 @@ impl NextSegment {
         Self { disk, segments, in_background: false, state: State::Nothing }
     }
 
-    pub(super) fn create_in_background(&mut self) {
+    pub(super) fn enable_background_creation(&mut self) {
         self.in_background = true;
     }
 
@@ -115,8 +115,9 @@ impl NextSegment {
         }
         let (disk, spare) = (Arc::clone(&self.disk), self.segments.take_spare());
         let builder = std::thread::Builder::new().name("sluice-log-next".into());
-        if let Ok(handle) = builder.spawn(move || make_or_reuse(&*disk, spare.as_deref(), header)) {
-            self.state = State::Making(handle);
+        let work = move || create_or_reuse(&*disk, spare.as_deref(), header);
+        if let Ok(handle) = builder.spawn(work) {
+            self.state = State::Creating(handle);
         }
     }
 
@@ -124,14 +125,14 @@ impl NextSegment {
     pub(super) fn take(&mut self, header: SegmentHeader) -> io::Result<PreparedSegment> {
         let prepared = match std::mem::replace(&mut self.state, State::Nothing) {
             State::Nothing => None,
-            State::Making(handle) => handle.join().ok().and_then(Result::ok),
+            State::Creating(handle) => handle.join().ok().and_then(Result::ok),
             State::Ready(prepared) => Some(prepared),
         };
         match prepared {
             Some(prepared) if prepared.header.base == header.base => Ok(prepared),
             Some(_) | None => {
                 let spare = self.segments.take_spare();
-                make_or_reuse(&*self.disk, spare.as_deref(), header)
+                create_or_reuse(&*self.disk, spare.as_deref(), header)
             }
         }
     }
@@ -143,7 +144,7 @@ impl NextSegment {
 
     /// Waits for the background thread.
     pub(super) fn finish(&mut self) {
-        if let State::Making(handle) = std::mem::replace(&mut self.state, State::Nothing) {
+        if let State::Creating(handle) = std::mem::replace(&mut self.state, State::Nothing) {
             drop(handle.join());
         }
     }

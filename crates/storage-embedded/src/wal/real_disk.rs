@@ -1,4 +1,4 @@
-//! The log's file operations on a real folder.
+//! The log's file operations on the real file system, as opposed to a simulated disk.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -12,8 +12,8 @@ use sluice_storage::StorageError;
 use super::disk::{Disk, DiskFile};
 use super::lock::FolderLock;
 
-/// New files are filled in steps of this size. Small steps let the log's own syncs finish in
-/// between.
+/// New files are filled with zeros in steps of this size, with a sync after each step. The steps
+/// are small, so that they do not delay the log thread's syncs for long.
 const FILL_STEP: u64 = 1 << 20;
 /// The size of each write within a step. Larger writes create larger folios in the page cache, and
 /// ext4 visits all blocks of a folio for every later write and sync.
@@ -130,9 +130,9 @@ impl DiskFile for RealFile {
         Ok(self.file.metadata()?.len())
     }
 
-    /// Allocates the space, which fails early if the disk is full, and then writes zeros. Syncing
-    /// blocks that were written before is faster, because the file system does not need a journal
-    /// commit (measured: 0.16 ms instead of 4 ms while other programs sync, and 0.11 ms instead of
+    /// Allocates the space, which fails early if the disk is full, and then writes zeros. This
+    /// speeds up later syncs, because overwriting a block needs no journal commit in the file
+    /// system (measured: 0.16 ms instead of 4 ms while other programs sync, and 0.11 ms instead of
     /// 0.22 ms on an idle machine).
     fn grow(&self, bytes: u64) -> io::Result<()> {
         if bytes > self.bytes_max {

@@ -1,10 +1,10 @@
 //! Recovers the log: checks and replays its segments, removes a torn tail, and creates a new
 //! segment above all offsets that were ever used.
 //!
-//! An unreadable frame counts as a torn tail (a write that a crash has interrupted) only if no
-//! later frame says that it was durable. Otherwise, the log refuses to open and reports file and
-//! offset. Replayed frames are synced before the log opens, because after a process crash they may
-//! exist only in the page cache.
+//! An unreadable frame counts as a torn tail (a write that a crash has interrupted), unless the
+//! `synced` field of a later frame shows that it was already durable. In that case, the log refuses
+//! to open, and reports the file and the offset. Replayed frames are synced before the log opens,
+//! because after a process crash they may exist only in the page cache.
 
 use std::io;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub(super) fn recover(
     if config.sync == SyncMode::Always {
         header.synced = header.previous_end;
     }
-    let prepared = next_segment::make(&**disk, header)
+    let prepared = next_segment::create(&**disk, header)
         .map_err(|error| unavailable(&**disk, "cannot create a log segment", &error))?;
     remove_unused(&**disk, &valid, &abandoned, &header)?;
     let segments = Arc::new(Segments::new(Arc::clone(disk), incarnation, config.segment_bytes));
@@ -71,14 +71,14 @@ pub(super) fn recover(
             if next.previous_end == 0 { segment.header.capacity_end() } else { next.previous_end };
         segments.push_old(segment.header.base, end);
     }
-    // A checkpoint may cover relaxed frames that were lost in a crash. The end of the log must not
-    // decrease.
+    // A checkpoint may cover unsynced (`Durability::Relaxed`) frames that were lost in a crash. The
+    // end of the log must not decrease.
     let end = if header.previous_end == 0 { base } else { header.previous_end };
     segments.set_end(end.max(replay_from));
     Ok(Recovered { segments, prepared, damage })
 }
 
-/// Opens all segments, in order of their base. Removes unfinished files.
+/// Opens all segments, in order of their base offset. Removes unfinished files.
 fn find_segments(
     disk: &Arc<dyn Disk>,
     replay_from: u64,
@@ -96,20 +96,20 @@ fn find_segments(
     }
     found.sort_by_key(|(segment, _)| segment.header.base);
     let (mut all, problems): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-    let damage = replace_headers(&mut all, problems, replay_from)?;
+    let damage = reconstruct_headers(&mut all, problems, replay_from)?;
     Ok((all, damage))
 }
 
-/// Replaces unreadable headers of old segments. Their frames can be read without a header, because
-/// each has its own checksum. A segment that must be replayed needs its own header. `problems` says
-/// what is wrong with each header, if anything.
-fn replace_headers(
+/// Reconstructs unreadable headers of old segments in memory. Their frames can be read without a
+/// header, because each has its own checksum. A segment that must be replayed needs its own header.
+/// `problems` says what is wrong with each header, if anything.
+fn reconstruct_headers(
     all: &mut [SegmentReader],
     problems: Vec<Option<String>>,
     replay_from: u64,
 ) -> Result<Vec<SegmentDamage>, StorageError> {
     let mut damage = Vec::new();
-    // In reverse order, because a replacement needs the header of the next segment.
+    // In reverse order, because each header is derived from that of the next segment.
     for (at, what) in problems.into_iter().enumerate().rev() {
         let Some(what) = what else { continue };
         let next = all.get(at + 1).map(|next| next.header);
@@ -253,7 +253,8 @@ pub(super) fn check_segment(
     }
 }
 
-/// Returns an error if a later frame or header says that the frame at `stop` was durable.
+/// Returns an error if the `synced` field of a later frame or segment header shows that the frame
+/// at `stop` was durable.
 fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<(), StorageError> {
     let mut synced = 0;
     for (index, segment) in rest.iter().enumerate() {

@@ -38,12 +38,13 @@ pub(super) enum StopReason {
     Closed,
     /// Reading reached the caller's limit.
     Limit,
-    /// There is no complete frame.
+    /// The next frame is missing, incomplete or damaged.
     Broken,
 }
 
 impl SegmentReader {
-    /// Reads the header of a segment file. If the header is invalid, also returns the problem.
+    /// Reads the header of a segment file. If the header is invalid, returns an error message
+    /// together with a reader that has a placeholder header.
     pub(super) fn open(
         disk: &Arc<dyn Disk>,
         base: u64,
@@ -110,7 +111,8 @@ impl SegmentReader {
             .map_err(|error| self.unavailable("cannot truncate", &error))
     }
 
-    /// An error with the file and the position of `offset`.
+    /// Creates an error that names the file, and the byte position of the log offset `offset` in
+    /// it.
     pub(super) fn damaged(&self, offset: u64, what: &str) -> StorageError {
         let byte = offset.saturating_sub(self.header.base).saturating_add(HEADER_BLOCK);
         let file = self.location();
@@ -125,7 +127,8 @@ impl SegmentReader {
         StorageError::Unavailable(format!("{what} {}: {error}", self.location()))
     }
 
-    /// Passes all complete frames below `limit` to `visit`: offset, end, kind, metadata, body.
+    /// Calls `visit` for each complete frame that starts below the log offset `limit`. The
+    /// arguments are the start offset, end offset, kind, metadata and body of the frame.
     pub(super) fn walk(
         &self,
         limit: u64,
@@ -143,9 +146,9 @@ impl SegmentReader {
                 FrameRead::UnknownKind(kind) => {
                     return Err(self.damaged(at, &format!("unknown frame kind {kind}")));
                 }
-                FrameRead::Mark(format::KIND_SEAL) => StopReason::Sealed,
-                FrameRead::Mark(_) => StopReason::Closed,
-                FrameRead::Nothing(_) => StopReason::Broken,
+                FrameRead::EndMarker(format::KIND_SEAL) => StopReason::Sealed,
+                FrameRead::EndMarker(_) => StopReason::Closed,
+                FrameRead::Invalid(_) => StopReason::Broken,
             };
             return Ok(Stop { at, reason });
         }
@@ -159,7 +162,9 @@ impl SegmentReader {
         Ok(FrameReader::new(Arc::clone(file), (base, end), incarnation, READ_BYTES))
     }
 
-    /// The highest `synced` value of all frames from `from` on.
+    /// Returns the highest `synced` value (the offset up to which the log was durable) in any frame
+    /// header at or after `from`. Looks for a header at every multiple of 8 bytes, because the
+    /// frame boundaries after a damaged frame are unknown.
     pub(super) fn max_synced_from(&self, from: u64) -> Result<u64, StorageError> {
         let mut frames = self.frames()?;
         let mut synced = 0;

@@ -40,12 +40,15 @@ pub(super) struct Segments {
 #[derive(Debug, Default)]
 struct List {
     segments: VecDeque<Segment>,
+    /// Counts accesses, to find the least recently used file.
     clock: u64,
 }
 
 #[derive(Debug)]
 struct Segment {
+    /// The log offset at which the segment begins.
     base: u64,
+    /// `u64::MAX` while the segment is being written.
     end: u64,
     file: Option<Arc<dyn DiskFile>>,
     last_used: u64,
@@ -142,12 +145,12 @@ impl Segments {
     }
 
     /// Removes a segment's file, or renames it for reuse. A concurrent reader cannot mistake a
-    /// reused file for the old segment, because frames are valid only at their own offset.
-    fn retire(&self, base: u64, more_spares: usize) -> io::Result<Option<String>> {
+    /// reused file for the old segment, because a frame's checksum includes its offset in the log.
+    fn retire(&self, base: u64, pending_spares: usize) -> io::Result<Option<String>> {
         let name = format::file_name(base);
-        let wanted = self.spares.lock().len() + more_spares < SPARES_MAX
+        let keep_file = self.spares.lock().len() + pending_spares < SPARES_MAX
             && self.disk.open(&name)?.bytes()? == self.file_bytes;
-        if !wanted {
+        if !keep_file {
             return self.disk.remove(&name).map(|()| None);
         }
         let spare = format!("{name}{}", format::TEMPORARY);
@@ -185,11 +188,11 @@ impl Segments {
     ) -> Result<Option<(FrameKind, Bytes, Bytes, u64)>, StorageError> {
         match reader.frame(at).map_err(|error| self.read_error(reader.base, &error))? {
             FrameRead::Frame { kind, metadata, body, end } => Ok(Some((kind, metadata, body, end))),
-            FrameRead::Mark(_) => Ok(None),
+            FrameRead::EndMarker(_) => Ok(None),
             FrameRead::UnknownKind(kind) => {
                 Err(self.damaged(reader.base, at, &format!("unknown frame kind {kind}")))
             }
-            FrameRead::Nothing(why) => Err(self.damaged(reader.base, at, why)),
+            FrameRead::Invalid(why) => Err(self.damaged(reader.base, at, why)),
         }
     }
 

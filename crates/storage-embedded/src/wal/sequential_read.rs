@@ -10,6 +10,8 @@ use super::segments::Segments;
 const READ_BYTES: usize = 1 << 20;
 
 impl Segments {
+    /// Reads the frames in `from..to` until `visit` returns `false`. Returns the offset at which to
+    /// continue.
     pub(super) fn scan(&self, from: u64, to: u64, visit: Visit<'_>) -> Result<u64, StorageError> {
         let (mut at, mut reader) = (from, None);
         while at < to {

@@ -15,7 +15,8 @@ use super::types::Frame;
 const COPY_MAX: usize = 4096;
 /// The kernel's limit for one call (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
-/// The maximum number of bytes per write system call, so that the file is never locked for long.
+/// The maximum number of bytes per write system call. The kernel locks the file during a call, so
+/// calls must be short.
 const CALL_BYTES_MAX: usize = 4 << 20;
 /// The buffer keeps this capacity between writes.
 const KEEP_BYTES: usize = 1 << 20;
@@ -72,7 +73,7 @@ impl Staging {
         self.bytes += header.frame_len();
     }
 
-    /// Adds a frame without metadata and body.
+    /// Adds the frame that marks the end of a segment. It has neither metadata nor a body.
     pub(super) fn push_mark(&mut self, header: &FrameHeader, offset: u64, incarnation: u64) {
         self.gather(&header.encode(offset, incarnation));
         self.bytes += header.frame_len();

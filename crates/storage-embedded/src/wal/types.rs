@@ -12,7 +12,7 @@ use sluice_storage::{Batch, LogItem, Row};
 #[repr(u8)]
 pub enum FrameKind {
     Publishes = 1,
-    /// Copies addressed to one queue ([`LogItem::Direct`]).
+    /// Copies of messages that are addressed to one specific queue ([`LogItem::Direct`]).
     Direct = 2,
     /// Table rows.
     Rows = 3,
@@ -43,9 +43,9 @@ impl FrameKind {
 #[derive(Clone, Debug)]
 pub struct Frame {
     pub kind: FrameKind,
-    /// Small data that depends on the kind.
+    /// A few bytes whose meaning depends on `kind`.
     pub metadata: Bytes,
-    /// Possibly large data. It is written without another copy.
+    /// The main contents, which can be large. They are written without being copied again.
     pub body: Bytes,
     /// The decoded contents, if the frame was not read from disk.
     pub decoded: Option<Decoded>,
@@ -62,15 +62,15 @@ pub enum Decoded {
 
 /// Processes frames after they are written.
 ///
-/// The log passes the frames in order of their offsets, before it settles their sinks. An applier
-/// must not block.
+/// The log writes frames in groups. It passes the frames of a group to the applier in order of
+/// their offsets, and then reports the outcomes to their sinks. An applier must not block.
 pub trait Applier: Send {
     fn apply(&mut self, offset: u64, frame: &Frame);
 
-    /// All frames below `end` are applied. Their sinks are settled next.
-    fn group_end(&mut self, end: u64);
+    /// Called when all frames below `end` are applied, before their sinks receive the outcomes.
+    fn group_applied(&mut self, end: u64);
 
-    /// All sinks of frames below `end` are settled.
+    /// Called when the sinks of all frames below `end` have received their outcomes.
     fn group_settled(&mut self, _end: u64) {}
 }
 
@@ -90,7 +90,8 @@ pub struct WalConfig {
     /// The size of a segment. A larger frame gets a segment of its own.
     pub segment_bytes: u64,
     pub sync: SyncMode,
-    /// The interval between syncs while messages arrive steadily. Zero: never wait for more.
+    /// The interval between syncs while messages arrive steadily. Zero: sync at once, without
+    /// waiting for more messages.
     pub group_commit: Duration,
     /// The incarnation of a new log. `None`: a random one. Existing logs keep theirs.
     pub incarnation: Option<u64>,

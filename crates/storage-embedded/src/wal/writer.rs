@@ -1,5 +1,5 @@
-//! Writes groups of frames to the current segment, syncs them if requested, applies them and
-//! settles their sinks.
+//! Writes groups of frames to the current segment, syncs them if requested, passes them to the
+//! `Applier`, and reports the outcome of each frame to its sink.
 //!
 //! ```text
 //! writing ──segment full──▶ next segment ──▶ writing
@@ -51,17 +51,17 @@ impl Submission {
     }
 }
 
-/// Settles a sink exactly once. If it is dropped without an outcome, for example after a panic, the
-/// sink receives `unsettled`.
+/// Reports the outcome of an append to its sink exactly once. If it is dropped without an outcome,
+/// for example after a panic, the sink receives `outcome_on_drop`.
 pub(super) struct Reply {
     sink: Option<Arc<dyn AppendSink>>,
     ticket: u64,
-    unsettled: AppendOutcome,
+    outcome_on_drop: AppendOutcome,
 }
 
 impl Reply {
     pub(super) fn new(sink: Arc<dyn AppendSink>, ticket: u64) -> Self {
-        Self { sink: Some(sink), ticket, unsettled: AppendOutcome::NotStored }
+        Self { sink: Some(sink), ticket, outcome_on_drop: AppendOutcome::NotStored }
     }
 
     fn settle(&mut self, outcome: AppendOutcome) {
@@ -73,7 +73,7 @@ impl Reply {
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        self.settle(self.unsettled);
+        self.settle(self.outcome_on_drop);
     }
 }
 
@@ -97,6 +97,7 @@ pub(super) struct Writer {
     disk: Arc<dyn Disk>,
     config: WalConfig,
     segments: Arc<Segments>,
+    /// Why the log cannot be written at the moment, if it cannot.
     problem: Arc<Mutex<Option<String>>>,
     active: ActiveSegment,
     next: NextSegment,
@@ -137,13 +138,13 @@ impl Writer {
     }
 
     /// From now on, a background thread creates the next segment in advance.
-    pub(super) fn create_in_background(&mut self) {
-        self.next.create_in_background();
+    pub(super) fn enable_background_creation(&mut self) {
+        self.next.enable_background_creation();
         self.next.request(self.next_header());
     }
 
     /// Writes, applies and settles all frames of `group`, and clears it.
-    pub(super) fn run_group(&mut self, group: &mut Vec<Submission>, applier: &mut dyn Applier) {
+    pub(super) fn write_group(&mut self, group: &mut Vec<Submission>, applier: &mut dyn Applier) {
         let mut from = 0;
         while from < group.len() {
             if self.ensure_capacity(&group[from]) {
@@ -182,7 +183,7 @@ impl Writer {
     fn write_frames(&mut self, frames: &mut [Submission], applier: &mut dyn Applier) {
         let start = self.active.at;
         for submission in frames.iter_mut() {
-            submission.reply.unsettled = AppendOutcome::InDoubt;
+            submission.reply.outcome_on_drop = AppendOutcome::InDoubt;
         }
         let started = Instant::now();
         let durable = frames.iter().any(|one| one.durability == Durability::Durable);
@@ -214,7 +215,7 @@ impl Writer {
             applier.apply(offset, &submission.frame);
             offset += submission.header(0).frame_len();
         }
-        applier.group_end(end);
+        applier.group_applied(end);
         let mut offset = start;
         for submission in frames.iter_mut() {
             let position = Position { partition: 0, offset };
@@ -354,7 +355,8 @@ impl Writer {
     fn abandon_segment(&mut self, what: &str, error: &io::Error) {
         let always = self.config.sync == SyncMode::Always;
         if what == "write" && always && self.synced < self.active.at {
-            // Earlier relaxed frames may not be durable yet. If this sync fails, they are lost.
+            // Earlier frames with `Durability::Relaxed` may not be synced yet. If this sync fails,
+            // they are lost.
             if self.active.file.sync().is_ok() {
                 self.synced = self.active.at;
             }
@@ -369,7 +371,7 @@ impl Writer {
         self.retry_at = Some(Instant::now() + self.config.retry_after);
         let full = error.kind() == io::ErrorKind::StorageFull;
         let why = if full { "the disk is full".to_owned() } else { error.to_string() };
-        let text = format!("log in {}: {what}: {why}", self.disk.location());
+        let text = format!("write-ahead log in {}: {what}: {why}", self.disk.location());
         let mut problem = self.problem.lock();
         if problem.as_ref() != Some(&text) {
             tracing::error!("{text}; rejecting new messages until the log can be written again");
@@ -380,7 +382,7 @@ impl Writer {
     fn report_recovery(&mut self) {
         self.retry_at = None;
         if self.problem.lock().take().is_some() {
-            tracing::info!("log in {}: writes have resumed", self.disk.location());
+            tracing::info!("write-ahead log in {}: writes have resumed", self.disk.location());
         }
     }
 

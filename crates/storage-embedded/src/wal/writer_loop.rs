@@ -146,7 +146,7 @@ impl WriterLoop {
         let started = Instant::now();
         let syncs =
             self.group.iter().any(|submission| submission.durability == Durability::Durable);
-        self.writer.run_group(&mut self.group, &mut *self.applier);
+        self.writer.write_group(&mut self.group, &mut *self.applier);
         self.group.shrink_to(KEPT_CAPACITY);
         if syncs && let Some(deadline) = self.group_commit.deadline(started, Instant::now()) {
             self.queue.collect_until(deadline, &mut self.group_commit);
@@ -162,32 +162,32 @@ impl WriterLoop {
 }
 
 /// Holds the loop's state between steps, so that `stop` can finish the remaining work.
-pub(super) type WriterSlot = Arc<Mutex<Option<WriterLoop>>>;
+pub(super) type SharedWriterLoop = Arc<Mutex<Option<WriterLoop>>>;
 
 /// Writes groups until the queue is closed and empty.
 ///
 /// Cancel safe: yes. A group is always written in full.
 pub(super) async fn run(
-    slot: WriterSlot,
+    state: SharedWriterLoop,
     queue: Arc<SubmissionQueue>,
     problem: Arc<Mutex<Option<String>>>,
 ) {
     let _guard = CloseOnExit { queue: Arc::clone(&queue), problem };
     loop {
-        // The slot is not locked during the step: a sink may drop the last handle of the log, which
-        // stops the log and locks the slot. If the step panics, the writer is dropped, which
-        // settles its group.
-        let Some(mut writer) = slot.lock().take() else { return };
+        // `state` is not locked during the step: a sink may drop the last handle of the log, which
+        // stops the log and locks `state`. If the step panics, the writer is dropped, which settles
+        // its group.
+        let Some(mut writer) = state.lock().take() else { return };
         match writer.step() {
             Step::Continue => {
-                *slot.lock() = Some(writer);
+                *state.lock() = Some(writer);
                 tokio::task::yield_now().await;
             }
             Step::Sleep(at_most) => {
-                *slot.lock() = Some(writer);
+                *state.lock() = Some(writer);
                 match at_most {
                     None => queue.wake.notified().await,
-                    // The next step retries, whether it was woken or not.
+                    // The next step retries, whether the loop was woken or timed out.
                     Some(at_most) => {
                         drop(tokio::time::timeout(at_most, queue.wake.notified()).await);
                     }

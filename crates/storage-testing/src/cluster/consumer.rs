@@ -24,12 +24,13 @@ enum Entry {
     Change(ClusterChange, NewBatch),
 }
 
-/// Whether a change must start a new batch.
+/// Whether a [`ClusterChange`] must start a new batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the batch contains direct copies, which may move between queues.
-    AfterMoves,
+    /// Only if the batch contains direct copies (`LogItem::Direct`). These may move a message out
+    /// of a queue, and must be checked against the session's owner at their position in the log.
+    AfterDirectCopies,
     Always,
 }
 
@@ -44,7 +45,7 @@ struct Inner {
     read_to: u64,
     /// The end of the last batch.
     delivered_to: u64,
-    /// Position, size and time of each record of messages that is not routed.
+    /// The position, size and receive time of each message batch that has not been routed yet.
     lag: VecDeque<(u64, u64, u64)>,
 }
 
@@ -93,7 +94,7 @@ impl Unrouted {
         self.inner.lock().read_to
     }
 
-    /// The bytes that are not routed, and when the oldest message was received.
+    /// The size in bytes of the unrouted messages, and when the oldest of them was received.
     pub(super) fn lag(&self) -> (u64, Option<u64>) {
         let inner = self.inner.lock();
         let bytes = inner.lag.iter().map(|(_, bytes, _)| bytes).sum();
@@ -108,7 +109,8 @@ impl Unrouted {
         let mut inner = self.inner.lock();
         let (mut items, mut changes, mut retained) = (Vec::new(), Vec::new(), None);
         while let Some((position, entry)) = inner.entries.pop_front() {
-            let has_moves = || items.iter().any(|(_, item)| matches!(item, LogItem::Direct { .. }));
+            let has_direct =
+                || items.iter().any(|(_, item)| matches!(item, LogItem::Direct { .. }));
             match entry {
                 Entry::Messages(item, rows) if items.len() < max_items => {
                     items.push((at(position), item));
@@ -120,7 +122,7 @@ impl Unrouted {
                 Entry::Change(change, new_batch)
                     if match new_batch {
                         NewBatch::Never => true,
-                        NewBatch::AfterMoves => !has_moves(),
+                        NewBatch::AfterDirectCopies => !has_direct(),
                         NewBatch::Always => items.is_empty(),
                     } =>
                 {

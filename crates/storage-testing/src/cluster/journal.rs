@@ -1,4 +1,4 @@
-//! Traces what the nodes store, for debugging a single run.
+//! Traces what the nodes store, for debugging a simulation.
 
 use std::sync::{Arc, OnceLock};
 
@@ -45,8 +45,9 @@ fn messages(batch: &Batch) -> String {
     format!("{}@{} {}", publisher.client_id, publisher.epoch, all.join(", "))
 }
 
-/// Returns `None` for heartbeats.
-pub(super) fn record(position: u64, record: &Record, is_void: bool) -> Option<String> {
+/// Returns `None` for heartbeats. `is_void` means that the record has no effect, because its writer
+/// had been declared dead.
+pub(super) fn describe_record(position: u64, record: &Record, is_void: bool) -> Option<String> {
     let text = match record {
         Record::Messages { item: LogItem::Publishes(batch), .. } => messages(batch),
         Record::Messages { item: LogItem::Direct { to, batch, deliveries, .. }, .. } => {
@@ -67,7 +68,7 @@ pub(super) fn record(position: u64, record: &Record, is_void: bool) -> Option<St
     Some(format!("log {position}{}: {text}", if is_void { " (void)" } else { "" }))
 }
 
-pub(super) fn queue_write(write: &Write, reply: &Reply) -> String {
+pub(super) fn describe_write(write: &Write, reply: &Reply) -> String {
     let entry = |entry: &QueueEntry| {
         format!("{} {:?}", entry.source.position.offset, payload(entry.message.view().payload))
     };

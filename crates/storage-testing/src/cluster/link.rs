@@ -49,10 +49,11 @@ impl Link {
         state.faults.is_partitioned || state.is_closed
     }
 
-    /// Waits until a request or an answer has arrived.
+    /// Simulates the transfer of a request or a response: waits for a random delay, and then for as
+    /// long as the link is partitioned.
     pub(super) async fn transfer(&self) {
         let delay = self.state.lock().faults.delay;
-        let delay = self.draw_delay(delay);
+        let delay = self.random_delay(delay);
         if !delay.is_zero() {
             sleep(delay).await;
         }
@@ -73,7 +74,7 @@ impl Link {
     }
 
     /// Returns a random delay below `max`.
-    pub(super) fn draw_delay(&self, max: Duration) -> Duration {
+    pub(super) fn random_delay(&self, max: Duration) -> Duration {
         let max_micros = u64::try_from(max.as_micros()).unwrap_or(u64::MAX);
         match max_micros {
             0 => Duration::ZERO,

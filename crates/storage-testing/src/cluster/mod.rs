@@ -1,10 +1,12 @@
-//! Several nodes that share a log and queues in memory, as they share Kafka and Redis in production.
-//! All of them run in one process.
+//! Several nodes that share a log and queues in memory, as they share Kafka and Redis in
+//! production. All of them run in one process.
 //!
 //! The simulated services give exactly the guarantees of Kafka and Redis, and no more. Other nodes
 //! see a record after a delay, a request can be executed even though its response is lost, and the
 //! records of a node that was declared dead have no effect. The queues can lose their newest
 //! writes, which the nodes then replay (docs/decisions/013).
+//!
+//! In this diagram, `write` and `read` are tasks of each node:
 //!
 //! ```text
 //! append, put ─▶ write ─▶ SharedLog ─▶ read ─┬─▶ Unrouted ─▶ dispatcher
@@ -42,7 +44,7 @@ use self::queues::NodeQueues;
 use self::shared_log::SharedLog;
 use crate::memory::Rng;
 
-/// For how long after executing a write the queues may still lose it (`redis.replica-lag-ms`).
+/// A failover can lose queue writes up to this age (`redis.replica-lag-ms`).
 pub const REPLICA_LAG: Duration = Duration::from_secs(5);
 
 /// Faults to inject between a node and the services. By default, there are none.
@@ -61,6 +63,7 @@ pub struct LinkFaults {
 pub struct Cluster {
     log: Arc<SharedLog>,
     queues: Arc<QueueServer>,
+    /// Passes a description of each stored change to the observer, for debugging.
     journal: Journal,
     rng: Arc<Mutex<Rng>>,
 }
@@ -117,7 +120,7 @@ impl Cluster {
     /// The number of records that nodes have written, except heartbeats. It stops changing once the
     /// cluster is idle.
     pub fn records(&self) -> u64 {
-        self.log.records()
+        self.log.count_except_heartbeats()
     }
 
     /// The clients that have a session.
@@ -161,7 +164,8 @@ impl ClusterNode {
         self.log.link().set_faults(faults);
     }
 
-    /// Waits until this node is fenced. The real program then exits.
+    /// Waits until this node is fenced, for example because the others have declared it dead. A
+    /// real node then exits.
     pub async fn fenced(&self) {
         self.log.peers.fenced().await;
     }
@@ -172,7 +176,7 @@ impl ClusterNode {
         let late = self.log.take_sent_requests();
         let shared = Arc::clone(self.log.shared());
         let peers = Arc::clone(&self.log.peers);
-        let delay = self.log.link().draw_delay(Duration::from_secs(2));
+        let delay = self.log.link().random_delay(Duration::from_secs(2));
         task::spawn("late requests", async move {
             tokio::time::sleep(delay).await;
             shared.append(peers.run(), peers.node(), late);

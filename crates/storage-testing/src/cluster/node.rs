@@ -1,4 +1,4 @@
-//! The publish log and the tables of one node.
+//! The publish log and the tables of one node in the in-memory cluster engine.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,13 +40,14 @@ pub(super) struct NodeLog {
     pub(super) committed: Commit,
     /// The end of the log when the node loaded its tables.
     pub(super) end_at_start: u64,
-    /// Higher than every position reported to a caller.
+    /// Higher than every position that this node has reported as the outcome of a message append.
     known_end: AtomicU64,
-    /// The records for the next request, each with the number of its append.
+    /// The records that the next write request will send to the shared log, each with a number that
+    /// identifies its append.
     unsent: Mutex<Unsent>,
     has_unsent: Notify,
     messages: PendingAppends,
-    /// Rows settle when this node has read them.
+    /// An append of table rows settles only when this node has read it back from the log.
     rows: PendingAppends,
     pub(super) observers: Mutex<Observers>,
     pub(super) unrouted: Unrouted,
@@ -69,13 +70,13 @@ impl NodeLog {
         let (decided_below, committed) = shared.start_commit(name);
         let members = (*committed.members).clone();
         let peers = Peers::new(name, run, members, decided_below, FAILURE_TIMEOUT_MS);
-        peers.set_durable(committed.position, committed.position);
+        peers.record_commit(committed.position, committed.position);
         let joined = MembershipRecord::Joined { node: name.to_owned(), commit: committed.position };
-        sleep(link.draw_delay(Duration::from_millis(200))).await;
+        sleep(link.random_delay(Duration::from_millis(200))).await;
         shared.append(run, name, vec![(0, Record::Membership(joined))]);
         shared.store_first_commit(name, &committed);
         // Other nodes write while this one reads.
-        sleep(link.draw_delay(Duration::from_millis(500))).await;
+        sleep(link.random_delay(Duration::from_millis(500))).await;
         let end_at_start = shared.end();
         peers.set_members((*shared.members_at(end_at_start)).clone());
         Arc::new(Self {
@@ -170,11 +171,12 @@ impl NodeLog {
         if let Some(commit) = commit.filter(|_| !self.peers.is_fenced()) {
             let position = commit.position;
             self.shared.store_commit(self.peers.node(), commit);
-            self.peers.set_durable(position, position);
+            self.peers.record_commit(position, position);
         }
     }
 
-    /// The shared group members that were already chosen for messages after the commit.
+    /// Returns which shared group member was already chosen for each message after the commit. When
+    /// these messages are routed again, they must go to the same members.
     fn decided(&self) -> Vec<(Position, GroupDecision)> {
         let from = self.committed.position;
         let mut decided = Vec::new();
@@ -219,7 +221,7 @@ impl NodeLog {
                 let claims =
                     if is_new { self.apply_rows(position, rows, *is_durable) } else { vec![] };
                 for claim in claims {
-                    self.unrouted.push_change(position, claim, NewBatch::AfterMoves);
+                    self.unrouted.push_change(position, claim, NewBatch::AfterDirectCopies);
                 }
                 let retained = rows.iter().filter(|row| row.table == Table::Retained);
                 self.unrouted.push_retained(position, retained.cloned().collect());
@@ -322,7 +324,7 @@ impl PublishLog for LogStores {
         self.0.submit(Record::Messages { item, retained: Vec::new() }, sink, ticket);
     }
 
-    fn supports_retained(&self) -> bool {
+    fn supports_append_retaining(&self) -> bool {
         true
     }
 

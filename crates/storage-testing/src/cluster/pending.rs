@@ -1,4 +1,4 @@
-//! Appends of a node whose callers do not know the outcome yet.
+//! A node's appends that have not settled yet.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use sluice_storage::{AppendOutcome, AppendSink};
 
 struct Pending {
+    /// The node numbers its appends consecutively. The record in the log has the same number.
     number: u64,
     sink: Arc<dyn AppendSink>,
     ticket: u64,

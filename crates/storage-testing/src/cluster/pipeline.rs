@@ -1,7 +1,7 @@
-//! Calls of one node to the queues, which are executed in order.
+//! Sends one node's calls to the simulated queue server, in order.
 //!
-//! An acknowledgement, a PUBREC mark or a removal must not be lost, so it is repeated until it is
-//! answered. A call whose caller waits for a reply fails at its deadline.
+//! A call that acknowledges messages, records a PUBREC or removes a queue must not be lost, so it
+//! is repeated until it is answered. A call whose caller waits for a reply fails at its deadline.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -85,7 +85,7 @@ pub(super) async fn run(node: Arc<NodeQueues>, pipeline: Arc<Pipeline>, durable:
             continue;
         }
         let calls = pipeline.take();
-        let term = node.use_master();
+        let term = node.replay_if_new_master();
         let replies: Vec<Reply> = calls.iter().map(|call| node.execute(&call.request)).collect();
         if durable {
             node.server.wait_for_replica().await;

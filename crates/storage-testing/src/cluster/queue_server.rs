@@ -19,7 +19,7 @@ const QUEUE_LIMIT: u64 = 10_000;
 pub(super) struct Write {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
-    /// The connection that makes the change. 0: the node itself makes it.
+    /// The epoch of the connection that makes the change. 0: the node itself makes it.
     pub(super) epoch: u64,
     pub(super) change: Change,
 }
@@ -31,14 +31,16 @@ pub(super) enum Change {
     Ack {
         seqs: Vec<u64>,
         sent_below: u64,
-        /// The master's term, as the node knew it when it sent this acknowledgement.
+        /// The master's term (the number of failovers), as the node knew it when it sent this
+        /// acknowledgement.
         used_term: u64,
     },
     RemoveEntries(Vec<u64>),
     Received(Vec<u64>),
     Reserve(PacketIdRange),
     Remove,
-    /// Recreates a lost queue, or continues a truncated one at this sequence number.
+    /// Recreates a queue that was lost completely or in part. Its next entry gets at least this
+    /// sequence number.
     Restore(ReplayStart),
 }
 
@@ -50,7 +52,7 @@ pub(super) enum Read {
 
 #[derive(Debug)]
 pub(super) enum Reply {
-    /// The queue's state, and the send position that a connection last reported.
+    /// The queue's state, and the `sent_below` that a connection last reported.
     Opened(QueueState, u64),
     Appended(Appended),
     Page(Page),

@@ -35,6 +35,7 @@ struct OpenQueue {
 /// The master that this node uses.
 #[derive(Clone, Copy, Debug)]
 struct Master {
+    /// Increases with each failover.
     term: u64,
     since: Instant,
     last_reply: Instant,
@@ -46,19 +47,19 @@ struct RecentWrite {
     write: Write,
     /// The next sequence number of the queue before this write.
     next_seq: Option<u64>,
-    /// For an append whose entries were all in the queue already, their number; otherwise 0.
+    /// The number of entries in an append, if the queue already had all of them; otherwise 0.
     repeated: u64,
 }
 
 /// For each queue and incarnation, the sequence number at which the replay starts.
-fn first_seqs(writes: &VecDeque<RecentWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
-    let mut first_seqs = BTreeMap::new();
+fn replay_starts(writes: &VecDeque<RecentWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
+    let mut replay_starts = BTreeMap::new();
     for RecentWrite { write, next_seq, repeated, .. } in writes.iter().rev() {
         let Some(next_seq) = *next_seq else { continue };
         let queue = (write.queue.clone(), write.incarnation);
-        first_seqs.entry(queue).or_insert(ReplayStart::new(next_seq)).include(next_seq, *repeated);
+        replay_starts.entry(queue).or_insert(ReplayStart::new(next_seq)).include(next_seq, *repeated);
     }
-    first_seqs
+    replay_starts
 }
 
 pub(super) struct NodeQueues {
@@ -69,6 +70,8 @@ pub(super) struct NodeQueues {
     open: Mutex<BTreeMap<QueueKey, OpenQueue>>,
     master: Mutex<Master>,
     recent_writes: Mutex<VecDeque<RecentWrite>>,
+    /// As with Redis, there are three pipelines: for new messages, for calls from sessions, and for
+    /// those calls from sessions that must reach a replica.
     appends: Arc<Pipeline>,
     sessions: Arc<Pipeline>,
     durable: Arc<Pipeline>,
@@ -97,7 +100,7 @@ impl NodeQueues {
     }
 
     pub(super) fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
-        let mut tasks = vec![task::spawn("check queues", monitor_master(Arc::clone(self)))];
+        let mut tasks = vec![task::spawn("queue master monitor", monitor_master(Arc::clone(self)))];
         for (pipeline, durable) in
             [(&self.appends, false), (&self.sessions, false), (&self.durable, true)]
         {
@@ -117,16 +120,17 @@ impl NodeQueues {
     // === the master ===
 
     /// Replays this node's recent writes if there is a new master. Returns its term.
-    pub(super) fn use_master(&self) -> u64 {
+    pub(super) fn replay_if_new_master(&self) -> u64 {
         let (term, now) = (self.server.term(), Instant::now());
         let mut master = self.master.lock();
         if master.term != term {
             let mut recent = self.recent_writes.lock();
-            let mut first_seqs = first_seqs(&recent);
+            let mut replay_starts = replay_starts(&recent);
             for RecentWrite { at, write, .. } in &mut *recent {
-                // The queue may be missing, or may end before its first write.
+                // The new master may lack the queue, or the entries before the first replayed
+                // write.
                 let queue = (write.queue.clone(), write.incarnation);
-                if let Some(start) = first_seqs.remove(&queue) {
+                if let Some(start) = replay_starts.remove(&queue) {
                     let change = Change::Restore(start);
                     self.execute_write(&Write { epoch: 0, change, ..write.clone() });
                 }
@@ -134,7 +138,8 @@ impl NodeQueues {
                 // The replayed write can be lost again.
                 *at = now;
             }
-            // After a take-over, an append can follow the removal of its entries: remove them again.
+            // After a take-over, a replayed append can restore entries that an earlier write had
+            // removed. Remove them again.
             for RecentWrite { write, .. } in &*recent {
                 if matches!(write.change, Change::RemoveEntries(_)) {
                     self.execute_write(write);
@@ -147,7 +152,7 @@ impl NodeQueues {
 
     fn execute_write(&self, write: &Write) -> Reply {
         let reply = self.server.write(write.clone());
-        self.journal.note(&self.name, || Some(journal::queue_write(write, &reply)));
+        self.journal.note(&self.name, || Some(journal::describe_write(write, &reply)));
         reply
     }
 
@@ -210,7 +215,7 @@ impl NodeQueues {
         self.open.lock().get(queue).map_or(0, |open| open.epoch)
     }
 
-    fn change(&self, queue: &QueueKey, incarnation: u64, epoch: u64, change: Change) -> Request {
+    fn write_request(&self, queue: &QueueKey, incarnation: u64, epoch: u64, change: Change) -> Request {
         Request::Write(Write { queue: queue.clone(), incarnation, epoch, change })
     }
 
@@ -249,7 +254,7 @@ impl NodeQueues {
 async fn monitor_master(node: Arc<NodeQueues>) {
     loop {
         node.link.transfer().await;
-        node.use_master();
+        node.replay_if_new_master();
         node.master.lock().last_reply = Instant::now();
         sleep(CHECK_INTERVAL).await;
     }
@@ -262,7 +267,7 @@ impl DurableQueues for NodeQueues {
         incarnation: u64,
         epoch: u64,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
-        let open = self.change(queue, incarnation, epoch, Change::Open);
+        let open = self.write_request(queue, incarnation, epoch, Change::Open);
         let reply = self.call(&self.sessions, open);
         let queue = queue.clone();
         Box::pin(async move {
@@ -271,9 +276,10 @@ impl DurableQueues for NodeQueues {
                 Reply::Fenced => return Err(StorageError::Fenced),
                 other => return Err(other.unexpected()),
             };
-            // The connection that reserved these ids may have ended before a replica had them.
+            // The connection that reserved these ids may have ended before the reservation reached
+            // a replica. Repeat the reservation, and wait for a replica to confirm it.
             if let Some(range) = state.unconfirmed_range(reported_sent_below) {
-                let reserve = self.change(&queue, incarnation, epoch, Change::Reserve(range));
+                let reserve = self.write_request(&queue, incarnation, epoch, Change::Reserve(range));
                 let replicated = self.call(&self.durable, reserve);
                 let no_replica = |_| StorageError::Unavailable("no replica is responding".into());
                 timeout(TIMEOUT, replicated).await.map_err(no_replica)??;
@@ -292,7 +298,7 @@ impl DurableQueues for NodeQueues {
                 let received_ms = entry.message.batch().received_at_ms();
                 entry.expires_at_ms.get_or_insert(received_ms + TTL_MS);
             }
-            let append = self.change(&queue, incarnation, 0, Change::Append(entries));
+            let append = self.write_request(&queue, incarnation, 0, Change::Append(entries));
             replies.push(self.call(&self.appends, append));
         }
         Box::pin(async move {
@@ -318,7 +324,7 @@ impl DurableQueues for NodeQueues {
         let known = self.open.lock().get(queue).map(|open| open.next_seq);
         let restore =
             Change::Restore(ReplayStart { seq: known.unwrap_or_else(wall_ms), is_estimate: false });
-        let reply = self.call(&self.sessions, self.change(queue, incarnation, 0, restore));
+        let reply = self.call(&self.sessions, self.write_request(queue, incarnation, 0, restore));
         Box::pin(async move { reply.await.map(|_| ()) })
     }
 
@@ -351,12 +357,12 @@ impl DurableQueues for NodeQueues {
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
         let epoch = self.epoch(queue);
         if seqs.is_empty() {
-            // The connection has ended.
+            // An empty acknowledgement means that the connection has ended.
             self.open.lock().remove(queue);
         }
         let used_term = self.master.lock().term;
         let ack = Change::Ack { seqs: seqs.to_vec(), sent_below, used_term };
-        self.send(self.change(queue, incarnation, epoch, ack));
+        self.send(self.write_request(queue, incarnation, epoch, ack));
     }
 
     fn remove_entries(
@@ -366,7 +372,7 @@ impl DurableQueues for NodeQueues {
         seqs: &[u64],
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let removal = Change::RemoveEntries(seqs.to_vec());
-        self.send(self.change(queue, incarnation, 0, removal));
+        self.send(self.write_request(queue, incarnation, 0, removal));
         let executed = self.call(&self.sessions, Request::Barrier);
         Box::pin(async move { executed.await.map(|_| ()) })
     }
@@ -380,7 +386,7 @@ impl DurableQueues for NodeQueues {
         ticket: u64,
     ) {
         let received = Change::Received(seqs.to_vec());
-        let change = self.change(queue, incarnation, self.epoch(queue), received);
+        let change = self.write_request(queue, incarnation, self.epoch(queue), received);
         self.send_durable(change, sink, ticket);
     }
 
@@ -392,13 +398,13 @@ impl DurableQueues for NodeQueues {
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        let change = self.change(queue, incarnation, self.epoch(queue), Change::Reserve(range));
+        let change = self.write_request(queue, incarnation, self.epoch(queue), Change::Reserve(range));
         self.send_durable(change, sink, ticket);
     }
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {
         self.open.lock().remove(queue);
-        self.send(self.change(queue, incarnation, 0, Change::Remove));
+        self.send(self.write_request(queue, incarnation, 0, Change::Remove));
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {

@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 
 use super::journal::{self, Journal};
 
-/// More records than this mean that the nodes are in an endless loop, during which simulated time
-/// may stand still.
+/// If the log grows beyond this many records, the nodes are in an endless loop, during which
+/// simulated time may stand still.
 const MAX_RECORDS: u64 = 20_000;
 
 /// A record of the log. Its position is its index plus 1.
@@ -44,7 +44,8 @@ pub(super) enum Record {
 }
 
 impl Record {
-    /// Whether the record counts only if a live node wrote it. Messages from clients always count.
+    /// Whether the record takes effect only if a live node wrote it. Messages from clients always
+    /// take effect.
     fn needs_live_node(&self) -> bool {
         match self {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {
@@ -100,7 +101,7 @@ impl SharedLog {
             let position = state.log.len() as u64 + 1;
             assert!(position <= MAX_RECORDS, "the nodes are stuck in a loop writing to the log");
             let is_void = record.needs_live_node() && !state.members.is_active(run);
-            self.journal.note(node, || journal::record(position, &record, is_void));
+            self.journal.note(node, || journal::describe_record(position, &record, is_void));
             if let Record::Membership(membership) = &record {
                 let is_heartbeat = matches!(membership, MembershipRecord::Heartbeat { .. });
                 state.heartbeats += u64::from(is_heartbeat);
@@ -143,7 +144,7 @@ impl SharedLog {
         before.map(|logged| Arc::clone(&logged.members)).unwrap_or_default()
     }
 
-    pub(super) fn records(&self) -> u64 {
+    pub(super) fn count_except_heartbeats(&self) -> u64 {
         let state = self.state.lock();
         state.log.len() as u64 - state.heartbeats
     }
@@ -162,8 +163,8 @@ impl SharedLog {
     }
 
     /// Returns how far an earlier run of the node routed the log, and the commit to start from.
-    /// This is the oldest commit of any member, because every member has routed everything below
-    /// it.
+    /// The commit to start from is the oldest commit of any member, because every member has routed
+    /// everything below it.
     pub(super) fn start_commit(&self, node: &str) -> (u64, Commit) {
         let state = self.state.lock();
         let own = state.commits.get(node).map_or(0, |commit| commit.position);

@@ -25,10 +25,10 @@ impl Observers {
     fn resolve(&self, position: u64, row: Row) -> Option<ResolvedRow> {
         let observer = self.by_table.get(&row.table);
         let current = observer.and_then(|observer| observer.current_value(&row.key));
-        self.resolve_after(position, current.as_ref().map(|(_, value)| &**value), row)
+        self.resolve_with(position, current.as_ref().map(|(_, value)| &**value), row)
     }
 
-    fn resolve_after(
+    fn resolve_with(
         &self,
         position: u64,
         current: Option<&[u8]>,
@@ -67,7 +67,7 @@ impl NodeLog {
                 let client = ClientId::new(&String::from_utf8_lossy(&row.key));
                 claims.push(ClusterChange::Claimed { client, by });
             }
-            // Retained rows are applied when the dispatcher has reached them.
+            // Rows of retained messages are applied when the dispatcher has reached them.
             let observer = observers.by_table.get(&row.table);
             if let Some(observer) = observer.filter(|_| row.table != Table::Retained) {
                 observer.apply(at(position), &row);
@@ -80,7 +80,7 @@ impl NodeLog {
         claims
     }
 
-    /// Applies retained rows once the dispatcher has routed all earlier records.
+    /// Applies rows of retained messages once the dispatcher has routed all earlier records.
     pub(super) fn apply_retained(&self, position: u64, rows: &[Row]) {
         let observer = self.observers.lock().by_table.get(&Table::Retained).cloned();
         for row in rows {
@@ -96,7 +96,7 @@ impl NodeLog {
         let mut resolve = |position, row: Row, known: &[(u64, Row)]| {
             let newest = known.iter().rev().find(|(_, known)| known.key == row.key);
             let current = newest.and_then(|(_, row)| row.value.clone());
-            observers.resolve_after(position, current.as_deref(), row).map(|resolved| resolved.row)
+            observers.resolve_with(position, current.as_deref(), row).map(|resolved| resolved.row)
         };
         self.shared().table(table, self.end_at_start, &mut resolve)
     }
@@ -113,7 +113,8 @@ impl TableStore for LogStores {
         table: Table,
         visit: &mut dyn FnMut(Position, &[u8], &[u8]),
     ) -> Result<(), StorageError> {
-        // The messages after the commit are routed with the rows as they were then.
+        // Routing resumes at the commit, so it needs the subscriptions and retained messages as
+        // they were at that position.
         let end = match table {
             Table::Subscriptions | Table::Retained => self.0.committed.position,
             Table::Sessions

@@ -1,5 +1,6 @@
 //! Queues of APPLICATION clients and groups. An engine may append an entry again after a replay, as
-//! long as no client receives it twice, so these cases do not check the result of `append`.
+//! long as no client receives it twice, so these cases do not check whether `append` detects
+//! duplicates.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use sluice_storage::{Appended, QueueKey, StorageError};
 use super::harness::{client, id_range};
 use super::{Factory, Harness, Options};
 
-/// One queue of each kind, with a name that needs escaping in Kafka and Redis.
+/// The queues of a client and of a shared group, with a name that needs escaping in Kafka and
+/// Redis.
 fn logs() -> [QueueKey; 2] {
     let name = "$share/g/+/{x} ü/#";
     [QueueKey::Application(ClientId::new(name)), QueueKey::ApplicationGroup(Arc::from(name))]
@@ -48,8 +50,8 @@ pub async fn application_queues_are_read_in_order(factory: &dyn Factory) {
     assert_eq!(harness.stores.queues.depth(&client("$share/g/+/{x} ü/#")), 0);
 }
 
-/// APP-2, SHR-4: after a clean restart and after a crash, a queue continues after the acknowledged
-/// messages, with its PUBRECs and packet ids.
+/// APP-2, SHR-4: after a clean restart and after a crash, a queue contains only the unacknowledged
+/// messages. It remembers their packet ids, and for which of them the client has sent PUBREC.
 pub async fn application_queues_survive_restarts(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     for log in logs() {

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use super::{Backend, Factory, Options};
 
-/// No operation of a test case takes this long.
+/// A test case fails if one of its operations takes longer than this.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits for the future, and names the operation if it times out.
@@ -124,16 +124,15 @@ pub fn text(message: &MessageRef) -> String {
 
 pub(super) const QOS1: Delivery = Delivery { qos: QoS::AtLeastOnce, retain: false };
 
-/// All messages of a batch, with their sources.
+/// All messages of a batch, each with the [`SourceId`] that locates it in the log.
 pub(super) fn messages(batch: &LogBatch) -> Vec<(SourceId, MessageRef)> {
     let mut all = Vec::new();
     for (position, item) in &batch.items {
-        let (LogItem::Publishes(batch_of_item) | LogItem::Direct { batch: batch_of_item, .. }) =
-            item;
-        for index in 0..batch_of_item.len() {
+        let (LogItem::Publishes(item_batch) | LogItem::Direct { batch: item_batch, .. }) = item;
+        for index in 0..item_batch.len() {
             let incarnation = batch.incarnation;
             let source = SourceId { incarnation, position: *position, index: index as u32 };
-            all.push((source, MessageRef::new(Arc::clone(batch_of_item), index)));
+            all.push((source, MessageRef::new(Arc::clone(item_batch), index)));
         }
     }
     all
@@ -205,7 +204,7 @@ impl Harness {
         Self { backend, stores, outcomes, committed, tickets, last, read }
     }
 
-    fn reconnect(&mut self) {
+    fn reopen_stores(&mut self) {
         let stores = self.backend.stores();
         let (committed, consumer) = stores.log.consumer(0);
         self.read = committed.position;
@@ -216,13 +215,13 @@ impl Harness {
     pub async fn crash(&mut self) {
         self.stores = OpenStores(None);
         self.backend.crash().await;
-        self.reconnect();
+        self.reopen_stores();
     }
 
     pub async fn restart(&mut self) {
         self.stores = OpenStores(None);
         self.backend.restart().await;
-        self.reconnect();
+        self.reopen_stores();
     }
 
     pub fn ticket(&mut self) -> u64 {
@@ -260,17 +259,17 @@ impl Harness {
         let mut visit = |position: Position, key: &[u8], value: &[u8]| {
             let key = String::from_utf8_lossy(key).into_owned();
             let value = String::from_utf8_lossy(value).into_owned();
-            let twice = found.insert(key, (position, value));
-            assert!(twice.is_none(), "load visits each key once");
+            let previous = found.insert(key, (position, value));
+            assert!(previous.is_none(), "load visits each key once");
         };
-        self.stores.tables.load(table, &mut visit).expect("a healthy backend loads");
+        self.stores.tables.load(table, &mut visit).expect("the table can be loaded");
         found
     }
 
     /// The next batch, which may be empty.
     pub async fn next_or_empty(&mut self) -> LogBatch {
         let next = within_timeout("a batch", self.stores.consumer().next()).await;
-        let batch = next.expect("a healthy log reads");
+        let batch = next.expect("the log can be read");
         assert!(batch.end > self.read, "the end advances with each batch");
         self.read = batch.end;
         batch
@@ -311,8 +310,8 @@ impl Harness {
         let mut results = Vec::new();
         while self.read <= self.last {
             let batch = self.next().await;
-            let taken = messages(&batch).into_iter();
-            let entries = taken.map(|(source, message)| entry(source, message)).collect();
+            let unread = messages(&batch).into_iter();
+            let entries = unread.map(|(source, message)| entry(source, message)).collect();
             results.push(self.enqueue(queue, incarnation, entries).await);
         }
         results
@@ -326,18 +325,18 @@ impl Harness {
     ) -> Appended {
         let append = QueueAppend { queue: queue.clone(), incarnation, entries };
         let results = within_timeout("an append", self.stores.queues.append(vec![append])).await;
-        results.expect("a healthy backend appends")[0]
+        results.expect("the append succeeds")[0]
     }
 
     pub async fn open(&self, queue: &QueueKey, incarnation: u64) -> sluice_storage::QueueState {
         let opened =
             within_timeout("an open queue", self.stores.queues.open(queue, incarnation)).await;
-        opened.expect("a healthy backend opens")
+        opened.expect("the queue can be opened")
     }
 
     pub async fn page(&self, queue: &QueueKey, incarnation: u64, after: u64, max: usize) -> Page {
         let read = self.stores.queues.read(queue, incarnation, after, max, usize::MAX);
-        within_timeout("a page", read).await.expect("a healthy backend reads")
+        within_timeout("a page", read).await.expect("the queue can be read")
     }
 
     /// Reads the whole queue, page by page. Returns the sequence number and text of each message.

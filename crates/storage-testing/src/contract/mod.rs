@@ -29,12 +29,12 @@ pub use log_cases::{
 };
 pub use queue_cases::{
     a_new_incarnation_empties_the_queue, a_removed_queue_is_empty,
-    calls_with_another_incarnation_have_no_effect, each_source_is_added_once,
+    calls_with_another_incarnation_have_no_effect, each_message_is_added_once,
     entries_are_read_in_the_order_of_their_sequence_numbers,
     messages_can_be_acknowledged_in_any_order, messages_that_were_sent_are_never_dropped,
     messages_with_a_pubrec_are_never_dropped, messages_without_an_expiry_get_the_configured_one,
-    moved_messages_leave_their_queue, packet_ids_are_returned_until_acknowledged,
-    pages_respect_their_limits, pubrecs_are_stored_when_they_settle,
+    moved_messages_leave_their_queue, packet_id_ranges_are_kept_until_acknowledged,
+    pages_respect_their_limits, a_pubrec_marks_its_message_as_received,
     the_backlog_reports_its_size_and_age, the_oldest_messages_are_dropped_above_the_limit,
     the_token_bucket_is_limited, unsent_messages_are_not_marked_as_duplicates,
 };
@@ -86,8 +86,8 @@ pub trait Factory: Send + Sync {
     /// Creates a new, empty engine.
     fn make(&self, options: Options) -> BoxFuture<'_, Box<dyn Backend>>;
 
-    /// Returns `false` if a required service is not available. Then the cases are skipped, and the
-    /// factory must have reported it.
+    /// Returns `false` if a required service is not available. The cases are then skipped silently,
+    /// so the factory must print the reason.
     fn is_ready(&self) -> bool {
         true
     }
@@ -110,7 +110,7 @@ macro_rules! storage_contract {
             a_put_is_applied_before_it_settles
             the_replay_restores_a_queue_lost_in_a_crash
             a_second_consumer_of_a_partition_panics
-            each_source_is_added_once
+            each_message_is_added_once
             messages_can_be_acknowledged_in_any_order
             acknowledgements_survive_a_clean_restart
             unsent_messages_are_not_marked_as_duplicates
@@ -136,11 +136,11 @@ macro_rules! storage_contract {
             queues_survive_random_crashes
             messages_that_were_sent_are_never_dropped
             messages_with_a_pubrec_are_never_dropped
-            pubrecs_are_stored_when_they_settle
+            a_pubrec_marks_its_message_as_received
             relaxed_and_durable_rows_of_a_key_keep_their_order
             relaxed_appends_keep_their_order
             a_removed_queue_is_empty
-            packet_ids_are_returned_until_acknowledged
+            packet_id_ranges_are_kept_until_acknowledged
             retained_rows_wait_for_the_consumer
             row_positions_increase_across_restarts
             rows_of_one_put_are_applied_together

@@ -45,7 +45,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
         entries: entries.clone(),
     };
     let appends = vec![append_to(&queue), append_to(&client("nobody")), append_to(&group)];
-    let results = harness.stores.queues.append(appends).await.expect("a healthy backend appends");
+    let results = harness.stores.queues.append(appends).await.expect("the append succeeds");
     let expected = [
         Appended::Added { first_seq: 3, skipped: 0 },
         Appended::NoQueue,
@@ -67,7 +67,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
 
 /// DEV-8: each message, identified by its `SourceId`, is added only once, even if only some of the
 /// entries are new.
-pub async fn each_source_is_added_once(factory: &dyn Factory) {
+pub async fn each_message_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     let entries = fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
@@ -76,8 +76,8 @@ pub async fn each_source_is_added_once(factory: &dyn Factory) {
     harness.publish(&["d"]).await;
     let fresh = messages(&harness.next().await).into_iter().map(|(s, m)| entry(s, m));
     let overlap: Vec<QueueEntry> = entries[1..].iter().cloned().chain(fresh).collect();
-    let taken = harness.enqueue(&queue, 1, overlap).await;
-    assert_eq!(taken, Appended::Added { first_seq: 4, skipped: 2 });
+    let appended = harness.enqueue(&queue, 1, overlap).await;
+    assert_eq!(appended, Appended::Added { first_seq: 4, skipped: 2 });
     // Acknowledged entries are not added again either.
     harness.stores.queues.ack(&queue, 1, &[1, 2, 3, 4], 5);
     harness.enqueue(&queue, 1, entries).await;
@@ -111,7 +111,7 @@ pub async fn messages_can_be_acknowledged_in_any_order(factory: &dyn Factory) {
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [3, 5]);
     assert_eq!(harness.stores.queues.depth(&queue), 2);
     let state = harness.open(&queue, 1).await;
-    assert_eq!((state.next_seq, state.sent_below), (6, 5), "the send position is kept for DUP");
+    assert_eq!((state.next_seq, state.sent_below), (6, 5), "`open` returns the last `sent_below`");
 }
 
 pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory) {
@@ -153,7 +153,7 @@ pub async fn a_new_incarnation_empties_the_queue(factory: &dyn Factory) {
     assert_eq!(
         harness.open(&queue, 2).await.next_seq,
         2,
-        "the queue of the same incarnation continues"
+        "opening the same incarnation again keeps the queue"
     );
 }
 
@@ -241,8 +241,8 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [7, 8]);
 }
 
-/// MQTT-4.3.3-8: after a PUBREC, the message is marked until it is acknowledged.
-pub async fn pubrecs_are_stored_when_they_settle(factory: &dyn Factory) {
+/// MQTT-4.3.3-8: after a PUBREC, the message is marked as `received` until it is acknowledged.
+pub async fn a_pubrec_marks_its_message_as_received(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
@@ -254,9 +254,9 @@ pub async fn pubrecs_are_stored_when_they_settle(factory: &dyn Factory) {
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3]);
 }
 
-/// A range of packet ids (docs/decisions/016) is returned as long as it covers a message that is
-/// not acknowledged, or still to come.
-pub async fn packet_ids_are_returned_until_acknowledged(factory: &dyn Factory) {
+/// A range of packet ids (docs/decisions/016) is reported by `open` as long as it covers an
+/// unacknowledged message, or a sequence number that has not been used yet.
+pub async fn packet_id_ranges_are_kept_until_acknowledged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c", "d"]).await;
@@ -275,8 +275,8 @@ pub async fn packet_ids_are_returned_until_acknowledged(factory: &dyn Factory) {
     );
 }
 
-/// Messages beyond the last reported send position were not sent, so they are not marked as
-/// duplicates.
+/// `ack` reports how far the queue has been sent (`sent_below`). Later messages are not marked as
+/// duplicates, even if they have reserved packet ids.
 pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -287,8 +287,8 @@ pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory)
     assert_eq!(harness.open(&queue, 1).await.sent_below, 3);
 }
 
-/// SHR-5: entries keep the ID of their shared group. Moved entries leave the queue, and the send
-/// position does not change.
+/// SHR-5: entries keep the ID of their shared group. Entries that were moved to another queue are
+/// removed from this one, and its `sent_below` does not change.
 pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -308,15 +308,15 @@ pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     assert_eq!(groups, [None, None, Some(u64::MAX - 7), None, None]);
     let queues = Arc::clone(&harness.stores.queues);
     queues.remove_entries(&queue, 2, &[1]).await.expect("ignores another incarnation");
-    queues.remove_entries(&queue, 1, &[3, 4, 77]).await.expect("a healthy backend removes entries");
+    queues.remove_entries(&queue, 1, &[3, 4, 77]).await.expect("the entries can be removed");
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 2, 5]);
     assert_eq!(queues.depth(&queue), 3);
     // A replay does not restore them.
     harness.enqueue(&queue, 1, entries).await;
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 2, 5]);
     let state = harness.open(&queue, 1).await;
-    assert_eq!((state.sent_below, state.next_seq), (3, 6), "the sent position is exact");
-    queues.remove_entries(&queue, 1, &[1, 2, 5]).await.expect("a healthy backend removes entries");
+    assert_eq!((state.sent_below, state.next_seq), (3, 6), "`sent_below` has not changed");
+    queues.remove_entries(&queue, 1, &[1, 2, 5]).await.expect("the entries can be removed");
     assert_eq!(harness.queue(&queue, 1).await, []);
 }
 
@@ -337,7 +337,8 @@ pub async fn messages_without_an_expiry_get_the_configured_one(factory: &dyn Fac
     assert_eq!(expiries, [Some(1_005_000), Some(77)]);
 }
 
-/// QUO-1: `draw` returns at most the available tokens. Returned tokens do not exceed the capacity.
+/// QUO-1: `draw` returns at most the available tokens. Giving tokens back never fills the bucket
+/// beyond its capacity.
 pub async fn the_token_bucket_is_limited(factory: &dyn Factory) {
     let options = Options { tokens: 10, ..Options::default() };
     let harness = Harness::with(factory, options).await;

@@ -29,7 +29,8 @@ struct Model {
     /// Acknowledged messages. After a crash, they may be in the queue again.
     acked: BTreeSet<u64>,
     /// Messages that were acknowledged since the last crash. They must not be in the queue.
-    gone: BTreeSet<u64>,
+    acked_since_crash: BTreeSet<u64>,
+    /// Messages whose PUBREC has arrived.
     received: BTreeSet<u64>,
     id_ranges: Vec<PacketIdRange>,
     published: u64,
@@ -46,20 +47,20 @@ impl Model {
     }
 
     /// Compares the messages that were read from the queue with the model.
-    fn check(&mut self, found: &[(u64, String, bool)], what: &str) {
+    fn check(&mut self, found: &[(u64, String, bool)], context: &str) {
         let mut queued = BTreeSet::new();
         for (seq, text, received) in found {
-            assert!(queued.insert(*seq), "{what}: {seq} was read twice");
-            assert_eq!(self.texts.get(seq), Some(text), "{what}: sequence {seq}");
-            assert!(!self.gone.contains(seq), "{what}: {seq} returned without a crash");
+            assert!(queued.insert(*seq), "{context}: {seq} was read twice");
+            assert_eq!(self.texts.get(seq), Some(text), "{context}: sequence {seq}");
+            assert!(!self.acked_since_crash.contains(seq), "{context}: {seq} reappeared without a crash");
             if self.received.contains(seq) {
-                assert!(received, "{what}: the PUBREC of {seq} is lost");
+                assert!(received, "{context}: the PUBREC of {seq} is lost");
             }
             // If a crash has restored the message, it must be acknowledged again.
             self.acked.remove(seq);
         }
         for seq in self.texts.keys() {
-            assert!(queued.contains(seq) || self.acked.contains(seq), "{what}: {seq} is lost");
+            assert!(queued.contains(seq) || self.acked.contains(seq), "{context}: {seq} is lost");
         }
     }
 }
@@ -90,10 +91,10 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
             let start = if rng.below(3) == 0 { rng.below(4) as usize } else { 0 };
             let picked = queued.iter().skip(start).take(1 + rng.below(6) as usize);
             let seqs: Vec<u64> = picked.map(|one| one.0).collect();
-            let above = seqs.last().map_or(0, |last| last + 1);
-            harness.stores.queues.ack(queue, 1, &seqs, above);
+            let sent_below = seqs.last().map_or(0, |last| last + 1);
+            harness.stores.queues.ack(queue, 1, &seqs, sent_below);
             model.acked.extend(&seqs);
-            model.gone.extend(&seqs);
+            model.acked_since_crash.extend(&seqs);
         }
         7 => {
             harness.route(queue, 1).await;
@@ -119,7 +120,7 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
                 harness.restart().await;
             } else {
                 harness.crash().await;
-                model.gone.clear();
+                model.acked_since_crash.clear();
             }
             harness.route(queue, 1).await;
         }
@@ -141,18 +142,18 @@ pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
                 continue;
             }
             harness.route(&queue, 1).await;
-            let what = format!("seed {seed}, step {number}");
+            let context = format!("seed {seed}, step {number}");
             let found = read_all(&harness, &queue).await;
-            model.check(&found, &what);
+            model.check(&found, &context);
             let state = harness.open(&queue, 1).await;
-            assert_eq!(state.next_seq, model.published + 1, "{what}");
+            assert_eq!(state.next_seq, model.published + 1, "{context}");
             let is_needed = |range: &&PacketIdRange| {
                 let covers = range.first_seq..range.first_seq + u64::from(range.count);
                 found.iter().any(|one| covers.contains(&one.0)) || covers.end > state.next_seq
             };
             let id_ranges: Vec<PacketIdRange> =
                 model.id_ranges.iter().filter(is_needed).copied().collect();
-            assert_eq!(state.id_ranges, id_ranges, "{what}");
+            assert_eq!(state.id_ranges, id_ranges, "{context}");
         }
     }
 }

@@ -9,28 +9,29 @@ use super::{Factory, Harness};
 /// necessarily the latest one.
 pub async fn commit_and_state_match_after_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let mut pairs = vec![(harness.committed.position, String::new())];
+    let mut commits = vec![(harness.committed.position, String::new())];
     for n in 0..30_u64 {
         harness.publish(&[&n.to_string()]).await;
         harness.drain().await;
         harness.commit(&n.to_string());
-        pairs.push((harness.read, n.to_string()));
+        commits.push((harness.read, n.to_string()));
         if n % 7 != 6 {
             continue;
         }
         harness.crash().await;
         let found = String::from_utf8_lossy(&harness.committed.state).into_owned();
-        let at = pairs.iter().position(|pair| pair.1 == found).expect("a committed state");
-        // An engine may advance a commit over records that are not for the consumer.
-        assert!(harness.committed.position >= pairs[at].0);
-        pairs.truncate(at + 1);
+        let at = commits.iter().position(|commit| commit.1 == found).expect("a committed state");
+        // The recovered position may be higher: an engine may skip records that it does not pass to
+        // the log consumer, such as table rows.
+        assert!(harness.committed.position >= commits[at].0);
+        commits.truncate(at + 1);
         let next = found.parse::<u64>().map_or(0, |state| state + 1);
         let next = (next <= n).then(|| next.to_string());
-        let again = harness.drain().await;
-        assert_eq!(again.first().cloned(), next, "the replay starts after the commit");
-        assert_eq!(again.last().cloned().unwrap_or(found), n.to_string());
+        let replayed = harness.drain().await;
+        assert_eq!(replayed.first().cloned(), next, "the replay starts after the commit");
+        assert_eq!(replayed.last().cloned().unwrap_or(found), n.to_string());
         harness.commit(&n.to_string());
-        pairs.push((harness.read, n.to_string()));
+        commits.push((harness.read, n.to_string()));
     }
 }
 
@@ -42,10 +43,10 @@ pub async fn the_replay_restores_a_queue_lost_in_a_crash(factory: &dyn Factory) 
     harness.open(&queue, 1).await;
     let mut expected = Vec::new();
     for n in 0..60_u64 {
-        let one = n.to_string();
-        harness.publish(&[&one, "-"]).await;
+        let payload = n.to_string();
+        harness.publish(&[&payload, "-"]).await;
         harness.route(&queue, 1).await;
-        expected.extend([(2 * n + 1, one), (2 * n + 2, "-".to_owned())]);
+        expected.extend([(2 * n + 1, payload), (2 * n + 2, "-".to_owned())]);
         if n % 3 == 0 {
             harness.commit("state");
         }
@@ -61,8 +62,8 @@ pub async fn the_replay_restores_a_queue_lost_in_a_crash(factory: &dyn Factory) 
     assert_eq!(harness.stores.queues.depth(&queue), 120);
 }
 
-/// MQTT-4.3.3, docs/decisions/016: a PUBREC and a range of packet ids are durable when they settle,
-/// even if the message itself must be restored by the replay.
+/// MQTT-4.3.3, docs/decisions/016: a PUBREC and a range of packet ids are durable once their writes
+/// have settled, even if the message itself must be restored by the replay.
 pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -83,8 +84,8 @@ pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
         let expected =
             [(1, "a".to_owned(), false), (2, "b".to_owned(), true), (3, "c".to_owned(), false)];
         assert_eq!(found, expected, "round {round}");
-        // The next crash must invalidate this reported position, because more messages may have
-        // been sent after it.
+        // Report that only messages below 2 were sent. After the next crash, the engine must ignore
+        // this report, because more messages may have been sent since.
         harness.stores.queues.ack(&queue, 1, &[], 2);
         harness.commit("");
     }
@@ -148,13 +149,13 @@ pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
         let state = harness.open(&kept, 2).await;
         assert_eq!(state.incarnation, 2, "round {round}");
         // The replay also contains the first message, which belongs to the previous incarnation.
-        let mut second = false;
-        while !second {
+        let mut found_second = false;
+        while !found_second {
             let batch = harness.next().await;
             for (source, message) in super::harness::messages(&batch) {
                 let text = text(&message);
                 let incarnation = if text == "for the first" { 1 } else { 2 };
-                second |= text == "for the second";
+                found_second |= text == "for the second";
                 let entries = vec![super::harness::entry(source, message)];
                 if text != "filler" {
                     harness.enqueue(&kept, incarnation, entries).await;

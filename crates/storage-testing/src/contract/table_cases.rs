@@ -78,8 +78,8 @@ pub async fn load_returns_the_newest_row_of_each_key(factory: &dyn Factory) {
     }
 }
 
-/// INV-2: a replay is routed as it was the first time. `load` returns the subscriptions as of the
-/// consumer's commit, and the observer receives later ones in order.
+/// INV-2: after a restart, replayed messages are routed as they were the first time. `load` returns
+/// the subscriptions as of the consumer's commit, and the observer receives later ones in order.
 pub async fn subscriptions_are_loaded_as_of_the_last_commit(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let table = Table::Subscriptions;
@@ -112,8 +112,8 @@ pub async fn subscriptions_are_loaded_as_of_the_last_commit(factory: &dyn Factor
     }
 }
 
-/// Successive rows with the same key have increasing log positions, even across restarts. They are
-/// used as fencing epochs.
+/// Successive rows with the same key have increasing log positions, even across restarts. A cluster
+/// relies on this, because it uses the position of a claim as the connection's epoch.
 pub async fn row_positions_increase_across_restarts(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut last = Position::default();
@@ -131,7 +131,8 @@ pub async fn row_positions_increase_across_restarts(factory: &dyn Factory) {
     }
 }
 
-/// Durable and relaxed rows of a key settle and are applied in the order of the puts.
+/// Rows with the same key settle and are applied in the order of their puts, even if some are
+/// `Durable` and others `Relaxed`.
 pub async fn relaxed_and_durable_rows_of_a_key_keep_their_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Sessions);

@@ -205,7 +205,7 @@ pub(super) fn settle_now(engine: &Engine) {
         let Some(pending) = state.pending.pop_front() else { return };
         let Pending { record, durability, sink, ticket } = pending;
         let (stored, doubt) = match &record {
-            Record::Item(_) if state.faults.no_messages => (false, false),
+            Record::Item(_) if state.faults.reject_messages => (false, false),
             _ => state.draw_outcome(),
         };
         let outcome = match (stored, doubt) {

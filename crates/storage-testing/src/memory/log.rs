@@ -108,6 +108,7 @@ fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, GroupDecision)> {
 
 enum Read {
     Batch(LogBatch),
+    /// Rows of retained messages, which the consumer applies before it reads on.
     Retained(Option<Arc<dyn TableObserver>>, Position, Vec<Row>),
     Nothing,
 }

@@ -1,8 +1,8 @@
 //! An in-memory storage engine that can inject faults.
 //!
-//! It exercises every behaviour that the contracts allow: late outcomes, rejected appends, appends
-//! in doubt, and crashes that restore an older state. It is deterministic: it has one task, uses
-//! Tokio's clock and a seeded random generator, and needs no threads or files.
+//! It exercises every behaviour that the storage traits allow: delayed outcomes, rejected appends,
+//! appends in doubt, and crashes that restore an older state. It is deterministic: it has one task,
+//! uses Tokio's clock and a seeded random generator, and needs no threads or files.
 
 mod engine;
 mod log;
@@ -33,7 +33,7 @@ pub struct Faults {
     /// How many appends per thousand end as `InDoubt`. Some of these are stored.
     pub in_doubt: u32,
     /// Rejects all messages and accepts table rows.
-    pub no_messages: bool,
+    pub reject_messages: bool,
     /// A crash loses records that are not durable, and may restore an older snapshot.
     pub rollback: bool,
 }

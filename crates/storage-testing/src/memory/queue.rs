@@ -14,17 +14,20 @@ pub(crate) struct MemoryQueue {
     epoch: u64,
     next_seq: u64,
     entries: BTreeMap<u64, QueueEntry>,
-    /// The last source, by log incarnation and partition.
+    /// The last message that was appended from each log incarnation and partition. Messages up to
+    /// this one are duplicates.
     last_sources: BTreeMap<(u64, u32), SourceId>,
     id_ranges: BTreeMap<u64, PacketIdRange>,
+    /// The QoS 2 entries for which the client has sent PUBREC.
     received: BTreeSet<u64>,
     /// Entries removed by the queue limit while they may have been in flight.
     trimmed: BTreeSet<u64>,
+    /// The connection has reported that it has sent all entries below this sequence number.
     pub(crate) sent_below: u64,
     /// The connection has ended after it reported `sent_below`, so no later entry was sent.
     sent_below_exact: bool,
     /// After a crash, all entries below this sequence number count as sent.
-    sent_floor: u64,
+    maybe_sent_below: u64,
     /// The queue's removal was requested, but is not stored yet.
     pub(crate) closing: bool,
 }
@@ -46,7 +49,7 @@ impl MemoryQueue {
             trimmed: BTreeSet::new(),
             sent_below: 0,
             sent_below_exact: false,
-            sent_floor: 0,
+            maybe_sent_below: 0,
             closing: false,
         }
     }
@@ -59,8 +62,8 @@ impl MemoryQueue {
         is_fenced
     }
 
-    /// From now on, a connection may send entries without telling the queue, if their packet ids are
-    /// reserved.
+    /// Stops treating `sent_below` as exact, because a connection may send any entry with a
+    /// reserved packet id without reporting it.
     pub(crate) fn mark_in_use(&mut self) {
         self.sent_below_exact = false;
     }
@@ -78,7 +81,7 @@ impl MemoryQueue {
     /// Called after a crash or a failover: all entries with reserved packet ids now count as sent.
     pub(crate) fn recovered(&mut self) {
         self.sent_below_exact = false;
-        self.sent_floor = self.id_ranges.values().map(end).max().unwrap_or(0);
+        self.maybe_sent_below = self.id_ranges.values().map(end).max().unwrap_or(0);
         self.closing = false;
     }
 
@@ -156,9 +159,9 @@ impl MemoryQueue {
         let reserved = self.id_ranges.values().map(end).max().unwrap_or(0).min(self.next_seq);
         let sent_below = match self.sent_below_exact {
             true => self.sent_below,
-            false => self.sent_below.max(reserved).max(self.sent_floor),
+            false => self.sent_below.max(reserved).max(self.maybe_sent_below),
         };
-        let covers = |range: &&PacketIdRange| {
+        let is_needed = |range: &&PacketIdRange| {
             end(range) > self.next_seq
                 || self.entries.range(range.first_seq..end(range)).next().is_some()
         };
@@ -166,7 +169,7 @@ impl MemoryQueue {
             incarnation: self.incarnation,
             next_seq: self.next_seq,
             sent_below,
-            id_ranges: self.id_ranges.values().filter(covers).copied().collect(),
+            id_ranges: self.id_ranges.values().filter(is_needed).copied().collect(),
         }
     }
 

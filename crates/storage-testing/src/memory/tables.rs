@@ -44,8 +44,8 @@ impl TableStore for MemoryTables {
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
         let mut state = self.engine.state.lock();
         if table == Table::Subscriptions {
-            let late = state.routing_rows_from(state.commit.0).into_iter();
-            for (offset, row) in late.filter(|(_, row)| row.table == table) {
+            let uncommitted = state.routing_rows_from(state.commit.0).into_iter();
+            for (offset, row) in uncommitted.filter(|(_, row)| row.table == table) {
                 observer.apply(Position { partition: 0, offset }, &row);
             }
         }

@@ -7,7 +7,7 @@ use sluice_storage::{AppendOutcome, BoxFuture, Durability, Stores, Window};
 use super::{Faults, Memory, MemoryConfig};
 use crate::contract::{AppendOutcomes, Backend, Factory, Options, batch_of};
 
-struct InMemory {
+struct MemoryFactory {
     faults: Faults,
 }
 
@@ -16,8 +16,8 @@ struct MemoryBackend {
 }
 
 impl MemoryBackend {
-    fn swap(&mut self, how: impl FnOnce(Memory) -> Memory) {
-        self.memory = self.memory.take().map(how);
+    fn replace_memory(&mut self, replace: impl FnOnce(Memory) -> Memory) {
+        self.memory = self.memory.take().map(replace);
     }
 }
 
@@ -27,15 +27,15 @@ impl Backend for MemoryBackend {
     }
 
     fn crash(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async { self.swap(Memory::crash) })
+        Box::pin(async { self.replace_memory(Memory::crash) })
     }
 
     fn restart(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async { self.swap(Memory::restart) })
+        Box::pin(async { self.replace_memory(Memory::restart) })
     }
 }
 
-impl Factory for InMemory {
+impl Factory for MemoryFactory {
     fn make(&self, options: Options) -> BoxFuture<'_, Box<dyn Backend>> {
         let faults = self.faults;
         Box::pin(async move {
@@ -55,18 +55,18 @@ impl Factory for InMemory {
 }
 
 mod without_faults {
-    use super::{Faults, InMemory};
+    use super::{Faults, MemoryFactory};
 
-    crate::contract::suite!(InMemory { faults: Faults::default() });
+    crate::contract::suite!(MemoryFactory { faults: Faults::default() });
 }
 
-/// The same cases with delayed outcomes, and with crashes that restore older snapshots.
+/// The same tests with delayed outcomes, and with crashes that restore older snapshots.
 mod with_faults {
     use std::time::Duration;
 
-    use super::{Faults, InMemory};
+    use super::{Faults, MemoryFactory};
 
-    crate::contract::suite!(InMemory {
+    crate::contract::suite!(MemoryFactory {
         faults: Faults { delay: Duration::from_micros(300), rollback: true, ..Faults::default() }
     });
 }

@@ -7,9 +7,10 @@ use std::collections::HashMap;
 pub struct FailureDetector {
     /// A node has failed after this time without a heartbeat.
     timeout_ms: u64,
-    /// If our own heartbeats take longer than this to come back, the log is unavailable, and no
-    /// node is declared failed.
+    /// If this node has not read one of its own heartbeats from the log for this long, it assumes
+    /// that the log is unavailable, and declares no node failed.
     own_timeout_ms: u64,
+    /// The time of the last heartbeat from each other node, by its run.
     received: HashMap<u64, u64>,
     /// The time at which this node last read back its own heartbeat, and the time since which it
     /// has read them back without interruption.
@@ -21,7 +22,7 @@ impl FailureDetector {
         Self { timeout_ms, own_timeout_ms, received: HashMap::new(), own_heartbeats: None }
     }
 
-    /// Records a heartbeat from another run.
+    /// Records a heartbeat from another node, which is identified by its run.
     pub fn received(&mut self, run: u64, now_ms: u64) {
         self.received.insert(run, now_ms);
     }
@@ -59,7 +60,7 @@ impl FailureDetector {
 mod tests {
     use super::*;
 
-    fn run_for(detector: &mut FailureDetector, from: u64, to: u64, live_runs: &[u64]) {
+    fn receive_heartbeats(detector: &mut FailureDetector, from: u64, to: u64, live_runs: &[u64]) {
         for now in (from..to).step_by(1000) {
             detector.received_own(now);
             live_runs.iter().for_each(|run| detector.received(*run, now));
@@ -70,11 +71,11 @@ mod tests {
     #[test]
     fn a_node_without_heartbeats_has_failed() {
         let mut detector = FailureDetector::new(6000, 2500);
-        run_for(&mut detector, 0, 10_000, &[1, 2]);
+        receive_heartbeats(&mut detector, 0, 10_000, &[1, 2]);
         assert!(detector.failed([1, 2].into_iter(), 10_000).is_empty());
-        run_for(&mut detector, 10_000, 15_000, &[1]);
+        receive_heartbeats(&mut detector, 10_000, 15_000, &[1]);
         assert!(detector.failed([1, 2].into_iter(), 14_500).is_empty());
-        run_for(&mut detector, 15_000, 17_000, &[1]);
+        receive_heartbeats(&mut detector, 15_000, 17_000, &[1]);
         assert_eq!(detector.failed([1, 2].into_iter(), 16_500), [2]);
     }
 
@@ -82,14 +83,14 @@ mod tests {
     #[test]
     fn no_node_fails_while_the_log_is_unavailable() {
         let mut detector = FailureDetector::new(6000, 2500);
-        run_for(&mut detector, 0, 3000, &[1]);
+        receive_heartbeats(&mut detector, 0, 3000, &[1]);
         assert!(detector.failed([1].into_iter(), 30_000).is_empty());
         detector.received_own(30_000);
         assert!(detector.failed([1].into_iter(), 30_100).is_empty());
-        run_for(&mut detector, 31_000, 36_000, &[]);
+        receive_heartbeats(&mut detector, 31_000, 36_000, &[]);
         assert!(detector.failed([1].into_iter(), 35_500).is_empty());
-        run_for(&mut detector, 36_000, 37_000, &[]);
+        receive_heartbeats(&mut detector, 36_000, 37_000, &[]);
         assert_eq!(detector.failed([1].into_iter(), 36_000), [1]);
-        assert!(detector.failed([7].into_iter(), 36_000).is_empty(), "this node has just joined");
+        assert!(detector.failed([7].into_iter(), 36_000).is_empty(), "node 7 has just joined");
     }
 }

@@ -16,8 +16,8 @@ pub enum MembershipRecord {
     Left { node: String },
     /// The node has sent no heartbeat for too long. Only the first such record for a run counts.
     Failed { node: String, run: u64 },
-    /// The node is alive. It has routed everything below `commit`. If it is the table writer, the
-    /// table topics contain all rows below the offset `tables`.
+    /// The node is alive. It has routed everything below `commit`. If it is the
+    /// [`Members::table_writer`], the table topics contain all rows below the offset `tables`.
     Heartbeat { node: String, commit: u64, tables: u64 },
 }
 
@@ -50,7 +50,8 @@ impl Members {
     pub fn apply(&mut self, position: u64, run: u64, record: &MembershipRecord) -> bool {
         let changed = match record {
             MembershipRecord::Joined { node, commit } => {
-                // Keep the lower commit, so that records an earlier run did not route are retained.
+                // Keep the lower commit, so that the log keeps the records that an earlier run did
+                // not route.
                 let commit = self.nodes.get(node).map_or(*commit, |old| old.commit.min(*commit));
                 let (joined, tables) = (position, 0);
                 let member = Member { run, joined, commit, tables, left_at: None, failed: false };
@@ -96,6 +97,7 @@ impl Members {
         }
     }
 
+    /// A departed node whose work the other nodes have taken over completely.
     fn finished(&self) -> Option<&str> {
         // Without a live node, nobody has taken over the work.
         self.alive().next()?;
@@ -146,8 +148,9 @@ impl Members {
         self.alive().next().map(|(name, _)| name)
     }
 
-    /// The owner of a session that the node `claimed_by` claimed at position `claimed`. If that run
-    /// of `claimed_by` has ended, all nodes choose the same new owner.
+    /// The owner of a session that the node `claimed_by` claimed at position `claimed`. `client` is
+    /// the hash of the client ID. If that run of `claimed_by` has ended, all nodes choose the same
+    /// new owner.
     pub fn owner(&self, client: u64, claimed_by: &str, claimed: u64) -> Option<&str> {
         match self.nodes.get_key_value(claimed_by) {
             Some((name, member)) if member.left_at.is_none() && member.joined <= claimed => {
@@ -167,8 +170,8 @@ impl Members {
         self.changed
     }
 
-    /// Returns the position below which the node has done all its work, or 0 if the node has not
-    /// reported a commit beyond the last membership change.
+    /// Returns the position below which the node has routed and queued all messages, or 0 if the
+    /// node has not reported a commit beyond the last membership change.
     pub fn completed_below(&self, node: &str) -> u64 {
         let commit = self.nodes.get(node).map_or(0, |member| member.commit);
         if commit > self.changed { commit } else { 0 }
@@ -190,11 +193,11 @@ mod tests {
         MembershipRecord::Joined { node: node.into(), commit }
     }
 
-    fn beat(node: &str, commit: u64) -> MembershipRecord {
+    fn heartbeat(node: &str, commit: u64) -> MembershipRecord {
         MembershipRecord::Heartbeat { node: node.into(), commit, tables: 0 }
     }
 
-    fn three() -> Members {
+    fn three_nodes() -> Members {
         let mut members = Members::default();
         for (at, node) in ["a", "b", "c"].into_iter().enumerate() {
             assert!(members.apply(10 + at as u64, 100 + at as u64, &joined(node, 5)));
@@ -205,7 +208,7 @@ mod tests {
     /// Only the first record about a failure counts, and only for the run that it names.
     #[test]
     fn only_the_first_failure_record_of_a_run_counts() {
-        let mut members = three();
+        let mut members = three_nodes();
         let dead = MembershipRecord::Failed { node: "b".into(), run: 101 };
         assert!(members.apply(20, 100, &dead));
         assert!(!members.apply(21, 102, &dead), "already known");
@@ -217,14 +220,15 @@ mod tests {
         assert!(members.apply(23, 200, &joined("b", 5)));
         assert!(!members.apply(24, 100, &dead), "the record is about an earlier run");
         assert!(members.is_active(200) && members.is_alive("b"));
-        assert!(!members.apply(25, 101, &beat("b", 99)) && members.completed_below("b") == 0);
+        assert!(!members.apply(25, 101, &heartbeat("b", 99)));
+        assert_eq!(members.completed_below("b"), 0);
     }
 
     /// A session belongs to the run that claimed it. After that run, all nodes choose the same
     /// owner.
     #[test]
     fn all_nodes_choose_the_same_new_owner() {
-        let mut members = three();
+        let mut members = three_nodes();
         assert_eq!(members.owner(7, "b", 15), Some("b"));
         members.apply(20, 100, &MembershipRecord::Failed { node: "b".into(), run: 101 });
         let successor = members.owner(7, "b", 15).expect("a node is alive").to_owned();
@@ -236,31 +240,31 @@ mod tests {
         assert_eq!(Members::default().owner(7, "b", 1), None);
     }
 
-    /// Records are kept until the work of every departed node has been taken over.
+    /// Log records are kept until the work of every departed node has been taken over.
     #[test]
     fn a_node_is_kept_until_its_work_is_taken_over() {
-        let mut members = three();
+        let mut members = three_nodes();
         for (at, node) in ["a", "b", "c"].into_iter().enumerate() {
-            members.apply(15, 100 + at as u64, &beat(node, 14));
+            members.apply(15, 100 + at as u64, &heartbeat(node, 14));
         }
         members.apply(20, 100, &MembershipRecord::Failed { node: "b".into(), run: 101 });
-        members.apply(30, 100, &beat("a", 29));
+        members.apply(30, 100, &heartbeat("a", 29));
         assert_eq!(members.min_commit_except("a"), Some(14), "c has not committed as much");
         members.apply(31, 100, &MembershipRecord::Failed { node: "c".into(), run: 102 });
         assert!(
             members.contains("b") && members.contains("c"),
             "c failed before it had taken over b's work"
         );
-        members.apply(40, 100, &beat("a", 39));
+        members.apply(40, 100, &heartbeat("a", 39));
         assert_eq!(members.min_commit_except("a"), None);
         assert_eq!(members.completed_below("a"), 39);
     }
 
     #[test]
-    fn the_last_node_is_kept() {
+    fn the_last_node_is_kept_after_it_has_left() {
         let mut members = Members::default();
         members.apply(1, 9, &joined("a", 1));
-        members.apply(2, 9, &beat("a", 2));
+        members.apply(2, 9, &heartbeat("a", 2));
         assert!(members.apply(5, 9, &MembershipRecord::Left { node: "a".into() }));
         assert!(members.contains("a") && members.table_writer().is_none());
         assert!(members.apply(6, 10, &joined("a", 2)));

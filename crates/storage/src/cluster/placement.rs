@@ -3,7 +3,7 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The key of a client id or group name.
+/// Hashes a client id or group name to a key for [`rendezvous`].
 pub fn hash_name(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }
@@ -17,14 +17,14 @@ pub fn rendezvous<'a>(key: u64, nodes: impl Iterator<Item = &'a str>) -> Option<
 mod tests {
     use super::*;
 
-    fn shares(nodes: &[&str]) -> Vec<usize> {
-        let mut shares = vec![0; nodes.len()];
+    fn keys_per_node(nodes: &[&str]) -> Vec<usize> {
+        let mut keys_per_node = vec![0; nodes.len()];
         for client in 0..3000 {
             let key = hash_name(&format!("client {client}"));
             let chosen = rendezvous(key, nodes.iter().copied()).expect("there are nodes");
-            shares[nodes.iter().position(|node| *node == chosen).expect("one of them")] += 1;
+            keys_per_node[nodes.iter().position(|node| *node == chosen).expect("one of them")] += 1;
         }
-        shares
+        keys_per_node
     }
 
     /// The keys of a lost node are distributed evenly, and no others move.
@@ -37,8 +37,8 @@ mod tests {
             let after = rendezvous(key, left.into_iter());
             assert!(before == Some("b") || before == after);
         }
-        assert!(shares(&all).iter().all(|share| (900..1100).contains(share)));
-        assert!(shares(&left).iter().all(|share| (1400..1600).contains(share)));
+        assert!(keys_per_node(&all).iter().all(|keys| (900..1100).contains(keys)));
+        assert!(keys_per_node(&left).iter().all(|keys| (1400..1600).contains(keys)));
         assert_eq!(rendezvous(1, std::iter::empty()), None);
     }
 }

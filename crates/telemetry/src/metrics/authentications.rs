@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 
 use super::Counter;
 
-/// The family's name. SCRAM, which is not a provider, has its series in the catalogue.
+/// The name of the metric family. SCRAM, which is not a provider, has its series in the catalogue.
 pub(super) const FAMILY: &str = "authentications_total";
 
 static PROVIDERS: Mutex<Vec<&'static Authentications>> = Mutex::new(Vec::new());
@@ -35,9 +35,13 @@ impl Authentications {
 
     /// Provider, result and value of each series.
     pub(super) fn series() -> Vec<(&'static str, &'static str, u64)> {
-        let of_provider = |all: &&'static Self| {
-            [("success", &all.success), ("failure", &all.failure), ("skipped", &all.skipped)]
-                .map(|(result, counter)| (all.provider, result, counter.get()))
+        let of_provider = |counters: &&'static Self| {
+            [
+                ("success", &counters.success),
+                ("failure", &counters.failure),
+                ("skipped", &counters.skipped),
+            ]
+            .map(|(result, counter)| (counters.provider, result, counter.get()))
         };
         PROVIDERS.lock().iter().flat_map(of_provider).collect()
     }

@@ -1,8 +1,9 @@
-//! All metrics, as static variables that every crate can change.
+//! All metrics, as static variables that every crate can update.
 //!
 //! Call `metrics::NAME.inc()` to count an event; [`render`] returns the text for
-//! `/actuator/prometheus`. Metrics that TBMQ also has use its names. No label has values that come
-//! from traffic, so the number of series depends only on the number of integrations (MEM-5).
+//! `/actuator/prometheus`. Where TBMQ has the same metric, it has the same name here. No label has
+//! values that come from clients, so the number of series depends only on the number of
+//! integrations (MEM-5).
 
 mod authentications;
 mod export;
@@ -79,7 +80,7 @@ catalogue! {
         UpDownCounter LAST_WILL_CLIENTS;
     "nonWritableClients",
     "Clients that read too slowly: their unsent data has reached the high-water mark, and \
-     has not fallen below the low one since." =>
+     has not fallen below the low-water mark since." =>
         UpDownCounter NON_WRITABLE_CLIENTS;
     "subscriptionTopicTrieSize",
     "Subscriptions in the trie that is searched for the subscribers of a message." =>
@@ -90,7 +91,7 @@ catalogue! {
         Gauge RETAIN_TRIE_SIZE;
 
     // The authentication providers add more series: see `Authentications`.
-    "authentications_total", "Results of the authentication providers." =>
+    "authentications_total", "Authentications, by provider and result." =>
         Counter SCRAM_SUCCESS ["provider" = "SCRAM", "result" = "success"],
         Counter SCRAM_FAILURE ["provider" = "SCRAM", "result" = "failure"];
     "authenticationsBusy_total",
@@ -109,13 +110,13 @@ catalogue! {
         Counter AUTHORIZATION_CONNECT ["operation" = "connect"];
     "mqttClientCredentials", "Credentials for MQTT clients." =>
         Gauge CREDENTIALS;
-    "unauthorizedClients", "Clients in this node's list of unauthorized clients." =>
+    "unauthorizedClients", "Clients in this node's list of refused clients." =>
         Gauge UNAUTHORIZED_CLIENTS;
     "adminLoginsRefused_total", "Console and REST API logins refused after too many failures." =>
         Counter LOGINS_REFUSED;
 
     "incomingPublishMsg_published_total",
-    "Messages from clients to be written to the publish log, by result." =>
+    "Messages from clients that were submitted to the publish log, by result." =>
         Counter PUBLISHED_TOTAL ["statsName" = "totalMsgs"],
         Counter PUBLISHED_SUCCESSFUL ["statsName" = "successfulMsgs"],
         Counter PUBLISHED_FAILED ["statsName" = "failedMsgs"];
@@ -125,15 +126,15 @@ catalogue! {
         Counter CONSUMED_SUCCESSFUL ["consumerId" = "0", "statsName" = "successfulMsgs"];
     "incomingPublishMsg_consumed_pack_processing_time_seconds",
     "Time to route one batch of messages from the publish log." =>
-        Timer CONSUMED_PACK_TIME ["consumerId" = "0"];
+        Timer CONSUMED_BATCH_TIME ["consumerId" = "0"];
     "deviceProcessor_total",
-    "Messages to be written to the durable queues of DEVICE clients, by result." =>
+    "Messages that were submitted to the durable queues of DEVICE clients, by result." =>
         Counter DEVICE_TOTAL ["consumerId" = "0", "statsName" = "totalMsgs"],
         Counter DEVICE_SUCCESSFUL ["consumerId" = "0", "statsName" = "successfulMsgs"],
         Counter DEVICE_FAILED ["consumerId" = "0", "statsName" = "failedMsgs"];
     "deviceProcessor_pack_processing_time_seconds",
     "Time to write one batch of messages to durable queues." =>
-        Timer DEVICE_PACK_TIME ["consumerId" = "0"];
+        Timer DEVICE_BATCH_TIME ["consumerId" = "0"];
 
     "activeAppProcessors", "Persistent APPLICATION clients connected to this node." =>
         UpDownCounter ACTIVE_APP_PROCESSORS;
@@ -143,8 +144,8 @@ catalogue! {
     "appProcessor_total",
     "Acknowledgements from persistent APPLICATION clients: PUBACK and PUBREC \
      (successfulPublishMsgs), and PUBCOMP (successfulPubRelMsgs)." =>
-        Counter APP_PUBLISHED ["statsName" = "successfulPublishMsgs"],
-        Counter APP_RELEASED ["statsName" = "successfulPubRelMsgs"];
+        Counter APP_PUBLISH_ACKS ["statsName" = "successfulPublishMsgs"],
+        Counter APP_PUBREL_ACKS ["statsName" = "successfulPubRelMsgs"];
     "appProcessor_latency_seconds",
     "Time until a persistent APPLICATION client acknowledges a packet. For each client, one packet \
      at a time is measured." =>
@@ -154,11 +155,11 @@ catalogue! {
 
     "delivery_seconds",
     "Time from adding a packet to the empty write buffer of a client until the whole buffer is \
-     written to the socket. Sampled one in eight; each sample is counted eight times." =>
+     written to the socket. One in eight writes is measured, and counted eight times." =>
         Timer DELIVERY;
     "notPersistentMessagesProcessing_seconds",
-    "Time to add one batch of messages to the write buffers of clients, and to collect those for \
-     durable queues." =>
+    "Time to add one batch of messages to the write buffers of clients, and to prepare the copies \
+     for durable queues." =>
         Timer NOT_PERSISTENT_PROCESSING;
     "persistentMessagesProcessing_seconds", "Time to read one page of a durable queue." =>
         Timer PERSISTENT_PROCESSING;
@@ -177,7 +178,8 @@ catalogue! {
     "Redis masters that were replaced. After each change, the nodes repeat their recent writes." =>
         Counter REDIS_MASTER_CHANGES;
     "redisReplicaLate_total",
-    "Number of times that no Redis replica confirmed a write of PUBRECs or reserved packet IDs within half a second." =>
+    "Number of times that no Redis replica confirmed a write within half a second. Applies to \
+     writes that record PUBRECs or reserve packet IDs." =>
         Counter REDIS_REPLICA_LATE;
     "receivedBytes_total", "Bytes read from MQTT connections." =>
         Counter RECEIVED_BYTES;
@@ -209,7 +211,7 @@ catalogue! {
     "heldReaders",
     "Connections on which the node has paused reading, because the publish log is \
      behind or a memory limit is reached." =>
-        UpDownCounter HELD_READERS;
+        UpDownCounter PAUSED_READERS;
     "inboundBudgetUsedBytes",
     "Size of the messages that were received, but are not in the publish log yet." =>
         Gauge INBOUND_BUDGET_USED;
@@ -220,7 +222,7 @@ catalogue! {
      confirms the batch." =>
         Timer LOG_SYNC;
     "checkpoint_seconds",
-    "Time to save the changes of tables and queues. Only with embedded storage." =>
+    "Time to save the changes to tables and queues. Only with embedded storage." =>
         Timer CHECKPOINT;
     "queueBacklogBytes",
     "Memory used by messages that are not yet stored in Redis. Routing pauses at 4 MiB, or at \
@@ -232,7 +234,7 @@ catalogue! {
     "Age of the oldest message in the publish log that is not routed yet, in milliseconds." =>
         Gauge LOG_LAG_MS;
     "throughputQuotaDegraded_total",
-    "Messages for which the throughput quota could not use the token bucket in Redis." =>
+    "Messages that were not checked against the throughput quota because Redis was unavailable." =>
         Counter QUOTA_DEGRADED ["cause" = "redis"];
     "rateLimited_total", "Messages, connections and sessions that were refused, by limit." =>
         Counter LIMITED_INCOMING ["limit" = "incoming"],

@@ -76,5 +76,6 @@ fn start_time_seconds() -> Option<f64> {
     })
 }
 
-/// Index of `starttime`, the 22nd field, not counting the first two.
+/// The index of `starttime` among the fields that follow the program's name. It is the 22nd field
+/// of `/proc/self/stat`.
 const START_FIELD: usize = 19;

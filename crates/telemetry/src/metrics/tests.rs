@@ -62,7 +62,7 @@ fn the_number_of_series_is_fixed() {
 }
 
 #[test]
-fn each_name_has_one_entry_with_the_same_labels() {
+fn series_with_the_same_name_have_the_same_labels() {
     let families = families();
     let names: BTreeSet<&str> = families.iter().map(|family| family.name).collect();
     assert_eq!(names.len(), families.len(), "a name has several entries");
@@ -88,12 +88,12 @@ fn process_metrics_are_exported() {
 const INTRODUCTION: &str = r#"# Metrics
 
 Prometheus can read the metrics at `GET /actuator/prometheus` on the HTTP port (`HTTP_BIND_PORT`, by
-default 8083). Each node reports its own values. [Alerts](flow-control.md#monitor-and-troubleshoot)
-explains the most important ones.
+default 8083). Each node reports its own values.
+[Flow control](flow-control.md#monitor-and-troubleshoot) explains the most important metrics.
 
-Metrics that TBMQ also has use its names. No label depends on clients or topics, so the number of
-time series changes only with the number of integrations. Each histogram `x_seconds` consists of `x_seconds_bucket`, `x_seconds_sum`
-and `x_seconds_count`.
+Where TBMQ has the same metric, Sluice uses TBMQ's name for it. No label depends on clients or
+topics, so the number of time series changes only with the number of integrations. Each histogram
+`x_seconds` consists of `x_seconds_bucket`, `x_seconds_sum` and `x_seconds_count`.
 
 This page is generated from `crates/telemetry/src/metrics`.
 "#;
@@ -261,7 +261,7 @@ fn meaning(reason: DropReason) -> &'static str {
         DropReason::RateLimits => "A rate limit or the throughput quota was exceeded.",
         DropReason::PacketTooLarge => "The subscriber does not accept packets of this size.",
         DropReason::QuotaExceeded => {
-            "The limit for retained messages, or for packets before CONNACK, was reached."
+            "The retained message limit was reached, or too many packets came before CONNACK."
         }
         DropReason::InflightWindowExceeded => {
             "Too many messages waited in memory for a client without a persistent session."

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_is_in_all_buckets_with_a_higher_bound() {
+    fn histogram_buckets_are_cumulative() {
         let timer = Timer::new();
         timer.observe(Duration::from_micros(50));
         timer.observe(Duration::from_micros(51));

@@ -14,7 +14,7 @@ pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Auth> {
         reason_string: None,
         user_properties: Vec::new(),
     };
-    // Reason code and properties can be left out only together.
+    // The reason code and the properties may be omitted, but only both at once.
     if reader.is_empty() {
         return Ok(auth);
     }

@@ -94,8 +94,8 @@ fn check_flags(flags: u8, version: ProtocolVersion) -> Result<()> {
     Ok(())
 }
 
-/// Accepts identifiers of any length in all versions (CON-3). If the version allows an empty one,
-/// the server replaces it (CON-1).
+/// Accepts long client ids in all versions (CON-3). An empty one is accepted only if the version
+/// allows it, and the server then assigns an id (CON-1).
 fn check_client_id(client_id: &str, clean_start: bool, version: ProtocolVersion) -> Result<()> {
     let may_be_empty = match version {
         ProtocolVersion::V31 => false,

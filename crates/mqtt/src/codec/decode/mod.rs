@@ -19,8 +19,8 @@ type Result<T> = std::result::Result<T, DecodeError>;
 /// Decodes one complete packet, whose length [`frame_length`] has returned.
 ///
 /// `version` is the protocol version of the connection, or `None` before CONNECT. The packet
-/// borrows from `frame`. Decoding a PUBLISH allocates only if the forwarded properties are not
-/// contiguous, or if a server sends Subscription Identifiers.
+/// borrows from `frame`. Decoding a PUBLISH allocates only if the properties that are forwarded to
+/// subscribers are not contiguous, or if a server sends Subscription Identifiers.
 #[inline]
 pub fn decode(frame: &[u8], version: Option<ProtocolVersion>, from: Peer) -> Result<Packet<'_>> {
     let length = frame_length(frame, version, from, MAX_PACKET_SIZE)?;

@@ -37,7 +37,7 @@ fn connack(reader: &mut Reader<'_>, version: ProtocolVersion) -> Result<Connack>
         return Err(DecodeError::malformed("code is not allowed in CONNACK (MQTT-3.2.2-8)"));
     }
     if session_present && code != 0 {
-        return Err(DecodeError::protocol("Session Present without success (MQTT-3.2.2-6)"));
+        return Err(DecodeError::protocol("Session Present is set in a refusal (MQTT-3.2.2-6)"));
     }
     let properties = match version {
         ProtocolVersion::V5 => connack_properties(reader)?,

@@ -2,7 +2,7 @@
 
 use super::{Diagnostics, Result};
 use crate::codec::frame::PacketType;
-use crate::codec::writer::{put_block, put_packet, put_u16};
+use crate::codec::writer::{put_property_list, put_packet, put_u16};
 use crate::codec::{Ack, AckKind, AckProperties, Suback, Unsuback};
 use crate::{PacketId, ProtocolVersion, ReasonCode};
 
@@ -60,10 +60,11 @@ pub(super) fn encode(
 }
 
 impl AckProperties {
-    /// Whether nothing is left to encode with `Diagnostics::All` or `Diagnostics::ReasonString`.
+    /// Whether none of the properties that `diagnostics` selects is set. `diagnostics` must not be
+    /// `Diagnostics::None`.
     fn is_empty_with(&self, diagnostics: Diagnostics) -> bool {
-        let no_users = self.user_properties.is_empty() || diagnostics != Diagnostics::All;
-        self.reason_string.is_none() && no_users
+        let no_user_properties = self.user_properties.is_empty() || diagnostics != Diagnostics::All;
+        self.reason_string.is_none() && no_user_properties
     }
 }
 
@@ -72,7 +73,7 @@ fn put_properties(
     diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    put_block(out, |out| match properties {
+    put_property_list(out, |out| match properties {
         Some(found) => diagnostics.put(out, found.reason_string.as_deref(), &found.user_properties),
         None => Ok(()),
     })

@@ -4,7 +4,7 @@ use super::Result;
 use crate::codec::frame::{MAX_REMAINING, PacketType};
 use crate::codec::properties::id;
 use crate::codec::writer::{
-    put_binary, put_binary_property, put_block, put_packet, put_text, put_text_property,
+    put_binary, put_binary_property, put_property_list, put_packet, put_text, put_text_property,
     put_u8_property, put_u16, put_u16_property, put_u32_property, put_user_properties, put_varint,
 };
 use crate::codec::{Connect, ConnectProperties, EncodeError, Packet, Subscribe, Unsubscribe, Will};
@@ -34,7 +34,7 @@ fn connect(connect: &Connect, out: &mut Vec<u8>) -> Result<()> {
         out.push(flags(connect));
         put_u16(out, connect.keep_alive_s);
         if connect.version.is_v5() {
-            put_block(out, |out| put_properties(&connect.properties, out))?;
+            put_property_list(out, |out| put_properties(&connect.properties, out))?;
         }
         put_text(out, &connect.client_id)?;
         if let Some(will) = &connect.will {
@@ -78,7 +78,7 @@ fn put_properties(properties: &ConnectProperties, out: &mut Vec<u8>) -> Result<(
 
 fn put_will(will: &Will, version: ProtocolVersion, out: &mut Vec<u8>) -> Result<()> {
     if version.is_v5() {
-        put_block(out, |out| {
+        put_property_list(out, |out| {
             put_u32_property(out, id::WILL_DELAY, Some(will.delay_s).filter(|delay| *delay > 0));
             put_u32_property(out, id::MESSAGE_EXPIRY, will.expiry_s);
             out.extend_from_slice(&will.properties);
@@ -94,7 +94,7 @@ fn subscribe(subscribe: &Subscribe, version: ProtocolVersion, out: &mut Vec<u8>)
         put_u16(out, subscribe.packet_id.get());
         if version.is_v5() {
             let subscription_id = subscription_id(subscribe)?;
-            put_block(out, |out| {
+            put_property_list(out, |out| {
                 if let Some(subscription_id) = subscription_id {
                     out.push(id::SUBSCRIPTION_ID);
                     put_varint(out, subscription_id);
@@ -128,7 +128,7 @@ fn unsubscribe(
     put_packet(out, PacketType::Unsubscribe.first_byte(), |out| {
         put_u16(out, unsubscribe.packet_id.get());
         if version.is_v5() {
-            put_block(out, |out| put_user_properties(out, &unsubscribe.user_properties))?;
+            put_property_list(out, |out| put_user_properties(out, &unsubscribe.user_properties))?;
         }
         for filter in &unsubscribe.filters {
             put_text(out, text(filter)?)?;

@@ -5,7 +5,7 @@ use crate::ProtocolVersion;
 use crate::codec::frame::PacketType;
 use crate::codec::properties::id;
 use crate::codec::writer::{
-    put_binary_property, put_block, put_packet, put_text_property, put_u32_property,
+    put_binary_property, put_property_list, put_packet, put_text_property, put_u32_property,
 };
 use crate::codec::{Auth, Disconnect, EncodeError};
 
@@ -22,7 +22,7 @@ pub(super) fn disconnect(
             return Ok(());
         }
         out.push(disconnect.reason.byte());
-        put_block(out, |out| {
+        put_property_list(out, |out| {
             put_u32_property(out, id::SESSION_EXPIRY, disconnect.session_expiry_s);
             diagnostics.put(
                 out,
@@ -45,7 +45,7 @@ pub(super) fn auth(
     }
     put_packet(out, PacketType::Auth.first_byte(), |out| {
         out.push(auth.reason.byte());
-        put_block(out, |out| {
+        put_property_list(out, |out| {
             let method = auth.authentication_method.as_deref();
             put_text_property(out, id::AUTHENTICATION_METHOD, method)?;
             let data = auth.authentication_data.as_deref();

@@ -63,9 +63,9 @@ impl Diagnostics {
 
 /// Appends `packet` to `out`. If it fails, `out` is not changed.
 ///
-/// A CONNECT is encoded in its own version. Acknowledgements use the short forms of MQTT 5.
-/// DISCONNECT and CONNACK always contain a property length, because some clients misread them
-/// otherwise.
+/// A CONNECT is encoded in the protocol version that it contains, regardless of `version`.
+/// Acknowledgements omit the reason code and the property length where MQTT 5 allows it. DISCONNECT
+/// and CONNACK always contain a property length, because some clients misread them otherwise.
 pub fn encode(packet: &Packet<'_>, version: ProtocolVersion, out: &mut Vec<u8>) -> Result<()> {
     encode_with(packet, version, Diagnostics::All, out)
 }

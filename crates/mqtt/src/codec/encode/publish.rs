@@ -26,9 +26,9 @@ pub struct PublishHeader<'a> {
     pub alias: Option<u16>,
     /// The remaining Message Expiry Interval.
     pub expiry_s: Option<u32>,
-    /// From 1 to 268 435 455.
+    /// Each identifier must be between 1 and 268,435,455.
     pub subscription_ids: &'a [u32],
-    /// Encoded and checked, like [`Publish::properties`].
+    /// The remaining properties, already encoded and validated, like [`Publish::properties`].
     pub properties: &'a [u8],
     pub payload_len: usize,
 }
@@ -45,7 +45,8 @@ struct Lengths {
     properties: usize,
     /// The value of Remaining Length.
     remaining: usize,
-    header: usize,
+    /// The size of the fixed header: the first byte and Remaining Length.
+    fixed_header: usize,
 }
 
 impl<'a> PublishHeader<'a> {
@@ -71,7 +72,7 @@ impl<'a> PublishHeader<'a> {
     #[inline]
     pub fn wire_len(&self) -> usize {
         let lengths = self.lengths();
-        lengths.header + lengths.remaining
+        lengths.fixed_header + lengths.remaining
     }
 
     /// Appends the header. The caller appends `payload_len` bytes.
@@ -92,7 +93,7 @@ impl<'a> PublishHeader<'a> {
             return Err(too_large);
         }
         let start = out.len();
-        out.reserve(lengths.header + lengths.remaining - self.payload_len);
+        out.reserve(lengths.fixed_header + lengths.remaining - self.payload_len);
         out.push(self.first_byte());
         put_varint(out, remaining);
         put_u16(out, topic_len);
@@ -136,7 +137,7 @@ impl<'a> PublishHeader<'a> {
             }
             remaining += length_of_length(properties) + properties;
         }
-        Lengths { properties, remaining, header: 1 + length_of_length(remaining) }
+        Lengths { properties, remaining, fixed_header: 1 + length_of_length(remaining) }
     }
 }
 

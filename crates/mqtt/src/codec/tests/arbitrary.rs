@@ -111,8 +111,8 @@ fn topic() -> BoxedStrategy<String> {
 fn filter() -> BoxedStrategy<TopicFilter> {
     let level = Union::new(["[+]", "[^\0+#/]{0,4}", "[a-c]"]);
     (option::of("[$]share/[^\0+#/]{1,4}/"), vec(level, 1..5), any::<bool>())
-        .prop_filter_map("a filter", |(share, mut levels, rest)| {
-            if rest {
+        .prop_filter_map("a filter", |(share, mut levels, ends_with_hash)| {
+            if ends_with_hash {
                 levels.push("#".to_owned());
             }
             TopicFilter::new(&(share.unwrap_or_default() + &levels.join("/"))).ok()
@@ -145,7 +145,7 @@ fn user_properties() -> BoxedStrategy<Vec<UserProperty>> {
 }
 
 /// Forwarded properties in encoded form, in any order.
-fn blob() -> BoxedStrategy<Vec<u8>> {
+fn forwarded() -> BoxedStrategy<Vec<u8>> {
     let encoded = |property: ForwardedProperty<'_>| {
         let mut blob = Vec::new();
         put_forwarded_property(&mut blob, property).expect("short");
@@ -183,7 +183,7 @@ pub(super) fn publish(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sam
         option::of(1..=u16::MAX),
         option::of(any::<u32>()),
         vec(1..=268_435_455u32, ids),
-        blob(),
+        forwarded(),
         any::<bool>(),
     );
     (flags, properties, topic(), payload())
@@ -213,17 +213,17 @@ fn ack_properties(version: ProtocolVersion) -> BoxedStrategy<Option<Box<AckPrope
     (option::of(text()), user_properties())
         .prop_map(move |(reason_string, user_properties)| {
             let properties = AckProperties { reason_string, user_properties };
-            let some = version.is_v5() && properties != AckProperties::default();
-            some.then(|| Box::new(properties))
+            let is_present = version.is_v5() && properties != AckProperties::default();
+            is_present.then(|| Box::new(properties))
         })
         .boxed()
 }
 
 fn ack(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>> {
-    let first: &[u8] = &[0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
+    let publish_reasons: &[u8] = &[0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
     let kinds = [
-        (AckKind::Puback, first),
-        (AckKind::Pubrec, first),
+        (AckKind::Puback, publish_reasons),
+        (AckKind::Pubrec, publish_reasons),
         (AckKind::Pubrel, &[0, 0x92]),
         (AckKind::Pubcomp, &[0, 0x92]),
     ];
@@ -271,12 +271,13 @@ fn subscribe(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>> {
     let ids = option::of(1..=268_435_455u32);
     (packet_id(), user_properties(), vec(one, 1..5), ids)
         .prop_map(move |(packet_id, user_properties, filters, subscription_id)| {
-            let filters = filters.into_iter().map(|(filter, qos, no_local, as_published, at)| {
+            let filters = filters.into_iter().map(|requested| {
+                let (filter, qos, no_local, retain_as_published, retain_handling) = requested;
                 let options = SubscriptionOptions {
                     qos,
                     no_local: no_local && !filter.is_shared(),
-                    retain_as_published: as_published,
-                    retain_handling: at,
+                    retain_as_published,
+                    retain_handling,
                     subscription_id,
                 };
                 let options = if v5 { options } else { SubscriptionOptions::v3(qos) };
@@ -370,7 +371,7 @@ pub(super) fn connect(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>
 fn will(version: ProtocolVersion) -> BoxedStrategy<Will> {
     let v5 = version.is_v5();
     let times = (any::<u32>(), option::of(any::<u32>()));
-    (topic(), binary(), qos(), any::<bool>(), times, blob())
+    (topic(), binary(), qos(), any::<bool>(), times, forwarded())
         .prop_map(move |(topic, payload, qos, retain, (delay_s, expiry_s), blob)| Will {
             topic,
             payload,

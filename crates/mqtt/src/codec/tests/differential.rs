@@ -37,7 +37,7 @@ pub(super) fn check(
     assert_eq!(decoded, packet, "{ours:02x?} was changed to {theirs:02x?}");
 }
 
-/// Only the order of User Properties matters (MQTT-3.3.2-18).
+/// Sorts the properties, because their order matters only among User Properties (MQTT-3.3.2-18).
 fn sort_properties(packet: &mut Packet<'_>) {
     match packet {
         Packet::Publish(publish) => publish.properties = Cow::Owned(sorted(&publish.properties)),
@@ -74,7 +74,7 @@ fn sorted(encoded: &[u8]) -> Vec<u8> {
     });
     let mut sorted = Vec::new();
     for property in properties {
-        put_forwarded_property(&mut sorted, property).expect("short");
+        put_forwarded_property(&mut sorted, property).expect("the property is not too long");
     }
     sorted
 }

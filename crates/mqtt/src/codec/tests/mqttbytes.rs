@@ -1,8 +1,9 @@
-//! Compares the codec with `mqttbytes` 0.6, for packets that it handles correctly. In v4, these are
-//! all valid packets except those with binary passwords or empty user names. In v5, these are
-//! CONNECT without Will properties, PUBLISH with at most one Subscription Identifier, PUBACK,
-//! PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK, UNSUBACK and pings. CONNACK and DISCONNECT are
-//! tested in one direction: `mqttbytes` encodes them with properties, and our codec decodes them.
+//! Compares the codec with `mqttbytes` 0.6, for packets that `mqttbytes` handles correctly. In v4
+//! (MQTT 3.1.1), these are all valid packets except those with binary passwords or empty user
+//! names. In v5, these are CONNECT without Will properties, PUBLISH with at most one Subscription
+//! Identifier, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK, UNSUBACK and pings. CONNACK and
+//! DISCONNECT are tested in one direction: `mqttbytes` encodes them with properties, and our codec
+//! decodes them.
 
 use bytes::{Bytes, BytesMut};
 use mqttbytes::{v4, v5};
@@ -16,11 +17,11 @@ use crate::codec::{
 };
 use crate::{ProtocolVersion, QoS, ReasonCode};
 
-const LARGEST: usize = 268_435_455;
+const MAX_PACKET_BYTES: usize = 268_435_455;
 
 fn reencode_v4(frame: &[u8]) -> Result<Vec<u8>, String> {
     let mut bytes = BytesMut::from(frame);
-    let packet = v4::read(&mut bytes, LARGEST).map_err(|error| format!("{error:?}"))?;
+    let packet = v4::read(&mut bytes, MAX_PACKET_BYTES).map_err(|error| format!("{error:?}"))?;
     let mut out = BytesMut::new();
     let written = match packet {
         v4::Packet::Connect(it) => it.write(&mut out),
@@ -44,7 +45,7 @@ fn reencode_v4(frame: &[u8]) -> Result<Vec<u8>, String> {
 
 fn reencode_v5(frame: &[u8]) -> Result<Vec<u8>, String> {
     let mut bytes = BytesMut::from(frame);
-    let packet = v5::read(&mut bytes, LARGEST).map_err(|error| format!("{error:?}"))?;
+    let packet = v5::read(&mut bytes, MAX_PACKET_BYTES).map_err(|error| format!("{error:?}"))?;
     let mut out = BytesMut::new();
     let written = match packet {
         v5::Packet::Connect(it) => it.write(&mut out),
@@ -172,7 +173,7 @@ fn qos(qos: QoS) -> mqttbytes::QoS {
 }
 
 fn mqttbytes_connect(connect: &Connect) -> v5::Connect {
-    let found = &connect.properties;
+    let ours = &connect.properties;
     v5::Connect {
         protocol: mqttbytes::Protocol::V5,
         keep_alive: connect.keep_alive_s,
@@ -191,42 +192,42 @@ fn mqttbytes_connect(connect: &Connect) -> v5::Connect {
                 .expect("text"),
         }),
         properties: Some(v5::ConnectProperties {
-            session_expiry_interval: found.session_expiry_s,
-            receive_maximum: found.receive_maximum,
-            max_packet_size: found.maximum_packet_size,
-            topic_alias_max: found.topic_alias_maximum,
-            request_response_info: found.request_response_information.map(u8::from),
-            request_problem_info: found.request_problem_information.map(u8::from),
-            user_properties: found.user_properties.clone(),
-            authentication_method: found.authentication_method.clone(),
-            authentication_data: found.authentication_data.clone().map(Bytes::from),
+            session_expiry_interval: ours.session_expiry_s,
+            receive_maximum: ours.receive_maximum,
+            max_packet_size: ours.maximum_packet_size,
+            topic_alias_max: ours.topic_alias_maximum,
+            request_response_info: ours.request_response_information.map(u8::from),
+            request_problem_info: ours.request_problem_information.map(u8::from),
+            user_properties: ours.user_properties.clone(),
+            authentication_method: ours.authentication_method.clone(),
+            authentication_data: ours.authentication_data.clone().map(Bytes::from),
         }),
     }
 }
 
 fn mqttbytes_connack(connack: &Connack) -> v5::ConnAck {
-    let found = &connack.properties;
+    let ours = &connack.properties;
     v5::ConnAck {
         session_present: connack.session_present,
         code: connack_code(connack.code),
         properties: Some(v5::ConnAckProperties {
-            session_expiry_interval: found.session_expiry_s,
-            receive_max: found.receive_maximum,
-            max_qos: found.maximum_qos.map(QoS::bits),
-            retain_available: found.retain_available.map(u8::from),
-            max_packet_size: found.maximum_packet_size,
-            assigned_client_identifier: found.assigned_client_id.clone(),
-            topic_alias_max: found.topic_alias_maximum,
-            reason_string: found.reason_string.clone(),
-            user_properties: found.user_properties.clone(),
-            wildcard_subscription_available: found.wildcard_subscription_available.map(u8::from),
-            subscription_identifiers_available: found.subscription_ids_available.map(u8::from),
-            shared_subscription_available: found.shared_subscription_available.map(u8::from),
-            server_keep_alive: found.server_keep_alive_s,
-            response_information: found.response_information.clone(),
-            server_reference: found.server_reference.clone(),
-            authentication_method: found.authentication_method.clone(),
-            authentication_data: found.authentication_data.clone().map(Bytes::from),
+            session_expiry_interval: ours.session_expiry_s,
+            receive_max: ours.receive_maximum,
+            max_qos: ours.maximum_qos.map(QoS::bits),
+            retain_available: ours.retain_available.map(u8::from),
+            max_packet_size: ours.maximum_packet_size,
+            assigned_client_identifier: ours.assigned_client_id.clone(),
+            topic_alias_max: ours.topic_alias_maximum,
+            reason_string: ours.reason_string.clone(),
+            user_properties: ours.user_properties.clone(),
+            wildcard_subscription_available: ours.wildcard_subscription_available.map(u8::from),
+            subscription_identifiers_available: ours.subscription_ids_available.map(u8::from),
+            shared_subscription_available: ours.shared_subscription_available.map(u8::from),
+            server_keep_alive: ours.server_keep_alive_s,
+            response_information: ours.response_information.clone(),
+            server_reference: ours.server_reference.clone(),
+            authentication_method: ours.authentication_method.clone(),
+            authentication_data: ours.authentication_data.clone().map(Bytes::from),
         }),
     }
 }

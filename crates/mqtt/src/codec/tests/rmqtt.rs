@@ -26,8 +26,8 @@ fn reencode_v3(frame: &[u8]) -> Result<Vec<u8>, String> {
 fn reencode_v5(frame: &[u8]) -> Result<Vec<u8>, String> {
     let mut codec = v5::Codec::new(0, 0);
     let (packet, _) = read(&mut codec, frame)?;
-    // Use a new codec, because the first would respect the Request Problem Information of a
-    // CONNECT.
+    // Use a new codec: after decoding a CONNECT, the first one would apply its Request Problem
+    // Information to everything that it encodes.
     let mut out = BytesMut::new();
     v5::Codec::new(0, 0).encode(packet, &mut out).map_err(|error| format!("{error:?}"))?;
     Ok(out.to_vec())

@@ -83,7 +83,7 @@ proptest! {
         sizes in prop::collection::vec(1..40usize, 1..8),
     ) {
         let mut stream = Vec::new();
-        // CONNECT must not be repeated.
+        // Leave out CONNECT, because the stream begins after it.
         for sample in samples.iter().filter(|sample| sample.known_version(version).is_some()) {
             stream.extend(encoded(&sample.packet(), version));
         }
@@ -175,11 +175,12 @@ proptest! {
                 let read = decode(&out[1..], sample.known_version(version), from).unwrap();
                 prop_assert_eq!(without_diagnostics(&read), without_diagnostics(&packet));
                 let fits = encoded(&packet, version).len() <= maximum_packet_size as usize;
-                let may_explain = problem_information || !needs_problem_information(&packet);
-                if fits && may_explain {
+                let allows_diagnostics =
+                    problem_information || !needs_problem_information(&packet);
+                if fits && allows_diagnostics {
                     prop_assert_eq!(&read, &packet);
                 }
-                if !may_explain {
+                if !allows_diagnostics {
                     prop_assert_eq!(&read, &without_diagnostics(&packet));
                 }
             }
@@ -244,10 +245,10 @@ fn user_properties_are_left_out_before_the_reason_string() {
     assert_eq!(within(4), Err(EncodeError::TooLarge { limit: 4 }));
 }
 
-/// CON-14: reserved bits have the required values. Acknowledgements have the short form; DISCONNECT
-/// and CONNACK of v5 have the long form.
+/// CON-14: reserved bits have the required values. In MQTT 5, acknowledgements omit the reason code
+/// and the property length where that is allowed; DISCONNECT and CONNACK always include both.
 #[test]
-fn small_packets_have_exactly_one_form() {
+fn small_packets_are_encoded_as_the_expected_bytes() {
     use crate::codec::{AckKind, Connack, ConnackProperties, Disconnect};
     let ack = |kind, reason, version| {
         let mut out = Vec::new();
@@ -255,11 +256,11 @@ fn small_packets_have_exactly_one_form() {
         out
     };
     let (v5, v4) = (ProtocolVersion::V5, ProtocolVersion::V311);
-    let (ok, lost) = (ReasonCode::Success, ReasonCode::PacketIdentifierNotFound);
+    let (ok, not_found) = (ReasonCode::Success, ReasonCode::PacketIdentifierNotFound);
     assert_eq!(ack(AckKind::Puback, ok, v5), [0x40, 2, 0xff, 0xff]);
     assert_eq!(ack(AckKind::Pubrec, ok, v4), [0x50, 2, 0xff, 0xff]);
-    assert_eq!(ack(AckKind::Pubrel, lost, v5), [0x62, 3, 0xff, 0xff, 0x92]);
-    assert_eq!(ack(AckKind::Pubcomp, lost, v4), [0x70, 2, 0xff, 0xff]);
+    assert_eq!(ack(AckKind::Pubrel, not_found, v5), [0x62, 3, 0xff, 0xff, 0x92]);
+    assert_eq!(ack(AckKind::Pubcomp, not_found, v4), [0x70, 2, 0xff, 0xff]);
     let taken_over = Packet::Disconnect(Disconnect::new(ReasonCode::SessionTakenOver));
     assert_eq!(encoded(&taken_over, v5), [0xe0, 2, 0x8e, 0]);
     let normal = Packet::Disconnect(Disconnect::new(ok));

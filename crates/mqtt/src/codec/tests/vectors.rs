@@ -24,7 +24,7 @@ impl Vector {
         (self.frame[0] >> 4 != 1).then_some(self.version)
     }
 
-    /// Decodes the fixed header, and then the whole packet, like a session.
+    /// Decodes the fixed header, and then the whole packet, as a session task does.
     pub(super) fn decode(&self) -> Result<Packet<'_>, DecodeError> {
         let length = frame_length(&self.frame, self.known_version(), self.from, MAX_PACKET_SIZE)?;
         let length = length.expect("incomplete fixed header");
@@ -70,7 +70,7 @@ fn all_vectors_have_the_expected_result() {
     for vector in &vectors {
         let name = vector.name;
         match (vector.decode(), vector.expected) {
-            (Ok(packet), "ok") => check_answer(vector, &packet),
+            (Ok(packet), "ok") => check_code_of_valid_packet(vector, &packet),
             (Err(error), "malformed") => {
                 assert_eq!(error.kind, DecodeErrorKind::Malformed, "{name}: {error}");
                 check_reason(vector, &error);
@@ -84,9 +84,10 @@ fn all_vectors_have_the_expected_result() {
     }
 }
 
-/// Checks the reason code for the answer to a valid packet, if the vector contains one.
-fn check_answer(vector: &Vector, packet: &Packet<'_>) {
-    let answer = if let Packet::Subscribe(subscribe) = packet {
+/// Checks the vector's code, if it has one, against a valid packet. The code is the QoS of the
+/// first filter for SUBSCRIBE, the reason code for AUTH, and 0 for all other packets.
+fn check_code_of_valid_packet(vector: &Vector, packet: &Packet<'_>) {
+    let code = if let Packet::Subscribe(subscribe) = packet {
         let SubscribeFilter { filter, options } = &subscribe.filters[0];
         assert!(filter.is_ok(), "{}: {filter:?}", vector.name);
         options.qos.bits()
@@ -96,7 +97,7 @@ fn check_answer(vector: &Vector, packet: &Packet<'_>) {
         0
     };
     if !vector.code.is_empty() {
-        assert_eq!(format!("0x{answer:02x}"), vector.code, "{}", vector.name);
+        assert_eq!(format!("0x{code:02x}"), vector.code, "{}", vector.name);
     }
 }
 

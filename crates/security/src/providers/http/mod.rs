@@ -117,7 +117,7 @@ struct WaitingClients {
     by_address: HashMap<Option<IpAddr>, usize, ahash::RandomState>,
 }
 
-/// Counts a waiting client until it is dropped.
+/// A guard that counts a client in [`WaitingClients`] until the guard is dropped.
 struct WaitingClient<'a>(&'a HttpAuthenticator, Option<IpAddr>);
 
 impl Drop for WaitingClient<'_> {
@@ -332,8 +332,9 @@ impl HttpAuthenticator {
     }
 }
 
-/// Interprets a response like TBMQ: a status other than 2xx skips this provider, and an empty body
-/// accepts the client. In addition, Sluice rejects the client if the body is invalid.
+/// Interprets a response as TBMQ does: a status other than 2xx leaves the decision to the next
+/// provider, and an empty body accepts the client. In addition, Sluice rejects the client if the
+/// body is invalid.
 fn decision(response: &HttpResponse) -> Decision {
     if !(200..300).contains(&response.status) {
         return Decision::Skipped(format!("the service responded with status {}", response.status));

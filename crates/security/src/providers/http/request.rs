@@ -98,7 +98,8 @@ impl RequestTemplate {
         let body =
             (self.method == Method::POST).then(|| (self.content_type.clone(), body().into_bytes()));
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
-            // Even if they are escaped, these would select another resource, which may answer 200.
+            // Even if they are escaped, these values would change the path to that of another
+            // resource. If that answered 200, the client would be accepted.
             "" | "." | ".." => Err(format!("{name} is not a valid segment of a URL path")),
             text => Ok(percent_encode(text)),
         })?;

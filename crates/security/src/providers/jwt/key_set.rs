@@ -36,12 +36,12 @@ impl std::fmt::Debug for JwksKey {
 impl JwksKey {
     /// Whether a token with this header may have been signed with this key.
     pub(super) fn matches(&self, header: &Header) -> bool {
-        let has_id = header.kid.is_none() || header.kid == self.id;
-        has_id && self.algorithms.contains(&header.alg)
+        let id_matches = header.kid.is_none() || header.kid == self.id;
+        id_matches && self.algorithms.contains(&header.alg)
     }
 
-    /// Returns `None` if the key has another purpose, an unsupported type, or is invalid. Shared
-    /// secrets are not supported, because the set is public.
+    /// Returns `None` if the key is meant for encryption, has an unsupported type, or is invalid.
+    /// Shared secrets are not supported, because the set is public.
     fn of(jwk: &Jwk) -> Option<Self> {
         if matches!(jwk.common.public_key_use, Some(PublicKeyUse::Encryption)) {
             return None;

@@ -32,7 +32,7 @@ pub(super) const PROVIDER: Provider =
 const KEY_SET_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_KEY_SET_BYTES: usize = 256 * KB;
 
-/// The minimum length of a shared secret: the size of the shortest hash.
+/// The minimum length of a shared secret: the output size of SHA-256, the shortest supported hash.
 const MIN_SECRET_BYTES: usize = 32;
 
 /// How many keys are tried for one token. Each attempt verifies a signature.
@@ -53,9 +53,9 @@ const ED: &[Algorithm] = &[Algorithm::EdDSA];
 struct JwtConfig {
     secret: Option<Arc<str>>,
     public_key_file: Option<PathBuf>,
-    /// The URL of a set of public keys.
+    /// How to fetch the JSON Web Key Set (JWKS) with the public keys.
     key_set: Option<HttpClientConfig>,
-    /// How often the set is loaded.
+    /// How often the key set is reloaded.
     key_set_interval: Duration,
     issuer: Option<Arc<str>>,
     audience: Option<Arc<str>>,
@@ -310,8 +310,8 @@ impl JwtKeys {
         }
     }
 
-    /// Reads the rules. If a claim is missing, all topics are allowed for its operation. If a claim
-    /// is not a list of strings, the token is rejected.
+    /// Reads the topic rules. If a claim is missing, all topics are allowed for its operation. If a
+    /// claim is not a list of strings, the token is rejected.
     fn rules(&self, claims: &Map<String, Value>) -> Result<AuthRules, String> {
         let list = |claim: &Option<Arc<str>>| {
             let Some(value) = claim.as_deref().and_then(|name| claims.get(name)) else {

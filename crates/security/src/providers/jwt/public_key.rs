@@ -77,7 +77,7 @@ Zd2GF5Cge5A9cHPlzwIDAQAB
 -----END PUBLIC KEY-----";
 
     /// The modulus of an RSA key, or the point of an elliptic-curve key.
-    fn number(pem: &str) -> Result<Vec<u8>, &'static str> {
+    fn key_bytes(pem: &str) -> Result<Vec<u8>, &'static str> {
         let (_, key) = from_pem(pem.as_bytes())?;
         Ok(match key.kind() {
             DecodingKeyKind::RsaModulusExponent { n, .. } => n.clone(),
@@ -88,21 +88,21 @@ Zd2GF5Cge5A9cHPlzwIDAQAB
     #[test]
     fn a_key_is_read_in_all_formats() {
         let rsa = KeyPair::from_pem(RSA_KEY).expect("an RSA key");
-        let modulus = number(&rsa.public_key_pem()).expect("a public key");
+        let modulus = key_bytes(&rsa.public_key_pem()).expect("a public key");
         assert_eq!(modulus.len(), 256);
         let pkcs1 = pem::encode(&Pem::new("RSA PUBLIC KEY", rsa.public_key_raw()));
-        assert_eq!(number(&pkcs1).as_ref(), Ok(&modulus));
+        assert_eq!(key_bytes(&pkcs1).as_ref(), Ok(&modulus));
         let certificate = include_str!("../../../../../tests/data/tls/rsa.pem");
-        assert_eq!(number(certificate).map(|modulus| modulus.len()), Ok(256));
+        assert_eq!(key_bytes(certificate).map(|modulus| modulus.len()), Ok(256));
         let certificate = include_str!("../../../../../tests/data/tls/ec.pem");
-        assert_eq!(number(certificate).map(|point| point.len()), Ok(65));
+        assert_eq!(key_bytes(certificate).map(|point| point.len()), Ok(65));
     }
 
     #[test]
     fn other_files_are_refused() {
         for text in ["", "text", RSA_KEY] {
-            assert_eq!(number(text), Err(UNSUPPORTED));
+            assert_eq!(key_bytes(text), Err(UNSUPPORTED));
         }
-        assert!(number(RSA_1024).is_err_and(|error| error.contains("2048")));
+        assert!(key_bytes(RSA_1024).is_err_and(|error| error.contains("2048")));
     }
 }

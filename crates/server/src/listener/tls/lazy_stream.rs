@@ -20,8 +20,8 @@ use crate::listener::{TlsConfig, Transport};
 pub struct TlsServer(Arc<ReloadableTls>);
 
 impl TlsServer {
-    /// Reads the files configured under `section`, and adds them to `certificates`, so that changes
-    /// are noticed. Performs blocking I/O.
+    /// Reads the files configured under `section`, and adds them to `certificates`, so that they
+    /// are reloaded when they change. Performs blocking I/O.
     pub fn load(
         section: &'static str,
         config: &TlsConfig,

@@ -1,4 +1,5 @@
-//! TLS for listeners: configuration from files, which is reloaded when they change, and handshakes.
+//! TLS for listeners: loads certificates and keys, reloads them when their files change, and
+//! performs handshakes.
 //!
 //! The number of TLS handshakes that use a CPU at the same time is limited, so that many new
 //! connections do not slow down the clients that are already connected.

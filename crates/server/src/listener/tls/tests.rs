@@ -23,7 +23,7 @@ use super::*;
 
 type Issuer = CertifiedIssuer<'static, KeyPair>;
 
-/// A folder for files, and an authority that signs certificates.
+/// A certificate authority, and a temporary folder for PEM files.
 struct TestAuthority {
     folder: TempDir,
     authority: Issuer,
@@ -148,7 +148,7 @@ impl TestAuthority {
 type HandshakeResult = (io::Result<TlsPeer>, Option<HandshakeKind>);
 
 /// Performs a handshake. Afterwards, the server echoes one byte, so that both sides have completed
-/// the handshake and the client has received a ticket.
+/// the handshake and the client has received a session ticket.
 async fn handshake(server: LoadedTls, client: &Arc<ClientConfig>, name: &str) -> HandshakeResult {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -227,7 +227,7 @@ async fn client_certificates_are_verified() {
     }
 }
 
-/// An intermediate authority has two certificates for one key, and one of them is revoked.
+/// An intermediate CA has two certificates for the same key, and one of them is revoked.
 #[tokio::test]
 async fn the_verified_chain_contains_no_revoked_certificate() {
     let authority = TestAuthority::new();
@@ -243,7 +243,8 @@ async fn the_verified_chain_contains_no_revoked_certificate() {
     let own = CertificateParams::default().signed_by(&key, &valid).unwrap();
     let cert = [own.pem(), revoked.pem(), valid.pem()].concat();
     let device = SignedCertificate { cert, key, serial: 9.into() };
-    // A revocation list names only the serial number.
+    // Revoke serial number 7. A revocation list contains only serial numbers, so any certificate
+    // with this number will do.
     let config = authority.verifying_config(ClientAuth::Required, &[&authority.sign("any", 7)]);
     let client = authority.client(Some(&device));
     let peer = handshake(load(&config).unwrap(), &client, "localhost").await.0.unwrap();
@@ -299,7 +300,7 @@ async fn changed_files_are_reloaded_if_they_are_valid() {
 }
 
 #[tokio::test]
-async fn other_versions_and_cipher_suites_are_rejected() {
+async fn disabled_versions_and_cipher_suites_are_rejected() {
     let authority = TestAuthority::new();
     let identity = authority.identity("server", &authority.sign("localhost", 1));
     let config = authority.config(vec![identity]);

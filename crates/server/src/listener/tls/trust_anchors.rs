@@ -1,5 +1,6 @@
-//! Finds the certificates that link a client's certificate to a trusted authority. A client can
-//! also send unrelated certificates, which nobody has verified.
+//! Finds the certificates that link a client's certificate to a trusted certificate authority. The
+//! list that the client has sent cannot be used as it is: it may include unrelated certificates,
+//! which the handshake does not verify.
 
 use std::sync::Arc;
 

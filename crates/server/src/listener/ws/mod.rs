@@ -58,7 +58,7 @@ pub(super) struct Ws<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
-    /// Answers the upgrade request. Returns the client's address, and
+    /// Answers the upgrade request. Returns the stream, the client's address, and
     /// [`Upgraded::may_be_remote`].
     pub(super) async fn accept(
         mut io: S,
@@ -84,7 +84,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         Ok((ws, address, may_be_remote))
     }
 
-    /// Reads bytes that may contain frame headers.
+    /// Reads undecoded bytes: first from `early`, then from the socket.
     fn poll_raw(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.early.is_empty() {
             return Pin::new(&mut self.io).poll_read(cx, buf);

@@ -58,7 +58,7 @@ async fn bytes_arrive_in_order_in_both_directions() {
     client.await.unwrap();
 }
 
-/// WSS-4: reading is enough to answer a ping.
+/// WSS-4: the broker answers a ping even if the session only reads from the connection.
 #[tokio::test]
 async fn a_ping_is_answered_while_nothing_is_written() {
     let (mut ws, client) = pair(|mut client: Client| {

@@ -56,7 +56,8 @@ struct Request {
     forwarded: Vec<String>,
     /// Whether a proxy has forwarded the request.
     is_forwarded: bool,
-    /// Whether a browser has sent the request for a web page that is not from the same machine.
+    /// Whether a browser has sent the request on behalf of a web page that it loaded from another
+    /// machine.
     is_from_remote_page: bool,
 }
 
@@ -65,10 +66,11 @@ struct Request {
 pub(super) struct Upgraded {
     /// The client's address: from a trusted proxy, or otherwise from the socket.
     pub(super) address: Option<SocketAddr>,
-    /// Set if `address` may not identify who controls the connection, because a web page from
-    /// another machine has opened it, or because a proxy on another machine has forwarded it.
+    /// Set if the client may be remote even if `address` is local: a web page from another machine
+    /// has opened the connection, or a proxy that is untrusted or on another machine has forwarded
+    /// it.
     pub(super) may_be_remote: bool,
-    /// Bytes that arrived together with the request.
+    /// Bytes after the end of the request that were read together with it.
     pub(super) early: Vec<u8>,
 }
 
@@ -226,8 +228,8 @@ fn client_address(forwarded: &[String], trusted: &Networks) -> Option<IpAddr> {
     client
 }
 
-/// Whether only this machine has handled the request. Any host in a trusted network can claim that
-/// it has forwarded the request of a local client.
+/// Whether only this machine has handled the request. The client's address alone does not prove
+/// this, because any host in a trusted network could put a loopback address into the header.
 fn is_from_this_machine(proxy: SocketAddr, forwarded: &[String]) -> bool {
     let is_loopback = |text: &String| address(text).is_some_and(|ip| ip.is_loopback());
     proxy.ip().is_loopback() && forwarded.iter().all(is_loopback)

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_delivery::AckOut;
+use sluice_delivery::OutgoingAck;
 use sluice_limits::quota::{Charge, Quota};
 use sluice_mqtt::ReasonCode;
 use sluice_mqtt::codec::AckKind;
@@ -20,12 +20,13 @@ use crate::session::budget::Budget;
 use crate::session::conn::{Conn, EndReason};
 use crate::session::context::Context;
 
-/// The initial capacity of a `VecDeque`. A publisher whose list of pending appends never outgrows
-/// it is idle most of the time, so its list is freed whenever it is empty.
+/// The capacity of a `VecDeque` after its first allocation. If the list of pending appends has not
+/// grown beyond this, the publisher is probably idle most of the time, so the list is freed
+/// whenever it is empty.
 const SMALLEST_CAPACITY: usize = 4;
 
-/// The appends of one connection that have not been acknowledged yet. Their number is limited by
-/// the read-ahead: while it is full, the socket is not read (IN-4).
+/// The appends of one connection that have not been acknowledged yet. When their messages reach
+/// `listener.read_ahead` or `listener.read_ahead_bytes`, reading from the socket is paused (IN-4).
 pub(in crate::session) struct AckWindow {
     conn: Arc<Conn>,
     budget: Arc<Budget>,
@@ -52,7 +53,7 @@ struct Pending {
     append: Append,
     ticket: u64,
     failed: Option<AppendOutcome>,
-    /// A part of the append is stored.
+    /// Whether the batch, its retained rows, or both have been stored.
     stored: bool,
     since: Instant,
 }
@@ -70,7 +71,7 @@ pub(super) struct PendingTotals {
 /// The messages of one read, and the acknowledgements to send when they are stored.
 #[derive(Debug, Default)]
 pub(super) struct Append {
-    pub(super) acks: Vec<AckOut>,
+    pub(super) acks: Vec<OutgoingAck>,
     pub(super) messages: usize,
     pub(super) qos0_messages: u64,
     pub(super) bytes: usize,
@@ -128,7 +129,7 @@ impl AckWindow {
         self.progress.notified().await;
     }
 
-    /// Returns when the oldest pending append began (IN-7).
+    /// Returns the start time of the oldest pending append (IN-7).
     pub(in crate::session) fn oldest(&self) -> Option<Instant> {
         self.inner.lock().pending.front().map(|pending| pending.since)
     }
@@ -136,7 +137,7 @@ impl AckWindow {
     /// Sends the acknowledgements of all completed appends at the front, in order and under one
     /// lock of the outbox.
     fn send_completed(&self, inner: &mut Inner) {
-        let mut out: Vec<AckOut> = Vec::new();
+        let mut out: Vec<OutgoingAck> = Vec::new();
         while inner.pending.front().is_some_and(|pending| pending.append.pending_results == 0) {
             let Some(Pending { append, failed, .. }) = inner.pending.pop_front() else { break };
             inner.messages -= append.messages;
@@ -164,7 +165,11 @@ impl AckWindow {
 
     /// Returns the acknowledgement for the result of the append, or `None` if the connection ends
     /// instead.
-    fn ack_for_result(&self, mut ack: AckOut, failed: Option<AppendOutcome>) -> Option<AckOut> {
+    fn ack_for_result(
+        &self,
+        mut ack: OutgoingAck,
+        failed: Option<AppendOutcome>,
+    ) -> Option<OutgoingAck> {
         let Some(outcome) = failed else { return Some(ack) };
         let in_doubt = outcome == AppendOutcome::InDoubt;
         // If it is unknown whether the message was stored, a repeated message must not be
@@ -190,7 +195,7 @@ impl AckWindow {
 
     /// Updates the exchange of an acknowledgement that is sent. PUBACK, PUBCOMP and a PUBREC with
     /// an error end it, so it no longer counts towards the Receive Maximum (RM-3).
-    fn update_exchange(&self, inner: &mut Inner, ack: AckOut) {
+    fn update_exchange(&self, inner: &mut Inner, ack: OutgoingAck) {
         match ack.kind {
             AckKind::Puback => inner.exchanges = inner.exchanges.saturating_sub(1),
             AckKind::Pubrec if ack.reason.is_error() => {
@@ -219,7 +224,7 @@ impl AppendSink for AckWindow {
         };
         let append = &mut pending.append;
         append.pending_results = append.pending_results.saturating_sub(1);
-        fail_point::pass("publish.stored");
+        fail_point::hit("publish.stored");
         match outcome {
             AppendOutcome::Stored(_) => pending.stored = true,
             // "In doubt" takes precedence over "not stored".
@@ -243,8 +248,8 @@ impl AppendSink for AckWindow {
             Some(_) => metrics::PUBLISHED_FAILED.add(append.messages as u64),
         }
         if let (Some(AppendOutcome::NotStored), Some(quota)) = (pending.failed, &self.quota) {
-            // QUO-2. If the result is in doubt, the message may still be routed and stays charged
-            // (docs/decisions/021).
+            // Refund the quota (QUO-2). If the result is in doubt instead, the message may still be
+            // routed and stays charged (docs/decisions/021).
             quota.give_back(append.charge);
         }
         if pending.failed.is_some() {

@@ -9,7 +9,7 @@ mod publish_limiter;
 
 use std::sync::Arc;
 
-use sluice_delivery::AckOut;
+use sluice_delivery::OutgoingAck;
 use sluice_limits as limits;
 use sluice_limits::quota::Charge;
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
@@ -58,20 +58,22 @@ pub(super) struct Inbound {
     aliases: Vec<Option<Box<str>>>,
     /// `None` while the connection is idle, to save memory.
     current: Option<Box<CurrentRead>>,
-    /// Cached totals of the messages awaiting storage. The current totals are never higher.
+    /// Cached totals of the messages awaiting storage. They are an upper bound: some of these
+    /// messages may have been stored since.
     pending: PendingTotals,
     limiter: PublishLimiter,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
-    /// Another node may still store a PUBLISH of an earlier connection of this session. If this is
-    /// set, each new QoS 2 message is preceded in the log by a PUBREL for its packet id.
-    releases_ids: bool,
+    /// Whether each new QoS 2 message is preceded in the log by a PUBREL for its packet id. Set for
+    /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
+    /// id from an earlier connection.
+    prepends_pubrel: bool,
 }
 
 /// The result of a PUBLISH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PublishResult {
-    /// The message is in the batch, or was answered.
+    /// The message was added to the batch, rejected, or acknowledged as a duplicate.
     Done,
     /// Call [`Inbound::wait_for_quota`], then pass in the same packet again.
     WaitForQuota,
@@ -81,7 +83,7 @@ pub(super) enum PublishResult {
 #[derive(Debug, Default)]
 struct CurrentRead {
     batch: Option<BatchBuilder>,
-    acks: Vec<AckOut>,
+    acks: Vec<OutgoingAck>,
     durable: bool,
     /// The indexes of the retained messages in the batch.
     retained: Vec<usize>,
@@ -113,7 +115,7 @@ impl Inbound {
         let window = AckWindow::new(context, conn);
         Self {
             limiter: PublishLimiter::new(&context.limits, &conn.client_id, resends),
-            releases_ids: resumed && context.directory.is_some(),
+            prepends_pubrel: resumed && context.directory.is_some(),
             context: Arc::clone(context),
             conn: Arc::clone(conn),
             publisher: Arc::new(Publisher {
@@ -129,7 +131,7 @@ impl Inbound {
         }
     }
 
-    /// Adds a PUBLISH to the batch, or answers it.
+    /// Adds a PUBLISH to the batch, rejects it, or acknowledges it as a duplicate.
     pub(super) fn publish(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
         self.has_published = true;
         let resolved = self.resolve_alias(publish)?;
@@ -147,7 +149,7 @@ impl Inbound {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
                 let (kind, reason) = (AckKind::Pubrec, ReasonCode::Success);
-                self.current().acks.push(AckOut { kind, id, reason });
+                self.current().acks.push(OutgoingAck { kind, id, reason });
                 return Ok(PublishResult::Done);
             }
             self.current().exchanges += usize::from(exchange.is_none());
@@ -267,7 +269,7 @@ impl Inbound {
         }
         if let Some(id) = publish.packet_id {
             let (kind, reason) = (ack_of(publish.qos), ReasonCode::QuotaExceeded);
-            self.current().acks.push(AckOut { kind, id, reason });
+            self.current().acks.push(OutgoingAck { kind, id, reason });
         }
         Ok(PublishResult::Done)
     }
@@ -289,7 +291,7 @@ impl Inbound {
             return Err(v3_error);
         }
         let kind = ack_of(publish.qos);
-        self.current().acks.push(AckOut { kind, id, reason });
+        self.current().acks.push(OutgoingAck { kind, id, reason });
         Ok(PublishResult::Done)
     }
 
@@ -304,7 +306,7 @@ impl Inbound {
             BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
         });
         let is_new = publish.qos == QoS::ExactlyOnce && !publish.dup && !repeated;
-        if let Some(id) = publish.packet_id.filter(|_| self.releases_ids && is_new) {
+        if let Some(id) = publish.packet_id.filter(|_| self.prepends_pubrel && is_new) {
             // A PUBLISH of an earlier connection may have reached the log late and marked this id
             // as in use. Release the id, so that the new message is not dropped as a duplicate.
             batch.push_release(id);
@@ -334,7 +336,7 @@ impl Inbound {
             current.staged.push((id, state));
         }
         let (kind, reason) = (ack_of(publish.qos), ReasonCode::Success);
-        current.acks.push(AckOut { kind, id, reason });
+        current.acks.push(OutgoingAck { kind, id, reason });
     }
 
     /// Handles PUBREL, which is stored in the log like the PUBLISH (docs/decisions/015).
@@ -356,11 +358,12 @@ impl Inbound {
             batch.push_release(id);
             current.durable = true;
         }
-        current.acks.push(AckOut { kind: AckKind::Pubcomp, id, reason });
+        current.acks.push(OutgoingAck { kind: AckKind::Pubcomp, id, reason });
     }
 
-    /// Appends the batch of this read to the log. Returns `false` and keeps the batch if the node's
-    /// budget does not have enough memory now. Fails if a newer connection owns the session.
+    /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it does
+    /// not fit into the node's memory budget for messages awaiting storage. Fails if a newer
+    /// connection owns the session.
     pub(super) fn try_flush(&mut self) -> Result<bool, EndReason> {
         let bytes = self.batch().map(BatchBuilder::bytes);
         let has_memory = bytes.is_none_or(|bytes| self.context.budget.try_take(bytes));
@@ -415,7 +418,7 @@ impl Inbound {
         let message = |index| MessageRef::new(Arc::clone(&batch), index);
         let retained: Vec<_> = current.retained.into_iter().map(message).collect();
         let indices: Vec<u32> = retained.iter().map(|one| one.index() as u32).collect();
-        let log_stores_retained = context.log.supports_retained();
+        let log_stores_retained = context.log.supports_append_retaining();
         let rows: Vec<Row> =
             retained.iter().filter(|_| !log_stores_retained).map(retained_row).collect();
         let ticket = self.window.push(Append {
@@ -445,8 +448,8 @@ impl Inbound {
         });
     }
 
-    /// Discards messages that are not in the log yet. They are unacknowledged, so the client
-    /// resends them, except for QoS 0.
+    /// Discards the messages that have not been appended to the log. They are unacknowledged, so
+    /// the client resends those with QoS 1 or 2.
     pub(super) fn abandon(&mut self) {
         let waiting = self.limiter.abandon();
         let charged = self.current.as_ref().map_or(waiting, |current| current.charge.and(waiting));
@@ -469,8 +472,9 @@ impl Inbound {
         self.has_published && self.context.is_lagging()
     }
 
-    /// Whether reading has to pause: the read-ahead is used up (IN-4).
-    pub(super) fn is_full(&mut self) -> bool {
+    /// Whether reading has to pause, because the messages of this connection that await storage
+    /// have reached `listener.read_ahead` or `listener.read_ahead_bytes` (IN-4).
+    pub(super) fn read_ahead_is_full(&mut self) -> bool {
         self.refresh_pending();
         self.batch_fills_read_ahead()
     }
@@ -482,7 +486,7 @@ impl Inbound {
         })
     }
 
-    /// Like [`Self::is_full`], but without a lock: it uses the totals of the last update. Called
+    /// Like [`Self::read_ahead_is_full`], but uses the cached totals, which needs no lock. Called
     /// for each packet.
     pub(super) fn batch_fills_read_ahead(&self) -> bool {
         let config = &self.context.config;
@@ -494,7 +498,7 @@ impl Inbound {
         messages >= config.read_ahead_messages || bytes >= config.read_ahead_bytes
     }
 
-    /// Updates the totals of messages that are not in the log yet.
+    /// Updates the cached totals of the messages awaiting storage.
     pub(super) fn refresh_pending(&mut self) {
         self.pending = self.window.pending();
     }

@@ -1,5 +1,6 @@
 //! Checks a PUBLISH against the rate limit of its client (LIM-1), then against the throughput
-//! quota, which counts one message for each recipient (QUO-2).
+//! quota, which charges one token for the message, and one for each durable queue and shared group
+//! that receives it (QUO-2).
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::OnceLock;
@@ -31,10 +32,11 @@ struct WaitingPacket {
     answer: Option<Option<Charge>>,
 }
 
-/// A cached number of recipients, valid until a subscription changes.
+/// The cached number of durable queues and shared groups that receive the messages on a topic. It
+/// is valid until a subscription changes.
 #[derive(Clone, Copy, Debug, Default)]
 struct CachedFanOut {
-    topic: u64,
+    topic_hash: u64,
     version: u64,
     fan_out: u64,
 }
@@ -59,7 +61,8 @@ impl PublishLimiter {
         Self { key, waiting: None, fan_outs: None, exempt_resends: resends }
     }
 
-    /// Checks the current packet. `is_repeated` means that the log may already contain it.
+    /// Checks the current packet. `is_repeated` means that its packet id belongs to an open QoS 2
+    /// exchange, so the log may already contain the message.
     pub fn check(
         &mut self,
         limits: &RateLimits,
@@ -97,7 +100,7 @@ impl PublishLimiter {
         }
     }
 
-    /// Requests the quota for the waiting packet. Cancel safe: yes.
+    /// Waits until the quota admits or refuses the waiting packet. Cancel safe: yes.
     pub async fn wait_for_quota(&mut self, limits: &RateLimits) {
         if let (Some(waiting), Some(quota)) = (&mut self.waiting, &limits.throughput)
             && waiting.answer.is_none()
@@ -134,9 +137,9 @@ impl PublishLimiter {
         let hash = hasher().hash_one((topic, qos.is_acknowledged()));
         let cache = self.fan_outs.get_or_insert_default();
         let cached = &mut cache[hash as usize % CACHED_TOPICS];
-        if (cached.topic, cached.version) != (hash, version) {
+        if (cached.topic_hash, cached.version) != (hash, version) {
             let fan_out = subscriptions.fan_out(topic, qos, publisher);
-            *cached = CachedFanOut { topic: hash, version, fan_out };
+            *cached = CachedFanOut { topic_hash: hash, version, fan_out };
         }
         cached.fan_out
     }

@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 impl Inner {
     /// Returns the log of a session, or `None` if its topic does not exist because the session has
     /// ended.
-    pub(super) async fn log_to_append(
+    pub(super) async fn get_or_load_log(
         self: &Arc<Self>,
         queue: &QueueKey,
         incarnation: u64,
@@ -40,7 +40,7 @@ impl Inner {
         let Some(bounds) = bounds else { return Ok(None) };
         let session = SessionRef { queue: queue.clone(), incarnation, epoch: 0 };
         let stored = self.context.states.read(&session).await?;
-        let Some(log) = self.log_or_new(queue, incarnation) else { return Ok(None) };
+        let Some(log) = self.get_or_register_log(queue, incarnation) else { return Ok(None) };
         log.extend_to(bounds.end);
         // Unless a connection has opened the log here meanwhile, use the stored state to determine
         // the log's depth.
@@ -59,7 +59,7 @@ impl Inner {
     ) -> Result<Vec<Appended>, StorageError> {
         let mut pending = Vec::with_capacity(appends.len());
         for append in appends {
-            let log = self.log_to_append(&append.queue, append.incarnation).await?;
+            let log = self.get_or_load_log(&append.queue, append.incarnation).await?;
             pending.push(log.map(|log| {
                 let records: Vec<_> =
                     append.entries.iter().map(|entry| log_record(&log, entry)).collect();
@@ -89,8 +89,8 @@ impl Inner {
         Ok(appended)
     }
 
-    /// Appends the messages one at a time, to find the one that the topic rejects: Kafka rejects
-    /// whole batches. That message is dropped, and all others are stored (IN-9).
+    /// Kafka rejects whole batches, so this appends the messages one at a time to find the
+    /// offending one. That message is dropped, and all others are stored (IN-9).
     async fn append_one_by_one(
         &self,
         append: &QueueAppend,
@@ -117,7 +117,8 @@ impl Inner {
                     log.drop_rejected(entry);
                     break;
                 }
-                // A rejection makes the producer fail. Allow time for it to be replaced.
+                // A rejection is a fatal error for the producer. Wait until a new producer has
+                // replaced it.
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -125,9 +126,10 @@ impl Inner {
     }
 }
 
-/// An integration can be rewound to a point in time. That searches by Kafka timestamp, so its
-/// records are stamped with the time at which the message was received. Otherwise, a rewind could
-/// begin at a duplicate that another node has appended later, and send it with a new ID.
+/// An integration can be rewound to a point in time. A rewind searches by Kafka timestamp, so the
+/// records of an integration are stamped with the time at which the message was received.
+/// Otherwise, a rewind could begin at a duplicate that another node has appended later, and send it
+/// with a new ID.
 fn log_record(log: &ApplicationLog, entry: &QueueEntry) -> LogRecord {
     let received_ms = i64::try_from(entry.message.batch().received_at_ms()).ok();
     let time_ms = received_ms.filter(|_| log.queue.is_integration());

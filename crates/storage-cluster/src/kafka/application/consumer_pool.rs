@@ -1,4 +1,4 @@
-//! Reads the logs of APPLICATION clients and groups.
+//! Reads application logs: the Kafka topics of APPLICATION clients and of their shared groups.
 //!
 //! All logs of a node share a few consumers. Each log that is read has its own queue in its
 //! consumer. librdkafka fetches records into that queue until it is full, so nothing is fetched for
@@ -31,8 +31,8 @@ type SharedConsumer = BaseConsumer<HealthCallbacks>;
 
 pub(super) struct ConsumerPool {
     consumers: Vec<Arc<SharedConsumer>>,
-    /// A client for metadata and commits. A commit in progress would delay the start of a stream on
-    /// the same client.
+    /// A separate consumer for metadata requests and offset commits. An offset commit in progress
+    /// would delay the start of a [`LogStream`] on the same consumer.
     control: Arc<SharedConsumer>,
     /// Selects the consumer for the next stream, round-robin.
     next: AtomicUsize,
@@ -72,8 +72,8 @@ impl ConsumerPool {
         })
     }
 
-    /// Handles the events of the Kafka client with this index; runs on its own thread. Records
-    /// bypass this loop and go to their log's queue.
+    /// Handles the events of the consumer with this index. The last index is `control`. Runs on its
+    /// own thread. Records bypass this loop and go to their log's queue.
     pub(super) fn serve(&self, client: usize, health: &KafkaHealth, stopped: &dyn Fn() -> bool) {
         let client = self.consumers.get(client).unwrap_or(&self.control);
         while !stopped() {
@@ -83,8 +83,8 @@ impl ConsumerPool {
         }
     }
 
-    /// The number of Kafka clients.
-    pub(super) fn clients(&self) -> usize {
+    /// The number of consumers, including `control`.
+    pub(super) fn client_count(&self) -> usize {
         self.consumers.len() + 1
     }
 

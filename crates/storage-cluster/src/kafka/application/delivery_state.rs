@@ -1,9 +1,10 @@
-//! Tracks which messages in its log an APPLICATION client has received and acknowledged.
+//! Tracks which messages of an application log the client has received and acknowledged.
 //!
 //! A sequence number is the Kafka offset of the record plus one. After a failover, another node may
 //! have appended some messages again. Each record has a source: the position of its message in the
 //! publish log. Sources normally increase, so a record whose source is not above all earlier ones
-//! is skipped as a duplicate. This depends only on the log: all readers skip the same records.
+//! is skipped as a duplicate. This depends only on the contents of the application log, so all
+//! readers skip the same records.
 //!
 //! This module performs no I/O and reads no clock.
 
@@ -81,14 +82,14 @@ impl DeliveryState {
             // There are no records at the offsets in between.
             self.window.resize(index, None);
             let last = self.window.iter().rev().find_map(|source| *source).or(self.last_source);
-            let is_new = is_after(source, last);
+            let is_new = is_new_record(source, last);
             self.window.push_back(is_new.then_some(source));
         }
         let is_duplicate = self.window.get(index).is_none_or(Option::is_none);
-        let is_due = !is_duplicate && !self.acked.contains(&seq);
+        let must_deliver = !is_duplicate && !self.acked.contains(&seq);
         let is_received = self.received.contains(&seq);
         self.advance();
-        is_due.then_some(is_received)
+        must_deliver.then_some(is_received)
     }
 
     /// Skips everything below `seq`. Returns the number of records that were not acknowledged.
@@ -103,7 +104,8 @@ impl DeliveryState {
         discarded
     }
 
-    /// Sets the position of an integration: everything below `seq` was sent. It can move back.
+    /// Sets the position of an integration: everything below `seq` was sent. The position may move
+    /// back, so that messages are sent again.
     pub(super) fn move_to(&mut self, seq: u64) {
         if seq < self.acked_below {
             *self = Self { acked_below: seq, ..Self::new() };
@@ -117,7 +119,8 @@ impl DeliveryState {
         self.sent_below = seq;
     }
 
-    /// Acknowledges messages. An empty `seqs` means that the connection has ended.
+    /// Acknowledges messages, and records that the connection has sent those below `sent_below`. An
+    /// empty `seqs` marks the final report of a connection that has ended.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) {
         let acked_below = self.acked_below;
         self.acked.extend(seqs.iter().filter(|seq| **seq >= acked_below));
@@ -166,7 +169,7 @@ impl DeliveryState {
         let sent_below = if self.sent_below_exact {
             self.sent_below
         } else {
-            // Without the connection's last report, all reserved ids may have been used.
+            // Without the connection's final report, all reserved ids may have been used.
             let reserved_below = self.id_ranges.back().map_or(0, end_of).min(end);
             self.sent_below.max(reserved_below)
         };
@@ -220,7 +223,7 @@ impl DeliveryState {
 }
 
 /// Whether a record is new rather than a duplicate. `last` is the source of the last new record.
-fn is_after(source: SourceId, last: Option<SourceId>) -> bool {
+fn is_new_record(source: SourceId, last: Option<SourceId>) -> bool {
     last.is_none_or(|last| last.incarnation != source.incarnation || last < source)
 }
 

@@ -1,4 +1,4 @@
-//! Reads logs for a backup, with a consumer of its own.
+//! Reads application logs for a backup, with a separate Kafka consumer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct ApplicationExport(pub(super) Arc<Inner>);
 
 impl ApplicationExport {
-    /// Visits the unacknowledged messages of one queue. Blocks.
+    /// Visits the unacknowledged messages of one queue. Blocks the calling thread.
     pub(crate) fn read_queue(
         &self,
         queue: &QueueKey,
@@ -33,14 +33,14 @@ impl ApplicationExport {
             return Ok(());
         }
         let (mut state, end) = self.state(queue, incarnation, &topic)?;
-        let (sent, mut next) = (state.queue_state(incarnation, end), state.acked_below());
+        let (queue_state, mut next) = (state.queue_state(incarnation, end), state.acked_below());
         if next >= end {
             return Ok(());
         }
         let from = Offset::Offset(next as i64 - 1);
         let consumer =
             open_consumer(&settings.consumer(&config), &Arc::default(), &topic, 1, from)?;
-        let mut last_record = Instant::now();
+        let mut last_read_at = Instant::now();
         while next < end {
             match consumer.poll(POLL_TIMEOUT) {
                 Some(Ok(found)) => {
@@ -50,18 +50,18 @@ impl ApplicationExport {
                         && let Some(is_received) = state.read(seq, source)
                     {
                         message.received = is_received;
-                        visit(queue, &message, sent.sent_id(seq))?;
+                        visit(queue, &message, queue_state.sent_id(seq))?;
                         // Acknowledging keeps this private copy of the state small. The copy is
                         // never stored.
                         state.ack(&[seq], 0);
                     }
-                    (next, last_record) = (seq + 1, Instant::now());
+                    (next, last_read_at) = (seq + 1, Instant::now());
                 }
                 Some(Err(KafkaError::PartitionEOF(_))) => break,
                 // The session has ended meanwhile.
                 Some(Err(_)) if !admin.topic_exists(&topic)? => break,
                 Some(Err(error)) if is_permanent(&error) => return Err(unreadable(&topic, &error)),
-                Some(Err(_)) | None if last_record.elapsed() > settings.config.command_timeout => {
+                Some(Err(_)) | None if last_read_at.elapsed() > settings.config.command_timeout => {
                     let text = format!("timed out reading topic {topic}");
                     return Err(StorageError::Unavailable(text));
                 }
@@ -71,7 +71,8 @@ impl ApplicationExport {
         Ok(())
     }
 
-    /// The state that a new connection would find, and the end of the log.
+    /// Returns the delivery state that a new connection of the client would load, and the sequence
+    /// number after the last record in the topic.
     fn state(
         &self,
         queue: &QueueKey,

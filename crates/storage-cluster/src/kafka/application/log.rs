@@ -1,7 +1,7 @@
 //! The log of one APPLICATION client or shared group: a Kafka topic with its messages.
 //!
 //! The log keeps the client's delivery state in memory and saves it in Redis. Acknowledgements are
-//! saved together, a few times a second for a busy client. PUBREC marks and reserved packet ids are
+//! collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs and reserved packet ids are
 //! saved at once, because the caller waits for them.
 
 use std::collections::VecDeque;
@@ -37,7 +37,7 @@ const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 type Waiter = (Arc<dyn AppendSink>, u64);
 
 #[derive(Default)]
-struct SaveQueue {
+struct PendingSave {
     /// The delivery state has changed since the last save.
     is_changed: bool,
     waiters: Vec<Waiter>,
@@ -65,11 +65,11 @@ pub(super) struct ApplicationLog {
     /// The sequence number of the next record, as far as this node knows.
     end: AtomicU64,
     pub(super) state: Mutex<DeliveryState>,
-    save_queue: Mutex<SaveQueue>,
+    pending_save: Mutex<PendingSave>,
     /// Starts the next save at once.
     save_now: Notify,
     save_done: Notify,
-    /// The stream of the current connection.
+    /// Reads the topic for the client's current connection.
     stream: Mutex<Option<Arc<LogStream>>>,
     read_ahead: tokio::sync::Mutex<ReadAhead>,
     /// Messages that retention has removed before they were delivered.
@@ -106,7 +106,7 @@ impl ApplicationLog {
             epoch: AtomicU64::new(0),
             end: AtomicU64::new(1),
             state: Mutex::new(DeliveryState::new()),
-            save_queue: Mutex::default(),
+            pending_save: Mutex::default(),
             save_now: Notify::new(),
             save_done: Notify::new(),
             stream: Mutex::new(None),
@@ -315,6 +315,7 @@ impl ApplicationLog {
 
     // === saving the delivery state ===
 
+    /// Sets the position of an integration, which continues to read at `seq`.
     pub(super) fn move_to(self: &Arc<Self>, context: &LogContext, seq: u64) {
         self.state.lock().move_to(seq);
         self.save(context, None);
@@ -347,14 +348,14 @@ impl ApplicationLog {
 
     /// Requests a save, and starts the task if it is not running.
     pub(super) fn save(self: &Arc<Self>, context: &LogContext, waiter: Option<Waiter>) {
-        let mut queue = self.save_queue.lock();
-        queue.is_changed = true;
+        let mut pending = self.pending_save.lock();
+        pending.is_changed = true;
         if let Some(waiter) = waiter {
-            queue.waiters.push(waiter);
+            pending.waiters.push(waiter);
             self.save_now.notify_one();
         }
-        if !queue.is_running {
-            queue.is_running = true;
+        if !pending.is_running {
+            pending.is_running = true;
             let save_changes = Arc::clone(self).save_changes(context.clone());
             task::spawn_on(&context.runtime, "application log", save_changes);
         }
@@ -364,15 +365,15 @@ impl ApplicationLog {
     async fn save_changes(self: Arc<Self>, context: LogContext) {
         loop {
             let (waiters, value) = {
-                let mut queue = self.save_queue.lock();
-                if !queue.is_changed {
-                    queue.is_running = false;
-                    drop(queue);
+                let mut pending = self.pending_save.lock();
+                if !pending.is_changed {
+                    pending.is_running = false;
+                    drop(pending);
                     self.save_done.notify_waiters();
                     return;
                 }
-                queue.is_changed = false;
-                (std::mem::take(&mut queue.waiters), self.state.lock().encode())
+                pending.is_changed = false;
+                (std::mem::take(&mut pending.waiters), self.state.lock().encode())
             };
             let written = context.states.write(&self.session(), &value, !waiters.is_empty()).await;
             let outcome = match written {
@@ -382,9 +383,9 @@ impl ApplicationLog {
                 Err(error) => {
                     tracing::debug!(kafka_topic = self.topic, %error, "cannot save a delivery state");
                     {
-                        let mut queue = self.save_queue.lock();
-                        queue.is_changed = true;
-                        queue.waiters.splice(0..0, waiters);
+                        let mut pending = self.pending_save.lock();
+                        pending.is_changed = true;
+                        pending.waiters.splice(0..0, waiters);
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
@@ -393,7 +394,7 @@ impl ApplicationLog {
             waiters.into_iter().for_each(|(sink, ticket)| sink.settled(ticket, outcome));
             self.commit_to_group(&context);
             self.save_done.notify_waiters();
-            if self.save_queue.lock().waiters.is_empty() {
+            if self.pending_save.lock().waiters.is_empty() {
                 drop(tokio::time::timeout(SAVE_INTERVAL, self.save_now.notified()).await);
             }
         }
@@ -406,14 +407,15 @@ impl ApplicationLog {
             let state = self.state.lock();
             (state.acked_below(), state.sent_below_exact())
         };
-        let mut queue = self.save_queue.lock();
+        let mut pending = self.pending_save.lock();
         let is_recent =
-            queue.last_group_commit.is_some_and(|at| at.elapsed() < GROUP_COMMIT_INTERVAL);
+            pending.last_group_commit.is_some_and(|at| at.elapsed() < GROUP_COMMIT_INTERVAL);
+        // `sent_below_exact` means that the connection has ended. Always commit its final position.
         if is_recent && !sent_below_exact {
             return;
         }
-        queue.last_group_commit = Some(Instant::now());
-        drop(queue);
+        pending.last_group_commit = Some(Instant::now());
+        drop(pending);
         context.consumers.commit(&self.topic, acked_below);
     }
 
@@ -423,7 +425,7 @@ impl ApplicationLog {
             let save_done = self.save_done.notified();
             tokio::pin!(save_done);
             save_done.as_mut().enable();
-            if !self.save_queue.lock().is_running {
+            if !self.pending_save.lock().is_running {
                 return;
             }
             self.save_now.notify_one();
@@ -451,7 +453,7 @@ mod tests {
     use crate::kafka::KafkaSettings;
 
     #[tokio::test]
-    async fn a_stream_can_be_reopened_whichever_consumer_is_next() {
+    async fn a_stream_can_be_reopened_whichever_consumer_the_pool_picks_next() {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         for topic in ["log", "other"] {
             mock.create_topic(topic, 1, 1).expect("creates a topic");
@@ -462,7 +464,7 @@ mod tests {
         let pool = Arc::new(pool);
         let queue = QueueKey::of(&ClientId::new("a"), true);
         let log = Arc::new(ApplicationLog::new(queue, 1, "log".into()));
-        for others in 0..pool.clients() {
+        for others in 0..pool.client_count() {
             let stream = pool.open_stream("log", 1).expect("opens a stream");
             log.set_stream(Some(Arc::clone(&stream)));
             for _ in 0..others {

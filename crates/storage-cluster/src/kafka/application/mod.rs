@@ -49,8 +49,8 @@ use crate::redis::{DeliveryStateStore, SessionRef};
 
 pub(super) use self::export::ApplicationExport;
 
-/// Shard number for the logs of APPLICATION clients, which are stored in Kafka. No Redis shard uses
-/// it.
+/// The number that [`DurableQueues::shard`] returns for the logs of APPLICATION clients. No Redis
+/// shard has this number.
 const APPLICATION_SHARD: usize = usize::MAX;
 /// How long a new connection waits until the state of the previous one is saved.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ impl ApplicationLogs {
         let mut threads = vec![spawn_thread("app writer", move || {
             writer.producer.serve_reports(&|| writer.is_stopped.load(Ordering::Acquire));
         })?];
-        for client in 0..consumers.clients() {
+        for client in 0..consumers.client_count() {
             let consumers = Arc::clone(&consumers);
             let health = Arc::clone(&health);
             let is_stopped = Arc::clone(&inner.is_stopped);
@@ -144,13 +144,13 @@ impl ApplicationLogs {
                 log.saved().await;
             }
         };
-        let is_late = tokio::time::timeout(timeout, save_all).await.is_err();
+        let timed_out = tokio::time::timeout(timeout, save_all).await.is_err();
         blocking(move || {
             self.stop_threads();
             Ok(())
         })
         .await?;
-        if is_late {
+        if timed_out {
             let text = "could not save the state of all APPLICATION clients before shutdown";
             return Err(StorageError::Unavailable(text.into()));
         }
@@ -196,7 +196,11 @@ impl Inner {
 
     /// Returns the log of a session, registering it if this node does not use it yet. Returns
     /// `None` if a newer session exists.
-    fn log_or_new(&self, queue: &QueueKey, incarnation: u64) -> Option<Arc<ApplicationLog>> {
+    fn get_or_register_log(
+        &self,
+        queue: &QueueKey,
+        incarnation: u64,
+    ) -> Option<Arc<ApplicationLog>> {
         let mut logs = self.logs.lock();
         if let Some(log) = logs.get(queue) {
             if log.incarnation == incarnation {
@@ -212,14 +216,14 @@ impl Inner {
         Some(log)
     }
 
-    /// Opens the log for the connection that holds `epoch`.
+    /// Opens the log for the connection with this `epoch`.
     async fn open_as(
         self: &Arc<Self>,
         queue: QueueKey,
         incarnation: u64,
         epoch: u64,
     ) -> Result<QueueState, StorageError> {
-        let log = self.log_or_new(&queue, incarnation).ok_or(StorageError::Fenced)?;
+        let log = self.get_or_register_log(&queue, incarnation).ok_or(StorageError::Fenced)?;
         blocking({
             let log = Arc::clone(&log);
             move || {
@@ -249,7 +253,8 @@ impl Inner {
         .await?;
         let mut state = state.unwrap_or_else(DeliveryState::new);
         // If Redis has lost the state, the consumer group still knows the client's approximate
-        // position. An integration's stored position takes precedence, because it can move back.
+        // position. For an integration, the position in Redis takes precedence, because a rewind
+        // can move it to before the committed offset.
         if is_new || !log.queue.is_integration() {
             state.discard_below(bounds.committed.min(bounds.end));
         }
@@ -312,7 +317,7 @@ impl Inner {
     /// Deletes the topic and the delivery state of an ended session. Messages that were not
     /// delivered are counted as dropped (DEV-8).
     async fn remove(self: Arc<Self>, queue: QueueKey, incarnation: u64) {
-        let existing = match self.log_to_append(&queue, incarnation).await {
+        let existing = match self.get_or_load_log(&queue, incarnation).await {
             Ok(log) => log,
             Err(error) => {
                 tracing::warn!(%queue, %error, "cannot count the messages of an ended session");
@@ -442,8 +447,8 @@ impl DurableQueues for ApplicationQueues {
         if !queue.is_application() {
             return self.0.other_queues.read(queue, incarnation, after, max_messages, max_bytes);
         }
-        // Capture the calling connection's stream now: another connection may have opened the log
-        // by the time the future runs.
+        // Get the calling connection's stream of Kafka records now: another connection may have
+        // opened the log by the time the future runs.
         let log = self.0.log(queue, incarnation);
         let open_log = log.and_then(|log| log.stream().map(|stream| (log, stream)));
         Box::pin(async move {
@@ -540,7 +545,8 @@ impl DurableQueues for ApplicationQueues {
         if !queue.is_application() {
             return self.0.other_queues.backlog(queue, incarnation);
         }
-        // Reading the time of the oldest message would disturb the client's stream.
+        // `oldest_ms` is unknown: reading the oldest message would move the client's read position
+        // in the topic.
         let log = self.0.log(queue, incarnation);
         let backlog = log.map(|log| Backlog { messages: log.depth(), oldest_ms: None });
         Box::pin(async move { backlog.ok_or(StorageError::Fenced) })
@@ -577,7 +583,7 @@ impl DurableQueues for ApplicationQueues {
         })
     }
 
-    fn find_received(
+    fn find_by_time(
         &self,
         queue: &QueueKey,
         incarnation: u64,

@@ -1,4 +1,4 @@
-//! Finds and deletes topics whose session or group no longer exists.
+//! Finds and deletes Kafka topics whose session or shared group no longer exists.
 //!
 //! A topic is left over if Kafka was unavailable when its session ended, or if the node died at
 //! that moment. The caller knows the existing sessions. This module recognizes Sluice's topics by
@@ -41,13 +41,14 @@ impl TopicPrefixes {
             return Some(TopicName::Group(owner, incarnation));
         }
         let (owner, incarnation) = split_name(topic, &self.clients)?;
-        // TBMQ's topic for a group whose filter is a number looks like the topic of a client
-        // "shared".
+        // TBMQ names the topic of a shared group `<prefix>.shared.<filter>`. If the filter is a
+        // number, this looks like Sluice's topic for a client with the id "shared".
         let is_client = owner != "shared" && owner.bytes().all(|byte| byte.is_ascii_alphanumeric());
         is_client.then_some(TopicName::Client(owner, incarnation))
     }
 
-    /// Returns the topics that belong to none of these owners.
+    /// Returns the topics that belong to none of these owners. If no incarnation is given for an
+    /// owner, the topics of all its incarnations belong to it.
     fn orphans(&self, topics: Vec<String>, owners: &[TopicOwner]) -> Vec<String> {
         let mut clients = HashSet::new();
         let mut groups = HashSet::new();
@@ -112,8 +113,8 @@ impl KafkaApplicationTopics {
     /// Deletes an orphaned topic, and the delivery state of its client.
     async fn delete_topic(&self, topic: String) -> Result<(), StorageError> {
         if let Some(TopicName::Client(owner, incarnation)) = self.prefixes().parse(&topic) {
-            // If the name contains a hash of the client id, the state is not found. That leaks
-            // about a hundred bytes in Redis.
+            // If the topic name contains a hash instead of the client id, the delivery state cannot
+            // be found. It then stays in Redis, where it takes about a hundred bytes.
             let queue = QueueKey::Application(ClientId::new(owner));
             let session = SessionRef { queue, incarnation, epoch: u64::MAX };
             self.0.context.states.remove(&session).await?;

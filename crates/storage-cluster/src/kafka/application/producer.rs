@@ -1,7 +1,7 @@
-//! The producer of all APPLICATION logs of this node.
+//! The Kafka producer with which this node writes to all application logs.
 //!
-//! It never skips a record of a log. After a fatal error it is replaced (docs/decisions/020), and
-//! the callers append their messages again. Readers skip any resulting duplicates.
+//! It never leaves a gap in a log. After a fatal error it is replaced (docs/decisions/020), and the
+//! callers append their messages again. Readers skip any resulting duplicates.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,18 +32,18 @@ pub(super) struct LogRecord {
     pub(super) time_ms: Option<i64>,
 }
 
-/// The delivery of records that were sent together to one log.
+/// Collects Kafka's delivery reports for records that were sent together to one log.
 #[derive(Debug)]
 pub(super) struct Delivery {
     /// The number of records that still await a delivery report.
     pending: AtomicU64,
-    /// The highest sequence number that was reported.
+    /// The highest sequence number (Kafka offset plus 1) of the records stored so far.
     last_seq: AtomicU64,
     has_failed: AtomicBool,
     topic_is_missing: AtomicBool,
     /// The generation of the producer that sends the records.
     generation: u64,
-    is_done: Notify,
+    all_reported: Notify,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,8 +54,8 @@ pub(super) enum AppendResult {
     /// The append failed and can be retried. Some of its records may have been stored.
     Failed,
     /// Kafka has permanently rejected a record, because it is too large or invalid, or because this
-    /// node lacks the permission (IN-9). The record may belong to another append. Some of the other
-    /// records may have been stored.
+    /// node lacks the permission (IN-9). The rejected record may belong to a concurrent append.
+    /// Some of the other records may have been stored.
     Rejected,
     NoTopic,
 }
@@ -68,20 +68,20 @@ impl Delivery {
             has_failed: AtomicBool::new(false),
             topic_is_missing: AtomicBool::new(false),
             generation,
-            is_done: Notify::new(),
+            all_reported: Notify::new(),
         })
     }
 
     fn complete(&self, records: u64) {
         if self.pending.fetch_sub(records, Ordering::AcqRel) == records {
-            self.is_done.notify_one();
+            self.all_reported.notify_one();
         }
     }
 
     /// Waits for all delivery reports. Only one task may wait. Cancel safe: yes.
     async fn wait(&self) -> AppendResult {
         while self.pending.load(Ordering::Acquire) > 0 {
-            self.is_done.notified().await;
+            self.all_reported.notified().await;
         }
         if self.topic_is_missing.load(Ordering::Acquire) {
             AppendResult::NoTopic

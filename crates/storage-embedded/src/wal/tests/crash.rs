@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::*;
 use crate::simulation::Random;
 
-/// What the next start must find, and what it must not.
+/// The frames that recovery must find in the log, and those that it must not find.
 #[derive(Default)]
 struct Model {
     /// Durable frames by offset, with their tickets.
     durable: BTreeMap<u64, u64>,
     /// Tickets that must not be found.
     not_stored: BTreeSet<u64>,
+    /// The length of each submitted frame, by ticket.
     lens: BTreeMap<u64, usize>,
     /// The highest offset so far. New frames must be above it.
     used_up_to: u64,
@@ -22,7 +23,7 @@ struct Model {
 
 impl Model {
     /// Records the outcomes before the power failure.
-    fn settle(&mut self, outcomes: &Outcomes, relaxed: &BTreeSet<u64>) {
+    fn record_outcomes(&mut self, outcomes: &Outcomes, relaxed: &BTreeSet<u64>) {
         let mut last = self.used_up_to;
         for (&ticket, &outcome) in outcomes.by_ticket.lock().iter() {
             match outcome {
@@ -78,23 +79,24 @@ impl Model {
     }
 }
 
-struct Run {
+struct Scenario {
     random: Random,
     model: Model,
     faults: bool,
 }
 
-impl Run {
-    fn below(&mut self, bound: u64) -> u64 {
+impl Scenario {
+    /// Returns a random number below `bound`.
+    fn pick(&mut self, bound: u64) -> u64 {
         self.random.below(bound)
     }
 
     fn inject_fault(&mut self, disk: &SimDisk) {
-        match self.below(8) {
-            0 => disk.fail_writes(1 + self.below(3)),
-            1 => disk.fail_write_after(self.below(6000)),
-            2 => disk.fail_syncs(1 + self.below(3)),
-            3 => disk.limit(Some(self.below(60_000))),
+        match self.pick(8) {
+            0 => disk.fail_writes(1 + self.pick(3)),
+            1 => disk.fail_write_after(self.pick(6000)),
+            2 => disk.fail_syncs(1 + self.pick(3)),
+            3 => disk.limit(Some(self.pick(60_000))),
             4 => disk.limit(None),
             _ => {}
         }
@@ -102,7 +104,7 @@ impl Run {
 
     /// Writes until the power fails, and returns the state of the disk at that moment.
     async fn write_until_crash(&mut self, disk: &SimDisk) -> SimDisk {
-        let crash_in = self.below(60);
+        let crash_in = self.pick(60);
         disk.crash_in(crash_in);
         let opened = open_at(&disk.disk(), small(), self.model.checkpoint);
         if let Some(image) = disk.crashed() {
@@ -110,17 +112,17 @@ impl Run {
         }
         let (wal, replayed) = opened.expect("opens");
         self.model.check(&replayed);
-        let known: Vec<u64> = self.model.durable.keys().copied().collect();
+        let offsets: Vec<u64> = self.model.durable.keys().copied().collect();
         let outcomes = Outcomes::on(disk);
         let mut relaxed = BTreeSet::new();
         wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
         let image = loop {
-            for _ in 0..self.below(6) {
-                let len = [0, 30, 500, 5000][self.below(4) as usize] + self.below(300) as usize;
+            for _ in 0..self.pick(6) {
+                let len = [0, 30, 500, 5000][self.pick(4) as usize] + self.pick(300) as usize;
                 let ticket = self.model.next_ticket;
                 self.model.next_ticket += 1;
                 self.model.lens.insert(ticket, len);
-                let durability = match self.below(3) {
+                let durability = match self.pick(3) {
                     0 => Durability::Relaxed,
                     _ => Durability::Durable,
                 };
@@ -132,28 +134,28 @@ impl Run {
             if self.faults {
                 self.inject_fault(disk);
             }
-            match self.below(3) {
+            match self.pick(3) {
                 0 => tokio::time::sleep(Duration::from_millis(600)).await,
                 _ => run_until_idle().await,
             }
             if let Some(image) = disk.crashed() {
                 break image;
             }
-            if !known.is_empty() && self.below(4) == 0 {
-                let offset = known[self.below(known.len() as u64) as usize];
+            if !offsets.is_empty() && self.pick(4) == 0 {
+                let offset = offsets[self.pick(offsets.len() as u64) as usize];
                 if offset > self.model.checkpoint {
                     self.model.forget_below(offset);
                     drop(wal.remove_before(offset));
                 }
             }
-            // Sometimes only the process ends, and nothing is lost.
-            if self.below(20) == 0 {
+            // Sometimes the log is shut down before the power fails.
+            if self.pick(20) == 0 {
                 disk.limit(None);
                 drop(wal);
                 break disk.crashed().unwrap_or_else(|| disk.crash());
             }
         };
-        self.model.settle(&outcomes, &relaxed);
+        self.model.record_outcomes(&outcomes, &relaxed);
         image
     }
 }
@@ -165,14 +167,14 @@ fn run(seed: u64, faults: bool) {
         .build()
         .expect("a runtime");
     let random = Random(!seed);
-    let mut run = Run { random, model: Model::default(), faults };
+    let mut scenario = Scenario { random, model: Model::default(), faults };
     let mut disk = SimDisk::new(seed);
     for _ in 0..6 {
-        disk = runtime.block_on(run.write_until_crash(&disk));
+        disk = runtime.block_on(scenario.write_until_crash(&disk));
     }
-    let opened = open_at(&disk.disk(), small(), run.model.checkpoint);
+    let opened = open_at(&disk.disk(), small(), scenario.model.checkpoint);
     let (_wal, replayed) = opened.expect("opens");
-    run.model.check(&replayed);
+    scenario.model.check(&replayed);
 }
 
 fn run_all(seeds: std::ops::Range<u64>, faults: bool) {

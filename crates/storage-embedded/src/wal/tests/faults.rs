@@ -44,10 +44,10 @@ async fn a_partial_write_is_in_doubt_and_then_removed() {
     store(&wal, &sink, 1..4, 100).await;
     assert!((1..4).all(|ticket| sink.of(ticket) == Some(AppendOutcome::InDoubt)));
     store(&wal, &sink, 4..5, 100).await;
-    assert_eq!(tickets(&open(&disk).1), [0, 4], "the next write removes them");
+    assert_eq!(tickets(&open(&disk).1), [0, 4], "the next write removes the frames in doubt");
 }
 
-/// A failed sync may have stored some of the data, and is never repeated (docs/decisions/021).
+/// A failed sync may have stored some of the data, and is never retried (docs/decisions/021).
 #[tokio::test(start_paused = true)]
 async fn after_a_failed_sync_the_segment_is_abandoned() {
     let disk = SimDisk::new(1);
@@ -125,7 +125,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
         let opened = open_at(&image.disk(), small(), after_damage);
         assert_eq!(opened.is_ok(), segment.base < segments[segments.len() - 1].base);
     }
-    // Nothing shows that the last frame was durable, so it counts as torn.
+    // Nothing shows that the last frame was durable, so it is discarded as a torn write.
     let image = disk.crash();
     let last = &segments[segments.len() - 1];
     let at = sink.offset(29) - last.base + 4096;

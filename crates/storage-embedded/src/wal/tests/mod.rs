@@ -24,7 +24,8 @@ type Replayed = Vec<(u64, FrameKind, Bytes, Bytes)>;
 #[derive(Default)]
 struct Outcomes {
     by_ticket: Mutex<BTreeMap<u64, AppendOutcome>>,
-    /// Each outcome is marked in the disk's trace. Outcomes after a power failure are ignored.
+    /// If set, each outcome is also recorded in this disk's trace of operations. Outcomes after a
+    /// power failure are ignored.
     disk: Option<SimDisk>,
 }
 
@@ -48,7 +49,7 @@ impl Outcomes {
         self.by_ticket.lock().len()
     }
 
-    /// Waits until `count` tickets are settled. For a log that runs on its own thread.
+    /// Waits until `count` tickets are settled. Use this only if the log runs on its own thread.
     fn wait(&self, count: usize) {
         while self.len() < count {
             std::thread::sleep(Duration::from_millis(1));
@@ -81,7 +82,7 @@ impl Applier for Applied {
         self.frames.lock().push((offset, frame.clone()));
     }
 
-    fn group_end(&mut self, end: u64) {
+    fn group_applied(&mut self, end: u64) {
         *self.end.lock() = end;
     }
 }

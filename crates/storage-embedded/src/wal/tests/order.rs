@@ -159,7 +159,7 @@ async fn stop_settles_submitted_frames_and_rejects_later_ones() {
     let (wal, _) = open(&disk);
     let sink = Outcomes::on(&disk);
     submit(&wal, &sink, 1, 10, Durability::Durable);
-    assert_eq!(sink.len(), 0, "it is written after the start");
+    assert_eq!(sink.len(), 0, "nothing is written before the log is started");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     submit(&wal, &sink, 2, 10, Durability::Durable);
     wal.stop();
@@ -191,10 +191,10 @@ impl Applier for Panics {
         assert!(!self.0.load(Ordering::Relaxed), "this panic is part of the test");
     }
 
-    fn group_end(&mut self, _end: u64) {}
+    fn group_applied(&mut self, _end: u64) {}
 }
 
-/// The log runs as a task, and panics or loses its runtime.
+/// The log's writer runs as a task, which ends early because it panics or its runtime is dropped.
 #[test]
 fn a_task_that_ends_early_settles_all_frames() {
     for panic in [false, true] {
@@ -210,8 +210,8 @@ fn a_task_that_ends_early_settles_all_frames() {
             submit(&wal, &sink, 1, 10, Durability::Relaxed);
             run_until_idle().await;
         });
-        let wrote = sink.of(1).expect("settled");
-        assert_eq!(wrote == AppendOutcome::InDoubt, panic);
+        let outcome = sink.of(1).expect("settled");
+        assert_eq!(outcome == AppendOutcome::InDoubt, panic);
         submit(&wal, &sink, 2, 10, Durability::Durable);
         drop(runtime);
         assert_eq!(sink.of(2), Some(AppendOutcome::NotStored));

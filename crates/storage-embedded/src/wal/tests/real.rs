@@ -75,7 +75,8 @@ fn the_error_names_a_locked_folder() {
     open_real(folder.path()).expect("the lock is released");
 }
 
-/// STO-3: a power failure can keep the length of `LOCK`, but lose some or all of its contents.
+/// STO-3: a power failure can keep the length of `LOCK`, but lose some or all of its contents. This
+/// must not look as if the folder was copied while in use.
 #[test]
 fn an_incomplete_lock_file_is_not_mistaken_for_a_copy() {
     let folder = tempfile::tempdir().expect("a folder");

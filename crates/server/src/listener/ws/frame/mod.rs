@@ -49,7 +49,8 @@ pub(super) struct Decoder {
     head: [u8; 14],
     /// Number of bytes in `head`.
     head_len: usize,
-    /// Payload bytes to come. `None` while the header is incomplete.
+    /// Payload bytes of the current frame that have not arrived yet. `None` while the header is
+    /// incomplete.
     payload_left: Option<u64>,
     mask: [u8; 4],
     /// Index of the next byte in `mask`.
@@ -172,7 +173,7 @@ impl Decoder {
     }
 }
 
-/// Checks the flags, the opcode and the size of a control frame.
+/// Checks the flags and the opcode of a frame, and its size if it is a control frame.
 fn check_first_bytes(first: u8, second: u8, in_message: bool) -> ControlFlow<End> {
     let (is_final, reserved) = (first & 0x80 != 0, first & 0x70);
     let is_valid_control = is_final && usize::from(second & 0x7F) <= CONTROL_BYTES;
@@ -192,7 +193,7 @@ fn check_first_bytes(first: u8, second: u8, in_message: bool) -> ControlFlow<End
     }
 }
 
-/// The response to a close frame has the same code.
+/// Validates the payload of a close frame. The response echoes its close code.
 fn closed(payload: Vec<u8>) -> End {
     match payload.as_slice() {
         [] => End::Closed(Vec::new()),
