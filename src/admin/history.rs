@@ -87,8 +87,7 @@ fn page<E: Event>(
         return Err(ApiError::invalid(format!("limit must be between 1 and {LIMIT_MAX}")));
     }
     let found = find(before, limit);
-    let next =
-        found.last().filter(|_| found.len() == limit).map(|(id, _)| id.to_string());
+    let next = found.last().filter(|_| found.len() == limit).map(|(id, _)| id.to_string());
     let with_id = |(id, event): &(u64, E)| {
         let mut body = serde_json::to_value(event).unwrap_or_default();
         body["id"] = id.to_string().into();

@@ -149,8 +149,9 @@ impl Fixture {
         self.receive().await;
         let mut got = Vec::new();
         let version = Some(ProtocolVersion::V311);
-        while let Some(frame) = codec::frame_length(&self.undecoded, version, Peer::Server, u32::MAX)
-            .expect("a valid packet")
+        while let Some(frame) =
+            codec::frame_length(&self.undecoded, version, Peer::Server, u32::MAX)
+                .expect("a valid packet")
             && self.undecoded.len() >= frame.total
         {
             let packet = codec::decode(&self.undecoded[..frame.total], version, Peer::Server);

@@ -231,7 +231,9 @@ mod tests {
 
     #[test]
     fn a_template_for_qos_0_has_no_packet_id() {
-        for bytes in [encode_publish_v4(QoS::AtMostOnce, 300), encode_publish_v5(QoS::AtMostOnce, None)] {
+        for bytes in
+            [encode_publish_v4(QoS::AtMostOnce, 300), encode_publish_v5(QoS::AtMostOnce, None)]
+        {
             let v5 = bytes.len() > encode_publish_v4(QoS::AtMostOnce, 300).len();
             let version = if v5 { Version::V5 } else { Version::V4 };
             let template = Template::new(bytes, TOPIC.len(), 300);

@@ -469,7 +469,8 @@ mod tests {
     fn the_dispatcher_sees_changes_later_than_the_session() {
         let (slots, subscriptions, client_id) = fixture("c");
         let slot = slots.ensure(&client_id).id();
-        let seen_by_session = || subscriptions.get(slot, &filter()).map(|one| one.options.subscription_id);
+        let seen_by_session =
+            || subscriptions.get(slot, &filter()).map(|one| one.options.subscription_id);
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &row(&client_id, Some(8)));
         subscriptions.apply(at(20), &deletion(&client_id));

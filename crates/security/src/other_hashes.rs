@@ -54,7 +54,11 @@ impl OtherHash {
         let (sha256, sha512) = (ScramHash::Sha256, ScramHash::Sha512);
         let digest = |function, position, salt, hash| {
             let salt_is_first = position == "prefix";
-            Some(Self::Digest { function, salt_is_first, salted: SaltAndHash::hexadecimal(salt, hash)? })
+            Some(Self::Digest {
+                function,
+                salt_is_first,
+                salted: SaltAndHash::hexadecimal(salt, hash)?,
+            })
         };
         let pbkdf2 = |function, iterations, salted| {
             let iterations = positive(iterations)?;

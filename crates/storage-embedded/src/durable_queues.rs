@@ -94,8 +94,14 @@ impl EmbeddedQueues {
         let mut rereads = 0;
         loop {
             let max_messages = max_messages.max(1);
-            let plan =
-                self.queues.locate_page(&key, incarnation, after, sent_to, max_messages, max_bytes)?;
+            let plan = self.queues.locate_page(
+                &key,
+                incarnation,
+                after,
+                sent_to,
+                max_messages,
+                max_bytes,
+            )?;
             let (queue_number, seqs, sources, next_seq) = match plan {
                 PagePlan::Hot(messages, next_seq) => return Ok(Page { messages, next_seq }),
                 PagePlan::Cold { queue_number, seqs, sources, next_seq } => {

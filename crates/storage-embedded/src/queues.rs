@@ -144,7 +144,8 @@ impl Queues {
 
     /// Whether so many chunks are waiting that the next checkpoint must start early.
     pub(super) fn has_too_many_unstored_chunks(&self) -> bool {
-        u64::try_from(self.unstored_chunk_bytes.load(Ordering::Relaxed)).unwrap_or(0) > self.settings.hot_bytes
+        u64::try_from(self.unstored_chunk_bytes.load(Ordering::Relaxed)).unwrap_or(0)
+            > self.settings.hot_bytes
     }
 
     /// Applies `delta` to the memory counters and to the metrics of dropped messages.
@@ -301,7 +302,9 @@ impl Queues {
         }
         let pressure = self.memory_pressure();
         let mut shard = self.shard(&key);
-        let Some(queue) = shard.find_and_mark_dirty(&key, incarnation) else { return Appended::NoQueue };
+        let Some(queue) = shard.find_and_mark_dirty(&key, incarnation) else {
+            return Appended::NoQueue;
+        };
         let is_replay = entries.first().is_some_and(|entry| {
             entry.source.position.offset < self.replay_end.load(Ordering::Relaxed)
         });

@@ -66,7 +66,10 @@ pub(super) fn put_packet(
 }
 
 /// Appends a list of properties: its length, followed by the properties that `block` appends.
-pub(super) fn put_property_list(out: &mut Vec<u8>, block: impl FnOnce(&mut Vec<u8>) -> Result) -> Result {
+pub(super) fn put_property_list(
+    out: &mut Vec<u8>,
+    block: impl FnOnce(&mut Vec<u8>) -> Result,
+) -> Result {
     let start = out.len();
     block(out)?;
     let block_end = out.len();

@@ -127,7 +127,10 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
 
 /// Moves messages of an offline member back to its groups. Returns `true` if none are left, or if
 /// the session is not on this node.
-async fn return_messages_of_offline_member(context: &Context, client_id: &ClientId) -> Result<bool, StorageError> {
+async fn return_messages_of_offline_member(
+    context: &Context,
+    client_id: &ClientId,
+) -> Result<bool, StorageError> {
     let mut locked = context.registry.lock(client_id).await;
     let Some(session) = locked.session().as_ref().filter(|session| session.conn.is_none()) else {
         return Ok(true);
@@ -157,7 +160,8 @@ pub(super) fn close_and_collect_unacknowledged(
     conn: &Conn,
 ) -> Option<ReturnedCopies> {
     let unacked = conn.outbox.close_and_list_group_messages();
-    (!unacked.is_empty()).then(|| context.groups.prepare_return(&conn.client_id, conn.epoch, &unacked))
+    (!unacked.is_empty())
+        .then(|| context.groups.prepare_return(&conn.client_id, conn.epoch, &unacked))
 }
 
 /// A client has connected, and can now take messages of its groups.

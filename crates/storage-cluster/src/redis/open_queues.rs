@@ -69,8 +69,12 @@ impl OpenQueues {
     /// it.
     pub(super) fn update_after_read(&self, tag: u128, depth: u64, next_seq: u64) {
         let mut part = self.part(tag).lock();
-        let queue =
-            part.entry(tag).or_insert(OpenQueue { depth, next_seq, epoch: 0, previous_cursor: None });
+        let queue = part.entry(tag).or_insert(OpenQueue {
+            depth,
+            next_seq,
+            epoch: 0,
+            previous_cursor: None,
+        });
         queue.depth = depth;
         queue.next_seq = queue.next_seq.max(next_seq);
     }

@@ -57,7 +57,10 @@ fn replay_starts(writes: &VecDeque<RecentWrite>) -> BTreeMap<(QueueKey, u64), Re
     for RecentWrite { write, next_seq, repeated, .. } in writes.iter().rev() {
         let Some(next_seq) = *next_seq else { continue };
         let queue = (write.queue.clone(), write.incarnation);
-        replay_starts.entry(queue).or_insert(ReplayStart::new(next_seq)).include(next_seq, *repeated);
+        replay_starts
+            .entry(queue)
+            .or_insert(ReplayStart::new(next_seq))
+            .include(next_seq, *repeated);
     }
     replay_starts
 }
@@ -215,7 +218,13 @@ impl NodeQueues {
         self.open.lock().get(queue).map_or(0, |open| open.epoch)
     }
 
-    fn write_request(&self, queue: &QueueKey, incarnation: u64, epoch: u64, change: Change) -> Request {
+    fn write_request(
+        &self,
+        queue: &QueueKey,
+        incarnation: u64,
+        epoch: u64,
+        change: Change,
+    ) -> Request {
         Request::Write(Write { queue: queue.clone(), incarnation, epoch, change })
     }
 
@@ -279,7 +288,8 @@ impl DurableQueues for NodeQueues {
             // The connection that reserved these ids may have ended before the reservation reached
             // a replica. Repeat the reservation, and wait for a replica to confirm it.
             if let Some(range) = state.unconfirmed_range(reported_sent_below) {
-                let reserve = self.write_request(&queue, incarnation, epoch, Change::Reserve(range));
+                let reserve =
+                    self.write_request(&queue, incarnation, epoch, Change::Reserve(range));
                 let replicated = self.call(&self.durable, reserve);
                 let no_replica = |_| StorageError::Unavailable("no replica is responding".into());
                 timeout(TIMEOUT, replicated).await.map_err(no_replica)??;
@@ -398,7 +408,8 @@ impl DurableQueues for NodeQueues {
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        let change = self.write_request(queue, incarnation, self.epoch(queue), Change::Reserve(range));
+        let change =
+            self.write_request(queue, incarnation, self.epoch(queue), Change::Reserve(range));
         self.send_durable(change, sink, ticket);
     }
 

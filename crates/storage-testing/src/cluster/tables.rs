@@ -28,12 +28,7 @@ impl Observers {
         self.resolve_with(position, current.as_ref().map(|(_, value)| &**value), row)
     }
 
-    fn resolve_with(
-        &self,
-        position: u64,
-        current: Option<&[u8]>,
-        row: Row,
-    ) -> Option<ResolvedRow> {
+    fn resolve_with(&self, position: u64, current: Option<&[u8]>, row: Row) -> Option<ResolvedRow> {
         match self.resolvers.get(&row.table) {
             Some(resolver) => (resolver.resolve)(at(position), current, row),
             None => Some(ResolvedRow { row, claimed: None }),

@@ -52,7 +52,10 @@ impl Model {
         for (seq, text, received) in found {
             assert!(queued.insert(*seq), "{context}: {seq} was read twice");
             assert_eq!(self.texts.get(seq), Some(text), "{context}: sequence {seq}");
-            assert!(!self.acked_since_crash.contains(seq), "{context}: {seq} reappeared without a crash");
+            assert!(
+                !self.acked_since_crash.contains(seq),
+                "{context}: {seq} reappeared without a crash"
+            );
             if self.received.contains(seq) {
                 assert!(received, "{context}: the PUBREC of {seq} is lost");
             }

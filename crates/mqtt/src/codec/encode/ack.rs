@@ -2,7 +2,7 @@
 
 use super::{Diagnostics, Result};
 use crate::codec::frame::PacketType;
-use crate::codec::writer::{put_property_list, put_packet, put_u16};
+use crate::codec::writer::{put_packet, put_property_list, put_u16};
 use crate::codec::{Ack, AckKind, AckProperties, Suback, Unsuback};
 use crate::{PacketId, ProtocolVersion, ReasonCode};
 

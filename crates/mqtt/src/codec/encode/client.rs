@@ -4,7 +4,7 @@ use super::Result;
 use crate::codec::frame::{MAX_REMAINING, PacketType};
 use crate::codec::properties::id;
 use crate::codec::writer::{
-    put_binary, put_binary_property, put_property_list, put_packet, put_text, put_text_property,
+    put_binary, put_binary_property, put_packet, put_property_list, put_text, put_text_property,
     put_u8_property, put_u16, put_u16_property, put_u32_property, put_user_properties, put_varint,
 };
 use crate::codec::{Connect, ConnectProperties, EncodeError, Packet, Subscribe, Unsubscribe, Will};

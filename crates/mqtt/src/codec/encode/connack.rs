@@ -4,7 +4,7 @@ use super::{Diagnostics, Result};
 use crate::codec::frame::PacketType;
 use crate::codec::properties::id;
 use crate::codec::writer::{
-    put_binary_property, put_property_list, put_packet, put_text_property, put_u8_property,
+    put_binary_property, put_packet, put_property_list, put_text_property, put_u8_property,
     put_u16_property, put_u32_property,
 };
 use crate::codec::{Connack, ConnackProperties};
@@ -22,7 +22,9 @@ pub(super) fn encode(
         out.push(u8::from(session_present));
         if version.is_v5() {
             out.push(connack.code);
-            return put_property_list(out, |out| put_properties(&connack.properties, diagnostics, out));
+            return put_property_list(out, |out| {
+                put_properties(&connack.properties, diagnostics, out)
+            });
         }
         // Convert a reason code of v5, so that the client never gets a code that v3.x does not
         // have.

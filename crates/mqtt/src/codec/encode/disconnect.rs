@@ -5,7 +5,7 @@ use crate::ProtocolVersion;
 use crate::codec::frame::PacketType;
 use crate::codec::properties::id;
 use crate::codec::writer::{
-    put_binary_property, put_property_list, put_packet, put_text_property, put_u32_property,
+    put_binary_property, put_packet, put_property_list, put_text_property, put_u32_property,
 };
 use crate::codec::{Auth, Disconnect, EncodeError};
 
