@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{Appended, QueueAppend, StorageError};
+use sluice_storage::{Appended, QueueAppend, StorageError, Window};
 use sluice_storage_cluster::{Redis, RedisSettings};
 use sluice_storage_testing::contract::AppendOutcomes;
 
@@ -62,6 +62,30 @@ async fn recent_writes_are_restored_after_redis_restarts_empty() {
     assert_eq!((found.len(), found.last().map(|last| last.0)), (37, Some(40)));
     let read = queues.read(&gone, 1, 0, 9, 99).await;
     assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
+}
+
+/// The first call after a restart replays the recent writes. Its caller may give up before that is
+/// done, as the throughput quota does after a second.
+#[tokio::test]
+async fn recent_writes_are_restored_although_a_call_is_cancelled() {
+    let mut server = RedisServer::with(&["--appendonly", "no"]);
+    let bucket = vec![Window { capacity: 1000, period: Duration::from_secs(1) }];
+    let replica_lag = Duration::from_secs(600);
+    let settings = RedisSettings { bucket, replica_lag, ..settings(&server) };
+    let redis = Redis::connect(settings).await.unwrap();
+    let (queue, queues, bucket) = (client("c"), redis.queues(), redis.bucket());
+    queues.open(&queue, 1).await.unwrap();
+    append(&*queues, &records(std::slice::from_ref(&queue), 0, 500)).await;
+    server.kill();
+    server.run();
+    let mut patience = Duration::ZERO;
+    wait_until("a token", async || {
+        patience += patience / 4 + Duration::from_millis(1);
+        matches!(tokio::time::timeout(patience, bucket.draw(1)).await, Ok(Ok(_)))
+    })
+    .await;
+    let found = retry("the queue", async || queues.read(&queue, 1, 0, 1, 1 << 20).await).await;
+    assert_eq!(texts(&*queues, &queue).await, expected(0, 1, 500), "{found:?}");
 }
 
 /// A node that takes over a session repeats the writes of the previous node. If that node is gone

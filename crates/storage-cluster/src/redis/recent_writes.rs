@@ -49,6 +49,18 @@ pub(super) struct RecentWrites {
     inner: Mutex<Inner>,
 }
 
+/// Writes that are being replayed. They are put back into `owner` when this is dropped.
+pub(super) struct TakenWrites<'a> {
+    pub(super) writes: Vec<(Instant, Arc<RecentWrite>)>,
+    pub(super) owner: &'a RecentWrites,
+}
+
+impl Drop for TakenWrites<'_> {
+    fn drop(&mut self) {
+        self.owner.put_back(std::mem::take(&mut self.writes));
+    }
+}
+
 #[derive(Debug, Default)]
 struct Inner {
     writes: VecDeque<(Instant, Arc<RecentWrite>)>,
@@ -102,7 +114,7 @@ impl RecentWrites {
     }
 
     /// Adds writes that were replayed. Redis may lose them again, so they count as new.
-    pub(super) fn put_back(&self, writes: Vec<(Instant, Arc<RecentWrite>)>) {
+    fn put_back(&self, writes: Vec<(Instant, Arc<RecentWrite>)>) {
         let now = Instant::now();
         let mut inner = self.inner.lock();
         inner.bytes += writes.iter().map(|(_, write)| write.bytes + OVERHEAD).sum::<usize>();

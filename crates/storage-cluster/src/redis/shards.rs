@@ -21,7 +21,7 @@ use super::health::RedisHealth;
 use super::keys::SLOTS;
 use super::open_queues::OpenQueues;
 use super::pipeline::{CallPipeline, Reply, run_pipeline, script_call};
-use super::recent_writes::{RecentWrite, RecentWrites, first_seqs};
+use super::recent_writes::{RecentWrite, RecentWrites, TakenWrites, first_seqs};
 use super::script::Script;
 use super::sentinel;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings};
@@ -347,11 +347,11 @@ impl Shards {
         let mut writes: Vec<_> =
             shards.iter().flat_map(|other| other.recent_writes.take(is_ours)).collect();
         writes.sort_by_key(|(at, _)| *at);
-        let started = Instant::now();
-        let replayed = replay(connection, &writes).await;
-        let count = writes.len();
-        shard.recent_writes.put_back(writes);
-        replayed?;
+        let (count, started) = (writes.len(), Instant::now());
+        // The replay may fail or be cancelled. The next one then needs the same writes.
+        let taken = TakenWrites { writes, owner: &shard.recent_writes };
+        replay(connection, &taken.writes).await?;
+        drop(taken);
         if count > 0 {
             let ms = started.elapsed().as_millis();
             tracing::info!(
