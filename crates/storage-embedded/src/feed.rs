@@ -151,11 +151,10 @@ impl Feed {
             }
         }
         state.advance();
-        if let Some((_, first)) = items.first() {
-            state.oldest_ms = arrival_ms(first);
-        } else if state.next <= state.batch_end {
+        if items.is_empty() && state.next <= state.batch_end {
             return FeedRead::Empty;
         }
+        state.oldest_ms = items.first().map_or_else(wall_ms, |(_, first)| arrival_ms(first));
         state.batch_end = state.next;
         FeedRead::Batch(self.batch(items, state.next))
     }
@@ -219,8 +218,9 @@ impl Feed {
         let state = self.state.lock();
         let idle =
             state.ring.is_empty() && state.next >= state.front && state.processed >= state.next;
-        if idle && state.end >= applied {
-            return (0, 0);
+        if idle {
+            // Frames above `end` were applied a moment ago, and are about to be pushed.
+            return (applied.saturating_sub(state.end), 0);
         }
         let end = state.end.max(applied);
         (end.saturating_sub(state.processed), wall_ms().saturating_sub(state.oldest_ms))
@@ -258,5 +258,33 @@ pub(super) fn item_bytes(item: &Item) -> usize {
             let size = |row: &Row| 64 + row.key.len() + row.value.as_ref().map_or(0, |v| v.len());
             rows.iter().map(size).sum()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A feed whose last item arrived long ago.
+    fn idle_feed() -> Feed {
+        let feed = Feed::new(EmbeddedSettings::default(), 1, 0, Vec::new(), 0);
+        feed.state.lock().oldest_ms = 0;
+        feed
+    }
+
+    /// The log applies frames shortly before it pushes their items.
+    #[test]
+    fn idle_time_is_not_lag() {
+        assert_eq!(idle_feed().lag(100), (100, 0));
+    }
+
+    /// Each group of rows arrives while the consumer handles the previous one.
+    #[test]
+    fn a_stream_of_table_rows_is_not_lag() {
+        let feed = idle_feed();
+        feed.state.lock().end = 100;
+        assert!(matches!(feed.take(), FeedRead::Batch(_)));
+        feed.push(&mut Vec::new(), 200);
+        assert!(feed.lag(200).1 < 3_600_000);
     }
 }
