@@ -65,7 +65,10 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
     let mut reading: Option<ReadPage> = None;
     loop {
         match outbox.next_work() {
-            Work::Write(buffer) => Box::pin(write_all(outbox, io, buffer)).await?,
+            Work::Write(buffer) => {
+                let write = Box::pin(write_all(outbox, io, buffer));
+                read_during(write, &mut reading, |page| outbox.page_read(page)).await?;
+            }
             Work::ReadQueue { queue, incarnation, after, messages } => {
                 let queues = outbox.queues();
                 reading = Some(Box::pin(async move {
@@ -95,6 +98,25 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
             outbox.page_read(page);
         }
     }
+}
+
+/// Waits for `write`, and continues `reading` meanwhile. A read that is not polled would keep its
+/// permit for the disk, so a client that stops reading would block the reads of others (INV-4).
+async fn read_during(
+    mut write: impl Future<Output = io::Result<()>> + Unpin,
+    reading: &mut Option<ReadPage>,
+    page_read: impl FnOnce(Result<Page, StorageError>),
+) -> io::Result<()> {
+    if let Some(read_page) = reading.as_mut() {
+        let page = tokio::select! {
+            biased;
+            written = &mut write => return written,
+            page = read_page => page,
+        };
+        *reading = None;
+        page_read(page);
+    }
+    write.await
 }
 
 /// Reads a page of the queue. If the client has sent PUBREC for some of its messages, stores that
@@ -169,4 +191,27 @@ async fn write_all(
     buffer.observe(&metrics::DELIVERY);
     buffer.recycle();
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::Semaphore;
+
+    use super::*;
+
+    /// INV-4.
+    #[tokio::test(start_paused = true)]
+    async fn a_blocked_write_does_not_suspend_a_read() {
+        static DISK: Semaphore = Semaphore::const_new(1);
+        let permit = DISK.acquire().await;
+        let mut reading: Option<ReadPage> = Some(Box::pin(async move {
+            tokio::task::yield_now().await;
+            drop(permit);
+            Err(StorageError::Fenced)
+        }));
+        let mut is_read = false;
+        let write = read_during(std::future::pending(), &mut reading, |_| is_read = true);
+        assert!(timeout(CLOSE_TIMEOUT, write).await.is_err());
+        assert!(is_read && DISK.available_permits() == 1);
+    }
 }
