@@ -7,14 +7,18 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Query, Request};
+use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, RequestPartsExt};
 use serde::de::DeserializeOwned;
+use sluice_limits::ADMIN_CONNECTIONS;
 use sluice_security::{Account, Role};
 use sluice_server::history::History;
+use sluice_telemetry::task;
+use tokio::sync::Semaphore;
 
 use super::Api;
 use super::connection::Origin;
@@ -90,7 +94,22 @@ pub(super) async fn buffer_request(
         Err(error) => return ApiError::new(error.status(), error.body_text()).into_response(),
     };
     let _guard = origin.start_request();
-    next.run(Request::from_parts(head, Body::from(body))).await
+    let is_change = !head.method.is_safe();
+    let response = next.run(Request::from_parts(head, Body::from(body)));
+    if is_change { run_to_end(response).await } else { response.await }
+}
+
+/// Runs a handler to its end even if the client disconnects. Otherwise, a change could be stored in
+/// part, or without its entry in the audit log.
+async fn run_to_end(handler: impl Future<Output = Response> + Send + 'static) -> Response {
+    // The connection limit does not cover handlers whose clients have disconnected.
+    static RUNNING: Semaphore = Semaphore::const_new(ADMIN_CONNECTIONS);
+    let permit = RUNNING.acquire().await;
+    let handled = task::spawn("REST request", async move {
+        let _permit = permit;
+        handler.await
+    });
+    handled.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
 
 /// Returns the bearer token of the request, or an empty string if it has none.

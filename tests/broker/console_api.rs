@@ -472,3 +472,30 @@ fn the_history_shows_why_a_publish_ended_a_v3_connection() {
         assert_eq!(events()["data"][0]["reasonCode"], code, "{id}");
     }
 }
+
+/// ADM-2: the client closes its connection at different moments during the request.
+#[test]
+fn a_change_is_audited_even_if_its_client_disconnects() {
+    let broker = operator::start().start();
+    let admin = Operator::login(&broker);
+    let token = admin.token.as_deref().unwrap();
+    for number in 0..60 {
+        let value = json!({ "clientId": number.to_string() });
+        let body = json!({ "name": number.to_string(), "credentialsValue": value }).to_string();
+        let request = format!(
+            "POST /api/mqtt/client/credentials HTTP/1.1\r\nHost: localhost\r\n\
+             Authorization: Bearer {token}\r\nContent-Type: application/json\r\n\
+             Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut socket = TcpStream::connect(admin.address).unwrap();
+        socket.write_all(request.as_bytes()).unwrap();
+        thread::sleep(Duration::from_micros(100 * number));
+    }
+    admin.credential("last", &json!({ "clientId": "last" }));
+    broker.eventually("every credential is in the audit log", |_| {
+        let stored = admin.get("/api/mqtt/client/credentials?pageSize=100").ok();
+        let log = admin.get("/api/audit-log?limit=100").ok();
+        column(&stored, "name").iter().all(|name| column(&log, "target").contains(name))
+    });
+}
