@@ -14,8 +14,8 @@ use std::time::Duration;
 use sluice_delivery::{ReturnedMessage, SlotId, SlotView};
 use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
 use sluice_storage::{
-    BatchBuilder, CopyOrigin, DirectCopy, MessageRef, MovedFrom, Position, Publisher, QueueKey,
-    QueuedMessage, SourceQueue, StorageError, pending_append,
+    BatchBuilder, CopyOrigin, DirectCopy, DurableQueues, MessageRef, MovedFrom, Position,
+    Publisher, QueueKey, QueuedMessage, SourceQueue, StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock};
 
@@ -289,10 +289,8 @@ impl GroupRedelivery {
         let (queue, incarnation) = (&member.queue, member.incarnation);
         let queues = &self.dispatcher.queues;
         let state = queues.open_as(queue, incarnation, member.epoch).await?;
-        let result = self.return_pages(member, state.sent_below).await;
-        // The next connection needs to know which messages were already sent.
-        queues.ack(queue, incarnation, &[], state.sent_below);
-        result
+        let _opened = OpenedQueue { queues: &**queues, member, sent_below: state.sent_below };
+        self.return_pages(member, state.sent_below).await
     }
 
     async fn return_pages(
@@ -600,6 +598,21 @@ impl Dispatcher {
             self.progress.wait_stored(last.offset + 1).await;
         }
         Ok(has_effect)
+    }
+}
+
+/// A member's queue that was opened only to return its messages. When this is dropped, even after a
+/// timeout, it stores which messages were sent. Otherwise, the next reader would assume that all
+/// were, and would not return those with QoS 2.
+struct OpenedQueue<'a> {
+    queues: &'a dyn DurableQueues,
+    member: &'a MemberQueue,
+    sent_below: u64,
+}
+
+impl Drop for OpenedQueue<'_> {
+    fn drop(&mut self) {
+        self.queues.ack(&self.member.queue, self.member.incarnation, &[], self.sent_below);
     }
 }
 
