@@ -357,7 +357,12 @@ impl Security {
         new: &str,
     ) -> Result<Tokens, ManageError> {
         let account = self.check_login(address, username, current).await?;
-        let account = self.put_account(address, username, new, account.role).await?;
+        let _guard = self.writes.lock().await;
+        // An administrator may have deleted or changed the account during the slow password check.
+        if self.accounts.get(username).is_none_or(|now| now.revision != account.revision) {
+            return Err(ManageError::WrongPassword);
+        }
+        let account = self.store_account(address, username, new, account.role).await?;
         self.accounts.tokens(&self.config.accounts, &account).ok_or(ManageError::Storage)
     }
 
@@ -370,6 +375,17 @@ impl Security {
         role: Role,
     ) -> Result<Account, ManageError> {
         let _guard = self.writes.lock().await;
+        self.store_account(source, username, password, role).await
+    }
+
+    /// The caller holds the lock `writes`.
+    async fn store_account(
+        &self,
+        source: Option<IpAddr>,
+        username: &str,
+        password: &str,
+        role: Role,
+    ) -> Result<Account, ManageError> {
         let username = username.trim();
         let is_too_long = username.len() > limits::RULE_BYTES;
         if username.is_empty() || is_too_long || username.contains(char::is_control) {

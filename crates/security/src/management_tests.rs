@@ -6,6 +6,7 @@ use sluice_limits::CN_EXPRESSIONS;
 use sluice_storage::{Position, Row, TableObserver};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
 
+use super::accounts::Role;
 use super::blocked::{Block, BlockType};
 use super::credential::{Certificate, ClientType, Proof};
 use super::{Config, CredentialDraft, ManageError, PURGE_INTERVAL, Security};
@@ -61,4 +62,18 @@ async fn expired_blocks_are_removed_while_others_are_added() {
         security.block(block(value, None)).await.expect("the block is valid");
     }
     assert!(security.blocked.all().iter().all(|block| block.value != "expired"));
+}
+
+#[tokio::test]
+async fn a_password_change_does_not_restore_a_deleted_account() {
+    const PASSWORD: &str = "a long password";
+    let storage = Memory::new(MemoryConfig::default());
+    let security = loaded(&storage);
+    security.put_account(None, "a", PASSWORD, Role::Viewer).await.expect("the account is valid");
+    let change = security.change_own_password(None, "a", PASSWORD, "another long password");
+    // The lock makes the deletion come after the password check has begun, and before the write.
+    let writes = security.writes.lock().await;
+    let release = async { drop(writes) };
+    let (deleted, _, ()) = tokio::join!(biased; security.delete_account("a"), change, release);
+    assert!(deleted.is_ok() && security.accounts().is_empty());
 }

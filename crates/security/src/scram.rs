@@ -85,7 +85,8 @@ impl<'m> ClientFirst<'m> {
 /// other `=` can be rejected.
 fn unescape(name: &str) -> Option<String> {
     let plain = name.replace("=2C", ",").replace("=3D", "\0");
-    (!plain.contains('=') && !name.is_empty()).then(|| plain.replace('\0', "="))
+    (!plain.contains('=') && !name.is_empty() && !name.contains('\0'))
+        .then(|| plain.replace('\0', "="))
 }
 
 impl ScramExchange {
@@ -250,7 +251,7 @@ mod tests {
 
     #[test]
     fn invalid_messages_are_rejected() {
-        let bad: [&[u8]; 8] = [
+        let bad: [&[u8]; 9] = [
             b"",
             b"n=user,r=x",
             b"p=tls-unique,,n=user,r=x",
@@ -259,6 +260,7 @@ mod tests {
             b"n,,n=u=x,r=x",
             b"n,,n=user,r=",
             b"n,,n=\xff,r=x",
+            b"n,,n=a\0b,r=x",
         ];
         for message in bad {
             assert!(ClientFirst::parse(message).is_none(), "{message:?}");
