@@ -127,6 +127,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         }
     }
 
+    /// Also sends a pong that had to wait for the end of a data frame.
+    fn poll_flush_frames(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.frame.is_complete() {
+            ready!(self.poll_control(cx))?;
+        }
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
     fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -267,7 +275,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Ws<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let flushed = Pin::new(&mut this.io).poll_flush(cx);
+        let flushed = this.poll_flush_frames(cx);
         this.writer_waits = flushed.is_pending();
         flushed
     }

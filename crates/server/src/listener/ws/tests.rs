@@ -71,6 +71,15 @@ async fn a_ping_is_answered_while_nothing_is_written() {
     client.await.unwrap();
 }
 
+#[tokio::test]
+async fn a_pong_that_waited_for_a_data_frame_is_sent_by_the_flush() {
+    let (mut ws, client) = pair(|mut client: Client| client.read().unwrap()).await;
+    ws.queue_pong(b"hello");
+    ws.flush().await.unwrap();
+    drop(ws);
+    assert_eq!(client.await.unwrap(), Message::Pong("hello".into()));
+}
+
 /// A close frame is answered, and a protocol violation is reported with its close code.
 #[tokio::test]
 async fn the_connection_ends_with_a_close_frame() {
