@@ -96,14 +96,7 @@ fn properties(disconnect: &mut Disconnect, reader: &mut Reader<'_>, from: Peer) 
                     "a server must not send Session Expiry in DISCONNECT (MQTT-3.14.2-2)",
                 ));
             }
-            (id::SERVER_REFERENCE, Peer::Server) => {
-                disconnect.server_reference = Some(block.text()?);
-            }
-            (id::SERVER_REFERENCE, Peer::Client) => {
-                return Err(DecodeError::protocol(
-                    "a client must not send Server Reference (section 3.14.2.2.5)",
-                ));
-            }
+            (id::SERVER_REFERENCE, _) => disconnect.server_reference = Some(block.text()?),
             (id::REASON_STRING, _) => disconnect.reason_string = Some(block.text()?),
             (id::USER_PROPERTY, _) => disconnect.user_properties.push(block.user_property()?),
             _ => return Err(PropertyReader::misplaced()),

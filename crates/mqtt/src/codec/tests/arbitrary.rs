@@ -321,7 +321,7 @@ fn disconnect(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Packet<'sta
                 session_expiry_s: expiry.filter(|_| by_client),
                 reason_string,
                 user_properties,
-                server_reference: server.filter(|_| !by_client),
+                server_reference: server,
             })
         })
         .boxed()

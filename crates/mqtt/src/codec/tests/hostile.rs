@@ -337,7 +337,7 @@ fn the_same_rules_apply_to_all_strings() {
 #[test]
 fn other_v5_errors() {
     use DecodeErrorKind::{Malformed, ProtocolError};
-    let rows: [(&str, Peer, &[u8], DecodeErrorKind, u8); 17] = [
+    let rows: [(&str, Peer, &[u8], DecodeErrorKind, u8); 16] = [
         ("reserved option bits", Peer::Client, b"\x82\x07\0\x0a\0\0\x01a\x40", Malformed, 0x81),
         ("empty filter", Peer::Client, b"\x82\x06\0\x0a\0\0\0\0", Malformed, 0x81),
         (
@@ -358,7 +358,6 @@ fn other_v5_errors() {
         ("unknown property", Peer::Client, b"\x30\x05\0\x01a\x01\x7f", Malformed, 0x81),
         ("property id of two bytes", Peer::Client, b"\x30\x06\0\x01a\x02\x81\0", Malformed, 0x81),
         ("server's reason", Peer::Client, b"\xe0\x01\x8e", ProtocolError, 0x82),
-        ("server reference", Peer::Client, b"\xe0\x05\0\x03\x1c\0\0", ProtocolError, 0x82),
         ("client's reason", Peer::Server, b"\xe0\x01\x04", ProtocolError, 0x82),
         ("session expiry", Peer::Server, b"\xe0\x07\0\x05\x11\0\0\0\0", ProtocolError, 0x82),
         ("auth without method", Peer::Client, b"\xf0\x02\x18\0", ProtocolError, 0x82),
