@@ -228,13 +228,13 @@ impl Table {
         }
         let mut times: Vec<u64> = self.rows.values().map(|totals| totals.last_ms).collect();
         let surplus = self.rows.len() - ROWS_MAX * 9 / 10;
-        let (_, newest_surplus, _) = times.select_nth_unstable(surplus - 1);
-        let newest_surplus = *newest_surplus;
-        let mut left = surplus;
+        let (older, &mut cutoff_ms, _) = times.select_nth_unstable(surplus - 1);
+        // Many rows can have the time of the cutoff. Only some of them are removed.
+        let mut ties = 1 + older.iter().filter(|time_ms| **time_ms == cutoff_ms).count();
         self.rows.retain(|_, totals| {
-            let is_surplus = left > 0 && totals.last_ms <= newest_surplus;
-            left -= usize::from(is_surplus);
-            !is_surplus
+            let is_removed_tie = totals.last_ms == cutoff_ms && ties > 0;
+            ties -= usize::from(is_removed_tie);
+            totals.last_ms >= cutoff_ms && !is_removed_tie
         });
     }
 

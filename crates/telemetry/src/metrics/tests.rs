@@ -25,7 +25,7 @@ fn changes_are_on_the_metrics_page() {
     assert!(value(&page(), "connectionRefused_total") >= before + 3.0);
 }
 
-/// MET-1, MET-3.
+/// MET-1.
 #[test]
 fn dropped_messages_are_counted_by_reason_and_in_total() {
     let series = "droppedMsgs_by_reason_total{reason=\"Packet too large\",direction=\"outbound\"}";
