@@ -350,7 +350,11 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
             let mut client = Client::open(broker, clean.level);
             client.send(&clean.bytes());
             match client.recv() {
-                Packet::Connack { code: 0, .. } => client.disconnect(),
+                // Such a CONNECT can also take over this connection.
+                Packet::Connack { code: 0, .. } => {
+                    client.try_send(&wire::DISCONNECT);
+                    client.expect_close();
+                }
                 // Other connections with this client id are still waiting.
                 Packet::Connack { code: 0x88, .. } => return false,
                 other => panic!("CONNECT was answered with {other:?}"),

@@ -20,6 +20,8 @@ fn nodes(prefix: &str) -> Option<Vec<Broker>> {
             .env("CACHE_PREFIX", prefix)
             .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
             .env("SECURITY_MQTT_BASIC_ENABLED", "true")
+            // If a test kills a node, it may or may not end before the other node notices.
+            .allow_log("missed its heartbeats")
             .start()
     };
     let nodes: Vec<Broker> = ["a", "b"].into_iter().map(start).collect();
