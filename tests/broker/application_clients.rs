@@ -6,7 +6,9 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::operator::{self, Operator};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, prop, wire};
+use crate::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, Will, prop, wire,
+};
 
 const QUIET: Duration = Duration::from_millis(500);
 
@@ -355,4 +357,22 @@ fn the_number_of_application_clients_is_limited() {
     let operator = Operator { address: broker.http_address(), ..operator };
     operator.delete("/api/client-session/remove?clientId=a").ok();
     Client::connect(&broker, &app("c")).disconnect();
+}
+
+/// The existing connection continues, so its Will still needs memory.
+#[test]
+fn a_refused_takeover_frees_no_session_memory() {
+    let start = operator::start_basic()
+        .env("MQTT_APPLICATION_CLIENTS_LIMIT", 1)
+        .env("MQTT_SESSIONS_MAX_BYTES", 100_000)
+        .allow_log("mqtt.sessions-max-bytes is reached");
+    let (broker, _operator) = start_broker(start);
+    let with_will = |id| Connect::v5(id).user("app").will(Will::new("w", "x".repeat(30_000)));
+    let _counted = Client::connect(&broker, &app("a"));
+    let _existing = Client::connect(&broker, &with_will("b"));
+    for connect in [app("b"), with_will("c")] {
+        let mut client = Client::open(&broker, Level::V5);
+        client.send(&connect.bytes());
+        client.expect_connect_refused(&[0x97]);
+    }
 }

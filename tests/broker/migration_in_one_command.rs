@@ -41,11 +41,13 @@ impl Sluice {
             .spawn();
         let sluice = Sluice(child.unwrap());
         let mut lines = BufReader::new(log).lines().map_while(Result::ok);
+        let mut seen = Vec::new();
         let is_ready = lines.any(|line| {
-            println!("{line}");
-            line.contains("ready to accept")
+            let is_ready = line.contains("ready to accept");
+            seen.push(line);
+            is_ready
         });
-        assert!(is_ready, "the broker has ended");
+        assert!(is_ready, "the broker has ended: {seen:#?}");
         std::thread::spawn(move || lines.for_each(drop));
         sluice
     }

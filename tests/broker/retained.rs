@@ -416,6 +416,27 @@ fn pending_retained_lookups_are_limited() {
     broker.eventually("the client can subscribe again", |_| client.subscribe("nothing/+", 0) == 0);
 }
 
+/// MQTT-3.8.4-4: a message that the client received live before its SUBSCRIBE is sent again, even
+/// while the replay for an earlier SUBSCRIBE is still waiting.
+#[test]
+fn an_earlier_replay_does_not_hide_a_retained_message() {
+    let broker = Broker::start();
+    let mut publisher = publisher(&broker);
+    publisher.retain("a/1", "old");
+    publisher.retain("a/2", "old");
+    let mut client = Client::connect(&broker, &Connect::v5("c").with(prop::receive_maximum(1)));
+    client.subscribe("a/#", 1);
+    let unacknowledged = client.expect_publish();
+    client.subscribe("t", 0);
+    publisher.retain("t", "new");
+    assert!(!client.take().retain);
+    client.subscribe("t", 0);
+    client.send(&wire::ack(4, unacknowledged.id));
+    assert_eq!(client.take().topic(), "a/2");
+    let again = client.take();
+    assert!(again.retain && again.topic() == "t");
+}
+
 fn start_with_small_buffers() -> Broker {
     Start::new()
         .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)

@@ -459,7 +459,7 @@ fn constantly_reconnecting_members_lose_nothing() {
     got.collect(&mut members, MESSAGES);
 }
 
-/// MET-3: the last member has left the group, so nobody can take its unacknowledged messages.
+/// The last member has left the group, so nobody can take its unacknowledged messages.
 #[test]
 fn messages_that_cannot_return_to_their_group_are_counted() {
     let broker = Broker::start();

@@ -288,8 +288,8 @@ fn nothing_is_acknowledged_while_a_sync_hangs() {
     assert_received(&broker, &sub, &acked, &refused);
 }
 
-/// MET-3: the publisher learns that its QoS 1 message has failed, so only the QoS 0 messages are
-/// counted as dropped.
+/// The publisher learns that its QoS 1 message has failed, so only the QoS 0 messages are counted
+/// as dropped.
 #[test]
 fn qos_0_messages_of_a_failed_mixed_batch_are_counted() {
     let Some(broker) = start() else { return };

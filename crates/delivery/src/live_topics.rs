@@ -3,7 +3,7 @@
 //! outbox remembers the topics on which it has delivered a newly published retained message. The
 //! replay skips these topics.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use super::Outgoing;
 use super::write_state::WriteState;
@@ -16,18 +16,23 @@ const MAX_TOPICS: usize = 100_000;
 pub(super) struct LiveTopics {
     /// Replays in progress.
     replays: usize,
-    /// Hashes of topics.
-    topics: HashSet<u64>,
+    /// The number of the replay that began last. Numbers start at 1.
+    newest_replay: u64,
+    /// For the hash of each topic, the value of `newest_replay` when its last live message was sent.
+    topics: HashMap<u64, u64>,
     hasher: ahash::RandomState,
 }
 
 impl WriteState {
-    pub(super) fn begin_retained_replay(&mut self) {
+    /// Returns the number of the new replay.
+    pub(super) fn begin_retained_replay(&mut self) -> u64 {
         let live = self.live_topics.get_or_insert_with(|| {
             let hasher = ahash::RandomState::new();
-            Box::new(LiveTopics { replays: 0, topics: HashSet::new(), hasher })
+            Box::new(LiveTopics { replays: 0, newest_replay: 0, topics: HashMap::new(), hasher })
         });
         live.replays += 1;
+        live.newest_replay += 1;
+        live.newest_replay
     }
 
     pub(super) fn end_retained_replay(&mut self) {
@@ -48,13 +53,14 @@ impl WriteState {
         let Some(live) = &mut self.live_topics else { return };
         let view = copy.batch.view(copy.index);
         if view.retain && live.topics.len() < MAX_TOPICS {
-            live.topics.insert(live.hasher.hash_one(view.topic));
+            live.topics.insert(live.hasher.hash_one(view.topic), live.newest_replay);
         }
     }
 
-    /// Whether a newer message than the retained one was sent since the replay began.
-    pub(super) fn was_sent_live(&self, topic: &str) -> bool {
+    /// Whether a newer message than the retained one was sent since this replay began.
+    pub(super) fn was_sent_live(&self, topic: &str, replay: u64) -> bool {
         let Some(live) = &self.live_topics else { return false };
-        live.topics.len() >= MAX_TOPICS || live.topics.contains(&live.hasher.hash_one(topic))
+        let sent_during = live.topics.get(&live.hasher.hash_one(topic));
+        live.topics.len() >= MAX_TOPICS || sent_during.is_some_and(|newest| *newest >= replay)
     }
 }

@@ -38,12 +38,41 @@ pub struct OutboxStatus {
     pub paused: bool,
 }
 
-/// Held while retained messages are being replayed to a subscriber.
-pub struct RetainedReplayGuard(Arc<Outbox>);
+/// Sends the retained messages for one SUBSCRIBE. The replay ends when this is dropped.
+pub struct RetainedReplay {
+    outbox: Arc<Outbox>,
+    number: u64,
+}
 
-impl Drop for RetainedReplayGuard {
+impl RetainedReplay {
+    /// Sends retained messages while there is capacity, skipping any that a live message has
+    /// superseded. Returns how many it has processed. For the rest, the replay has to wait for
+    /// [`Outbox::ready`].
+    pub fn offer<'a>(&self, copies: impl Iterator<Item = Outgoing<'a>>) -> usize {
+        let mut processed = 0;
+        let mut state = self.outbox.state.lock();
+        for copy in copies {
+            if !state.accepts_retained(copy.delivery.qos.is_acknowledged()) {
+                break;
+            }
+            if !state.was_sent_live(copy.batch.view(copy.index).topic, self.number) {
+                state.send_now(&copy);
+            }
+            processed += 1;
+        }
+        self.outbox.flush(state);
+        processed
+    }
+
+    /// Whether a newer message than the retained one was sent since the replay began.
+    pub fn was_sent_live(&self, topic: &str) -> bool {
+        self.outbox.state.lock().was_sent_live(topic, self.number)
+    }
+}
+
+impl Drop for RetainedReplay {
     fn drop(&mut self) {
-        self.0.state.lock().end_retained_replay();
+        self.outbox.state.lock().end_retained_replay();
     }
 }
 
@@ -267,33 +296,9 @@ impl Outbox {
     /// Begins a replay of retained messages. Until it ends, the outbox remembers the topics on
     /// which it has sent live (newly published) messages. Call this before the subscription takes
     /// effect, so that no such message goes unnoticed.
-    pub fn begin_retained_replay(self: &Arc<Self>) -> RetainedReplayGuard {
-        self.state.lock().begin_retained_replay();
-        RetainedReplayGuard(Arc::clone(self))
-    }
-
-    /// Sends retained messages while there is capacity, skipping any that a live message has
-    /// superseded. Returns how many it has processed. For the rest, the replay has to wait for
-    /// [`Self::ready`].
-    pub fn offer_retained<'a>(&self, copies: impl Iterator<Item = Outgoing<'a>>) -> usize {
-        let mut processed = 0;
-        let mut state = self.state.lock();
-        for copy in copies {
-            if !state.accepts_retained(copy.delivery.qos.is_acknowledged()) {
-                break;
-            }
-            if !state.was_sent_live(copy.batch.view(copy.index).topic) {
-                state.send_now(&copy);
-            }
-            processed += 1;
-        }
-        self.flush(state);
-        processed
-    }
-
-    /// Whether a newer message than the retained one was sent since the replay began.
-    pub fn was_sent_live(&self, topic: &str) -> bool {
-        self.state.lock().was_sent_live(topic)
+    pub fn begin_retained_replay(self: &Arc<Self>) -> RetainedReplay {
+        let number = self.state.lock().begin_retained_replay();
+        RetainedReplay { outbox: Arc::clone(self), number }
     }
 
     /// Waits until there is buffer space for a retained message, and credit if `needs_ack` is set.

@@ -274,15 +274,16 @@ async fn two_replays_send_the_same_retained_message() {
         charged: false,
         group: None,
     };
-    let (_one, _other) =
+    let (one, other) =
         (fixture.outbox.begin_retained_replay(), fixture.outbox.begin_retained_replay());
-    assert_eq!(fixture.outbox.offer_retained([copy].into_iter()), 1);
-    assert!(!fixture.outbox.was_sent_live("t"));
+    assert_eq!(one.offer([copy].into_iter()), 1);
+    assert!(!other.was_sent_live("t"), "the other replay still sends it");
     let mut tokens = TokenReservation::UNLIMITED;
     fixture
         .outbox
         .offer([copy].into_iter(), &mut SendLimits { subscriber: None, tokens: &mut tokens });
-    assert!(fixture.outbox.was_sent_live("t"));
+    assert!(one.was_sent_live("t") && other.was_sent_live("t"));
+    assert!(!fixture.outbox.begin_retained_replay().was_sent_live("t"));
 }
 
 /// OUT-4: nothing is sent after the outbox is closed, not even a PUBREL whose PUBREC was still

@@ -200,8 +200,8 @@ struct Provider {
     enabled: bool,
 }
 
-/// TBMQ can look up basic credentials by only the user name or only the client ID. It then ignores
-/// the other credentials, but Sluice would accept them.
+/// Removes the basic credentials that TBMQ ignores, because Sluice would accept them: those with a
+/// client ID if TBMQ's strategy is `USERNAME`, and those with a user name if it is `CLIENT_ID`.
 fn apply_basic_strategy(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
     let provider = api.get("/api/mqtt/auth/provider/type/MQTT_BASIC")?.unwrap_or_default();
     let strategy = provider["configuration"]["authStrategy"].as_str().unwrap_or_default();

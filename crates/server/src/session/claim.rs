@@ -75,7 +75,7 @@ async fn claim_in_turn(
     let resumed = old.as_ref().filter(|old| old.incarnation == incarnation);
     let session_present = resumed.is_some();
     let inbound_state = resumed.map(|old| Arc::clone(&old.inbound_state)).unwrap_or_default();
-    inbound_state.set_owner(epoch);
+    inbound_state.set_appending_epoch(epoch);
 
     // Replace the old session, and close its connection.
     let is_application = row.is_application();
@@ -104,6 +104,7 @@ async fn claim_in_turn(
         stored,
         ..Session::new(row, permit, application_permit)
     });
+    session.update_memory_use(client_id);
     if old.as_ref().is_some_and(|old| wills::inherit(session, old)) {
         lifecycle::store(context, client_id, session);
     }
@@ -152,7 +153,7 @@ async fn lock<'a>(
     let locked = timeout_at(deadlines.claim, locked).await;
     let mut locked = locked.map_err(|_| ReasonCode::ServerUnavailable)?;
     let session = locked.session().as_ref();
-    if session.is_some_and(|old| old.belongs_to_another(request.owner())) {
+    if session.is_some_and(|old| old.belongs_to_another_user(request.owner())) {
         return Err(ReasonCode::NotAuthorized);
     }
     Ok(locked)
@@ -184,7 +185,8 @@ fn session_permit(
         Some(_) => return Err(ReasonCode::ServerUnavailable),
         None => Arc::new(new_session_permit(context, client_id)?),
     };
-    permit.set_bytes(bytes);
+    // Until the claim is stored, the existing session keeps its Will.
+    permit.set_bytes(bytes.max(permit.bytes()));
     Ok(permit)
 }
 
@@ -270,7 +272,7 @@ async fn store_claim(
     let mut rows = Vec::new();
     let mut was_stored = false;
     if let Some(old) = locked.session() {
-        old.inbound_state.set_owner(epoch);
+        old.inbound_state.set_appending_epoch(epoch);
         was_stored = old.stored;
         if !resumes {
             rows = lifecycle::subscription_tombstones(context, client_id, old);
@@ -286,7 +288,7 @@ async fn store_claim(
         if keeps_session || was_stored { Durability::Durable } else { Durability::Relaxed };
     if !store_rows(context, client_id, rows, durability, deadline).await {
         if let Some(old) = locked.session() {
-            old.inbound_state.set_owner(old.epoch);
+            old.inbound_state.set_appending_epoch(old.epoch);
         }
         lifecycle::keep_session(context, client_id, locked);
         return Err(ReasonCode::ServerUnavailable);

@@ -36,7 +36,7 @@ pub(super) async fn run(context: Arc<Context>) {
             reconcile(&context, directory, client_id).await;
         }
         for client_id in &work.abandoned_claims {
-            cluster_claim::undo(&context, directory, client_id).await;
+            cluster_claim::finish_abandoned(&context, directory, client_id).await;
         }
         for (client_id, (epoch, command)) in &work.commands {
             execute(&context, client_id, *epoch, *command).await;

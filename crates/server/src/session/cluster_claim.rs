@@ -19,9 +19,9 @@ use super::{groups, lifecycle, wills};
 
 /// An epoch that no connection has. Only the connection with the owner's epoch may append to the
 /// log, so setting this as the owner blocks all appends while a claim is being stored.
-const NO_OWNER: u64 = u64::MAX;
+const NO_EPOCH: u64 = u64::MAX;
 
-/// How often to check whether a connection to another node has ended.
+/// How often to check whether the client has disconnected from another node.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Claims the session. Returns the previous session and the new row. If the session is resumed,
@@ -36,7 +36,7 @@ pub(super) async fn claim(
 ) -> Result<(Option<Session>, SessionRow), ReasonCode> {
     let client_id = &request.client_id;
     if let Some(old) = locked.session() {
-        old.inbound_state.set_owner(NO_OWNER);
+        old.inbound_state.set_appending_epoch(NO_EPOCH);
     }
     let row = request
         .row(&context.node.0, 0, 0)
@@ -46,9 +46,9 @@ pub(super) async fn claim(
         store_claim(context, directory, client_id, locked, row, deadlines).await
     else {
         if let Some(old) = locked.session() {
-            old.inbound_state.set_owner(old.epoch);
+            old.inbound_state.set_appending_epoch(old.epoch);
         }
-        return Err(match directory.belongs_to_another(client_id, request.owner()) {
+        return Err(match directory.belongs_to_another_user(client_id, request.owner()) {
             true => ReasonCode::NotAuthorized,
             false => ReasonCode::ServerUnavailable,
         });
@@ -149,7 +149,9 @@ async fn store_claim(
                 timeout_at(deadlines.claim, prepared).await.ok()?;
             }
             Some(result) => return Some((position, result)),
-            None if directory.belongs_to_another(client_id, row.owner.as_ref()) => return None,
+            None if directory.belongs_to_another_user(client_id, row.owner.as_ref()) => {
+                return None;
+            }
             None => {}
         }
     }
@@ -185,7 +187,8 @@ async fn prepare_end(
 /// returns the session's row.
 ///
 /// If the client has just sent a DISCONNECT to that node, this packet determines what happens to
-/// the Will and the session (MQTT-3.14.4-3), but its row may not be in the log yet.
+/// the Will and the session (MQTT-3.14.4-3), but that node may not have written the updated session
+/// row to the log yet.
 async fn wait_for_disconnect(
     directory: &Directory,
     client_id: &ClientId,
@@ -216,8 +219,13 @@ async fn return_group_messages(
     drop(timeout_at(deadline, returned).await);
 }
 
-/// Undoes a claim that was stored although its caller no longer waits for it.
-pub(super) async fn undo(context: &Arc<Context>, directory: &Directory, client_id: &ClientId) {
+/// Handles a claim that was stored after its caller stopped waiting for it. The session stays on
+/// this node with its client offline, or ends if the claim exceeds a limit.
+pub(super) async fn finish_abandoned(
+    context: &Arc<Context>,
+    directory: &Directory,
+    client_id: &ClientId,
+) {
     let mut locked = context.registry.lock(client_id).await;
     let Some(result) = directory.take_abandoned_claim(client_id) else { return };
     let ClaimResult { before, after, was_member, exceeded_limit } = result;
@@ -225,8 +233,8 @@ pub(super) async fn undo(context: &Arc<Context>, directory: &Directory, client_i
         let deadline = Instant::now() + context.config.claim_timeout;
         return_group_messages(context, client_id, before.as_ref(), &after, deadline).await;
     }
-    let undo = if exceeded_limit.is_some() { withdraw } else { complete_offline };
-    undo(context, client_id, &mut locked, before, after);
+    let finish = if exceeded_limit.is_some() { withdraw } else { complete_offline };
+    finish(context, client_id, &mut locked, before, after);
 }
 
 /// Returns the session before the claim: from this node's memory if it is current, otherwise from

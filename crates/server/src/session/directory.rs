@@ -97,12 +97,12 @@ impl Directory {
     }
 
     /// Whether the session belongs to an identity other than `identity`.
-    pub(super) fn belongs_to_another(
+    pub(super) fn belongs_to_another_user(
         &self,
         client_id: &ClientId,
         identity: Option<&Arc<str>>,
     ) -> bool {
-        self.get(client_id).is_some_and(|row| row.belongs_to_another(identity))
+        self.get(client_id).is_some_and(|row| row.belongs_to_another_user(identity))
     }
 
     /// Whether the limit is reached, as of the last log record read.

@@ -35,7 +35,7 @@ pub(super) struct InboundState {
 
 impl InboundState {
     /// Allows only the connection with this epoch to append from now on.
-    pub(super) fn set_owner(&self, epoch: u64) {
+    pub(super) fn set_appending_epoch(&self, epoch: u64) {
         *self.owner.lock() = epoch;
     }
 

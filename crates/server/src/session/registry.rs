@@ -168,7 +168,7 @@ impl Session {
     }
 
     /// Whether the session belongs to an identity other than `identity`, and has not expired.
-    pub(super) fn belongs_to_another(&self, identity: Option<&Arc<str>>) -> bool {
+    pub(super) fn belongs_to_another_user(&self, identity: Option<&Arc<str>>) -> bool {
         let owner = self.owner.as_ref();
         owner.is_some() && owner != identity && !self.has_expired()
     }
@@ -281,7 +281,7 @@ impl Registry {
         let Some(conn) = session.conn.clone() else { return locked };
         // Do not extend the deadline for another user. That user's CONNECTs are refused and do not
         // end the connection, so each of them would wait again and delay the session's owner.
-        let deadline = match session.belongs_to_another(identity) {
+        let deadline = match session.belongs_to_another_user(identity) {
             true => deadlines.catch_up,
             false => deadlines.catch_up_from_now(),
         };

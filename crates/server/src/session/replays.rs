@@ -2,9 +2,10 @@
 //! limit on concurrent replays. `retained_replay` sends the messages.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_delivery::RetainedReplayGuard;
+use sluice_delivery::RetainedReplay;
 use sluice_mqtt::TopicFilter;
 use tokio::sync::Semaphore;
 
@@ -20,14 +21,15 @@ pub(super) fn replay_permits() -> Semaphore {
 #[derive(Default)]
 pub(super) struct Replays(Mutex<Option<Box<PendingReplays>>>);
 
+#[derive(Default)]
 struct PendingReplays {
     requests: VecDeque<ReplayRequest>,
-    _guard: RetainedReplayGuard,
 }
 
-#[derive(Debug)]
 pub(super) struct ReplayRequest {
     pub(super) filter: TopicFilter,
+    /// Shared by the filters of one SUBSCRIBE.
+    pub(super) sender: Arc<RetainedReplay>,
     /// The end of the log when the request was made. Once the dispatcher has reached this offset,
     /// the table of retained messages contains all those that were published too early for the
     /// subscription to receive them live.
@@ -36,24 +38,12 @@ pub(super) struct ReplayRequest {
 
 impl Replays {
     /// Adds requests. Returns `false` if no replay task is running, in which case the caller must
-    /// start one. The guard is kept until the list is empty.
-    pub(super) fn add(
-        &self,
-        requests: impl Iterator<Item = ReplayRequest>,
-        guard: RetainedReplayGuard,
-    ) -> bool {
+    /// start one.
+    pub(super) fn add(&self, requests: impl Iterator<Item = ReplayRequest>) -> bool {
         let mut pending = self.0.lock();
-        match &mut *pending {
-            Some(pending) => {
-                pending.requests.extend(requests);
-                true
-            }
-            None => {
-                let requests = requests.collect();
-                *pending = Some(Box::new(PendingReplays { requests, _guard: guard }));
-                false
-            }
-        }
+        let is_running = pending.is_some();
+        pending.get_or_insert_default().requests.extend(requests);
+        is_running
     }
 
     pub(super) fn len(&self) -> usize {

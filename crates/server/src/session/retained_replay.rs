@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::{Outgoing, RetainedReplayGuard, SlotId};
+use sluice_delivery::{Outgoing, RetainedReplay, SlotId};
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     AppendOutcome, Batch, BatchBuilder, CopyOrigin, DirectCopy, MessageRef, PendingAppend,
@@ -35,7 +35,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
 const SHORT_REPLAY: usize = 1024;
 const SEARCH_COST: usize = 16;
 
-/// Sends the retained messages for these filters after those of earlier SUBSCRIBEs. `guard` was
+/// Sends the retained messages for these filters after those of earlier SUBSCRIBEs. `sender` was
 /// created before the subscriptions took effect, so that the outbox knows which topics the client
 /// has already received live.
 pub(super) fn replay(
@@ -43,11 +43,12 @@ pub(super) fn replay(
     conn: &Arc<Conn>,
     slot: SlotId,
     filters: Vec<TopicFilter>,
-    guard: RetainedReplayGuard,
+    sender: RetainedReplay,
 ) {
     let log_end = context.log.end(0).offset;
-    let requests = filters.into_iter().map(|filter| ReplayRequest { filter, log_end });
-    if conn.replays.add(requests, guard) {
+    let sender = Arc::new(sender);
+    let request = |filter| ReplayRequest { filter, sender: Arc::clone(&sender), log_end };
+    if conn.replays.add(filters.into_iter().map(request)) {
         // A task is running, and sends these messages, too.
         return;
     }
@@ -95,12 +96,13 @@ impl Replay {
             }
             let Some(request) = self.conn.replays.next() else { return };
             self.context.progress.wait_routed(request.log_end).await;
-            self.send_matching(&request.filter, &mut space).await;
+            self.send_matching(&request, &mut space).await;
         }
     }
 
-    async fn send_matching(&mut self, filter: &TopicFilter, space: &mut QueueSpace) {
-        self.send_broker_state(filter).await;
+    async fn send_matching(&mut self, request: &ReplayRequest, space: &mut QueueSpace) {
+        self.send_broker_state(request).await;
+        let filter = &request.filter;
         let mut from = None;
         loop {
             let permit = self.work_permit().await;
@@ -108,7 +110,7 @@ impl Replay {
             drop(permit);
             self.work += SEARCH_COST + page.len();
             let Some(options) = self.subscription(filter) else { return };
-            if !self.send_page(filter, options, page, space).await {
+            if !self.send_page(request, options, page, space).await {
                 return;
             }
             let Some(next) = next else { return };
@@ -117,14 +119,15 @@ impl Replay {
     }
 
     /// Sends the newest messages under `$SYS/broker`. The throughput quota does not apply to them.
-    async fn send_broker_state(&self, filter: &TopicFilter) {
+    async fn send_broker_state(&self, request: &ReplayRequest) {
+        let filter = &request.filter;
         let state = self.context.system_topics.state(filter.plain());
         let Some(options) = self.subscription(filter).filter(|_| !state.is_empty()) else { return };
         let delivery = Delivery { qos: QoS::AtMostOnce, retain: true };
         let copies: Vec<RetainedCopy> =
             state.into_iter().map(|message| (message, delivery)).collect();
         let ids: Vec<u32> = options.subscription_id.into_iter().collect();
-        self.send(filter, &copies, &ids).await;
+        self.send(request, &copies, &ids).await;
     }
 
     /// Returns the current subscription, which the client may have replaced. Returns `None` if it
@@ -148,7 +151,7 @@ impl Replay {
     /// Sends one page. Returns `false` if no further page is to be sent.
     async fn send_page(
         &self,
-        filter: &TopicFilter,
+        request: &ReplayRequest,
         options: SubscriptionOptions,
         page: Vec<MessageRef>,
         space: &mut QueueSpace,
@@ -171,8 +174,8 @@ impl Replay {
         let (queued, direct): (Vec<RetainedCopy>, Vec<RetainedCopy>) =
             copies.into_iter().partition(is_queued);
         let ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
-        self.send(filter, &direct, &ids).await
-            && self.enqueue(filter, &queued, &ids, space).await
+        self.send(request, &direct, &ids).await
+            && self.enqueue(request, &queued, &ids, space).await
             && !is_incomplete
     }
 
@@ -188,14 +191,19 @@ impl Replay {
 
     /// Sends messages as fast as the client reads them. Returns `false` if the replay of this
     /// filter has to end.
-    async fn send(&self, filter: &TopicFilter, mut copies: &[RetainedCopy], ids: &[u32]) -> bool {
+    async fn send(
+        &self,
+        request: &ReplayRequest,
+        mut copies: &[RetainedCopy],
+        ids: &[u32],
+    ) -> bool {
         while let Some((_, next)) = copies.first() {
             if !self.conn.outbox.ready(next.qos.is_acknowledged()).await {
                 // The connection is about to end, which also ends this task.
                 std::future::pending::<()>().await;
             }
             let _permit = self.work_permit().await;
-            if self.subscription(filter).is_none() {
+            if self.subscription(&request.filter).is_none() {
                 return false;
             }
             let outgoing = copies.iter().map(|(message, delivery)| Outgoing {
@@ -206,7 +214,7 @@ impl Replay {
                 charged: true,
                 group: None,
             });
-            let sent = self.conn.outbox.offer_retained(outgoing);
+            let sent = request.sender.offer(outgoing);
             copies = &copies[sent..];
         }
         true
@@ -216,7 +224,7 @@ impl Replay {
     /// replay of this filter has to end.
     async fn enqueue(
         &self,
-        filter: &TopicFilter,
+        request: &ReplayRequest,
         mut copies: &[RetainedCopy],
         ids: &Arc<[u32]>,
         space: &mut QueueSpace,
@@ -226,10 +234,10 @@ impl Replay {
                 return false;
             }
             let _permit = self.work_permit().await;
-            if self.subscription(filter).is_none() {
+            if self.subscription(&request.filter).is_none() {
                 return false;
             }
-            let appended = self.append(copies, ids, space);
+            let appended = self.append(&request.sender, copies, ids, space);
             copies = &copies[appended..];
         }
         true
@@ -259,7 +267,13 @@ impl Replay {
 
     /// Appends messages for the session's queue to the log (docs/decisions/017) while there is
     /// space. Returns how many it has handled.
-    fn append(&self, copies: &[RetainedCopy], ids: &Arc<[u32]>, space: &mut QueueSpace) -> usize {
+    fn append(
+        &self,
+        sender: &RetainedReplay,
+        copies: &[RetainedCopy],
+        ids: &Arc<[u32]>,
+        space: &mut QueueSpace,
+    ) -> usize {
         let mut rest = copies;
         while let Some((first, _)) = rest.first()
             && space.copies > 0
@@ -274,9 +288,8 @@ impl Replay {
             let count = rest.iter().take(space.copies).take_while(is_same_batch).count();
             let (chunk, later) = rest.split_at(count);
             rest = later;
-            let is_current = |(message, _): &&RetainedCopy| {
-                !self.conn.outbox.was_sent_live(message.view().topic)
-            };
+            let is_current =
+                |(message, _): &&RetainedCopy| !sender.was_sent_live(message.view().topic);
             let chunk: Vec<&RetainedCopy> = chunk.iter().filter(is_current).collect();
             if chunk.is_empty() {
                 continue;

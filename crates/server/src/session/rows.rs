@@ -153,7 +153,7 @@ impl SessionRow {
     }
 
     /// Whether the session belongs to an identity other than `identity`.
-    pub(super) fn belongs_to_another(&self, identity: Option<&Arc<str>>) -> bool {
+    pub(super) fn belongs_to_another_user(&self, identity: Option<&Arc<str>>) -> bool {
         self.owner.is_some() && self.owner.as_ref() != identity
     }
 
@@ -329,7 +329,7 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         return Some(ResolvedRow { row, claimed: None });
     };
     if let Some(known) = &known
-        && (known.belongs_to_another(new_row.owner.as_ref()) || new_row.is_overtaken(known))
+        && (known.belongs_to_another_user(new_row.owner.as_ref()) || new_row.is_overtaken(known))
     {
         return None;
     }

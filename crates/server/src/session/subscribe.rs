@@ -104,10 +104,10 @@ impl Subscriber<'_> {
                 Err(reason) => reason,
             });
         }
-        let mut replay_guard =
+        let mut retained_sender =
             (!retained_filters.is_empty()).then(|| self.conn.outbox.begin_retained_replay());
         if !rows.is_empty() && !self.put(rows).await {
-            replay_guard = None;
+            retained_sender = None;
             for code in codes.iter_mut().filter(|code| !code.is_error()) {
                 *code = ReasonCode::UnspecifiedError;
             }
@@ -120,8 +120,8 @@ impl Subscriber<'_> {
             }
         }
         self.conn.outbox.control(&Packet::Suback(Suback { packet_id, codes, properties: None }));
-        if let Some(replay_guard) = replay_guard {
-            replay(self.context, self.conn, slot.id(), retained_filters, replay_guard);
+        if let Some(retained_sender) = retained_sender {
+            replay(self.context, self.conn, slot.id(), retained_filters, retained_sender);
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ pub(super) fn topic(event: &ClientEvent) -> Option<String> {
     };
     let (node, client) = (level(&event.node_id), level(&event.client_id));
     let topic = format!("$SYS/brokers/{node}/clients/{client}/{kind}");
-    // A client id can be too long to fit in a topic.
+    // The history truncates client ids, so this check is only a precaution.
     check_topic_name(&topic).is_ok().then_some(topic)
 }
 

@@ -126,6 +126,7 @@ impl MemoryQueue {
             self.trimmed.remove(seq);
         }
         self.sent_below = self.sent_below.max(sent_below);
+        // Only a connection's last call has an empty `seqs`.
         self.sent_below_exact = seqs.is_empty();
         let lowest = self.lowest_unacked();
         self.id_ranges.retain(|_, range| end(range) > lowest);
