@@ -472,6 +472,8 @@ listener:
     # connect. Pages from other machines need credentials, unless anonymous access is allowed for
     # everyone.
     allowed_origins: "${LISTENER_WS_ALLOWED_ORIGINS:}"
+    # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
+    any_path: "${LISTENER_WS_ANY_PATH:false}"
     netty:
       # [any of mqtt, mqttv3.1, or *, default mqttv3.1,mqtt] Accepted WebSocket subprotocols.
       # Clients that offer both use `mqtt`. Clients that offer neither are refused with 400.
@@ -510,6 +512,8 @@ listener:
     # connect. Pages from other machines need credentials, unless anonymous access is allowed for
     # everyone.
     allowed_origins: "${LISTENER_WSS_ALLOWED_ORIGINS:}"
+    # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
+    any_path: "${LISTENER_WSS_ANY_PATH:false}"
     config:
       # [TLSv1.2 or TLSv1.3, default TLSv1.2] Lowest TLS version that clients can use.
       protocol: "${LISTENER_WSS_PROTOCOL:TLSv1.2}"

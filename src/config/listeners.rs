@@ -165,6 +165,7 @@ fn websocket(r: &mut Reader<'_>, key: &dyn Fn(&str) -> String, is_enabled: bool)
         sub_protocols: sub_protocols.into_iter().map(str::to_owned).collect(),
         forwarded: r.flag(&key("forwarded_enabled")),
         allowed_origins,
+        any_path: r.flag(&key("any_path")),
     }
 }
 

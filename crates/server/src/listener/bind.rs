@@ -40,6 +40,10 @@ impl ListeningSocket {
     pub(super) fn tcp(config: &Config, address: SocketAddr) -> io::Result<Self> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
+        if address.is_ipv6() {
+            // `::` must also accept IPv4, whatever `net.ipv6.bindv6only` says.
+            socket.set_only_v6(false)?;
+        }
         if let Some(bytes) = config.so_receive_buffer_bytes {
             // Set this before `listen`, because the kernel chooses the TCP window scale from it
             // (IN-3).

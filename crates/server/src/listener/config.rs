@@ -75,6 +75,8 @@ pub struct WsConfig {
     /// Origins of web pages that may connect, for example `https://example.com`. An empty list
     /// allows all origins.
     pub allowed_origins: Vec<String>,
+    /// Accept upgrade requests for every path, not only for `/mqtt`.
+    pub any_path: bool,
 }
 
 /// The minimum TLS version.

@@ -12,7 +12,12 @@ use super::*;
 type Client = WebSocket<std::net::TcpStream>;
 
 fn config() -> WsConfig {
-    WsConfig { sub_protocols: vec!["mqtt".into()], forwarded: false, allowed_origins: Vec::new() }
+    WsConfig {
+        sub_protocols: vec!["mqtt".into()],
+        forwarded: false,
+        allowed_origins: Vec::new(),
+        any_path: false,
+    }
 }
 
 /// Connects `client`, which runs on its own thread.

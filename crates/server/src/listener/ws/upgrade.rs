@@ -158,7 +158,7 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<Request, ErrorResponse> {
     }
     let path = request.path.unwrap_or_default();
     let path = path.split_once('?').map_or(path, |(path, _)| path);
-    if path.strip_suffix('/').unwrap_or(path) != PATH {
+    if !config.any_path && path.strip_suffix('/').unwrap_or(path) != PATH {
         return Err(WRONG_PATH);
     }
     let values = |name: &'static str| {
@@ -252,7 +252,7 @@ mod tests {
 
     fn config() -> WsConfig {
         let sub_protocols = vec!["mqtt".to_owned(), "mqttv3.1".to_owned()];
-        WsConfig { sub_protocols, forwarded: true, allowed_origins: Vec::new() }
+        WsConfig { sub_protocols, forwarded: true, allowed_origins: Vec::new(), any_path: false }
     }
 
     fn parse_lines(request_line: &str, lines: &[&str]) -> Result<Request, ErrorResponse> {
