@@ -22,7 +22,10 @@ pub(super) fn unsupported_reason(listener: &Listener, all: &[Listener]) -> Optio
             && other.requires_certificate()
             && (other.login() != listener.login() || other.access.acl_file != *acl_file)
     };
-    if listener.login() == Login::Subject && acl_file.is_some() {
+    if all.iter().any(|one| one.is_imported && one.requires_certificate() && one.access.has_plugin)
+    {
+        Some("a plugin may have restricted them")
+    } else if listener.login() == Login::Subject && acl_file.is_some() {
         Some(
             "Sluice selects rules by the common name, not by the subject (use_subject_as_username)",
         )

@@ -4,8 +4,27 @@ use std::path::{Path, PathBuf};
 
 use crate::{ImportError, read_text};
 
-/// Maximum nesting depth of `include_dir`. Mosquitto also limits the depth.
-const MAX_DEPTH: usize = 10;
+/// Mosquitto reads only the first word of these settings, so a comment can follow it.
+const BOOLEANS: [&str; 8] = [
+    "allow_anonymous",
+    "per_listener_settings",
+    "persistence",
+    "require_certificate",
+    "retained_persistence",
+    "use_identity_as_username",
+    "use_subject_as_username",
+    "use_username_as_clientid",
+];
+/// The same applies to these settings, and to all limits (`max_…`).
+const SINGLE_WORDS: [&str; 7] = [
+    "message_size_limit",
+    "persistent_client_expiration",
+    "port",
+    "protocol",
+    "socket_domain",
+    "sys_interval",
+    "tls_version",
+];
 
 /// A line with a setting. The value is empty if there is none.
 #[derive(Debug, PartialEq, Eq)]
@@ -16,7 +35,7 @@ pub(super) struct Setting {
     pub(super) value: String,
 }
 
-/// All settings, in order. Some apply to the last `listener` or `connection` before them.
+/// All settings, in order. Some apply to the last `listener` before them in the same file.
 #[derive(Debug)]
 pub(super) struct Config {
     pub(super) settings: Vec<Setting>,
@@ -25,8 +44,23 @@ pub(super) struct Config {
 impl Config {
     pub(super) fn read(path: &Path) -> Result<Self, ImportError> {
         let mut settings = Vec::new();
-        read_file(path, MAX_DEPTH, &mut settings)?;
+        for setting in parse(path, &read_text(path)?)? {
+            if setting.key != "include_dir" {
+                settings.push(setting);
+                continue;
+            }
+            for file in included(Path::new(&setting.value))? {
+                // Mosquitto ignores `include_dir` in an included file.
+                let found = parse(&file, &read_text(&file)?)?;
+                settings.extend(found.into_iter().filter(|one| one.key != "include_dir"));
+            }
+        }
         Ok(Self { settings })
+    }
+
+    #[cfg(test)]
+    pub(super) fn from_text(text: &str) -> Self {
+        Self { settings: parse("conf".as_ref(), text).expect("the text is valid") }
     }
 
     /// Returns a single-valued setting. If it is repeated, the last occurrence wins.
@@ -35,30 +69,31 @@ impl Config {
     }
 }
 
-fn read_file(path: &Path, depth: usize, settings: &mut Vec<Setting>) -> Result<(), ImportError> {
-    for (index, text) in read_text(path)?.lines().enumerate() {
-        let text = text.trim();
+fn parse(path: &Path, text: &str) -> Result<Vec<Setting>, ImportError> {
+    let mut settings = Vec::new();
+    for (line, text) in (1..).zip(text.lines().map(str::trim)) {
         if text.is_empty() || text.starts_with('#') {
             continue;
         }
-        let (key, value) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-        let (key, value) = (key.to_owned(), value.trim().to_owned());
-        let setting = Setting { path: path.into(), line: index + 1, key, value };
-        if setting.key != "include_dir" {
-            settings.push(setting);
-            continue;
-        }
-        if depth == 0 {
-            return Err(setting.error("include_dir is nested too deeply"));
-        }
-        for file in included(Path::new(&setting.value))? {
-            read_file(&file, depth - 1, settings)?;
-        }
+        let (key, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+        let word = rest.split_whitespace().next().unwrap_or_default();
+        let value = match (BOOLEANS.contains(&key), word) {
+            (true, "true" | "1") => "true",
+            (true, "false" | "0") => "false",
+            (true, _) => {
+                let problem = format!("{key}: expected true or false, but found {word:?}");
+                return Err(ImportError::Line { path: path.into(), line, problem });
+            }
+            (false, _) if SINGLE_WORDS.contains(&key) || key.starts_with("max_") => word,
+            (false, _) => rest.trim(),
+        };
+        let key = if key == "retained_persistence" { "persistence" } else { key };
+        settings.push(Setting { path: path.into(), line, key: key.into(), value: value.into() });
     }
-    Ok(())
+    Ok(settings)
 }
 
-/// The files that end with `.conf`, in the order of their names.
+/// The files that end with `.conf`, in Mosquitto's order: `A`, `a`, `B`, `b`.
 fn included(folder: &Path) -> Result<Vec<PathBuf>, ImportError> {
     let error = |error| ImportError::Read { path: folder.into(), error };
     let mut files = Vec::new();
@@ -68,16 +103,14 @@ fn included(folder: &Path) -> Result<Vec<PathBuf>, ImportError> {
             files.push(path);
         }
     }
-    files.sort();
+    files.sort_by_cached_key(|path| {
+        let bytes = path.as_os_str().as_encoded_bytes().iter();
+        bytes.map(|byte| (byte.to_ascii_uppercase(), *byte)).collect::<Vec<_>>()
+    });
     Ok(files)
 }
 
 impl Setting {
-    pub(super) fn error(&self, problem: impl Into<String>) -> ImportError {
-        let (path, line) = (self.path.clone(), self.line);
-        ImportError::Line { path, line, problem: problem.into() }
-    }
-
     /// Returns the file, line number and key. The value is omitted, because it may be a password.
     pub(super) fn location(&self) -> String {
         format!("{}:{}: {}", self.path.display(), self.line, self.key)

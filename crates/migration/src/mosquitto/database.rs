@@ -47,9 +47,11 @@ pub(super) fn read(
     users: &Users,
     import: &mut Import,
 ) -> Result<(), ImportError> {
+    // A missing folder means that the path is wrong, for example because it is a container's.
+    let has_folder = path.with_file_name(".").exists();
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && has_folder => {
             import.notes.push(format!(
                 "{}: no sessions or messages, because the file does not exist; Mosquitto writes it \
                  when it stops",

@@ -1,7 +1,8 @@
 //! Translates the listeners of Mosquitto. Sluice has one listener for each transport.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::path::{Path, PathBuf};
 
 use super::config::Setting;
 use crate::Import;
@@ -10,6 +11,18 @@ const DEFAULT_PORT: &str = "1883";
 
 /// Sluice accepts plain MQTT and WebSocket clients unless these listeners are disabled.
 const ENABLED_BY_DEFAULT: [&str; 2] = ["tcp", "ws"];
+
+/// Settings that restrict clients, and that Sluice lacks. A listener with one of them is skipped.
+const RESTRICTIONS: [&str; 6] = [
+    "bind_interface",
+    "clientid_prefixes",
+    "listener_allow_anonymous",
+    "mount_point",
+    "use_username_as_clientid",
+    "websockets_origin",
+];
+const CERT_FILE: &str = "config.credentials.pem.cert_file";
+const CA_FILE: &str = "config.credentials.pem.ca_file";
 
 #[derive(Debug)]
 enum Address {
@@ -27,6 +40,18 @@ pub(super) struct Access {
     pub(super) allows_anonymous: bool,
     pub(super) password_file: Option<PathBuf>,
     pub(super) acl_file: Option<PathBuf>,
+    /// A plugin can refuse any client and any topic.
+    pub(super) has_plugin: bool,
+}
+
+impl Access {
+    /// Whether the users of `other` had at least the same permissions here.
+    fn accepts_users_of(&self, other: &Self) -> bool {
+        let accepts_all = self.password_file.is_none() && self.allows_anonymous;
+        !self.has_plugin
+            && (accepts_all || self.password_file == other.password_file)
+            && (self.acl_file.is_none() || self.acl_file == other.acl_file)
+    }
 }
 
 /// Where the user name of a client comes from.
@@ -52,6 +77,9 @@ pub(super) struct Listener {
     flags: BTreeSet<String>,
     uses_websockets: bool,
     uses_pre_shared_keys: bool,
+    socket_domain: String,
+    /// One of its [`RESTRICTIONS`].
+    restriction: Option<String>,
     /// Keys below the section of the listener, with their values.
     settings: Vec<(&'static str, String)>,
 }
@@ -66,28 +94,30 @@ impl Listener {
             flags: BTreeSet::new(),
             uses_websockets: false,
             uses_pre_shared_keys: false,
+            socket_domain: String::new(),
+            restriction: None,
             settings: Vec::new(),
         }
     }
 
-    /// The loopback listener that Mosquitto opens if none is configured.
-    pub(super) fn local() -> Self {
-        let address = Address::Tcp { port: DEFAULT_PORT.into(), host: "127.0.0.1".into() };
+    /// The listener to which the settings before the first `listener` of a file belong.
+    pub(super) fn default_on(host: &str) -> Self {
+        let address = Address::Tcp { port: DEFAULT_PORT.into(), host: host.into() };
         Self::at("default listener".into(), address)
     }
 
-    /// The listener to which the settings before the first `listener` belong.
-    pub(super) fn default_of(setting: &Setting) -> Self {
-        let address = Address::Tcp { port: DEFAULT_PORT.into(), host: String::new() };
-        Self::at(setting.location(), address)
+    pub(super) fn has_settings(&self) -> bool {
+        self.uses_websockets || !self.settings.is_empty()
     }
 
     /// Reads `listener PORT [HOST]` or `listener 0 PATH`.
     pub(super) fn new(setting: &Setting) -> Self {
         let value = setting.value.as_str();
         let (port, host) = value.split_once(char::is_whitespace).unwrap_or((value, ""));
-        let (port, host) = (port.to_owned(), host.trim().to_owned());
-        let address = if port == "0" { Address::Unix(host) } else { Address::Tcp { port, host } };
+        let host = host.split_whitespace().next().filter(|word| !word.starts_with('#'));
+        let (port, host) = (port.to_owned(), host.unwrap_or_default().to_owned());
+        let address =
+            if port == "0" { Address::Unix(absolute(host)) } else { Address::Tcp { port, host } };
         Self::at(format!("{} {value}", setting.location()), address)
     }
 
@@ -107,6 +137,15 @@ impl Listener {
                 self.uses_websockets = value == "websockets";
                 return true;
             }
+            ("socket_domain", _) => {
+                self.socket_domain = value;
+                return true;
+            }
+            ("use_username_as_clientid", _) if value == "false" => return true,
+            (key, _) if RESTRICTIONS.contains(&key) => {
+                self.restriction = Some(setting.key.clone());
+                return true;
+            }
             ("psk_hint", _) => {
                 self.uses_pre_shared_keys = true;
                 return false;
@@ -121,10 +160,10 @@ impl Listener {
             }
             ("max_connections", _) if value == "-1" => return true,
             ("max_connections", _) => ("max_connections", value),
-            ("certfile", _) => ("config.credentials.pem.cert_file", value),
-            ("keyfile", _) => ("config.credentials.pem.key_file", value),
-            ("cafile", _) => ("config.credentials.pem.ca_file", value),
-            ("crlfile", _) => ("config.credentials.pem.crl_file", value),
+            ("certfile", _) => (CERT_FILE, absolute(value)),
+            ("keyfile", _) => ("config.credentials.pem.key_file", absolute(value)),
+            ("cafile", _) => (CA_FILE, absolute(value)),
+            ("crlfile", _) => ("config.credentials.pem.crl_file", absolute(value)),
             ("tls_version", _) if value == "tlsv1.3" => ("config.protocol", "TLSv1.3".into()),
             ("tls_version", _) => return true,
             _ => return false,
@@ -140,8 +179,17 @@ impl Listener {
         }
     }
 
+    fn is_loopback(&self) -> bool {
+        let Address::Tcp { host, .. } = &self.address else { return false };
+        host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    }
+
+    fn setting(&self, key: &str) -> Option<&str> {
+        self.settings.iter().rev().find(|(one, _)| *one == key).map(|(_, value)| value.as_str())
+    }
+
     fn uses_tls(&self) -> bool {
-        self.settings.iter().any(|(key, _)| key.ends_with("cert_file"))
+        self.setting(CERT_FILE).is_some()
     }
 
     /// Mosquitto ignores these flags on a listener without TLS.
@@ -175,13 +223,42 @@ impl Listener {
     }
 
     /// Returns why the listener would accept more clients in Sluice than it did in Mosquitto.
-    fn unsupported_reason(&self) -> Option<&'static str> {
-        if self.uses_pre_shared_keys && !self.uses_tls() {
-            Some("Sluice does not support pre-shared keys")
+    fn unsupported_reason(&self) -> Option<String> {
+        let is_only_ipv6 = matches!(&self.address, Address::Tcp { host, .. }
+            if host == "::" || (host.is_empty() && self.socket_domain == "ipv6"));
+        if let Some(key) = &self.restriction {
+            Some(format!("Sluice has no {key}, so its clients would have more access"))
+        } else if self.uses_pre_shared_keys && !self.uses_tls() {
+            Some("Sluice does not support pre-shared keys".into())
         } else if self.login() != Login::Password && !self.requires_certificate() {
-            Some("it takes user names from certificates, but does not require certificates")
+            Some("it takes user names from certificates, but does not require certificates".into())
+        } else if is_only_ipv6 {
+            Some("it accepts only IPv6, and Sluice would also accept IPv4".into())
         } else {
             None
+        }
+    }
+
+    /// Mosquitto completes its certificate chain from `cafile`. Sluice sends only `cert_file`.
+    fn complete_chain(&mut self, notes: &mut Vec<String>) {
+        let (Some(file), Some(_)) = (self.setting(CERT_FILE), self.setting(CA_FILE)) else {
+            return;
+        };
+        let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
+        let certificate = read(file.as_ref());
+        if certificate.matches("BEGIN CERTIFICATE").count() != 1 {
+            return;
+        }
+        let chain = Path::new(file).with_file_name("fullchain.pem");
+        if read(&chain).starts_with(certificate.trim_end()) {
+            self.settings.retain(|(key, _)| *key != CERT_FILE);
+            self.settings.push((CERT_FILE, chain.display().to_string()));
+        } else {
+            notes.push(format!(
+                "{}: Sluice does not send the certificates in cafile to clients; if an \
+                 intermediate CA has signed {file}, append the certificate of this CA to it",
+                self.location
+            ));
         }
     }
 
@@ -191,10 +268,17 @@ impl Listener {
         match &self.address {
             Address::Unix(path) => settings.push(("path", path.clone())),
             Address::Tcp { port, host } => {
-                if !host.is_empty() {
-                    settings.push(("bind_address", host.replace("localhost", "127.0.0.1")));
-                }
+                let address = match host.as_str() {
+                    "" if self.socket_domain != "ipv4" && has_ipv6() => "::",
+                    "" => "0.0.0.0",
+                    "localhost" => "127.0.0.1",
+                    host => host,
+                };
+                settings.push(("bind_address", address.into()));
                 settings.push(("bind_port", port.clone()));
+                if self.uses_websockets {
+                    settings.push(("any_path", "true".into()));
+                }
             }
         }
         if self.requires_certificate() {
@@ -207,19 +291,63 @@ impl Listener {
     }
 }
 
-/// Imports the first listener of each kind, and adds notes for the others. `max_packet` is the size
-/// limit for packets, if one is configured.
-pub(super) fn translate(listeners: &mut [Listener], max_packet: Option<&str>, import: &mut Import) {
-    let mut sections: Vec<&str> = Vec::new();
-    for listener in listeners {
+fn has_ipv6() -> bool {
+    UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
+}
+
+/// Sluice must find the file from any working directory.
+fn absolute(path: String) -> String {
+    std::path::absolute(&path).map_or(path, |path| path.display().to_string())
+}
+
+/// Returns the listener whose password file and ACL file are imported: the first imported listener
+/// that has both, or else one of them.
+pub(super) fn with_users(listeners: &[Listener]) -> Option<&Listener> {
+    let lacks =
+        |one: &Listener| (one.access.password_file.is_none(), one.access.acl_file.is_none());
+    listeners
+        .iter()
+        .filter(|one| one.is_imported && one.login() == Login::Password && !one.access.has_plugin)
+        .filter(|one| lacks(one) != (true, true))
+        .min_by_key(|one| lacks(one))
+}
+
+/// Selects at most one listener of each kind, and adds notes for the others.
+fn select(listeners: &mut [Listener], notes: &mut Vec<String>) {
+    let mut skip = |listener: &Listener, reason: &str| {
+        notes.push(format!("{}: not imported, because {reason}", listener.location));
+    };
+    // Local clients can usually also reach a listener for remote clients.
+    listeners.sort_by_key(Listener::is_loopback);
+    let mut sections = BTreeSet::new();
+    for listener in listeners.iter_mut() {
         let section = listener.section();
-        let duplicate =
-            || format!("Sluice has only one listener of this kind (listener.{section})");
-        let reason = listener.unsupported_reason().map(str::to_owned);
-        if let Some(reason) = reason.or_else(|| sections.contains(&section).then(duplicate)) {
-            import.notes.push(format!("{}: not imported, because {reason}", listener.location));
-            continue;
+        if let Some(reason) = listener.unsupported_reason() {
+            skip(listener, &reason);
+        } else if sections.insert(section) {
+            listener.is_imported = true;
+        } else {
+            let reason = format!("Sluice has only one listener of this kind (listener.{section})");
+            skip(listener, &reason);
         }
+    }
+    let Some(users) = with_users(listeners).map(|one| one.access.clone()) else { return };
+    for listener in listeners.iter_mut().filter(|one| one.is_imported) {
+        let has_own_users = listener.login() == Login::Password || listener.access.has_plugin;
+        if has_own_users && !listener.access.accepts_users_of(&users) {
+            listener.is_imported = false;
+            skip(listener, "it has other users or rules, and in Sluice all listeners share them");
+        }
+    }
+}
+
+/// Adds the settings for the listeners that Sluice can replace. `max_packet` is the size limit for
+/// packets, if one is configured.
+pub(super) fn translate(listeners: &mut [Listener], max_packet: Option<&str>, import: &mut Import) {
+    select(listeners, &mut import.notes);
+    let mut unused: BTreeSet<_> =
+        listeners.iter().map(Listener::section).chain(ENABLED_BY_DEFAULT).collect();
+    for listener in listeners.iter_mut().filter(|one| one.is_imported) {
         if listener.requires_certificate() {
             import.notes.push(format!(
                 "{}: Sluice refuses client certificates of X.509 version 1; check yours with \
@@ -227,8 +355,9 @@ pub(super) fn translate(listeners: &mut [Listener], max_packet: Option<&str>, im
                 listener.location
             ));
         }
-        listener.is_imported = true;
-        sections.push(section);
+        listener.complete_chain(&mut import.notes);
+        let section = listener.section();
+        unused.remove(section);
         let mut settings = listener.translated();
         if let Some(bytes) = max_packet {
             let key = if section == "unix" { "max_payload_size" } else { "netty.max_payload_size" };
@@ -237,9 +366,6 @@ pub(super) fn translate(listeners: &mut [Listener], max_packet: Option<&str>, im
         let in_section = |(key, value)| (format!("listener.{section}.{key}"), value);
         import.settings.extend(settings.into_iter().map(in_section));
     }
-    for section in ENABLED_BY_DEFAULT {
-        if !sections.contains(&section) {
-            import.settings.push((format!("listener.{section}.enabled"), "false".into()));
-        }
-    }
+    let disable = |section| (format!("listener.{section}.enabled"), "false".to_owned());
+    import.settings.extend(unused.into_iter().map(disable));
 }

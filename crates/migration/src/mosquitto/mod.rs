@@ -7,6 +7,8 @@ mod database;
 mod listeners;
 mod passwords;
 mod settings;
+#[cfg(test)]
+mod tests;
 mod users;
 
 use std::path::{Path, PathBuf};

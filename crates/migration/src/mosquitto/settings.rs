@@ -1,6 +1,7 @@
 //! Translates the settings of Mosquitto to those of Sluice.
 
-use std::path::PathBuf;
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 
 use super::config::{Config, Setting};
 use super::listeners::{self, Access, Listener};
@@ -8,7 +9,7 @@ use crate::Import;
 
 /// Settings that need no counterpart: Sluice logs to standard output, persists every change
 /// immediately, and leaves process management to systemd.
-const NOT_NEEDED: [&str; 20] = [
+const NOT_NEEDED: [&str; 19] = [
     "allow_zero_length_clientid",
     "autosave_interval",
     "autosave_on_changes",
@@ -26,7 +27,6 @@ const NOT_NEEDED: [&str; 20] = [
     "pid_file",
     "queue_qos0_messages",
     "set_tcp_nodelay",
-    "socket_domain",
     "upgrade_outgoing_qos",
     "user",
 ];
@@ -54,6 +54,11 @@ const BRIDGE_KEYS: [&str; 17] = [
 ];
 const BRIDGE_PREFIXES: [&str; 3] = ["bridge_", "local_", "remote_"];
 
+/// Settings that load a plugin. Some of them apply to all listeners.
+const PLUGINS: [&str; 2] = ["auth_plugin", "plugin"];
+const GLOBAL_PLUGINS: [&str; 2] = ["global_plugin", "plugin_load"];
+const PLUGIN_OPTION_PREFIXES: [&str; 2] = ["auth_opt_", "plugin_opt_"];
+
 /// The highest value of `mqtt.persistent-session.device.persisted-messages.limit`.
 const LONGEST_QUEUE: usize = 100_000_000;
 /// Mosquitto's defaults for `max_queued_messages` and `max_inflight_messages`.
@@ -63,11 +68,36 @@ const DEFAULT_IN_FLIGHT: usize = 20;
 /// Adds the settings of Sluice to `import`, and notes for those that have no counterpart. Returns
 /// all listeners, including those that are not imported.
 pub(super) fn translate(config: &Config, import: &mut Import) -> Vec<Listener> {
-    let per_listener = config.last("per_listener_settings") == Some("true");
-    let mut listeners: Vec<Listener> = Vec::new();
-    // With `per_listener_settings`, this starts again at each `listener`.
-    let mut access = Access::default();
+    let mut listeners = read_listeners(config, import);
     for setting in &config.settings {
+        if GLOBAL_PLUGINS.contains(&setting.key.as_str()) {
+            listeners.iter_mut().for_each(|listener| listener.access.has_plugin = true);
+        } else if setting.key == "clientid_prefixes" {
+            listeners.iter_mut().for_each(|listener| set_on_listener(listener, setting, import));
+        }
+    }
+    for Listener { access, .. } in &mut listeners {
+        access.allows_anonymous &= !access.has_plugin;
+    }
+    set_expiry(config, import);
+    listeners::translate(&mut listeners, max_packet(config), import);
+    listeners
+}
+
+/// Returns the listeners with their settings, and adds all other settings to `import`.
+fn read_listeners(config: &Config, import: &mut Import) -> Vec<Listener> {
+    let has = |key| config.last(key).is_some();
+    let has_default = has("port") || has("bind_address");
+    // Without any listener, Mosquitto accepts local clients, by default also anonymous ones.
+    let is_local = !has_default && !has("listener");
+    let mut listeners = vec![Listener::default_on(if is_local { "127.0.0.1" } else { "" })];
+    listeners[0].access.allows_anonymous = is_local;
+    let per_listener = config.last("per_listener_settings") == Some("true");
+    // Each file starts at the default listener, which has the index 0.
+    let mut current: HashMap<&Path, usize> = HashMap::new();
+    for setting in &config.settings {
+        let index = current.get(setting.path.as_path()).copied().unwrap_or(0);
+        let access = &mut listeners[if per_listener { index } else { 0 }].access;
         match setting.key.as_str() {
             "connection" => {
                 import.notes.push(format!(
@@ -78,15 +108,23 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Vec<Listener> {
                 ));
             }
             "listener" => {
-                if per_listener {
-                    set_access_of_last(&mut listeners, std::mem::take(&mut access));
-                }
+                current.insert(&setting.path, listeners.len());
                 listeners.push(Listener::new(setting));
             }
+            key if PLUGINS.contains(&key) || GLOBAL_PLUGINS.contains(&key) => {
+                access.has_plugin = true;
+                import.notes.push(format!(
+                    "{}: Sluice cannot run plugins, and refuses the clients that this plugin has \
+                     checked; create credentials for them (docs/security-credentials.md)",
+                    setting.location()
+                ));
+            }
+            key if PLUGIN_OPTION_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => {}
             key if is_bridge_key(key) || NOT_NEEDED.contains(&key) => {}
             "allow_anonymous" => access.allows_anonymous = setting.value == "true",
             "password_file" => access.password_file = Some(PathBuf::from(&setting.value)),
             "acl_file" => access.acl_file = Some(PathBuf::from(&setting.value)),
+            "port" | "bind_address" => set_on_listener(&mut listeners[0], setting, import),
             // See `max_packet`, `set_expiry` and `set_queue_limit`.
             "max_packet_size"
             | "message_size_limit"
@@ -94,32 +132,24 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Vec<Listener> {
             | "max_queued_messages" => {}
             _ => match translate_global(setting) {
                 Some(translated) => import.settings.push(translated),
-                None => set_on_listener(&mut listeners, setting, &mut import.notes),
+                None => set_on_listener(&mut listeners[index], setting, import),
             },
         }
     }
-    if listeners.is_empty() {
-        listeners.push(Listener::local());
-        access.allows_anonymous |= config.last("allow_anonymous").is_none();
+    if !per_listener {
+        let shared: Access = listeners[0].access.clone();
+        listeners.iter_mut().for_each(|listener| listener.access = shared.clone());
     }
-    if per_listener {
-        set_access_of_last(&mut listeners, access);
-    } else {
-        listeners.iter_mut().for_each(|listener| listener.access = access.clone());
+    if !has_default && !is_local && listeners.remove(0).has_settings() {
+        let note = "default listener: not imported, because it has no `port`; Mosquitto applies \
+                    the settings before the first `listener` of a file to it";
+        import.notes.push(note.into());
     }
-    set_expiry(config, import);
-    listeners::translate(&mut listeners, max_packet(config), import);
     listeners
 }
 
 fn is_bridge_key(key: &str) -> bool {
     BRIDGE_KEYS.contains(&key) || BRIDGE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
-}
-
-fn set_access_of_last(listeners: &mut [Listener], access: Access) {
-    if let Some(listener) = listeners.last_mut() {
-        listener.access = access;
-    }
 }
 
 /// Translates a setting that does not belong to a listener.
@@ -135,21 +165,9 @@ fn translate_global(setting: &Setting) -> Option<(String, String)> {
     Some((key.to_owned(), value.to_owned()))
 }
 
-/// A setting before the first `listener` belongs to the default listener.
-fn set_on_listener(listeners: &mut Vec<Listener>, setting: &Setting, notes: &mut Vec<String>) {
-    let is_known = match listeners.last_mut() {
-        Some(listener) => listener.set(setting),
-        None => {
-            let mut listener = Listener::default_of(setting);
-            let is_known = listener.set(setting);
-            if is_known {
-                listeners.push(listener);
-            }
-            is_known
-        }
-    };
-    if !is_known {
-        notes.push(format!("{}: Sluice has no such setting", setting.location()));
+fn set_on_listener(listener: &mut Listener, setting: &Setting, import: &mut Import) {
+    if !listener.set(setting) {
+        import.notes.push(format!("{}: Sluice has no such setting", setting.location()));
     }
 }
 
@@ -210,12 +228,7 @@ mod tests {
 
     /// Returns the settings as `key=value`, the notes, and the access of the first listener.
     fn translated(lines: &str) -> (Vec<String>, Vec<String>, Access) {
-        let folder = std::env::temp_dir();
-        let settings = lines.lines().enumerate().map(|(line, text)| {
-            let (key, value) = text.split_once(' ').unwrap_or((text, ""));
-            Setting { path: folder.clone(), line, key: key.into(), value: value.into() }
-        });
-        let config = Config { settings: settings.collect() };
+        let config = Config::from_text(lines);
         let mut import = Import::default();
         let access = translate(&config, &mut import).swap_remove(0).access;
         let pairs = import.settings.iter().map(|(key, value)| format!("{key}={value}"));
@@ -242,7 +255,7 @@ mod tests {
         ] {
             assert!(settings.iter().any(|one| one == expected), "{expected}: {settings:?}");
         }
-        assert!(notes.len() == 2 && notes[1].contains("listener 1885"), "{notes:?}");
+        assert!(notes.len() == 2 && notes[0].contains("listener 1885"), "{notes:?}");
         assert!(!access.allows_anonymous);
     }
 
@@ -259,7 +272,7 @@ mod tests {
         let (settings, notes, _) =
             translated("plugin /x.so\nconnection north\naddress a:1\ntopic # out\nlistener 1883");
         assert!(settings.contains(&"listener.tcp.bind_port=1883".to_owned()));
-        assert!(notes[0].ends_with("plugin: Sluice has no such setting"), "{notes:?}");
+        assert!(notes[0].contains("plugin: Sluice cannot run plugins"), "{notes:?}");
         assert!(notes[1].contains("connection north"), "{notes:?}");
         assert_eq!(notes.len(), 2);
     }
@@ -271,7 +284,9 @@ mod tests {
              acl_file /acl\npassword_file /passwd\nallow_anonymous true\nmax_connections 5",
         );
         let (acl_file, password_file) = (Some("/acl".into()), Some("/passwd".into()));
-        assert_eq!(access, Access { allows_anonymous: true, password_file, acl_file });
+        let expected =
+            Access { allows_anonymous: true, password_file, acl_file, has_plugin: false };
+        assert_eq!(access, expected);
         assert!(settings.contains(&"listener.tcp.max_connections=5".to_owned()));
         assert_eq!(notes.len(), 1, "{notes:?}");
     }

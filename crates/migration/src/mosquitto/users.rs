@@ -7,7 +7,7 @@ use sluice_security::{
 };
 
 use super::acl::Acl;
-use super::listeners::{Listener, Login};
+use super::listeners::{self, Listener, Login};
 use super::{certificates, passwords};
 use crate::{Import, ImportError};
 
@@ -76,10 +76,7 @@ impl Users {
         all: &[Listener],
         import: &mut Import,
     ) -> Result<(), ImportError> {
-        let listeners: Vec<_> = all.iter().filter(|one| one.login() == Login::Password).collect();
-        let with_passwords = listeners.iter().find(|one| one.access.password_file.is_some());
-        let Some(listener) = with_passwords.or(listeners.first()) else { return Ok(()) };
-        note_other_files(listener, &listeners, &mut import.notes);
+        let Some(listener) = listeners::with_users(all) else { return Ok(()) };
         let acl = read_acl(listener)?;
         let names_in_acl = || acl.iter().flat_map(Acl::users);
         // Without a password file, Mosquitto accepts any user name. In Sluice, a credential without
@@ -101,8 +98,10 @@ impl Users {
         }
         if !self.names.is_empty() {
             self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::contains_client_ids);
-            import.settings.push(("security.mqtt.basic.enabled".into(), "true".into()));
         }
+        // This is needed even without users. Otherwise, Sluice would treat a client with any user
+        // name as anonymous, whereas Mosquitto's files give it no access.
+        import.settings.push(("security.mqtt.basic.enabled".into(), "true".into()));
         // If clients log in with certificates, the other names in the ACL file are theirs.
         let unknown: Vec<_> = names_in_acl().filter(|name| !self.names.contains(*name)).collect();
         if !unknown.is_empty() && import.other_credentials.is_empty() {
@@ -134,25 +133,6 @@ fn credential(username: String, hash: Option<String>, acl: Option<&Acl>) -> Impo
     }
 }
 
-/// With `per_listener_settings`, each listener can have its own password file and ACL file.
-fn note_other_files(chosen: &Listener, listeners: &[&Listener], notes: &mut Vec<String>) {
-    for Listener { location, access, .. } in listeners {
-        let files = [
-            (&access.password_file, &chosen.access.password_file),
-            (&access.acl_file, &chosen.access.acl_file),
-        ];
-        for (file, imported) in files {
-            if let Some(file) = file.as_ref().filter(|_| file != imported) {
-                notes.push(format!(
-                    "{location}: {} is not imported, because users and their rules apply to all \
-                     listeners in Sluice",
-                    file.display()
-                ));
-            }
-        }
-    }
-}
-
 /// Anonymous clients can use all topics in Sluice, so they are allowed only on the listeners on
 /// which Mosquitto did not restrict them.
 fn set_anonymous_access(listeners: &[Listener], import: &mut Import) -> Result<(), ImportError> {
@@ -162,15 +142,29 @@ fn set_anonymous_access(listeners: &[Listener], import: &mut Import) -> Result<(
         if !listener.access.allows_anonymous || has_certificate_users(listener) {
             continue;
         }
-        if read_acl(listener)?.is_some_and(|acl| acl.restricts_anonymous_clients()) {
+        let acl = read_acl(listener)?;
+        if acl.as_ref().is_some_and(Acl::restricts_anonymous_clients) {
             import.notes.push(format!(
                 "{}: Sluice refuses its anonymous clients, because it cannot apply the ACL file to \
                  them; create a credential for each of their client IDs",
                 listener.location
             ));
-        } else {
-            open.push(listener.section());
+            continue;
         }
+        if listener.requires_certificate() && listeners::with_users(listeners).is_some() {
+            import.notes.push(format!(
+                "{}: Sluice refuses its clients that have no password, because a client with a \
+                 certificate is not anonymous; create an X.509 credential for them, and set \
+                 security.mqtt.ssl.enabled",
+                listener.location
+            ));
+        } else if acl.is_some() {
+            import.notes.push(format!(
+                "{}: its anonymous clients can also read $SYS, and Sluice refuses unknown user names",
+                listener.location
+            ));
+        }
+        open.push(listener.section());
     }
     let all_are_open = !open.is_empty() && open.len() == imported.len();
     import.settings.push(("security.allow-anonymous".into(), all_are_open.to_string()));
@@ -183,19 +177,15 @@ fn set_anonymous_access(listeners: &[Listener], import: &mut Import) -> Result<(
 
 #[cfg(test)]
 mod tests {
-    use super::super::config::{Config, Setting};
+    use super::super::config::Config;
     use super::super::settings;
     use super::*;
 
     const TLS: &str = "certfile /c\nrequire_certificate true";
 
     fn read(lines: &str) -> (Users, Import) {
-        let settings = lines.lines().enumerate().map(|(line, text)| {
-            let (key, value) = text.split_once(' ').unwrap_or((text, ""));
-            Setting { path: "conf".into(), line, key: key.into(), value: value.into() }
-        });
         let mut import = Import::default();
-        let listeners = settings::translate(&Config { settings: settings.collect() }, &mut import);
+        let listeners = settings::translate(&Config::from_text(lines), &mut import);
         (Users::read(&listeners, &mut import).expect("no file is read"), import)
     }
 
@@ -211,9 +201,9 @@ mod tests {
             (format!("{local}\n{websocket}\nallow_anonymous true"), &["security.allow-anonymous"]),
             (format!("allow_anonymous true\nport 1883\n{websocket}"), only_tcp),
             (format!("{local}\n{certificates}\nallow_anonymous true"), only_tcp),
-            // Only the first listener of a kind is imported.
+            // Of two listeners of a kind, the one for remote clients is imported.
             (format!("listener 1883\n{local}"), &[]),
-            (format!("{local}\nlistener 1883"), &["security.allow-anonymous"]),
+            (format!("{local}\nlistener 1883"), &[]),
         ] {
             let settings = read(&format!("per_listener_settings true\n{lines}")).1.settings;
             let enabled = settings.iter().filter(|(_, value)| value == "true");
