@@ -7,6 +7,8 @@ use serde_yaml_ng::Value;
 pub(super) type Entry = (String, Option<String>);
 
 pub(super) fn entries(yaml: &str) -> Result<Vec<Entry>, String> {
+    // The parser counts a byte order mark as indentation of the first key.
+    let yaml = yaml.trim_start_matches('\u{feff}');
     let root: Value = serde_yaml_ng::from_str(yaml).map_err(|error| error.to_string())?;
     let mut entries = Vec::new();
     match root {
@@ -55,6 +57,11 @@ mod tests {
             assert!(entries.contains(&(key.into(), Some(text.into()))), "{key}: {entries:?}");
         }
         assert!(entries.contains(&("a.e".into(), None)));
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_ignored() {
+        assert_eq!(entries("\u{feff}a: 1\nb: 2\n").unwrap().len(), 2);
     }
 
     #[test]
