@@ -4,13 +4,15 @@
 //! It writes dotted keys, such as `listener.tcp.bind_port`, because YAML does not allow a second
 //! `listener` section.
 
-use std::collections::BTreeMap;
-use std::fs::OpenOptions;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::fchown;
+use std::net::IpAddr;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Access, access};
+use rustix::fs::OFlags;
+use rustix::process::geteuid;
 use sluice_settings::{Setting, load_text, process_env};
 
 use super::BoxError;
@@ -27,6 +29,10 @@ pub(super) struct ConfigFile {
     pub(super) path: PathBuf,
     /// `None`: the file does not exist yet.
     text: Option<String>,
+    /// Stays open, so that the settings are appended to the file that was read.
+    file: Option<File>,
+    /// Why the file could be opened only for reading.
+    write_error: Option<io::Error>,
     env: Env,
     /// All settings before the import.
     current: BTreeMap<String, Setting>,
@@ -34,24 +40,28 @@ pub(super) struct ConfigFile {
     pub(super) added: Vec<String>,
     /// Describes each imported setting for which the operator has set another value.
     pub(super) conflicts: Vec<String>,
+    /// The conflicts that stop the import. See [`changes_access`].
+    pub(super) access_conflicts: Vec<String>,
 }
 
 impl ConfigFile {
     pub(super) fn read(path: &Path) -> Result<Self, ConfigErrors> {
         let failed = |error: io::Error| ConfigErrors(vec![format!("{}: {error}", path.display())]);
         let path = std::path::absolute(path).map_err(failed)?;
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => Some(text),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(failed(error)),
+        let (file, write_error) = match open(&path, true) {
+            Ok(file) => (Some(file), None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (None, None),
+            Err(error) => (Some(open(&path, false).map_err(failed)?), Some(error)),
         };
+        let text = file.as_ref().map(io::read_to_string).transpose().map_err(failed)?;
         let mut env = process_env();
         if path == Path::new(SERVICE_CONFIG_FILE) {
             // The file is optional, and only root can read it.
-            env.extend(variables(&std::fs::read_to_string(SERVICE_ENV_FILE).unwrap_or_default()));
+            env.extend(variables(&fs::read_to_string(SERVICE_ENV_FILE).unwrap_or_default()));
         }
         let current = load_text(Some(&path), text.as_deref().unwrap_or_default(), &env)?.by_key;
-        Ok(Self { path, text, env, current, added: Vec::new(), conflicts: Vec::new() })
+        let (added, conflicts, access_conflicts) = Default::default();
+        Ok(Self { path, text, file, write_error, env, current, added, conflicts, access_conflicts })
     }
 
     pub(super) fn is_for_service(&self) -> bool {
@@ -61,19 +71,36 @@ impl ConfigFile {
     /// Decides which settings to append. A value that the operator has set always wins.
     pub(super) fn merge(&mut self, imported: &[(String, String)]) {
         let mut imported: BTreeMap<String, String> = imported.iter().cloned().collect();
+        let is_new = self.text.is_none();
         // The default is a relative path, but Sluice must find the data from any working directory.
-        if self.text.is_none()
-            && let Some(Setting { text, origin: Origin::Default, .. }) =
-                self.current.get(DATA_FOLDER)
-            && let Ok(folder) = std::path::absolute(text)
+        if is_new
+            && let Some(setting) = self.current.get_mut(DATA_FOLDER)
+            && let Ok(folder) = std::path::absolute(&setting.text)
         {
-            imported.insert(DATA_FOLDER.into(), folder.display().to_string());
+            setting.text = folder.display().to_string();
+            imported.insert(DATA_FOLDER.into(), setting.text.clone());
+        }
+        // A listener's own setting would override the imported one.
+        if imported.get("security.allow-anonymous").is_some_and(|value| value == "false") {
+            for key in self.current.keys().filter(|key| key.ends_with(".allow_anonymous")) {
+                imported.entry(key.clone()).or_default();
+            }
         }
         for (key, value) in imported {
+            let line = format!("{key}: {}", to_yaml(&value));
             match self.current.get(&key) {
-                Some(Setting { text, .. }) if *text == value => {}
-                None | Some(Setting { origin: Origin::Default, .. }) => {
-                    self.added.push(format!("{key}: {}", to_yaml(&value)));
+                Some(Setting { text, default, .. }) if *text == value => {
+                    // A new file must also work without the environment of this command.
+                    if is_new && (text != default || key == DATA_FOLDER) {
+                        self.current.remove(&key);
+                        self.added.push(line);
+                    }
+                }
+                None | Some(Setting { origin: Origin::Default, .. }) => self.added.push(line),
+                Some(Setting { text, origin, .. }) if changes_access(&key, text, &value) => {
+                    let conflict =
+                        format!("{key} is {text:?} (from {origin}), but must be {value:?}");
+                    self.access_conflicts.push(conflict);
                 }
                 Some(Setting { text, origin, .. }) => self.conflicts.push(format!(
                     "{key} stays {text:?} (from {origin}); the import would set {value:?}"
@@ -82,9 +109,24 @@ impl ConfigFile {
         }
     }
 
+    /// The environment variables with settings that the file does not contain.
+    pub(super) fn needed_variables(&self) -> Vec<String> {
+        let names = self.current.values().filter_map(|setting| match &setting.origin {
+            Origin::Env(names) => Some(names.clone()),
+            Origin::Default | Origin::File(_) => None,
+        });
+        names.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
     /// Returns the configuration that Sluice will have after the import.
     pub(super) fn validate(&self) -> Result<Config, ConfigErrors> {
         let text = self.text.clone().unwrap_or_default() + &self.appended_text();
+        if load_text(Some(&self.path), &text, &self.env).is_err() {
+            return Err(ConfigErrors(vec![format!(
+                "{}: the import cannot append to this style of YAML; add the settings above by hand",
+                self.path.display()
+            )]));
+        }
         Ok(config::load_text(&self.path, &text, &self.env)?.config)
     }
 
@@ -101,47 +143,89 @@ impl ConfigFile {
         format!("{separator}# Added by `sluice import`. You can edit these settings.\n{lines}\n")
     }
 
-    fn needs_writing(&self) -> bool {
-        self.text.is_none() || !self.added.is_empty()
-    }
-
-    pub(super) fn check_is_writable(&self) -> Result<(), BoxError> {
-        let folder = self.path.parent().filter(|_| self.text.is_none());
-        match access(folder.unwrap_or(&self.path), Access::WRITE_OK) {
-            Err(error) if self.needs_writing() => Err(format!(
+    /// Appends the settings, and then calls `store`. In this order, Sluice can never start with the
+    /// imported data but without its settings. If either step fails, the file is restored.
+    pub(super) fn write_and_then<T>(
+        &self,
+        config: &Config,
+        store: impl FnOnce() -> Result<T, BoxError>,
+    ) -> Result<T, BoxError> {
+        if self.text.is_some() && self.added.is_empty() {
+            return store();
+        }
+        let failed = |error: &io::Error| -> BoxError {
+            format!(
                 "nothing was imported, because {} cannot be written: {error}\n\
                  Use sudo, choose another file with --config, or add these settings yourself and \
                  repeat the command:\n{}",
                 self.path.display(),
                 self.added.join("\n")
             )
-            .into()),
-            Ok(()) | Err(_) => Ok(()),
-        }
+            .into()
+        };
+        let created;
+        let file = match (&self.file, &self.write_error) {
+            (_, Some(error)) => return Err(failed(error)),
+            (Some(file), None) => file,
+            (None, None) => {
+                created = File::create_new(&self.path).map_err(|error| failed(&error))?;
+                &created
+            }
+        };
+        let length = file.metadata()?.len();
+        let appended = self.append(file, config).map_err(|error| failed(&error));
+        appended.and_then(|()| store()).map_err(|error| {
+            let is_new = self.text.is_none();
+            match if is_new { fs::remove_file(&self.path) } else { file.set_len(length) } {
+                Ok(()) => error,
+                Err(cause) => {
+                    format!("{error}\n{} could not be restored: {cause}", self.path.display())
+                        .into()
+                }
+            }
+        })
     }
 
-    /// Appends the settings. A new file belongs to the user who runs the broker.
-    pub(super) fn write(&self, config: &Config) -> Result<(), BoxError> {
-        if !self.needs_writing() {
-            return Ok(());
+    /// A new file belongs to the user who runs the broker.
+    fn append(&self, mut file: &File, config: &Config) -> io::Result<()> {
+        if self.text.is_none()
+            && let Some(owner) = Owner::to_switch_to(&config.storage.embedded.path)
+        {
+            fchown(file, Some(owner.user), Some(owner.group))?;
         }
-        let is_new = self.text.is_none();
-        let append = || {
-            let mut file = OpenOptions::new().append(true).create_new(is_new).open(&self.path)?;
-            if is_new && let Some(owner) = Owner::to_switch_to(&config.storage.embedded.path) {
-                fchown(&file, Some(owner.user), Some(owner.group))?;
-            }
-            file.write_all(self.appended_text().as_bytes())?;
-            file.sync_all()
-        };
-        append().map_err(|error| {
-            let (path, lines) = (self.path.display(), self.added.join("\n"));
-            format!(
-                "the data was imported, but {path} cannot be written: {error}\n\
-                 Add these settings before you start Sluice:\n{lines}"
-            )
-            .into()
-        })
+        file.write_all(self.appended_text().as_bytes())?;
+        file.sync_all()
+    }
+}
+
+/// Opens an existing file. Root follows only its own links, because another user could otherwise
+/// make it append to any file.
+fn open(path: &Path, append: bool) -> io::Result<File> {
+    let link_owner =
+        |path: &Path| path.symlink_metadata().ok().filter(|it| it.is_symlink()).map(|it| it.uid());
+    let flags = if link_owner(path).is_some() { OFlags::empty() } else { OFlags::NOFOLLOW };
+    if geteuid().is_root() && path.ancestors().filter_map(link_owner).any(|user| user != 0) {
+        return Err(io::Error::other("the path contains another user's link; give the real path"));
+    }
+    OpenOptions::new().read(true).append(append).custom_flags(flags.bits().cast_signed()).open(path)
+}
+
+/// Whether keeping the operator's `own` value would give clients more access than the old broker
+/// did, or lock the imported users out.
+fn changes_access(key: &str, own: &str, imported: &str) -> bool {
+    let address = |text: &str| text.parse::<IpAddr>().ok();
+    match key.rsplit('.').next().unwrap_or_default() {
+        "enabled" if key.starts_with("security.") => imported == "true",
+        "enabled" if key.starts_with("listener.") => imported == "false",
+        "allow-anonymous" | "allow_anonymous" => imported != "true" && own != "false",
+        "client_auth" => imported == "required",
+        // The operator may have copied the file to a folder that Sluice can read.
+        "ca_file" | "crl_file" => fs::read(own).ok() != fs::read(imported).ok(),
+        "bind_address" => {
+            !address(imported).is_some_and(|it| it.is_unspecified())
+                && !address(own).is_some_and(|it| it.is_loopback())
+        }
+        _ => false,
     }
 }
 

@@ -5,7 +5,7 @@ mod next_steps;
 mod report;
 
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
@@ -15,7 +15,7 @@ use sluice_security::Proof;
 use sluice_telemetry::clock;
 
 use crate::broker;
-use crate::config::{Config, ConfigErrors};
+use crate::config::{Config, ConfigErrors, EngineKind};
 use config_file::ConfigFile;
 use report::Report;
 
@@ -126,12 +126,21 @@ pub fn run(config_file: Option<PathBuf>, args: &ImportArgs) -> ExitCode {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "nothing was imported, because the settings would have {errors}\n\
-     Correct this, and repeat the command. To replace an imported value, set its key in {}.",
-    file.display()
+     Correct this, and repeat the command. To replace an imported value, set its key in {}.{}",
+    file.display(),
+    port_advice(errors)
 )]
 struct InvalidSettings {
     file: PathBuf,
     errors: ConfigErrors,
+}
+
+fn port_advice(errors: &ConfigErrors) -> &'static str {
+    if errors.0.iter().any(|error| error.contains("server.port")) {
+        "\nTo keep the port for your clients, move the web console: add `server.port: 18083`."
+    } else {
+        ""
+    }
 }
 
 fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
@@ -140,6 +149,15 @@ fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
     check_users(&import)?;
     file.merge(&import.settings);
     let report = Report::new(&import, &file);
+    if !file.access_conflicts.is_empty() {
+        print(&report.preview())?;
+        return Err(format!(
+            "nothing was imported, because your settings would give clients more access than \
+             before, or lock users out:\n  {}\nChange or remove them, and repeat the command.",
+            file.access_conflicts.join("\n  ")
+        )
+        .into());
+    }
     let config = match file.validate() {
         Ok(config) => config,
         Err(errors) => {
@@ -148,23 +166,40 @@ fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
             return Err(InvalidSettings { file: file.path.clone(), errors }.into());
         }
     };
+    if config.storage.engine == EngineKind::Embedded {
+        check_data_folder(&config.storage.embedded.path, &file.path)?;
+    }
     if args.dry_run {
         return print(&(report.preview() + &next_steps::preparation(&file, &config)));
     }
-    file.check_is_writable()?;
-    // The data comes first, because storing it can still be refused, for example if Sluice is
-    // running. The configuration file must then stay as it is.
-    store(config.clone(), import, args.overwrite)?;
-    file.write(&config)?;
+    let others = file.write_and_then(&config, || store(config.clone(), import, args.overwrite))?;
     let steps = next_steps::preparation(&file, &config) + &next_steps::start(&file, &config);
-    print(&(report.result() + &steps))
+    print(&(report.result(others) + &steps))
 }
 
 /// Stores the data on another thread, because that thread gives up root's permissions, which are
 /// still needed for the configuration file.
-fn store(config: Config, import: Import, overwrite: bool) -> Result<(), BoxError> {
+fn store(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
     let thread = std::thread::spawn(move || broker::import(config, import, overwrite));
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Fails if the folder belongs to another program: Mosquitto's folder is often named `data`, too.
+/// The import would mix its files with Sluice's, and change their owner.
+fn check_data_folder(folder: &Path, config_file: &Path) -> Result<(), BoxError> {
+    let folder = std::path::absolute(folder)?;
+    let is_own = ["FORMAT", "LOCK"].iter().any(|name| folder.join(name).exists());
+    let mut entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
+    if is_own || entries.all(|it| it.file_name() == "lost+found" || it.path() == config_file) {
+        return Ok(());
+    }
+    Err(format!(
+        "nothing was imported, because {} contains files that are not Sluice's; set \
+         storage.embedded.path in {} to a new folder",
+        folder.display(),
+        config_file.display()
+    )
+    .into())
 }
 
 fn print(text: &str) -> Result<(), BoxError> {

@@ -49,20 +49,26 @@ pub(super) fn preparation(file: &ConfigFile, config: &Config) -> String {
     }
     if let Some(user) = Owner::to_switch_to(&config.storage.embedded.path).map(User::new) {
         files.push(file.path.clone());
-        let unreadable = files.iter().filter(|path| path.exists() && !user.can_read(path));
+        files.retain(|path| path.exists() && !user.can_read(path));
         let commands: BTreeSet<_> =
-            unreadable.flat_map(|path| user.commands_to_allow(path)).collect();
+            files.iter().flat_map(|path| user.commands_to_allow(path)).collect();
         let heading = format!(
             "Sluice runs as user {}, who cannot read all its files. Allow it (setfacl is in the \
              package acl)",
             user.name
         );
         text += &section(&heading, &Vec::from_iter(commands));
+        let links = files.iter().filter(|path| path.is_symlink());
+        text += &section(
+            "After a renewal, these links point to new files. Repeat the commands for them in a \
+             deploy hook (certbot: a script in /etc/letsencrypt/renewal-hooks/deploy)",
+            &links.map(|path| path.display().to_string()).collect::<Vec<_>>(),
+        );
     }
     text
 }
 
-/// Returns the command that starts Sluice.
+/// Returns where the data is, and the command that starts Sluice.
 pub(super) fn start(file: &ConfigFile, config: &Config) -> String {
     let command = if file.is_for_service() {
         "sudo systemctl start sluice".to_owned()
@@ -74,7 +80,16 @@ pub(super) fn start(file: &ConfigFile, config: &Config) -> String {
         EngineKind::Embedded => "Start Sluice",
         EngineKind::Cluster => "Add the same settings on the other nodes, and start all nodes",
     };
-    section(heading, &[command])
+    let mut text = String::new();
+    if config.storage.engine == EngineKind::Embedded {
+        let folder = &config.storage.embedded.path;
+        let folder = std::path::absolute(folder).unwrap_or_else(|_| folder.clone());
+        text += &section("The data is in", &[folder.display().to_string()]);
+    }
+    if !file.is_for_service() {
+        text += &section("Keep these environment variables set", &file.needed_variables());
+    }
+    text + &section(heading, &[command])
 }
 
 fn tls_files(config: &Config) -> Vec<PathBuf> {

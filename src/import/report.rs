@@ -36,8 +36,12 @@ impl<'a> Report<'a> {
         self.text("Would import", "Would add to")
     }
 
-    pub(super) fn result(&self) -> String {
-        self.text("Imported", "Added to")
+    /// `others` are the names of the credentials that Sluice has in addition to the imported ones.
+    pub(super) fn result(&self, mut others: Vec<String>) -> String {
+        others.sort();
+        let heading = "These credentials are not from this import, and still work. Delete those \
+                       that you have removed from the old broker";
+        self.text("Imported", "Added to") + &section(heading, &others)
     }
 
     fn text(&self, imported: &str, added_to: &str) -> String {

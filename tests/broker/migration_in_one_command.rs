@@ -1,8 +1,9 @@
 //! `sluice import` writes Sluice's configuration file, so that clients continue on the same ports.
 
 use std::fs::{self, Permissions};
-use std::io::{BufRead, BufReader};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::io::{BufRead, BufReader, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
@@ -201,16 +202,91 @@ fn the_settings_and_comments_of_the_operator_are_kept() {
     assert!(run(&["--overwrite"]).status.success());
     assert_eq!(fs::read_to_string(&file).unwrap(), merged);
     // An import that is refused because of its data adds no settings.
-    write_config_with(folder, "max_keepalive 99\n");
+    write_config_with(folder, "listener 1884\nmax_keepalive 99\n");
     assert!(text(&run(&[])).contains("add --overwrite"));
     assert_eq!(fs::read_to_string(&file).unwrap(), merged);
+
+    // A user who was deleted in Mosquitto can still log in.
+    fs::write(folder.join("passwd"), "").unwrap();
+    let shown = text(&run(&["--overwrite"]));
+    assert!(shown.contains("removed from the old broker:\n  pump\n"), "{shown}");
+}
+
+#[test]
+fn own_settings_that_change_who_has_access_stop_the_import() {
+    let (folder, tls, other) = (TempDir::new().unwrap(), TlsListener::new(), Authority::new());
+    let (folder, file) = (folder.path(), folder.path().join("sluice.yml"));
+    let conf = write_config_with(folder, &format!("listener 1\n{}", tls.mosquitto_settings()));
+    let other_ca = other.path("ca.pem").display().to_string();
+    let other_ca = format!("listener.ssl.config.credentials.pem.ca_file: {other_ca}");
+    for (own, expected) in [
+        ("listener.tcp.allow_anonymous: true", "allow_anonymous is \"true\""),
+        ("listener.ssl.bind_address: 0.0.0.0", "but must be \"127.0.0.1\""),
+        (&other_ca, "ca_file is"),
+        (include_str!("../../config/sluice.yml"), "basic.enabled is \"false\""),
+        ("{server: {port: 2}}", "add the settings above by hand"),
+    ] {
+        fs::write(&file, own).unwrap();
+        let output = import(folder, &conf, &[]);
+        let shown = text(&output);
+        assert!(!output.status.success() && shown.contains(expected), "{shown}");
+        assert!(fs::read_to_string(&file).unwrap() == own && !folder.join("data").exists());
+    }
+}
+
+#[test]
+fn the_files_of_others_are_left_alone() {
+    let folder = TempDir::new().unwrap();
+    let (folder, file) = (folder.path(), folder.path().join("sluice.yml"));
+    let conf = write_config_with(folder, "");
+    let assert_refused = |expected: &str| {
+        let shown = text(&import(folder, &conf, &[]));
+        assert!(shown.contains(expected) && !folder.join("data/LOCK").exists(), "{shown}");
+    };
+    fs::create_dir_all(folder.join("data/lost+found")).unwrap();
+    fs::write(folder.join("data/mosquitto.db"), "").unwrap();
+    assert_refused("files that are not Sluice's");
+    fs::remove_file(folder.join("data/mosquitto.db")).unwrap();
+    symlink("target", &file).unwrap();
+    assert_refused("cannot be written");
+    fs::write(folder.join("target"), "").unwrap();
+    if lchown(&file, Some(NOBODY), None).is_ok() {
+        assert_refused("another user's link");
+    }
+}
+
+/// The broker starts without the environment of the import.
+#[test]
+fn websocket_clients_keep_their_path_and_their_ip_version() {
+    let (folder, port) = (TempDir::new().unwrap(), free_port());
+    let conf = write_config_with(folder.path(), &format!("listener {port}\nprotocol websockets\n"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sluice"));
+    command.env_clear().envs([SMALL_SEGMENTS, ("STORAGE_EMBEDDED_PATH", "elsewhere")]);
+    command.current_dir(&folder).args(["import", "mosquitto"]).arg(conf);
+    let report = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    let written = fs::read_to_string(folder.path().join("sluice.yml")).unwrap();
+    assert!(written.contains("/elsewhere") && report.contains("The data is in"), "{report}");
+    let _sluice = Sluice::start(&report);
+
+    let mut streams = vec![TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap()];
+    if TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() {
+        streams.push(TcpStream::connect((Ipv6Addr::LOCALHOST, port)).unwrap());
+    }
+    for mut stream in streams {
+        let request = "GET /ws HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+                       Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\
+                       Sec-WebSocket-Protocol: mqtt\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+        let status = BufReader::new(stream).lines().next().unwrap().unwrap();
+        assert!(status.starts_with("HTTP/1.1 101"), "{status}");
+    }
 }
 
 #[test]
 fn nothing_is_written_if_the_settings_are_invalid_or_cannot_be_saved() {
     let folder = TempDir::new().unwrap();
     for (settings, file, expected) in [
-        ("listener 8083\n", "sluice.yml", "the ports must be different"),
+        ("listener 8083\n", "sluice.yml", "add `server.port: "),
         ("listener 8883\ncertfile missing.pem\n", "sluice.yml", "missing.pem"),
         ("", "missing/sluice.yml", "cannot be written"),
     ] {

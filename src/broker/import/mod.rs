@@ -36,7 +36,9 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stores everything, or nothing if some of it already exists and `overwrite` is not set. If the
 /// import is interrupted, no node starts until it is repeated.
-pub fn import(config: Config, import: Import, overwrite: bool) -> Result<(), BoxError> {
+///
+/// Returns the names of the credentials that Sluice has in addition to the imported ones.
+pub fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
     if let Some(longest) = import.sessions.iter().max_by_key(|session| session.queue.len()) {
         let queue = QueueKey::Device(longest.client_id.clone());
         check_queue_length(&config, &queue, longest.queue.len())?;
@@ -45,10 +47,10 @@ pub fn import(config: Config, import: Import, overwrite: bool) -> Result<(), Box
 }
 
 /// Opens the configured storage, runs the `store` callback, and then shuts the storage down.
-fn with_stores(
+fn with_stores<T>(
     mut config: Config,
-    store: impl AsyncFnOnce(&Config, Stores) -> Result<(), BoxError>,
-) -> Result<(), BoxError> {
+    store: impl AsyncFnOnce(&Config, Stores) -> Result<T, BoxError>,
+) -> Result<T, BoxError> {
     if config.storage.engine == EngineKind::Cluster {
         // A running node with the same name would be excluded from the cluster.
         config.service.id = Arc::from(NODE_NAME);
@@ -126,7 +128,7 @@ async fn store(
     stores: Stores,
     import: Import,
     overwrite: bool,
-) -> Result<(), BoxError> {
+) -> Result<Vec<String>, BoxError> {
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
     let marker = IncompleteMarker::new(Arc::<SharedSubscriptions>::default());
@@ -136,10 +138,13 @@ async fn store(
         Some(Incomplete::Import) => true,
         Some(restore @ Incomplete::Restore) => return Err(restore.into()),
     };
+    let names = credentials.iter().map(name_of);
+    let names = names.chain(other_credentials.iter().map(|draft| draft.name.as_str()));
+    let imported: HashSet<&str> = names.clone().map(str::trim).collect();
+    let others = security.credentials().into_iter().map(|old| old.name.clone());
+    let others = others.filter(|name| !imported.contains(name.as_str())).collect();
     // A repeated import replaces the data that the interrupted one has stored.
     if !overwrite && !is_repeated {
-        let names = credentials.iter().map(name_of);
-        let names = names.chain(other_credentials.iter().map(|draft| draft.name.as_str()));
         let existing = names.filter(|name| security.credential_by_name(name).is_some());
         refuse_existing("users", existing)?;
         let known = stored_keys(&stores, Table::Sessions)?;
@@ -171,7 +176,8 @@ async fn store(
     for sessions in sessions.chunks(CHUNK_SIZE) {
         writer.store_sessions(sessions).await?;
     }
-    writer.finish(IncompleteMarker::deletion()).await
+    writer.finish(IncompleteMarker::deletion()).await?;
+    Ok(others)
 }
 
 /// Tells the operator what to do about an error that leaves the [`IncompleteMarker`] in storage.

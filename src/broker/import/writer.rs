@@ -60,9 +60,7 @@ impl PendingAppends {
             match append.outcome().await {
                 AppendOutcome::Stored(_) => {}
                 AppendOutcome::NotStored | AppendOutcome::InDoubt => {
-                    return Err(
-                        "the data could not be stored; repeat the command with --overwrite".into(),
-                    );
+                    return Err("the data could not be stored; repeat the command".into());
                 }
             }
         }
