@@ -55,6 +55,7 @@ impl Outbox {
                 return;
             }
             queue.extended_to(seq + 1);
+            // A copy that cannot be sent now stays in the queue, for the writer task.
             if !can_send || !queue.is_next(seq) {
                 continue;
             }

@@ -22,7 +22,7 @@ pub(super) struct FrameApplier {
     /// All frames below this offset are applied.
     pub(super) applied: Arc<AtomicU64>,
     pub(super) new_items: Vec<PendingItem>,
-    pub(super) trigger: Arc<CheckpointTrigger>,
+    pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
 }
 
 /// Builds the consumer's item for a frame that contains messages. If `decoded` is given, the frame
@@ -115,7 +115,7 @@ impl Applier for FrameApplier {
     fn group_applied(&mut self, end: u64) {
         self.applied.store(end, Ordering::Release);
         if self.tables.dirty_bytes() > EARLY_ROW_BYTES {
-            self.trigger.now();
+            self.checkpoint_trigger.now();
         }
     }
 

@@ -143,7 +143,7 @@ pub(super) struct Checkpointer {
     pub(super) wal: Wal,
     /// The log below this offset has been applied to the tables and queues in memory.
     pub(super) applied: Arc<AtomicU64>,
-    pub(super) trigger: Arc<CheckpointTrigger>,
+    pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
     /// The error message of the last checkpoint, if it failed.
     pub(super) problem: Arc<Mutex<Option<String>>>,
     pub(super) damage: Arc<Damage>,

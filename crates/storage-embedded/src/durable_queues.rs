@@ -35,7 +35,7 @@ pub(super) struct EmbeddedQueues {
     pub(super) projection: Arc<dyn Projection>,
     pub(super) driver: Driver,
     pub(super) checkpointer: Arc<Checkpointer>,
-    pub(super) trigger: Arc<CheckpointTrigger>,
+    pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
     /// Limits the reads from disk to [`PAGE_READS`].
     pub(super) reads: Semaphore,
     pub(super) damage: Arc<Damage>,
@@ -235,9 +235,9 @@ impl DurableQueues for EmbeddedQueues {
             let append = |append| self.queues.append(append, &log_range, now_ms);
             let results = appends.into_iter().map(append).collect();
             if self.queues.has_too_many_unstored_chunks() {
-                self.trigger.now();
+                self.checkpoint_trigger.now();
             } else if self.queues.has_pending_expiry_scans() {
-                self.trigger.soon();
+                self.checkpoint_trigger.soon();
             }
             Ok(results)
         })
@@ -253,7 +253,7 @@ impl DurableQueues for EmbeddedQueues {
         let log_range = log_range(&self.wal);
         let added = self.queues.append_pointers(queue, incarnation, batch, pointers, &log_range);
         if self.queues.has_too_many_unstored_chunks() {
-            self.trigger.now();
+            self.checkpoint_trigger.now();
         }
         added.is_some()
     }
@@ -271,7 +271,7 @@ impl DurableQueues for EmbeddedQueues {
 
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
         if self.queues.ack(queue, incarnation, seqs, sent_below) {
-            self.trigger.soon();
+            self.checkpoint_trigger.soon();
         }
     }
 
@@ -361,7 +361,7 @@ impl DurableQueues for EmbeddedQueues {
 
     fn set_position(&self, queue: &QueueKey, incarnation: u64, next_seq: u64) {
         if self.queues.set_position(queue, incarnation, next_seq, &log_range(&self.wal)) {
-            self.trigger.soon();
+            self.checkpoint_trigger.soon();
         }
     }
 

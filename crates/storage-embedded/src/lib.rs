@@ -107,7 +107,7 @@ impl Embedded {
 }
 
 fn end_checkpoint_loop(checkpointer: &Checkpointer, checkpoint_loop: LoopHandle) {
-    checkpointer.trigger.stop();
+    checkpointer.checkpoint_trigger.stop();
     checkpoint_loop.join();
 }
 

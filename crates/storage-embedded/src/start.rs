@@ -92,7 +92,7 @@ pub(super) fn build(
         feed,
         wal: wal.clone(),
         applied: Arc::new(AtomicU64::new(end)),
-        trigger: Arc::default(),
+        checkpoint_trigger: Arc::default(),
         problem: Arc::new(Mutex::new(None)),
         damage: Arc::default(),
         sync_every: config.sync_every,
@@ -119,7 +119,7 @@ fn frame_applier(checkpointer: &Checkpointer) -> FrameApplier {
         feed: Arc::clone(&checkpointer.feed),
         applied: Arc::clone(&checkpointer.applied),
         new_items: Vec::new(),
-        trigger: Arc::clone(&checkpointer.trigger),
+        checkpoint_trigger: Arc::clone(&checkpointer.checkpoint_trigger),
     }
 }
 
@@ -151,7 +151,7 @@ fn stores(
         projection: Arc::clone(&checkpointer.projection),
         driver,
         checkpointer: Arc::clone(checkpointer),
-        trigger: Arc::clone(&checkpointer.trigger),
+        checkpoint_trigger: Arc::clone(&checkpointer.checkpoint_trigger),
         reads: Semaphore::new(PAGE_READS),
         damage: Arc::clone(&checkpointer.damage),
         shared_frames: Arc::default(),
@@ -174,8 +174,11 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
         let pause = (took * PAUSE_FACTOR).min(LONGEST_PAUSE);
         let regular = every.max(pause);
         let soon = ACK_PAUSE.max(pause).min(regular);
-        checkpointer.trigger.wait(CheckpointDelays { now: took.min(pause), soon, regular }).await;
-        if checkpointer.trigger.stopped() {
+        checkpointer
+            .checkpoint_trigger
+            .wait(CheckpointDelays { now: took.min(pause), soon, regular })
+            .await;
+        if checkpointer.checkpoint_trigger.stopped() {
             return;
         }
         let started = Instant::now();

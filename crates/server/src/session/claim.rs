@@ -56,12 +56,12 @@ async fn claim_in_turn(
 ) -> Result<Arc<Conn>, ReasonCode> {
     let client_id = &request.client_id;
 
-    // Lock the session, and check the limits.
+    // Step 8 in ARCHITECTURE.md: lock the session, and check the limits.
     let mut locked = lock(context, &request, deadlines).await?;
     let permit = session_permit(context, &request, locked.session().as_ref())?;
     let application_permit = application_permit(context, &request, locked.session().as_ref())?;
 
-    // Store the claim. From here on, the older connection appends nothing.
+    // Step 9: store the claim. From here on, the older connection appends nothing.
     let (old, row, stored) = match &context.directory {
         None => store_claim(context, &mut locked, &request, deadlines.claim).await?,
         Some(directory) => {
@@ -77,7 +77,7 @@ async fn claim_in_turn(
     let inbound_state = resumed.map(|old| Arc::clone(&old.inbound_state)).unwrap_or_default();
     inbound_state.set_appending_epoch(epoch);
 
-    // Replace the old session, and close its connection.
+    // Step 10: replace the old session, and close its connection.
     let is_application = row.is_application();
     if is_application != request.application && request.expiry_s > 0 {
         let text = "client type changed; the existing session keeps its type until a clean start";
@@ -111,7 +111,7 @@ async fn claim_in_turn(
     lifecycle::displace(context, client_id, old, session_present);
     lifecycle::publish_wills(context, client_id, session);
 
-    // Open the queue.
+    // Step 11: open the queue.
     let queue = persistent.then(|| QueueKey::of(client_id, is_application));
     let Ok(opened) = open_before_connack(context, queue.as_ref(), incarnation, epoch).await else {
         abandon_claim(context, client_id, &mut locked);

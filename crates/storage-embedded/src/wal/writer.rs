@@ -187,6 +187,7 @@ impl Writer {
         }
         let started = Instant::now();
         let durable = frames.iter().any(|one| one.durability == Durability::Durable);
+        // Write the frames, and then sync them.
         if let Err(failed) = self.write_staged() {
             let outcome =
                 if failed.touched { AppendOutcome::InDoubt } else { AppendOutcome::NotStored };

@@ -417,7 +417,7 @@ impl Inbound {
         }
         let message = |index| MessageRef::new(Arc::clone(&batch), index);
         let retained: Vec<_> = current.retained.into_iter().map(message).collect();
-        let indices: Vec<u32> = retained.iter().map(|one| one.index() as u32).collect();
+        let retained_indices: Vec<u32> = retained.iter().map(|one| one.index() as u32).collect();
         let log_stores_retained = context.log.supports_append_retaining();
         let rows: Vec<Row> =
             retained.iter().filter(|_| !log_stores_retained).map(retained_row).collect();
@@ -434,13 +434,14 @@ impl Inbound {
         let client = &self.publisher.client_id;
         tracing::trace!(step = 5, %client, ticket, messages, bytes, "appended to the log");
         let sink: Arc<dyn AppendSink> = Arc::clone(&self.window) as _;
-        if indices.is_empty() {
+        if retained_indices.is_empty() {
+            // The usual case.
             let durability =
                 if current.durable { Durability::Durable } else { Durability::Relaxed };
             return context.log.append(batch, durability, sink, ticket);
         }
         if log_stores_retained {
-            return context.log.append_retaining(batch, &indices, sink, ticket);
+            return context.log.append_retaining(batch, &retained_indices, sink, ticket);
         }
         context.retained.append_message(|| {
             context.log.append(batch, Durability::Durable, Arc::clone(&sink), ticket);
