@@ -8,7 +8,7 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use sluice_limits::LISTS_AT_ONCE;
+use sluice_limits::MAX_CONCURRENT_LIST_REQUESTS;
 use tokio::sync::Semaphore;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{
@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Limits how many [`blocking`] jobs run at the same time.
-static BLOCKING_PERMITS: Semaphore = Semaphore::const_new(LISTS_AT_ONCE);
+static BLOCKING_PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_LIST_REQUESTS);
 
 /// The path of the OpenAPI document.
 const OPENAPI_PATH: &str = "/v3/api-docs";
@@ -148,7 +148,7 @@ async fn document_reply(State(document): State<Arc<str>>) -> impl IntoResponse {
 }
 
 /// Runs slow `work`, such as a search of all sessions, on a thread that may block. At most
-/// [`LISTS_AT_ONCE`] such jobs run at the same time.
+/// [`MAX_CONCURRENT_LIST_REQUESTS`] such jobs run at the same time.
 pub(super) async fn blocking<T: Send + 'static>(
     api: Arc<Api>,
     work: impl FnOnce(&Api) -> T + Send + 'static,

@@ -273,7 +273,7 @@ pub const PAGE_ENTRIES: usize = 1000;
 /// status 400; use a filter to narrow the list.
 pub const PAGED_ENTRIES_MAX: usize = 100_000;
 /// REST list requests that are processed concurrently. Further requests wait.
-pub const LISTS_AT_ONCE: usize = 2;
+pub const MAX_CONCURRENT_LIST_REQUESTS: usize = 2;
 
 /// The total of the memory table in the crate's documentation.
 pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES

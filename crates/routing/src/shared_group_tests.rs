@@ -76,9 +76,11 @@ fn nobody_is_picked_if_no_member_is_available_or_persistent() {
     }
 }
 
-/// SHR-3, SHR-19: if no member is available, persistent members take turns, connected ones first.
+/// SHR-3, SHR-19: if no member is available, `pick` returns the persistent members in turn,
+/// connected ones first. The dispatcher then stores the message in the group's backlog, not in that
+/// member's queue.
 #[test]
-fn queues_take_messages_if_no_member_is_available() {
+fn a_persistent_member_is_picked_if_none_is_available() {
     let mut group = TestGroup::new(&[
         OFFLINE_WITH_QUEUE,
         CONGESTED,

@@ -152,12 +152,12 @@ impl Accounts {
     }
 
     /// The random key that all nodes share. It signs tokens, unless another key is configured.
-    pub(super) fn stored_key(&self) -> Option<Arc<[u8]>> {
+    pub(super) fn generated_key(&self) -> Option<Arc<[u8]>> {
         self.signing_key.read().clone()
     }
 
     fn key(&self, config: &AccountsConfig) -> Option<Arc<[u8]>> {
-        config.signing_key.clone().or_else(|| self.stored_key())
+        config.signing_key.clone().or_else(|| self.generated_key())
     }
 
     pub(super) fn tokens(&self, config: &AccountsConfig, account: &Account) -> Option<Tokens> {

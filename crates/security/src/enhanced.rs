@@ -35,7 +35,7 @@ impl Security {
         let key = CredentialKey::Scram(first.username.clone(), hash.name().into());
         let credential = self.credentials.find(&key);
         // The exchange derives a fake salt from this key if the user does not exist.
-        let Some(secret) = self.accounts.stored_key() else {
+        let Some(secret) = self.accounts.generated_key() else {
             return Err(AuthError::new(ReasonCode::ServerUnavailable, "the broker is starting"));
         };
         Ok(ScramExchange::begin(hash, &first, credential, &secret))

@@ -429,7 +429,7 @@ impl Security {
     /// credentials file. Calls `show` if it generates the password of the administrator.
     pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), super::SecurityError> {
         let security_error = |error: ManageError| super::SecurityError(error.to_string());
-        if self.accounts.stored_key().is_none() {
+        if self.accounts.generated_key().is_none() {
             self.store(vec![signing_key_row(&random::<64>())]).await.map_err(security_error)?;
         }
         self.ensure_administrator(show).await.map_err(security_error)?;

@@ -145,7 +145,8 @@ impl TokenReservation {
 struct BucketState {
     /// The last draw found the bucket empty: do not draw again before this time.
     back_off_until: Option<Instant>,
-    /// The time of the last draw, if it showed that tokens are scarce.
+    /// The time of the last draw, if it got fewer tokens than requested or probably emptied the
+    /// bucket.
     scarce_at: Option<Instant>,
     unavailable_since: Option<Instant>,
     /// Tokens that tasks wait for.
