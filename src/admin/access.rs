@@ -94,7 +94,8 @@ pub(super) async fn buffer_request(
         Err(error) => return ApiError::new(error.status(), error.body_text()).into_response(),
     };
     let _guard = origin.start_request();
-    let is_change = !head.method.is_safe();
+    // Anybody can send logins, so an abandoned one must not keep its place in the hashing queue.
+    let is_change = !head.method.is_safe() && head.uri.path() != "/api/auth/login";
     let response = next.run(Request::from_parts(head, Body::from(body)));
     if is_change { run_to_end(response).await } else { response.await }
 }

@@ -190,7 +190,10 @@ fn check_data_folder(folder: &Path, config_file: &Path) -> Result<(), BoxError> 
     let folder = std::path::absolute(folder)?;
     let is_own = ["FORMAT", "LOCK"].iter().any(|name| folder.join(name).exists());
     let mut entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
-    if is_own || entries.all(|it| it.file_name() == "lost+found" || it.path() == config_file) {
+    let is_harmless = |path: PathBuf| {
+        path == config_file || path.ends_with("lost+found") || path.ends_with(".gitkeep")
+    };
+    if is_own || entries.all(|entry| is_harmless(entry.path())) {
         return Ok(());
     }
     Err(format!(

@@ -45,7 +45,7 @@ use sluice_storage::Batch;
 pub use client_acks::{ClientAck, WrongAck};
 pub use config::Config;
 pub use delayed::DelayedMemory;
-pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedReplay};
+pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedSender};
 pub use send_limits::SendLimits;
 pub use slots::{Slot, SlotId, SlotView, Slots, session_count};
 pub use socket::{Owner, Socket};

@@ -39,12 +39,12 @@ pub struct OutboxStatus {
 }
 
 /// Sends the retained messages for one SUBSCRIBE. The replay ends when this is dropped.
-pub struct RetainedReplay {
+pub struct RetainedSender {
     outbox: Arc<Outbox>,
     number: u64,
 }
 
-impl RetainedReplay {
+impl RetainedSender {
     /// Sends retained messages while there is capacity, skipping any that a live message has
     /// superseded. Returns how many it has processed. For the rest, the replay has to wait for
     /// [`Outbox::ready`].
@@ -70,7 +70,7 @@ impl RetainedReplay {
     }
 }
 
-impl Drop for RetainedReplay {
+impl Drop for RetainedSender {
     fn drop(&mut self) {
         self.outbox.state.lock().end_retained_replay();
     }
@@ -296,9 +296,9 @@ impl Outbox {
     /// Begins a replay of retained messages. Until it ends, the outbox remembers the topics on
     /// which it has sent live (newly published) messages. Call this before the subscription takes
     /// effect, so that no such message goes unnoticed.
-    pub fn begin_retained_replay(self: &Arc<Self>) -> RetainedReplay {
+    pub fn begin_retained_replay(self: &Arc<Self>) -> RetainedSender {
         let number = self.state.lock().begin_retained_replay();
-        RetainedReplay { outbox: Arc::clone(self), number }
+        RetainedSender { outbox: Arc::clone(self), number }
     }
 
     /// Waits until there is buffer space for a retained message, and credit if `needs_ack` is set.

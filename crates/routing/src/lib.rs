@@ -11,7 +11,7 @@
 //! * A *direct copy* is a copy that is written to the log, addressed to one queue.
 //! * An *item* is one record of a `LogBatch`: the messages of one publisher, or direct copies.
 //! * A *backlog* is the queue in which the messages of a shared group wait for a member.
-//! * The *number* of a shared group is the hash of its filter.
+//! * A shared group is identified by the hash of its filter.
 
 mod admission;
 mod busy_members;

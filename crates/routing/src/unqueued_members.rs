@@ -41,7 +41,7 @@ impl UnqueuedMembers {
         !self.0.lock().outboxes.is_empty()
     }
 
-    /// Encodes all unacknowledged messages, each with the number of its group.
+    /// Encodes all unacknowledged messages, each with the hash of its group.
     pub(super) fn encode(&self) -> Vec<(u64, Bytes)> {
         let mut inner = self.0.lock();
         let mut messages = inner.recovered.clone();

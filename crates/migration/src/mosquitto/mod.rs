@@ -23,6 +23,14 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let config = Config::read(path)?;
     let mut import = Import::default();
     let listeners = settings::translate(&config, &mut import);
+    if !listeners.iter().any(|listener| listener.is_imported) {
+        let problem = format!(
+            "no listener can be imported; remove the cause from a copy of the file, and import the \
+             copy:\n  {}",
+            import.notes.join("\n  ")
+        );
+        return Err(ImportError::File { path: path.to_owned(), problem });
+    }
     let users = Users::read(&listeners, &mut import)?;
     if let Some(database) = database_file(&config) {
         database::read(&database, now_s, &users, &mut import)?;

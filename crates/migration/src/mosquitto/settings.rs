@@ -140,9 +140,13 @@ fn read_listeners(config: &Config, import: &mut Import) -> Vec<Listener> {
         let shared: Access = listeners[0].access.clone();
         listeners.iter_mut().for_each(|listener| listener.access = shared.clone());
     }
-    if !has_default && !is_local && listeners.remove(0).has_settings() {
-        let note = "default listener: not imported, because it has no `port`; Mosquitto applies \
-                    the settings before the first `listener` of a file to it";
+    if is_local && listeners[0].has_settings() {
+        let note = "there is no `listener`, so Sluice listens only on 127.0.0.1; for remote \
+                    clients, change listener.tcp.bind_address";
+        import.notes.push(note.into());
+    } else if !is_local && !has_default && listeners.remove(0).has_settings() {
+        let note = "port 1883: not imported; Mosquitto may have opened it for the listener \
+                    settings before the first `listener`; if clients use it, add `port 1883`";
         import.notes.push(note.into());
     }
     listeners

@@ -110,9 +110,8 @@ fn a_listener_with_a_restriction_that_sluice_lacks_is_skipped() {
         "clientid_prefixes a\nlistener 1",
         "listener 1\nsocket_domain ipv6",
     ] {
-        let import = read(config, &[]);
-        assert_eq!(value(&import, "listener.tcp.enabled"), "false", "{config}");
-        assert_note(&import, "listener 1: not imported");
+        let error = try_read(config, &[]).err().expect("no listener is left").to_string();
+        assert!(error.contains("listener 1: not imported"), "{error}");
     }
 }
 

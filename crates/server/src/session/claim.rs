@@ -178,15 +178,13 @@ fn session_permit(
         }
         return Err(ExceededLimit::Sessions.reject());
     }
-    let permit = match known {
-        Some(known) if known.pending_wills.len() < wills::MAX_PENDING_WILLS => {
-            Arc::clone(&known.permit)
-        }
-        Some(_) => return Err(ReasonCode::ServerUnavailable),
-        None => Arc::new(new_session_permit(context, client_id)?),
-    };
-    // Until the claim is stored, the existing session keeps its Will.
-    permit.set_bytes(bytes.max(permit.bytes()));
+    if let Some(known) = known {
+        // Its size changes only when the claim is stored, because the claim may be refused.
+        let has_room = known.pending_wills.len() < wills::MAX_PENDING_WILLS;
+        return has_room.then(|| Arc::clone(&known.permit)).ok_or(ReasonCode::ServerUnavailable);
+    }
+    let permit = Arc::new(new_session_permit(context, client_id)?);
+    permit.set_bytes(bytes);
     Ok(permit)
 }
 

@@ -17,8 +17,7 @@ use super::request::ConnectRequest;
 use super::rows::{ClientDetails, SessionRow};
 use super::{groups, lifecycle, wills};
 
-/// An epoch that no connection has. Only the connection with the owner's epoch may append to the
-/// log, so setting this as the owner blocks all appends while a claim is being stored.
+/// No connection has this epoch, so it blocks all appends while a claim is being stored.
 const NO_EPOCH: u64 = u64::MAX;
 
 /// How often to check whether the client has disconnected from another node.

@@ -22,28 +22,28 @@ pub(super) enum ExchangeState {
     Repeated,
 }
 
-/// The *owner* is the connection that may append to the log. A new connection becomes the owner
-/// before it appends its claim. No record from an earlier connection can therefore follow the claim
-/// in the log, so a message cannot arrive late and an old retained value cannot overwrite a newer
-/// one. The earlier connection's records also settle before the claim, so the new connection never
+/// Only one connection of a session may append to the log. A new connection takes this right before
+/// it appends its claim. No record from an earlier connection can therefore follow the claim in the
+/// log, so a message cannot arrive late and an old retained value cannot overwrite a newer one. The
+/// earlier connection's records also settle before the claim, so the new connection never
 /// acknowledges a repeated QoS 2 packet before the original is durable.
 #[derive(Debug, Default)]
 pub(super) struct InboundState {
-    owner: Mutex<u64>,
+    appending_epoch: Mutex<u64>,
     open: Mutex<OpenExchanges>,
 }
 
 impl InboundState {
     /// Allows only the connection with this epoch to append from now on.
     pub(super) fn set_appending_epoch(&self, epoch: u64) {
-        *self.owner.lock() = epoch;
+        *self.appending_epoch.lock() = epoch;
     }
 
-    /// Prevents a change of the owner during one append. Returns `None` if the connection with this
-    /// epoch is not the owner. Lock order: take this lock before any other.
+    /// Keeps the right to append during one append. Returns `None` if the connection with this
+    /// epoch does not have it. Lock order: take this lock before any other.
     pub(super) fn lock_for_append(&self, epoch: u64) -> Option<MutexGuard<'_, u64>> {
-        let owner = self.owner.lock();
-        (*owner == epoch).then_some(owner)
+        let appending = self.appending_epoch.lock();
+        (*appending == epoch).then_some(appending)
     }
 
     /// Locks the open QoS 2 exchanges.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_delivery::RetainedReplay;
+use sluice_delivery::RetainedSender;
 use sluice_mqtt::TopicFilter;
 use tokio::sync::Semaphore;
 
@@ -21,6 +21,7 @@ pub(super) fn replay_permits() -> Semaphore {
 #[derive(Default)]
 pub(super) struct Replays(Mutex<Option<Box<PendingReplays>>>);
 
+/// Boxed in [`Replays`], so that a connection without replays needs less memory.
 #[derive(Default)]
 struct PendingReplays {
     requests: VecDeque<ReplayRequest>,
@@ -29,7 +30,7 @@ struct PendingReplays {
 pub(super) struct ReplayRequest {
     pub(super) filter: TopicFilter,
     /// Shared by the filters of one SUBSCRIBE.
-    pub(super) sender: Arc<RetainedReplay>,
+    pub(super) sender: Arc<RetainedSender>,
     /// The end of the log when the request was made. Once the dispatcher has reached this offset,
     /// the table of retained messages contains all those that were published too early for the
     /// subscription to receive them live.

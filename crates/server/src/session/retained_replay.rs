@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::{Outgoing, RetainedReplay, SlotId};
+use sluice_delivery::{Outgoing, RetainedSender, SlotId};
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     AppendOutcome, Batch, BatchBuilder, CopyOrigin, DirectCopy, MessageRef, PendingAppend,
@@ -43,7 +43,7 @@ pub(super) fn replay(
     conn: &Arc<Conn>,
     slot: SlotId,
     filters: Vec<TopicFilter>,
-    sender: RetainedReplay,
+    sender: RetainedSender,
 ) {
     let log_end = context.log.end(0).offset;
     let sender = Arc::new(sender);
@@ -269,7 +269,7 @@ impl Replay {
     /// space. Returns how many it has handled.
     fn append(
         &self,
-        sender: &RetainedReplay,
+        sender: &RetainedSender,
         copies: &[RetainedCopy],
         ids: &Arc<[u32]>,
         space: &mut QueueSpace,

@@ -77,7 +77,7 @@ async fn a_ping_is_answered_while_nothing_is_written() {
 }
 
 #[tokio::test]
-async fn a_pong_that_waited_for_a_data_frame_is_sent_by_the_flush() {
+async fn a_flush_sends_a_queued_pong() {
     let (mut ws, client) = pair(|mut client: Client| client.read().unwrap()).await;
     ws.queue_pong(b"hello");
     ws.flush().await.unwrap();
