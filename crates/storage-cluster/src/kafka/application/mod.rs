@@ -309,9 +309,10 @@ impl Inner {
     }
 
     fn forget(&self, queue: &QueueKey, incarnation: u64) -> Option<Arc<ApplicationLog>> {
-        let log = self.log(queue, incarnation)?;
-        self.logs.lock().remove(queue);
-        Some(log)
+        // Use one lock, or this could remove the log of a newer session.
+        let mut logs = self.logs.lock();
+        logs.get(queue).filter(|log| log.incarnation == incarnation)?;
+        logs.remove(queue)
     }
 
     /// Deletes the topic and the delivery state of an ended session. Messages that were not
