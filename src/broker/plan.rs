@@ -12,8 +12,9 @@ use crate::plan::{Plan, PlanError};
 const GRACE_MS: u64 = 72 * 3600 * 1000;
 const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Reads the plan, if one is configured. Its limits replace those in the settings, so that no
-/// setting can exceed them. An invalid or expired plan is an error.
+/// Reads the plan, if one is configured. Its throughput replaces the configured one, even if that
+/// is lower. For the number of sessions, the lower of the two limits applies. An invalid or expired
+/// plan is an error.
 pub(super) fn apply(config: &mut Config) -> Result<Option<Plan>, PlanError> {
     let Some(file) = &config.plan_file else { return Ok(None) };
     let plan = Plan::load(file, wall_ms() / 1000)?;

@@ -111,14 +111,14 @@ async fn claim_in_turn(
     lifecycle::displace(context, client_id, old, session_present);
     lifecycle::publish_wills(context, client_id, session);
 
-    // Step 11: open the queue.
+    // Step 11: open the queue, and put CONNACK into the outbox.
     let queue = persistent.then(|| QueueKey::of(client_id, is_application));
     let Ok(opened) = open_before_connack(context, queue.as_ref(), incarnation, epoch).await else {
         abandon_claim(context, client_id, &mut locked);
         return Err(ReasonCode::ServerUnavailable);
     };
 
-    // Put CONNACK into the outbox before routing adds messages to it.
+    // CONNACK must be in the outbox before routing adds messages to it.
     if request.will.is_some() {
         metrics::LAST_WILL_CLIENTS.inc();
     }

@@ -43,9 +43,9 @@ pub(super) async fn run(context: Arc<Context>) {
         }
         let latest = Arc::clone(&members.borrow_and_update());
         let previous = std::mem::replace(&mut known, latest);
-        // Every heartbeat replaces the member list. If a claim has displaced a connection on
-        // another node, and that node failed before it read the claim, it never recorded the
-        // disconnect. Record it in the history here.
+        // If a claim has displaced a connection on another node, and that node failed before it
+        // read the claim, it never recorded the disconnect. Record it in the history here. This
+        // check runs after every heartbeat, because each one replaces the member list.
         if !Arc::ptr_eq(&previous, &known) {
             for lost in directory.displaced.take_lost(&known) {
                 context.record_lost_connection(&lost.client_id, &lost.row, lost.displaced_ms);
@@ -101,7 +101,8 @@ fn take_over(
     let was_connected = row.offline_since_ms.is_none();
     if was_connected {
         context.record_lost_connection(client_id, &row, clock::wall_ms());
-        // If the node has been restarted, its clients may reconnect soon.
+        // If the node has been restarted, its clients may reconnect soon. An offline time in the
+        // future delays their Wills by the grace period.
         let has_restarted = directory.peers.members().is_alive(&row.node);
         let grace_ms = if has_restarted { WILL_GRACE_MS } else { 0 };
         row.offline_since_ms = Some(clock::wall_ms() + grace_ms);

@@ -92,12 +92,12 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    // 5. Check the limits of this node. From here on, a shutdown waits for this connection.
+    // Step 5: check the limits of this node. From here on, a shutdown waits for this connection.
     let tracker_token = context.connections.token();
     check_early_packets(context, &stream.buffer, &connect, stream.max_packet_bytes)?;
     check_limits(context, &connect)?;
 
-    // 6. Authenticate the client. Nothing about it is stored before that.
+    // Step 6: authenticate the client. Nothing about it is stored before that.
     let assigned_client_id = connect.client_id.is_empty().then(generated_id);
     let client_id = ClientId::new(assigned_client_id.as_deref().unwrap_or(&connect.client_id));
     let identity = peer_identity(&peer);
@@ -116,8 +116,8 @@ where
         return Err(ReasonCode::NotAuthorized.into());
     }
 
-    // 7. Determine the effective session expiry and keep alive. CONNACK tells the client if they
-    // differ from its request.
+    // Step 7: determine the effective session expiry and keep alive. CONNACK tells the client if
+    // they differ from its request.
     let expiry_s = effective_expiry(context, &connect);
     let keep_alive_s = effective_keep_alive(context, &connect);
     let (config, requested) = (&context.config, &connect.properties);
@@ -154,8 +154,8 @@ where
         method,
     };
 
-    // 8. Claim the session. This closes an older connection of the client, and puts CONNACK into
-    // the outbox (steps 9 to 11).
+    // Step 8: claim the session. This closes an older connection of the client, and puts CONNACK
+    // into the outbox (steps 9 to 11).
     let claimed = claim(context, request, connack).await;
     if let Err(ReasonCode::NotAuthorized) = &claimed {
         context.security.record_session_owner_mismatch(&attempt);
