@@ -18,7 +18,7 @@ pub(super) struct LiveTopics {
     replays: usize,
     /// The number of the replay that began last. Numbers start at 1.
     newest_replay: u64,
-    /// For the hash of each topic, the value of `newest_replay` when its last live message was sent.
+    /// Maps a topic's hash to the value of `newest_replay` when its last live message was sent.
     topics: HashMap<u64, u64>,
     hasher: ahash::RandomState,
 }
