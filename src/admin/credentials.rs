@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sluice_security::{
-    AuthRules, Basic, Certificate, ClientType, Credential, CredentialDraft, CredentialKey, Proof,
+    AuthRules, Basic, Certificate, ClientType, Credential, CredentialDraft, CredentialKey, CredentialValue,
     Scram, ScramHash,
 };
 use utoipa::{IntoParams, ToSchema};
@@ -156,12 +156,12 @@ fn parse<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, ApiError> {
 impl CredentialBody {
     fn draft(self) -> Result<CredentialDraft, ApiError> {
         let value = self.credentials_value;
-        let (proof, password) = match self.credentials_type.as_str() {
+        let (value, password) = match self.credentials_type.as_str() {
             "MQTT_BASIC" => {
                 let value: BasicValue = parse(value)?;
                 let rules = value.auth_rules.unwrap_or_default();
                 let basic = Basic::new(value.client_id, value.user_name, rules);
-                (Proof::Basic(basic), value.password)
+                (CredentialValue::Basic(basic), value.password)
             }
             "SCRAM" => {
                 let value: ScramValue = parse(value)?;
@@ -171,7 +171,7 @@ impl CredentialBody {
                     _ => return Err(ApiError::invalid("algorithm must be SHA-256 or SHA-512")),
                 };
                 let rules = value.auth_rules.unwrap_or_default();
-                (Proof::Scram(Scram::new(value.user_name, hash, rules)), value.password)
+                (CredentialValue::Scram(Scram::new(value.user_name, hash, rules)), value.password)
             }
             "X_509" => {
                 let value: CertificateValue = parse(value)?;
@@ -180,7 +180,7 @@ impl CredentialBody {
                     is_expression: value.cert_cn_is_regex,
                     rules: value.auth_rules_mapping.into_iter().collect(),
                 };
-                (Proof::Certificate(certificate), None)
+                (CredentialValue::Certificate(certificate), None)
             }
             _ => {
                 let message = "credentialsType must be MQTT_BASIC, SCRAM or X_509";
@@ -188,24 +188,24 @@ impl CredentialBody {
             }
         };
         let Self { id, name, client_type, .. } = self;
-        Ok(CredentialDraft { id, name, client_type, proof, password })
+        Ok(CredentialDraft { id, name, client_type, value, password })
     }
 }
 
 impl From<&Credential> for CredentialView {
     fn from(credential: &Credential) -> Self {
-        let (kind, has_password, value) = match &credential.proof {
-            Proof::Basic(basic) => {
+        let (kind, has_password, value) = match &credential.value {
+            CredentialValue::Basic(basic) => {
                 let value = json!({ "clientId": basic.client_id, "userName": basic.username,
                     "password": null, "authRules": basic.rules });
                 ("MQTT_BASIC", basic.password.is_some(), value)
             }
-            Proof::Scram(scram) => {
+            CredentialValue::Scram(scram) => {
                 let value = json!({ "userName": scram.username, "password": null,
                     "algorithm": scram.hash.name(), "authRules": scram.rules });
                 ("SCRAM", true, value)
             }
-            Proof::Certificate(certificate) => {
+            CredentialValue::Certificate(certificate) => {
                 let mapping: BTreeMap<_, _> = certificate.rules.iter().cloned().collect();
                 let value = json!({ "certCnPattern": certificate.cn,
                     "certCnIsRegex": certificate.is_expression, "authRulesMapping": mapping });
@@ -288,10 +288,10 @@ async fn list_v2(
 
 impl Filters {
     fn matches(&self, credential: &Credential) -> bool {
-        let (client_id, username) = match &credential.proof {
-            Proof::Basic(basic) => (basic.client_id.as_deref(), basic.username.as_deref()),
-            Proof::Scram(scram) => (None, Some(scram.username.as_str())),
-            Proof::Certificate(_) => (None, None),
+        let (client_id, username) = match &credential.value {
+            CredentialValue::Basic(basic) => (basic.client_id.as_deref(), basic.username.as_deref()),
+            CredentialValue::Scram(scram) => (None, Some(scram.username.as_str())),
+            CredentialValue::Certificate(_) => (None, None),
         };
         let credentials_type = CredentialView::from(credential).credentials_type;
         contains(&credential.name, self.name.as_deref())

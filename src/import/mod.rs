@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use sluice_ctl::{CtlError, RestClient};
 use sluice_migration::{Import, ImportError, emqx, mosquitto, tbmq};
-use sluice_security::Proof;
+use sluice_security::CredentialValue;
 use sluice_telemetry::clock;
 
 use crate::broker;
@@ -218,7 +218,7 @@ fn check_users(import: &Import) -> Result<(), String> {
         }
     }
     for user in &import.other_credentials {
-        if let Proof::Certificate(certificate) = &user.proof
+        if let CredentialValue::Certificate(certificate) = &user.value
             && let Some(problem) = certificate.invalid_reason()
         {
             return Err(format!("user {}: {problem}", user.name));

@@ -1,7 +1,7 @@
 //! Describes what an import has found.
 
 use sluice_migration::Import;
-use sluice_security::Proof;
+use sluice_security::CredentialValue;
 
 use super::config_file::ConfigFile;
 
@@ -15,7 +15,7 @@ impl<'a> Report<'a> {
     pub(super) fn new(import: &Import, file: &'a ConfigFile) -> Self {
         let others = &import.other_credentials;
         let certificates =
-            others.iter().filter(|one| matches!(one.proof, Proof::Certificate(_))).count();
+            others.iter().filter(|one| matches!(one.value, CredentialValue::Certificate(_))).count();
         let subscriptions = import.sessions.iter().map(|session| session.subscriptions.len());
         let queued = import.sessions.iter().map(|session| session.queue.len());
         let counts = [

@@ -78,8 +78,8 @@ async fn inject_fault(sim: &Simulation, host: &Host, running: Running, rng: &mut
         return restart(sim, host, running, rng).await;
     }
     let delay = Duration::from_millis(*rng.pick(&[0, 1, 20, 60]));
-    let in_doubt = if faults.storage_errors { *rng.pick(&[0, 0, 10, 100]) } else { 0 };
-    let injected = LinkFaults { delay, in_doubt, is_partitioned: false };
+    let in_doubt_per_mille = if faults.storage_errors { *rng.pick(&[0, 0, 10, 100]) } else { 0 };
+    let injected = LinkFaults { delay, in_doubt_per_mille, is_partitioned: false };
     if faults.storage_errors && rng.chance(150) {
         let pause = rng.ms(100, MAX_PAUSE_MS);
         sim.trace.note(&host.name, format_args!("pauses for {pause:?}"));

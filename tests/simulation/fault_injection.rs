@@ -74,12 +74,12 @@ async fn inject_fault(sim: &Simulation, running: &Running, rng: &mut Rng) {
     match &running.backend {
         Backend::Memory(memory) => {
             let delay = *rng.pick(&[0, 1, 20, 200]);
-            let (not_stored, in_doubt) = match faults.storage_errors {
+            let (not_stored_per_mille, in_doubt_per_mille) = match faults.storage_errors {
                 true => (*rng.pick(&[0, 0, 50, 300]), *rng.pick(&[0, 0, 50, 300])),
                 false => (0, 0),
             };
             let (delay, rollback) = (Duration::from_millis(delay), faults.crashes);
-            let injected = Faults { delay, not_stored, in_doubt, rollback, ..Faults::default() };
+            let injected = Faults { delay, not_stored_per_mille, in_doubt_per_mille, rollback, ..Faults::default() };
             sim.trace.note(NAME, format_args!("{injected:?}"));
             memory.set_faults(injected);
         }

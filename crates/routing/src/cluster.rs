@@ -210,7 +210,7 @@ impl ClusterRouting {
         taken_over: &mut TakenOver,
     ) {
         // Heartbeats also arrive here, but do not move sessions.
-        let membership_changed = state.members.changed() != members.changed();
+        let membership_changed = state.members.last_change() != members.last_change();
         state.members = Arc::clone(members);
         state.joined |= members.is_active(self.peers.run());
         // No node has an empty name, so this is the lowest commit of all nodes.
@@ -265,7 +265,7 @@ impl ClusterRouting {
                 }
                 pick.run = members.get(successor).map_or(0, |member| member.run);
                 pick.coordinator = Arc::from(successor);
-                pick.since = members.changed();
+                pick.since = members.last_change();
             }
             pending_picks.push_back(pick);
         }

@@ -45,17 +45,17 @@ impl PendingCommits {
     }
 
     /// Returns the newest commit that is safe. All messages below `stored_below` are stored, and
-    /// anything stored before `safe_before` can no longer be lost.
+    /// anything stored before `durable_before` can no longer be lost.
     pub(super) fn due(
         &mut self,
         stored_below: u64,
-        safe_before: Option<Instant>,
+        durable_before: Option<Instant>,
     ) -> Option<(Position, Vec<u8>)> {
         let now = Instant::now();
         let stored = self.pending.iter_mut().take_while(|one| one.position.offset <= stored_below);
         stored.for_each(|one| _ = one.stored_at.get_or_insert(now));
-        let safe_before = safe_before?;
-        let is_safe = |one: &PendingCommit| one.stored_at.is_some_and(|at| at <= safe_before);
+        let durable_before = durable_before?;
+        let is_safe = |one: &PendingCommit| one.stored_at.is_some_and(|at| at <= durable_before);
         let count = self.pending.iter().take_while(|one| is_safe(one)).count();
         let newest = self.pending.drain(..count).next_back()?;
         Some((newest.position, newest.state))

@@ -147,9 +147,9 @@ impl Dispatcher {
             let mut state = || self.backlogs.encode(&self.dedup, &decisions);
             if let Some(commits) = &mut commits {
                 commits.routed(batch.end, state);
-                let safe_before = self.queues.safe_before();
+                let durable_before = self.queues.durable_before();
                 if let Some((position, state)) =
-                    commits.due(self.progress.stored_offset(), safe_before)
+                    commits.due(self.progress.stored_offset(), durable_before)
                 {
                     consumer.commit(position, &mut || state.clone());
                 }

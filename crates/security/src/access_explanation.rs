@@ -6,7 +6,7 @@ use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event};
 
 use super::Security;
 use super::config::Anonymous;
-use super::credential::{Credential, CredentialKey, Proof, ScramHash};
+use super::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
 use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule};
 
 const NEEDS_SYS_RULE: &str =
@@ -62,8 +62,8 @@ impl Security {
                  service have their own rules.",
             );
         };
-        let (Proof::Basic(super::Basic { rules, .. }) | Proof::Scram(super::Scram { rules, .. })) =
-            &credential.proof
+        let (CredentialValue::Basic(super::Basic { rules, .. }) | CredentialValue::Scram(super::Scram { rules, .. })) =
+            &credential.value
         else {
             return answer(false, "The rules depend on the client's certificate.");
         };

@@ -38,12 +38,13 @@ pub struct Credential {
     pub name: String,
     pub created_ms: u64,
     pub client_type: ClientType,
-    pub proof: Proof,
+    #[serde(rename = "proof")]
+    pub value: CredentialValue,
 }
 
 /// How a client proves its identity, and the topic rules that then apply to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Proof {
+pub enum CredentialValue {
     Basic(Basic),
     Scram(Scram),
     Certificate(Certificate),
@@ -136,30 +137,30 @@ pub enum CredentialKey {
     CnExpression(String),
 }
 
-impl Proof {
+impl CredentialValue {
     pub fn key(&self) -> CredentialKey {
         match self {
-            Proof::Basic(Basic { client_id, username, .. }) => match (client_id, username) {
+            CredentialValue::Basic(Basic { client_id, username, .. }) => match (client_id, username) {
                 (Some(client_id), Some(username)) => {
                     CredentialKey::Both { username: username.clone(), client_id: client_id.clone() }
                 }
                 (Some(client_id), None) => CredentialKey::ClientId(client_id.clone()),
                 (None, username) => CredentialKey::Username(username.clone().unwrap_or_default()),
             },
-            Proof::Scram(scram) => {
+            CredentialValue::Scram(scram) => {
                 CredentialKey::Scram(scram.username.clone(), scram.hash.name().into())
             }
-            Proof::Certificate(certificate) if certificate.is_expression => {
+            CredentialValue::Certificate(certificate) if certificate.is_expression => {
                 CredentialKey::CnExpression(certificate.cn.clone())
             }
-            Proof::Certificate(certificate) => CredentialKey::Cn(certificate.cn.clone()),
+            CredentialValue::Certificate(certificate) => CredentialKey::Cn(certificate.cn.clone()),
         }
     }
 }
 
 impl Credential {
     pub fn key(&self) -> CredentialKey {
-        self.proof.key()
+        self.value.key()
     }
 
     /// Returns why the credential is invalid, or `None` if it is valid.
@@ -170,18 +171,18 @@ impl Credential {
         if self.encode().len() > limits::ENTITY_BYTES {
             return Some(format!("the credential is larger than {} bytes", limits::ENTITY_BYTES));
         }
-        match &self.proof {
-            Proof::Basic(basic) => {
+        match &self.value {
+            CredentialValue::Basic(basic) => {
                 if basic.client_id.is_none() && basic.username.is_none() {
                     return Some("clientId or userName must be given".into());
                 }
                 basic.rules.invalid_reason()
             }
-            Proof::Scram(scram) if scram.username.is_empty() => {
+            CredentialValue::Scram(scram) if scram.username.is_empty() => {
                 Some("userName must be given".into())
             }
-            Proof::Scram(scram) => scram.rules.invalid_reason(),
-            Proof::Certificate(certificate) => certificate.invalid_reason(),
+            CredentialValue::Scram(scram) => scram.rules.invalid_reason(),
+            CredentialValue::Certificate(certificate) => certificate.invalid_reason(),
         }
     }
 
@@ -191,10 +192,10 @@ impl Credential {
         let essential = |credential: &Self| {
             let mut essential = credential.clone();
             essential.name = String::new();
-            match &mut essential.proof {
-                Proof::Basic(basic) => basic.rules = AuthRules::default(),
-                Proof::Scram(scram) => scram.rules = AuthRules::default(),
-                Proof::Certificate(certificate) => certificate.rules.clear(),
+            match &mut essential.value {
+                CredentialValue::Basic(basic) => basic.rules = AuthRules::default(),
+                CredentialValue::Scram(scram) => scram.rules = AuthRules::default(),
+                CredentialValue::Certificate(certificate) => certificate.rules.clear(),
             }
             essential
         };
@@ -203,10 +204,10 @@ impl Credential {
 
     /// Returns the rules for a client with this common name.
     pub fn rules(&self, cn: Option<&str>) -> AuthRules {
-        match &self.proof {
-            Proof::Basic(basic) => basic.rules.clone(),
-            Proof::Scram(scram) => scram.rules.clone(),
-            Proof::Certificate(certificate) => certificate.rules_for(cn.unwrap_or_default()),
+        match &self.value {
+            CredentialValue::Basic(basic) => basic.rules.clone(),
+            CredentialValue::Scram(scram) => scram.rules.clone(),
+            CredentialValue::Certificate(certificate) => certificate.rules_for(cn.unwrap_or_default()),
         }
     }
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::Security;
-use super::credential::{Basic, ClientType, Credential, CredentialKey, Proof, default_name};
+use super::credential::{Basic, ClientType, Credential, CredentialKey, CredentialValue, default_name};
 use super::hashing::hash_error;
 use super::management::{ManageError, check_length};
 use super::rules::{AuthRules, Rule};
@@ -136,9 +136,9 @@ impl Security {
         let ImportedCredential { username, client_id, .. } = imported;
         let name = imported.name.unwrap_or_else(|| default_name(&username, &client_id));
         let old = self.credentials.find_by_name(name.trim());
-        let mut basic = match old.as_deref().map(|old| &old.proof) {
-            Some(Proof::Basic(basic)) => basic.clone(),
-            Some(Proof::Scram(_) | Proof::Certificate(_)) => {
+        let mut basic = match old.as_deref().map(|old| &old.value) {
+            Some(CredentialValue::Basic(basic)) => basic.clone(),
+            Some(CredentialValue::Scram(_) | CredentialValue::Certificate(_)) => {
                 let error = "a credential of another type has the same name";
                 return Err(ManageError::Conflict(error.into()));
             }
@@ -172,8 +172,8 @@ impl Security {
         }
         let old_type = old.as_ref().map(|old| old.client_type);
         let client_type = imported.client_type.or(old_type).unwrap_or_default();
-        let proof = Proof::Basic(basic);
-        let new = self.checked_credential(old.as_deref(), &name, client_type, proof).await?;
+        let value = CredentialValue::Basic(basic);
+        let new = self.checked_credential(old.as_deref(), &name, client_type, value).await?;
         Ok(Change { old, key: new.key(), new, password })
     }
 
@@ -184,7 +184,7 @@ impl Security {
     ) -> Result<(), ManageError> {
         let (mut passwords, mut hashes) = (Vec::new(), Vec::new());
         for change in changes {
-            if let Proof::Basic(basic) = &mut change.new.proof
+            if let CredentialValue::Basic(basic) = &mut change.new.value
                 && let Some(password) = change.password.take()
             {
                 passwords.push((password, basic.password.clone()));

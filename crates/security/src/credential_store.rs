@@ -228,7 +228,7 @@ impl TableObserver for CredentialStore {
 
 #[cfg(test)]
 mod tests {
-    use super::super::credential::{Basic, ClientType, Proof};
+    use super::super::credential::{Basic, ClientType, CredentialValue};
     use super::super::identity::Identity;
     use super::super::rules::AuthRules;
     use super::*;
@@ -242,7 +242,7 @@ mod tests {
             name: "name".into(),
             created_ms: 0,
             client_type: ClientType::Device,
-            proof: Proof::Basic(Basic {
+            value: CredentialValue::Basic(Basic {
                 client_id: None,
                 username: Some("u".into()),
                 password: None,

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::Deserialize;
 use sluice_limits::ENTITY_BYTES;
 
-use super::credential::{Basic, ClientType, Credential, Proof, Scram, ScramHash, default_name};
+use super::credential::{Basic, ClientType, Credential, CredentialValue, Scram, ScramHash, default_name};
 use super::management::CredentialDraft;
 use super::rules::AuthRules;
 use super::{Security, SecurityError};
@@ -56,7 +56,7 @@ impl Security {
         let mut unchanged = 0;
         for (number, entry) in entries.into_iter().enumerate() {
             let draft = entry.draft();
-            let old = self.credentials.find(&draft.proof.key());
+            let old = self.credentials.find(&draft.value.key());
             if let Some(old) = &old
                 && self.is_unchanged(&draft, old).await
             {
@@ -77,12 +77,12 @@ impl Security {
             return false;
         }
         let password = draft.password.as_deref().unwrap_or_default();
-        match (&draft.proof, &old.proof) {
-            (Proof::Basic(new), Proof::Basic(basic)) if new.rules == basic.rules => {
+        match (&draft.value, &old.value) {
+            (CredentialValue::Basic(new), CredentialValue::Basic(basic)) if new.rules == basic.rules => {
                 let Some(hash) = &basic.password else { return password.is_empty() };
                 self.pool.verify(None, hash, password.as_bytes()).await.unwrap_or(false)
             }
-            (Proof::Scram(new), Proof::Scram(scram)) if new.rules == scram.rules => {
+            (CredentialValue::Scram(new), CredentialValue::Scram(scram)) if new.rules == scram.rules => {
                 let (scram, password) = (scram.clone(), password.to_owned());
                 self.pool.run(None, move || scram.has_password(&password)).await.unwrap_or(false)
             }
@@ -109,17 +109,17 @@ impl FileEntry {
 
     fn draft(self) -> CredentialDraft {
         let name = self.name();
-        let (proof, password) = match self.credentials_type.hash() {
+        let (value, password) = match self.credentials_type.hash() {
             Some(hash) => {
                 let username = self.user_name.unwrap_or_default();
-                (Proof::Scram(Scram::new(username, hash, self.auth_rules)), self.password)
+                (CredentialValue::Scram(Scram::new(username, hash, self.auth_rules)), self.password)
             }
             None => {
                 let basic = Basic::new(self.client_id, self.user_name, self.auth_rules);
-                (Proof::Basic(basic), Some(self.password.unwrap_or_default()))
+                (CredentialValue::Basic(basic), Some(self.password.unwrap_or_default()))
             }
         };
-        CredentialDraft { id: None, name, client_type: self.client_type, proof, password }
+        CredentialDraft { id: None, name, client_type: self.client_type, value, password }
     }
 }
 

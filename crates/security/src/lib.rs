@@ -59,7 +59,7 @@ pub use accounts::{Account, Role, Tokens};
 pub use blocked::{Block, BlockType, MatchTarget};
 pub use config::{AccountsConfig, Anonymous, Config, HashingConfig};
 pub use credential::{
-    Basic, Certificate, ClientType, Credential, CredentialKey, Proof, Scram, ScramHash,
+    Basic, Certificate, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash,
 };
 pub use credential_import::{ImportReport, ImportedCredential, ImportedPassword};
 pub use identity::{

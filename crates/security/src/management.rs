@@ -11,7 +11,7 @@ use sluice_telemetry::clock;
 use super::Security;
 use super::accounts::{Account, Role, Tokens, account_tombstone, signing_key_row};
 use super::blocked::{self, Block, BlockType};
-use super::credential::{ClientType, Credential, CredentialKey, Proof, Scram, new_id, random};
+use super::credential::{ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id, random};
 use super::durable_put::put_durably;
 use super::hashing::Busy;
 use super::unauthorized::UnauthorizedClient;
@@ -54,9 +54,9 @@ pub struct CredentialDraft {
     pub client_type: ClientType,
     /// How the client authenticates. Its password hash or SCRAM keys are computed from `password`.
     /// For SCRAM, the caller can supply the keys instead.
-    pub proof: Proof,
+    pub value: CredentialValue,
     /// The plain password, which is not stored. `None` keeps the existing one. An empty string
-    /// removes it from a [`Proof::Basic`].
+    /// removes it from a [`CredentialValue::Basic`].
     pub password: Option<String>,
 }
 
@@ -102,11 +102,11 @@ impl Security {
         draft: CredentialDraft,
         old: Option<Arc<Credential>>,
     ) -> Result<Arc<Credential>, ManageError> {
-        let CredentialDraft { name, client_type, proof, password, .. } = draft;
+        let CredentialDraft { name, client_type, value, password, .. } = draft;
         let mut credential =
-            self.checked_credential(old.as_deref(), &name, client_type, proof).await?;
-        let old = old.as_deref().map(|old| &old.proof);
-        self.set_password(source, &mut credential.proof, password, old).await?;
+            self.checked_credential(old.as_deref(), &name, client_type, value).await?;
+        let old = old.as_deref().map(|old| &old.value);
+        self.set_password(source, &mut credential.value, password, old).await?;
         self.put_credential(credential).await
     }
 
@@ -117,14 +117,14 @@ impl Security {
         old: Option<&Credential>,
         name: &str,
         client_type: ClientType,
-        proof: Proof,
+        value: CredentialValue,
     ) -> Result<Credential, ManageError> {
         let credential = Credential {
             id: old.map_or_else(new_id, |old| Arc::clone(&old.id)),
             name: name.trim().to_owned(),
             created_ms: old.map_or_else(clock::wall_ms, |old| old.created_ms),
             client_type,
-            proof,
+            value,
         };
         // The check compiles the credential's regular expressions, which would block a network
         // thread. Use the hashing pool, which has few threads, because every thread that compiles
@@ -161,28 +161,28 @@ impl Security {
     async fn set_password(
         &self,
         source: Option<IpAddr>,
-        proof: &mut Proof,
+        value: &mut CredentialValue,
         password: Option<String>,
-        old: Option<&Proof>,
+        old: Option<&CredentialValue>,
     ) -> Result<(), ManageError> {
-        match proof {
-            Proof::Certificate(_) => {}
-            Proof::Basic(basic) => {
+        match value {
+            CredentialValue::Certificate(_) => {}
+            CredentialValue::Basic(basic) => {
                 basic.password = match (password, old) {
                     (Some(password), _) if password.is_empty() => None,
                     (Some(password), _) => Some(self.hash(source, &password).await?),
-                    (None, Some(Proof::Basic(old))) => old.password.clone(),
+                    (None, Some(CredentialValue::Basic(old))) => old.password.clone(),
                     (None, _) => None,
                 };
             }
-            Proof::Scram(scram) => match (password.filter(|password| !password.is_empty()), old) {
+            CredentialValue::Scram(scram) => match (password.filter(|password| !password.is_empty()), old) {
                 (Some(password), _) => {
                     check_length(&password)?;
                     let scram_without_keys = scram.clone();
                     let derive_keys = move || scram_without_keys.with_password(&password);
                     *scram = self.pool.run(source, derive_keys).await?;
                 }
-                (None, Some(Proof::Scram(old)))
+                (None, Some(CredentialValue::Scram(old)))
                     if old.hash == scram.hash && old.username == scram.username =>
                 {
                     *scram = Scram { rules: scram.rules.clone(), ..old.clone() };
@@ -231,7 +231,7 @@ impl Security {
         let _guard = self.writes.lock().await;
         let old = self.credentials.get(id).ok_or(ManageError::NotFound)?;
         let mut changed = (*old).clone();
-        let Proof::Basic(basic) = &mut changed.proof else {
+        let CredentialValue::Basic(basic) = &mut changed.value else {
             return Err(ManageError::Invalid(
                 "only the password of an MQTT_BASIC credential can be changed".into(),
             ));

@@ -8,7 +8,7 @@ use sluice_storage_testing::memory::{Memory, MemoryConfig};
 
 use super::accounts::Role;
 use super::blocked::{Block, BlockType};
-use super::credential::{Certificate, ClientType, Proof};
+use super::credential::{Certificate, ClientType, CredentialValue};
 use super::{Config, CredentialDraft, ManageError, PURGE_INTERVAL, Security};
 
 struct NoObserver;
@@ -30,10 +30,10 @@ async fn a_regex_credential_can_be_changed_when_their_limit_is_reached() {
     let save = |id, number: usize| {
         let certificate =
             Certificate { cn: number.to_string(), is_expression: true, rules: vec![] };
-        let (name, proof) = (number.to_string(), Proof::Certificate(certificate));
+        let (name, value) = (number.to_string(), CredentialValue::Certificate(certificate));
         let client_type = ClientType::default();
         security
-            .save_credential(None, CredentialDraft { id, name, client_type, proof, password: None })
+            .save_credential(None, CredentialDraft { id, name, client_type, value, password: None })
     };
     let first = save(None, 0).await.expect("below the limit");
     for number in 1..CN_EXPRESSIONS {

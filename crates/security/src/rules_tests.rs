@@ -9,7 +9,7 @@ use sluice_mqtt::{TopicFilter, matches};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
 
 use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule};
-use super::{Basic, ClientType, Config, CredentialDraft, Proof, Security};
+use super::{Basic, ClientType, Config, CredentialDraft, CredentialValue, Security};
 
 const CLIENT: PlaceholderValues<'static> =
     PlaceholderValues { client_id: "c1", username: Some("u"), cn: None };
@@ -72,7 +72,7 @@ async fn regular_expressions_of_a_new_credential_are_compiled_on_another_thread(
         id: None,
         name: "n".into(),
         client_type: ClientType::default(),
-        proof: Proof::Basic(Basic::new(None, Some("u".into()), rules)),
+        value: CredentialValue::Basic(Basic::new(None, Some("u".into()), rules)),
         password: None,
     };
     let storage = Memory::new(MemoryConfig::default());

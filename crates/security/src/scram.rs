@@ -10,7 +10,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq;
 
-use super::credential::{Credential, Proof, Scram, ScramHash, random};
+use super::credential::{Credential, CredentialValue, Scram, ScramHash, random};
 
 /// The minimum iteration count in RFC 7677.
 const ITERATIONS: u32 = 4096;
@@ -167,8 +167,8 @@ impl ScramExchange {
 
 fn scram_of(credential: &Credential) -> Option<&Scram> {
     match &credential.proof {
-        Proof::Scram(scram) => Some(scram),
-        Proof::Basic(_) | Proof::Certificate(_) => None,
+        CredentialValue::Scram(scram) => Some(scram),
+        CredentialValue::Basic(_) | CredentialValue::Certificate(_) => None,
     }
 }
 
@@ -217,7 +217,7 @@ mod tests {
             name: "s".into(),
             created_ms: 0,
             client_type: ClientType::Device,
-            proof: Proof::Scram(scram),
+            proof: CredentialValue::Scram(scram),
         })
     }
 

@@ -73,7 +73,7 @@ impl FrameApplier {
                 };
                 self.apply_rows(offset, &rows, read_relaxed_flag(&frame.metadata)?);
             }
-            FrameKind::Received
+            FrameKind::Pubrec
             | FrameKind::PacketIdRange
             | FrameKind::QueueOpen
             | FrameKind::QueueRemove => self.queues.apply(offset, frame.kind, &frame.metadata)?,
@@ -146,7 +146,7 @@ pub(super) fn replay(
             }
             Ok(())
         }
-        FrameKind::Received
+        FrameKind::Pubrec
         | FrameKind::PacketIdRange
         | FrameKind::QueueOpen
         | FrameKind::QueueRemove => queues.apply(offset, kind, metadata),

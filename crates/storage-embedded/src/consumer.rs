@@ -107,7 +107,7 @@ impl ReadBack {
                     self.retained = Some((offset, rows));
                 }
             }
-            FrameKind::Received
+            FrameKind::Pubrec
             | FrameKind::PacketIdRange
             | FrameKind::QueueOpen
             | FrameKind::QueueRemove => {}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_storage::{
     AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, Durability, DurableQueues, LogBatch,
-    PacketIdRange, Page, QueueAppend, QueueHistory, QueueKey, QueuePointer, QueueState,
+    PacketIdRange, Page, QueueAppend, IntegrationProgress, QueueKey, QueuePointer, QueueState,
     QueuedMessage, RetentionLimits, StorageError, pending_append,
 };
 use sluice_telemetry::clock::expiry_ms;
@@ -163,7 +163,7 @@ impl EmbeddedQueues {
         incarnation: u64,
         since_ms: u64,
     ) -> Result<u64, StorageError> {
-        let QueueHistory { first_seq, next_seq, .. } = self.queues.history(key, incarnation)?;
+        let IntegrationProgress { first_seq, next_seq, .. } = self.queues.progress(key, incarnation)?;
         let (mut from, mut to) = (first_seq, next_seq);
         while from < to {
             let middle = from + (to - from) / 2;
@@ -294,7 +294,7 @@ impl DurableQueues for EmbeddedQueues {
         ticket: u64,
     ) {
         let metadata = received_frame(queue, incarnation, seqs);
-        self.submit(FrameKind::Received, metadata, sink, ticket);
+        self.submit(FrameKind::Pubrec, metadata, sink, ticket);
     }
 
     fn reserve_ids(
@@ -344,7 +344,7 @@ impl DurableQueues for EmbeddedQueues {
         queue: &QueueKey,
         incarnation: u64,
         limits: RetentionLimits,
-    ) -> BoxFuture<'_, Result<QueueHistory, StorageError>> {
+    ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
         let queue = queue.clone();
         Box::pin(async move {
             self.queues.limit_history(&queue, incarnation, limits.max_bytes);
@@ -355,7 +355,7 @@ impl DurableQueues for EmbeddedQueues {
                 let end = self.first_received_since(&queue, incarnation, since_ms).await?;
                 self.queues.remove_history(&queue, incarnation, end);
             }
-            self.queues.history(&queue, incarnation)
+            self.queues.progress(&queue, incarnation)
         })
     }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Appended, LogBatch, PacketIdRange, QueueEntry, QueueHistory, QueuePointer, QueueState,
+    Appended, LogBatch, PacketIdRange, QueueEntry, IntegrationProgress, QueuePointer, QueueState,
     QueuedMessage, SourceId,
 };
 
@@ -391,13 +391,13 @@ impl Queue {
         Some(delta)
     }
 
-    pub(super) fn history(&self) -> QueueHistory {
+    pub(super) fn progress(&self) -> IntegrationProgress {
         let (first_seq, next_seq) = (self.floor(), self.meta.next_seq);
         let position = self.meta.sent_below.clamp(first_seq, next_seq);
         let unsent = self.meta.extents.iter().filter(|(end, _)| *end > position);
         let unsent_bytes =
             if position < next_seq { unsent.map(|(_, bytes)| bytes).sum() } else { 0 };
-        QueueHistory { first_seq, position, next_seq, unsent_bytes, lost: self.lost }
+        IntegrationProgress { first_seq, position, next_seq, unsent_bytes, lost: self.lost }
     }
 
     pub(super) fn limit_history(&mut self, max_bytes: u64) -> CounterDelta {
@@ -539,7 +539,7 @@ impl Queue {
     /// The number of messages that are lost when the queue is removed.
     pub(super) fn lost_on_removal(&self) -> u64 {
         if self.history_bytes.is_some() {
-            let QueueHistory { position, next_seq, .. } = self.history();
+            let IntegrationProgress { position, next_seq, .. } = self.progress();
             return next_seq - position;
         }
         self.depth() + self.trimmed.len() as u64

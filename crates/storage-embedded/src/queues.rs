@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use ahash::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use sluice_storage::{
-    Appended, LogBatch, QueueAppend, QueueHistory, QueueKey, QueuePointer, QueueState,
+    Appended, LogBatch, QueueAppend, IntegrationProgress, QueueKey, QueuePointer, QueueState,
     QueuedMessage, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
@@ -212,7 +212,7 @@ impl Queues {
                 let (key, incarnation) = read_queue_frame(metadata)?;
                 self.apply_remove(offset, &key, incarnation);
             }
-            FrameKind::Received => {
+            FrameKind::Pubrec => {
                 let (key, incarnation, seqs) = read_received_frame(metadata)?;
                 self.modify(&key, incarnation, |queue| queue.mark_received(&seqs));
             }
@@ -428,13 +428,13 @@ impl Queues {
         keys.iter().filter_map(bytes).max().unwrap_or(0)
     }
 
-    pub(super) fn history(
+    pub(super) fn progress(
         &self,
         key: &QueueKey,
         incarnation: u64,
-    ) -> Result<QueueHistory, StorageError> {
+    ) -> Result<IntegrationProgress, StorageError> {
         let mut shard = self.shard(key);
-        shard.find(key, incarnation).map(|queue| queue.history()).ok_or(StorageError::Fenced)
+        shard.find(key, incarnation).map(|queue| queue.progress()).ok_or(StorageError::Fenced)
     }
 
     pub(super) fn limit_history(&self, key: &QueueKey, incarnation: u64, max_bytes: u64) {

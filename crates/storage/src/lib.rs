@@ -34,7 +34,7 @@ pub use traits::{
     AppendOutcome, AppendSink, Appended, ApplicationTopics, Backlog, BoxFuture, ClusterChange,
     Committed, DirectCopy, DropStats, DropStatsRow, Durability, DurableQueues, LogBatch,
     LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position, PublishLog, QueueAppend,
-    QueueEntry, QueueHistory, QueuePointer, QueueState, QueuedMessage, ResolvedRow, Resolver,
+    QueueEntry, IntegrationProgress, QueuePointer, QueueState, QueuedMessage, ResolvedRow, Resolver,
     RetentionLimits, Row, SourceId, StorageError, Stores, Table, TableObserver, TableStore,
     TokenBucket, TopicOwner,
 };

@@ -488,7 +488,7 @@ pub struct RetentionLimits {
 /// Describes an integration's queue. Such a queue keeps messages after they have been sent, so that
 /// they can be sent again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct QueueHistory {
+pub struct IntegrationProgress {
     /// The sequence number of the oldest message.
     pub first_seq: u64,
     /// All messages below this sequence number have been sent.
@@ -581,7 +581,7 @@ pub trait DurableQueues: Send + Sync {
     /// Writes that completed before the returned time can no longer be lost, for example in a Redis
     /// failover. Returns `None` if the store may still lose any write. A commit waits until its
     /// writes are safe, so that a restarted node repeats any write that may have been lost.
-    fn safe_before(&self) -> Option<Instant> {
+    fn durable_before(&self) -> Option<Instant> {
         Some(Instant::now())
     }
 
@@ -659,7 +659,7 @@ pub trait DurableQueues: Send + Sync {
         _queue: &QueueKey,
         _incarnation: u64,
         _limits: RetentionLimits,
-    ) -> BoxFuture<'_, Result<QueueHistory, StorageError>> {
+    ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
         Box::pin(async { Err(unsupported()) })
     }
 

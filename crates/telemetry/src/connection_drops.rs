@@ -113,7 +113,7 @@ mod tests {
     fn a_counter_is_removed_after_its_connection_is_closed() {
         let counters = DropCounters::default();
         let (client, topic) = ("c".into(), "t".into());
-        let reason = DropReason::ProcessingGiveUp;
+        let reason = DropReason::InvalidBridgeTopic;
         let counter = Arc::new(DropCounter { client, topic, reason, count: AtomicU64::new(1) });
         assert!(counters.add(&counter));
         counter.count.fetch_add(2, Ordering::Release);

@@ -20,7 +20,7 @@ named_values! {
         SessionEnded = "Session ended",
         DeliveryFailed = "Delivery failed",
         /// An MQTT bridge's incoming message has no valid topic.
-        ProcessingGiveUp = "Processing give up",
+        InvalidBridgeTopic = "Processing give up",
         InternalError = "Internal error",
         /// The publisher or the subscriber is not authorized.
         NotAuthorized = "Not authorized",

@@ -391,7 +391,7 @@ pub fn clear() {
 mod tests {
     use super::*;
 
-    const REASON: DropReason = DropReason::ProcessingGiveUp;
+    const REASON: DropReason = DropReason::InvalidBridgeTopic;
 
     fn key(client: usize) -> Key {
         let client = client.to_string().into();

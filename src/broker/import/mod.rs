@@ -193,8 +193,8 @@ fn add_advice(error: impl Display) -> String {
 fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(), BoxError> {
     let existing: HashMap<_, _> =
         security.credentials().into_iter().map(|old| (old.key(), old)).collect();
-    for CredentialDraft { name, proof, .. } in drafts {
-        if let Some(old) = existing.get(&proof.key()).filter(|old| old.name != name.trim()) {
+    for CredentialDraft { name, value, .. } in drafts {
+        if let Some(old) = existing.get(&value.key()).filter(|old| old.name != name.trim()) {
             return Err(format!(
                 "user {name}: Sluice has the credential {:?} for the same client; nothing was \
                  imported; delete one of the two, or give them the same name and add --overwrite",

@@ -125,7 +125,7 @@ impl Writer {
         // The next commit contains the current state.
         self.advance_log().await?;
         self.discard_log().await?;
-        self.skip_until(|| queues.safe_before().is_some_and(|safe| safe >= written)).await
+        self.skip_until(|| queues.durable_before().is_some_and(|safe| safe >= written)).await
     }
 
     /// Reads and commits the log without processing it, until `is_done` returns true.

@@ -200,7 +200,7 @@ impl Receiver {
         }
         let topic = self.local_topic(publish);
         let Some(topic) = topic.filter(|topic| check_topic_name(topic).is_ok()) else {
-            let (reason, direction) = (DropReason::ProcessingGiveUp, Direction::Inbound);
+            let (reason, direction) = (DropReason::InvalidBridgeTopic, Direction::Inbound);
             record_dropped(reason, direction, client_id, publish.topic, 1);
             return None;
         };

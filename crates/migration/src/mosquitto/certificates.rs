@@ -3,7 +3,7 @@
 //! Mosquitto accepts every certificate of its CA, and uses the common name as the user name. So
 //! each user in the ACL file gets a credential, and one more credential matches all other names.
 
-use sluice_security::{AuthRules, Certificate, ClientType, CredentialDraft, Proof};
+use sluice_security::{AuthRules, Certificate, ClientType, CredentialDraft, CredentialValue};
 
 use super::acl::Acl;
 use super::listeners::{Listener, Login};
@@ -58,6 +58,6 @@ fn any_name(rules: Vec<(String, AuthRules)>) -> Certificate {
 }
 
 fn credential(name: String, certificate: Certificate) -> CredentialDraft {
-    let (client_type, proof) = (ClientType::Device, Proof::Certificate(certificate));
-    CredentialDraft { id: None, name, client_type, proof, password: None }
+    let (client_type, value) = (ClientType::Device, CredentialValue::Certificate(certificate));
+    CredentialDraft { id: None, name, client_type, value, password: None }
 }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use sluice_security::{
     AuthRules, Certificate, ClientType, CredentialDraft, ImportedCredential, ImportedPassword,
-    Proof, Scram, ScramHash, as_filter,
+    CredentialValue, Scram, ScramHash, as_filter,
 };
 
 use super::{RestApi, pages};
@@ -187,7 +187,7 @@ impl Credential {
             server_key: bytes(&value.server_key)?,
             rules: translate_rules(value.auth_rules)?,
         };
-        Ok(self.draft(Proof::Scram(scram)))
+        Ok(self.draft(CredentialValue::Scram(scram)))
     }
 
     fn certificate(self) -> Result<CredentialDraft, String> {
@@ -201,13 +201,13 @@ impl Credential {
         };
         match certificate.invalid_reason() {
             Some(problem) => Err(problem),
-            None => Ok(self.draft(Proof::Certificate(certificate))),
+            None => Ok(self.draft(CredentialValue::Certificate(certificate))),
         }
     }
 
-    fn draft(self, proof: Proof) -> CredentialDraft {
+    fn draft(self, value: CredentialValue) -> CredentialDraft {
         let Self { name, client_type, .. } = self;
-        CredentialDraft { id: None, name, client_type, proof, password: None }
+        CredentialDraft { id: None, name, client_type, value, password: None }
     }
 }
 
@@ -275,11 +275,11 @@ pub(super) fn note_wildcard_rules(import: &mut Import) {
     for credential in &import.credentials {
         lists.push((credential.name.as_deref().unwrap_or_default(), &credential.subscribe));
     }
-    for CredentialDraft { name, proof, .. } in &import.other_credentials {
-        match proof {
-            Proof::Basic(basic) => lists.push((name, &basic.rules.subscribe)),
-            Proof::Scram(scram) => lists.push((name, &scram.rules.subscribe)),
-            Proof::Certificate(Certificate { rules, .. }) => {
+    for CredentialDraft { name, value, .. } in &import.other_credentials {
+        match value {
+            CredentialValue::Basic(basic) => lists.push((name, &basic.rules.subscribe)),
+            CredentialValue::Scram(scram) => lists.push((name, &scram.rules.subscribe)),
+            CredentialValue::Certificate(Certificate { rules, .. }) => {
                 lists.extend(rules.iter().map(|(_, rules)| (name.as_str(), &rules.subscribe)));
             }
         }

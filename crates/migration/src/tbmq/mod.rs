@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sluice_mqtt::codec::{ForwardedProperty, put_forwarded_property};
 use sluice_mqtt::{ClientId, QoS};
-use sluice_security::{Block, BlockType, MatchTarget, Proof};
+use sluice_security::{Block, BlockType, MatchTarget, CredentialValue};
 
 use super::{Import, ImportError, Message};
 
@@ -232,10 +232,10 @@ fn enabled_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<Vec<S
          enable those that the credentials need"
             .into(),
     );
-    let needed = import.other_credentials.iter().map(|draft| match draft.proof {
-        Proof::Basic(_) => "MQTT_BASIC",
-        Proof::Scram(_) => "SCRAM",
-        Proof::Certificate(_) => "X_509",
+    let needed = import.other_credentials.iter().map(|draft| match draft.value {
+        CredentialValue::Basic(_) => "MQTT_BASIC",
+        CredentialValue::Scram(_) => "SCRAM",
+        CredentialValue::Certificate(_) => "X_509",
     });
     let needed: BTreeSet<&str> = needed.chain(["MQTT_BASIC"]).collect();
     Ok(needed.into_iter().map(str::to_owned).collect())

@@ -6,7 +6,7 @@ use sluice_storage::BoxFuture;
 
 use super::{AuthOutcome, Authenticator, Provider};
 use crate::Security;
-use crate::credential::{CredentialKey, Proof};
+use crate::credential::{CredentialKey, CredentialValue};
 use crate::hashing::Busy;
 use crate::identity::{ConnectAttempt, Identity, owner_of_user};
 
@@ -45,7 +45,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
     let mut has_credential = false;
     for key in keys.into_iter().flatten() {
         let Some(credential) = security.credentials.find(&key) else { continue };
-        let Proof::Basic(basic) = &credential.proof else { continue };
+        let CredentialValue::Basic(basic) = &credential.value else { continue };
         has_credential = true;
         let is_correct = match (&basic.password, attempt.password) {
             (None, _) => true,

@@ -51,7 +51,7 @@ impl Inbox for SessionInbox {
             match appended {
                 Ok(stored) => stored.await.map_err(|error| error.to_string())?,
                 Err(PublishError::InvalidTopic) => {
-                    let (reason, direction) = (DropReason::ProcessingGiveUp, Direction::Inbound);
+                    let (reason, direction) = (DropReason::InvalidBridgeTopic, Direction::Inbound);
                     let client_id = publisher.client_id.as_str();
                     record_dropped(reason, direction, client_id, &message.topic, 1);
                 }

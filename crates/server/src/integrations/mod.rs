@@ -23,7 +23,7 @@ pub use sluice_integrations::hide_private_settings;
 use sluice_integrations::{
     FieldError, Message, MessageId, Outcome, Permissions, Target, hide_secrets, keep_secrets,
 };
-use sluice_storage::{Position, QueueHistory, StorageError, TableStore};
+use sluice_storage::{Position, IntegrationProgress, StorageError, TableStore};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
 use sluice_telemetry::{clock, task};
 use tokio::task::JoinHandle;
@@ -346,17 +346,17 @@ impl Integrations {
         settings: &Settings,
         status: &Status,
         has_no_worker: bool,
-    ) -> Result<QueueHistory, IntegrationError> {
+    ) -> Result<IntegrationProgress, IntegrationError> {
         let queues = self.sessions.queues();
         let (key, incarnation) = (&queue.key, queue.incarnation);
-        let history = queues.apply_retention(key, incarnation, settings.retention).await?;
-        status.set_history(history);
+        let progress = queues.apply_retention(key, incarnation, settings.retention).await?;
+        status.set_progress(progress);
         if has_no_worker {
-            let sent = history.position.max(1) - 1;
+            let sent = progress.position.max(1) - 1;
             let oldest = queues.read(key, incarnation, sent, 1, 1).await?.messages.pop();
             status.set_oldest(oldest.map(|oldest| oldest.message.batch().received_at_ms()));
         }
-        Ok(history)
+        Ok(progress)
     }
 
     fn metrics(&self) -> Vec<IntegrationMetrics> {

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sluice_storage::{QueueHistory, RetentionLimits};
+use sluice_storage::{IntegrationProgress, RetentionLimits};
 use sluice_telemetry::clock;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub(super) struct Status {
     /// When the broker received the oldest unsent message, or 0 if there is none.
     oldest_ms: AtomicU64,
     /// The sequence numbers and the size of the integration's queue.
-    history: Mutex<QueueHistory>,
+    progress: Mutex<IntegrationProgress>,
 }
 
 /// A snapshot of the status.
@@ -87,7 +87,7 @@ impl Default for Status {
             rejected: zero(),
             retries: zero(),
             oldest_ms: zero(),
-            history: Mutex::default(),
+            progress: Mutex::default(),
         }
     }
 }
@@ -120,17 +120,17 @@ impl Status {
         self.oldest_ms.store(received_ms.unwrap_or(0), Ordering::Relaxed);
     }
 
-    pub(super) fn set_history(&self, history: QueueHistory) {
-        *self.history.lock() = history;
+    pub(super) fn set_progress(&self, progress: IntegrationProgress) {
+        *self.progress.lock() = progress;
     }
 
     /// Records that all messages below this sequence number have been sent.
     pub(super) fn set_position(&self, position: u64) {
-        self.history.lock().position = position;
+        self.progress.lock().position = position;
     }
 
     pub(super) fn set_next_seq(&self, next_seq: u64) {
-        self.history.lock().next_seq = next_seq;
+        self.progress.lock().next_seq = next_seq;
     }
 
     /// `None` until the integration has started.
@@ -145,8 +145,8 @@ impl Status {
             state = State::Retrying { error, next_ms: failure.next_ms };
         }
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let history = *self.history.lock();
-        let lag_messages = history.next_seq.saturating_sub(history.position);
+        let progress = *self.progress.lock();
+        let lag_messages = progress.next_seq.saturating_sub(progress.position);
         let oldest_ms = Some(read(&self.oldest_ms)).filter(|ms| *ms > 0 && lag_messages > 0);
         let lag_ms = oldest_ms.map_or(0, |ms| clock::wall_ms().saturating_sub(ms));
         Some(StatusView {
@@ -156,12 +156,12 @@ impl Status {
             skipped: read(&self.skipped),
             rejected: read(&self.rejected),
             retries: read(&self.retries),
-            lost: history.lost,
+            lost: progress.lost,
             lag_messages,
             lag_ms,
             limit_used_percent: match lag_messages {
                 0 => 0,
-                _ => percent(history.unsent_bytes, limits.max_bytes)
+                _ => percent(progress.unsent_bytes, limits.max_bytes)
                     .max(percent(lag_ms, limits.max_age.as_millis() as u64)),
             },
         })

@@ -461,7 +461,7 @@ mod tests {
             let sender = sender.clone();
             task::spawn("test", async move { sender.send(items(1)).await.done })
         };
-        storage.set_faults(Faults { not_stored: 1000, ..Faults::default() });
+        storage.set_faults(Faults { not_stored_per_mille: 1000, ..Faults::default() });
         let sending = send();
         sender.stop.cancel();
         assert_eq!(sending.await.expect("no panic"), Vec::<u64>::new());

@@ -350,7 +350,7 @@ fn abandon_claim(context: &Arc<Context>, client_id: &ClientId, locked: &mut Lock
         session.will = None;
         session.offline_since_ms = Some(clock::steady_ms());
     }
-    lifecycle::advance(context, client_id, locked, true);
+    lifecycle::handle_offline_session(context, client_id, locked, true);
 }
 
 fn attach_to_routing(context: &Context, client_id: &ClientId, view: SlotView) {

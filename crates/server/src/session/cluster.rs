@@ -52,7 +52,7 @@ pub(super) async fn run(context: Arc<Context>) {
             }
         }
         // A node has joined, left or failed, so any session may have a new owner.
-        if previous.changed() != known.changed() {
+        if previous.last_change() != known.last_change() {
             for client_id in directory.clients() {
                 reconcile(&context, directory, &client_id).await;
             }
@@ -115,7 +115,7 @@ fn take_over(
         row.expiry_s = 0;
     }
     *locked.session() = Some(cluster_claim::session_of_other_node(context, client_id, row));
-    lifecycle::advance(context, client_id, locked, was_connected);
+    lifecycle::handle_offline_session(context, client_id, locked, was_connected);
     groups::client_disconnected(context, client_id);
 }
 

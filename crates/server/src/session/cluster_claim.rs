@@ -295,7 +295,7 @@ fn complete_offline(
     }
     *locked.session() = Some(session);
     lifecycle::displace(context, client_id, old, resumes);
-    lifecycle::advance(context, client_id, locked, true);
+    lifecycle::handle_offline_session(context, client_id, locked, true);
     groups::client_disconnected(context, client_id);
 }
 

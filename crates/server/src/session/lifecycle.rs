@@ -67,19 +67,19 @@ async fn go_offline(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
         // This replaces the Session Expiry Interval of CONNECT (SES-2).
         session.expiry_s = context.config.capped_expiry_s(expiry_s);
     }
-    advance(context, client_id, &mut locked, true);
+    handle_offline_session(context, client_id, &mut locked, true);
     groups::client_disconnected(context, client_id);
 }
 
 /// Handles the expiry of a session's timer.
 pub(super) async fn timer_due(context: &Arc<Context>, client_id: &ClientId) {
     let mut locked = context.registry.lock(client_id).await;
-    advance(context, client_id, &mut locked, false);
+    handle_offline_session(context, client_id, &mut locked, false);
 }
 
 /// Does whatever is due for an offline session: publishes its Will, ends the session, or sets its
 /// next timer. Set `changed` if the session's row has to be stored.
-pub(super) fn advance(
+pub(super) fn handle_offline_session(
     context: &Arc<Context>,
     client_id: &ClientId,
     locked: &mut Locked<'_>,
@@ -156,7 +156,7 @@ async fn will_stored(context: &Arc<Context>, client_id: &ClientId, epoch: u64) {
     }
     match session.conn {
         Some(_) => store(context, client_id, session),
-        None => advance(context, client_id, &mut locked, true),
+        None => handle_offline_session(context, client_id, &mut locked, true),
     }
 }
 
@@ -172,7 +172,7 @@ fn return_messages_and_end(context: &Arc<Context>, client_id: &ClientId) {
         if !session.group_messages_returned {
             groups::return_messages(&context, &client_id, session).await;
         }
-        advance(&context, &client_id, &mut locked, false);
+        handle_offline_session(&context, &client_id, &mut locked, false);
     });
 }
 
@@ -183,7 +183,7 @@ pub(super) fn keep_session(context: &Arc<Context>, client_id: &ClientId, locked:
     if let Some(session) = locked.session().as_mut().filter(is_offline) {
         session.offline_since_ms.get_or_insert_with(clock::steady_ms);
         session.group_messages_returned = false;
-        advance(context, client_id, locked, true);
+        handle_offline_session(context, client_id, locked, true);
     }
 }
 
@@ -204,7 +204,7 @@ pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut 
     }
     session.expiry_s = 0;
     if !disconnect(session) {
-        advance(context, client_id, locked, false);
+        handle_offline_session(context, client_id, locked, false);
     }
 }
 

@@ -96,7 +96,7 @@ impl Node {
     /// off.
     pub(super) fn crash(mut self, will_grace: Duration) -> Self {
         self.dispatcher.abort();
-        self.recover();
+        self.clear_faults();
         let memory = Memory::new(MemoryConfig::default());
         let memory = std::mem::replace(&mut self.memory, memory).crash();
         Self::with_storage(memory, config(1 << 20), will_grace)
@@ -158,7 +158,7 @@ impl Node {
     }
 
     fn reject_appends(&self) {
-        self.memory.set_faults(Faults { not_stored: 1000, ..Faults::default() });
+        self.memory.set_faults(Faults { not_stored_per_mille: 1000, ..Faults::default() });
     }
 
     fn delay_appends(&self, delay: Duration) {
@@ -170,7 +170,7 @@ impl Node {
         self.memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
     }
 
-    pub(super) fn recover(&self) {
+    pub(super) fn clear_faults(&self) {
         self.memory.set_faults(Faults::default());
     }
 
@@ -301,7 +301,7 @@ async fn a_repeated_message_is_stored_if_the_first_one_was_not() {
         } else {
             assert_eq!(client.expect(PUBREC).await, [0, 7, 0x80]);
         }
-        node.recover();
+        node.clear_faults();
         let mut client = node.connect(level, b'p').await;
         client.publish(true, 7, b"m").await;
         client.complete_exchange(7).await;
@@ -324,7 +324,7 @@ async fn a_repeated_pubrel_is_stored_if_the_first_one_was_not() {
         node.reject_appends();
         client.send(PUBREL, &[0, 7]).await;
         client.expect_end().await;
-        node.recover();
+        node.clear_faults();
         let mut client = node.connect(level, b'p').await;
         client.send(PUBREL, &[0, 7]).await;
         assert_eq!(client.expect(PUBCOMP).await, [0, 7]);
@@ -457,7 +457,7 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
     node.reject_appends();
     client.send(0x82, &[0, 1, 0, 0, 1, b't', 1]).await;
     assert_eq!(client.expect(0x90).await, [0, 1, 0, 0x80]);
-    node.recover();
+    node.clear_faults();
     publisher.publish(false, 1, b"1").await;
     publisher.complete_exchange(1).await;
     client.expect_silence().await;
@@ -465,7 +465,7 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
     node.reject_appends();
     client.send(0xA2, &[0, 2, 0, 0, 1, b't']).await;
     assert_eq!(client.expect(0xB0).await, [0, 2, 0, 0x80]);
-    node.recover();
+    node.clear_faults();
     publisher.publish(false, 2, b"2").await;
     publisher.complete_exchange(2).await;
     assert_eq!(client.receive().await, b'2', "the client is still subscribed");
@@ -482,7 +482,7 @@ async fn a_removal_is_repeated_until_it_is_stored() {
     assert_eq!(node.sessions.remove("a", None).await, Err(SessionError::Unavailable));
     let recover = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        node.recover();
+        node.clear_faults();
     };
     let (removed, ()) = tokio::join!(node.sessions.remove("b", None), recover);
     assert_eq!(removed, Ok(()));
@@ -542,7 +542,7 @@ async fn server_messages_that_were_not_stored_do_not_count_as_retained() {
     for number in 0..MAX_RETAINED {
         assert_eq!(publish(number).await, Err(PublishError::NotConfirmed));
     }
-    node.recover();
+    node.clear_faults();
     for number in MAX_RETAINED..2 * MAX_RETAINED {
         assert_eq!(publish(number).await, Ok(false), "stored, and has no subscribers");
     }

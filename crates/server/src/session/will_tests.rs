@@ -76,7 +76,7 @@ async fn a_will_is_retried_until_it_is_stored() {
         node.reject_messages();
         drop(client);
         tokio::time::sleep(A_WHILE).await;
-        node.recover();
+        node.clear_faults();
         assert_eq!(subscriber.receive().await, b'1');
         tokio::time::sleep(A_WHILE).await;
         let node = node.restart();

@@ -272,7 +272,7 @@ pub(super) struct KafkaLogConsumer {
 /// such as a heartbeat, replaces the last entry, so the list stays short even if there is no commit
 /// for a long time.
 fn remember_members(list: &mut VecDeque<(u64, Arc<Members>)>, offset: u64, members: &Arc<Members>) {
-    match list.back_mut().filter(|(_, last)| last.changed() == members.changed()) {
+    match list.back_mut().filter(|(_, last)| last.last_change() == members.last_change()) {
         Some((_, last)) => *last = Arc::clone(members),
         None => list.push_back((offset, Arc::clone(members))),
     }

@@ -245,8 +245,8 @@ impl DurableQueues for RedisQueues {
         self.shards.shard_number(self.keys(queue).slot)
     }
 
-    fn safe_before(&self) -> Option<Instant> {
-        self.shards.safe_before()
+    fn durable_before(&self) -> Option<Instant> {
+        self.shards.durable_before()
     }
 
     fn read(

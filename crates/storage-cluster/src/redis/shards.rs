@@ -314,15 +314,15 @@ impl Shards {
 
     /// Redis can no longer lose writes that it executed before this moment. `None`: it may still
     /// lose any write.
-    pub(super) fn safe_before(&self) -> Option<Instant> {
+    pub(super) fn durable_before(&self) -> Option<Instant> {
         let replica_lag = self.settings.replica_lag;
-        let safe_before = |shard: Arc<Shard>| {
+        let durable_before = |shard: Arc<Shard>| {
             let master = (*shard.master.lock())?;
-            let safe_before = master.last_reply.checked_sub(replica_lag)?;
+            let durable_before = master.last_reply.checked_sub(replica_lag)?;
             // Writes that were replayed on this master count as executed at `since`.
-            (safe_before >= master.since || replica_lag.is_zero()).then_some(safe_before)
+            (durable_before >= master.since || replica_lag.is_zero()).then_some(durable_before)
         };
-        let all: Option<Vec<Instant>> = self.masters().into_iter().map(safe_before).collect();
+        let all: Option<Vec<Instant>> = self.masters().into_iter().map(durable_before).collect();
         all?.into_iter().min()
     }
 

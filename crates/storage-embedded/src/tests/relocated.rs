@@ -200,9 +200,9 @@ async fn appending_pointers_has_the_same_result_as_appending_entries() {
         assert!(!queues.try_append_pointers(&keys[1], 1, &batch, &pointers), "already added");
         engine.consumer.commit(batch.end, &mut Vec::new);
     }
-    let history = |key| engine.embedded.checkpointer.queues.history(key, 1).expect("exists");
-    assert_eq!(history(&keys[0]), history(&keys[1]));
-    let lost = history(&keys[1]).lost as usize;
+    let progress = |key| engine.embedded.checkpointer.queues.progress(key, 1).expect("exists");
+    assert_eq!(progress(&keys[0]), progress(&keys[1]));
+    let lost = progress(&keys[1]).lost as usize;
     assert!(lost > 0);
     assert_eq!(texts(&engine, &keys[1]).await, messages[lost..]);
     engine.checkpoint();

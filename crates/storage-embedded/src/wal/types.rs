@@ -17,7 +17,7 @@ pub enum FrameKind {
     /// Table rows.
     Rows = 3,
     /// Marks queue entries whose PUBREC has arrived.
-    Received = 4,
+    Pubrec = 4,
     /// Reserves packet ids for queue entries.
     PacketIdRange = 5,
     QueueOpen = 6,
@@ -30,7 +30,7 @@ impl FrameKind {
             1 => Some(FrameKind::Publishes),
             2 => Some(FrameKind::Direct),
             3 => Some(FrameKind::Rows),
-            4 => Some(FrameKind::Received),
+            4 => Some(FrameKind::Pubrec),
             5 => Some(FrameKind::PacketIdRange),
             6 => Some(FrameKind::QueueOpen),
             7 => Some(FrameKind::QueueRemove),

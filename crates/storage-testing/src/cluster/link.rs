@@ -90,7 +90,7 @@ impl Link {
     /// Decides at random whether the next append fails without a response. If so, returns
     /// `Some(is_stored)`.
     pub(super) fn draw_in_doubt(&self) -> Option<bool> {
-        let in_doubt = u64::from(self.state.lock().faults.in_doubt);
-        (in_doubt > 0 && self.draw(1000) < in_doubt).then(|| self.draw(2) == 0)
+        let in_doubt_per_mille = u64::from(self.state.lock().faults.in_doubt_per_mille);
+        (in_doubt_per_mille > 0 && self.draw(1000) < in_doubt_per_mille).then(|| self.draw(2) == 0)
     }
 }

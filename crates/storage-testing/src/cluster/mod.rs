@@ -53,7 +53,7 @@ pub struct LinkFaults {
     /// Each request and each answer takes up to this long.
     pub delay: Duration,
     /// How many log appends per thousand fail without an answer. Half of these are stored.
-    pub in_doubt: u32,
+    pub in_doubt_per_mille: u32,
     /// The node reaches neither the log nor the queues, as if it were suspended.
     pub is_partitioned: bool,
 }

@@ -231,7 +231,7 @@ impl NodeLog {
                 if is_new {
                     self.peers.apply(position, logged.run, membership);
                 }
-                let has_changed = logged.members.changed() == position;
+                let has_changed = logged.members.last_change() == position;
                 let new_batch = if has_changed { NewBatch::Always } else { NewBatch::Never };
                 let nodes = ClusterChange::Nodes(Arc::clone(&logged.members));
                 self.unrouted.push_change(position, nodes, new_batch);

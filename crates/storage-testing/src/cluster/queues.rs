@@ -338,10 +338,10 @@ impl DurableQueues for NodeQueues {
         Box::pin(async move { reply.await.map(|_| ()) })
     }
 
-    fn safe_before(&self) -> Option<Instant> {
+    fn durable_before(&self) -> Option<Instant> {
         let master = *self.master.lock();
-        let safe_before = master.last_reply.checked_sub(REPLICA_LAG)?;
-        (safe_before >= master.since).then_some(safe_before)
+        let durable_before = master.last_reply.checked_sub(REPLICA_LAG)?;
+        (durable_before >= master.since).then_some(durable_before)
     }
 
     fn read(

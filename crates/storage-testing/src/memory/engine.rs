@@ -239,10 +239,10 @@ impl State {
     /// Decides whether the next append is stored, and whether its outcome is in doubt.
     fn draw_outcome(&mut self) -> (bool, bool) {
         let draw = self.rng.below(1000);
-        let Faults { not_stored, in_doubt, .. } = self.faults;
-        if draw < u64::from(not_stored) {
+        let Faults { not_stored_per_mille, in_doubt_per_mille, .. } = self.faults;
+        if draw < u64::from(not_stored_per_mille) {
             (false, false)
-        } else if draw < u64::from(not_stored + in_doubt) {
+        } else if draw < u64::from(not_stored_per_mille + in_doubt_per_mille) {
             (self.rng.below(2) == 0, true)
         } else {
             (true, false)

@@ -29,9 +29,9 @@ pub struct Faults {
     /// The maximum delay before an append settles. Appends still settle in order.
     pub delay: Duration,
     /// How many appends per thousand are rejected (`NotStored`).
-    pub not_stored: u32,
+    pub not_stored_per_mille: u32,
     /// How many appends per thousand end as `InDoubt`. Some of these are stored.
-    pub in_doubt: u32,
+    pub in_doubt_per_mille: u32,
     /// Rejects all messages and accepts table rows.
     pub reject_messages: bool,
     /// A crash loses records that are not durable, and may restore an older snapshot.
@@ -40,7 +40,7 @@ pub struct Faults {
 
 impl Faults {
     fn rejects_all(self) -> bool {
-        self.not_stored >= 1000
+        self.not_stored_per_mille >= 1000
     }
 }
 

@@ -166,7 +166,7 @@ impl Members {
     }
 
     /// The position at which a node last joined, left or failed.
-    pub fn changed(&self) -> u64 {
+    pub fn last_change(&self) -> u64 {
         self.changed
     }
 

@@ -274,7 +274,7 @@ fn meaning(reason: DropReason) -> &'static str {
             "The topic is reserved or has too many levels, Kafka rejected the message, or it was \
              removed from an integration's full list of rejected messages."
         }
-        DropReason::ProcessingGiveUp => "An MQTT bridge's incoming message has no valid topic.",
+        DropReason::InvalidBridgeTopic => "An MQTT bridge's incoming message has no valid topic.",
         DropReason::InternalError => "A QoS 0 message could not be stored.",
         DropReason::NotAuthorized => "The publisher or the subscriber may not use the topic.",
         DropReason::StorageDamaged => "The stored message cannot be read.",

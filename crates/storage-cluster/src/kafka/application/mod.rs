@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use sluice_storage::{
     AppendOutcome, AppendSink, Appended, ApplicationTopics, Backlog, BoxFuture, DurableQueues,
-    PacketIdRange, Page, QueueAppend, QueueHistory, QueueKey, QueueState, RetentionLimits,
+    PacketIdRange, Page, QueueAppend, IntegrationProgress, QueueKey, QueueState, RetentionLimits,
     StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped, task};
@@ -284,7 +284,7 @@ impl Inner {
         queue: QueueKey,
         incarnation: u64,
         limits: RetentionLimits,
-    ) -> Result<QueueHistory, StorageError> {
+    ) -> Result<IntegrationProgress, StorageError> {
         let log = self.log(&queue, incarnation).ok_or(StorageError::Fenced)?;
         let (inner, topic) = (Arc::clone(self), log.topic.clone());
         let has_changed = *log.limits.lock() != Some(limits);
@@ -299,7 +299,7 @@ impl Inner {
         *log.limits.lock() = Some(limits);
         let next_seq = bounds.end.max(log.end());
         let position = log.state.lock().acked_below().clamp(bounds.low, next_seq);
-        Ok(QueueHistory {
+        Ok(IntegrationProgress {
             first_seq: bounds.low,
             position,
             next_seq,
@@ -433,8 +433,8 @@ impl DurableQueues for ApplicationQueues {
         APPLICATION_SHARD
     }
 
-    fn safe_before(&self) -> Option<Instant> {
-        self.0.other_queues.safe_before()
+    fn durable_before(&self) -> Option<Instant> {
+        self.0.other_queues.durable_before()
     }
 
     fn read(
@@ -558,7 +558,7 @@ impl DurableQueues for ApplicationQueues {
         queue: &QueueKey,
         incarnation: u64,
         limits: RetentionLimits,
-    ) -> BoxFuture<'_, Result<QueueHistory, StorageError>> {
+    ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
         Box::pin(self.0.apply_retention(queue.clone(), incarnation, limits))
     }
 

@@ -97,7 +97,7 @@ fn frame(ticket: u64, body_len: usize) -> Frame {
         FrameKind::Publishes,
         FrameKind::Direct,
         FrameKind::Rows,
-        FrameKind::Received,
+        FrameKind::Pubrec,
         FrameKind::PacketIdRange,
     ];
     let kind = kinds[(ticket % 5) as usize];
