@@ -17,6 +17,7 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wir
 /// tests.
 fn start(services: &Services, append_timeout: Duration) -> Broker {
     let mut start = Start::new()
+        .default_timeouts()
         .env("QUEUE_APPEND_TIMEOUT_MS", append_timeout.as_millis())
         .env("ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS", 1000)
         .env("TB_KAFKA_ADMIN_COMMAND_TIMEOUT_SEC", 2);

@@ -34,7 +34,12 @@ pub(crate) fn nodes_with_own_settings(
     services()?;
     let prefix = format!("n{}.", CLUSTERS.fetch_add(1, Ordering::Relaxed));
     let start = |(node, own): (&str, &Vec<(String, String)>)| {
-        let start = Start::new()
+        // The tests that allow all warnings are those that inject faults.
+        let start = match allowed.contains(&"WARN") {
+            true => Start::new().default_timeouts(),
+            false => Start::new(),
+        };
+        let start = start
             .env("TB_SERVICE_ID", node)
             .env("TB_KAFKA_PREFIX", &prefix)
             .env("CACHE_PREFIX", &prefix);

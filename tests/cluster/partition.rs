@@ -35,6 +35,7 @@ impl Partition {
             let start =
                 all.iter().fold(Start::new(), |start, (name, value)| start.env(name, value));
             start
+                .default_timeouts()
                 .env("TB_SERVICE_ID", name)
                 .env("TB_KAFKA_PREFIX", "partition.")
                 .env("CACHE_PREFIX", "partition.")

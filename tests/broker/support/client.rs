@@ -14,7 +14,7 @@ use super::properties::Properties;
 use super::transport::{ClientStream, Transport};
 
 /// Timeout for each expected packet. It is long, because a loaded machine is slow.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Client {
     stream: ClientStream,

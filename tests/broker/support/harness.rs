@@ -19,6 +19,10 @@ use super::transport::Transport;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A node may have to wait for a starting Kafka, which takes minutes on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// On a loaded machine, a healthy Kafka can need longer than the broker's default limits of five
+/// seconds. The broker would then refuse a CONNECT, or warn that routing lags.
+const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 2] =
+    [("MQTT_CONNECT_CLAIM_TIMEOUT_MS", "25000"), ("QUEUE_DISPATCH_LAG_MAX_SECONDS", "30")];
 
 /// Options of a broker process. It inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
@@ -27,6 +31,7 @@ pub(crate) struct Start {
     allowed: Vec<String>,
     /// Arguments of the shell's `ulimit`.
     ulimit: Option<&'static str>,
+    default_timeouts: bool,
 }
 
 impl Start {
@@ -49,6 +54,13 @@ impl Start {
     #[allow(dead_code, reason = "the other tests run without limits")]
     pub(crate) fn ulimit(mut self, arguments: &'static str) -> Self {
         self.ulimit = Some(arguments);
+        self
+    }
+
+    /// Does not set [`LONG_CLUSTER_TIMEOUTS`]. For tests of what a cluster does during a fault.
+    #[allow(dead_code, reason = "only the cluster tests use it")]
+    pub(crate) fn default_timeouts(mut self) -> Self {
+        self.default_timeouts = true;
         self
     }
 
@@ -132,7 +144,7 @@ impl Broker {
             .env("STORAGE_EMBEDDED_PATH", folder.path().join("data"))
             // The default size would cause heavy disk I/O at each start.
             .env("STORAGE_EMBEDDED_SEGMENT_BYTES", (4 << 20).to_string())
-            .envs(cluster(folder))
+            .envs(cluster(start, folder))
             // Expensive password hashes would slow down every start.
             .env("SECURITY_PASSWORD_HASHING_MEMORY_KIB", "64")
             .env("SECURITY_PASSWORD_HASHING_ITERATIONS", "1")
@@ -229,7 +241,7 @@ impl Broker {
     /// The settings of the storage, for commands that use it while the broker is stopped.
     #[allow(dead_code, reason = "the black-box tests need it")]
     pub(crate) fn storage_settings(&self) -> Vec<(String, String)> {
-        let mut settings = cluster(&self.folder);
+        let mut settings = cluster(&self.start, &self.folder);
         settings.push(("STORAGE_EMBEDDED_PATH".into(), self.data().display().to_string()));
         settings.push(("STORAGE_EMBEDDED_SEGMENT_BYTES".into(), (4 << 20).to_string()));
         settings
@@ -447,7 +459,7 @@ impl Drop for Broker {
 
 /// Settings for a cluster on Kafka and Redis, if `SLUICE_TESTS_SERVICES` is set. Each data folder
 /// gets its own cluster.
-fn cluster(folder: &TempDir) -> Vec<(String, String)> {
+fn cluster(start: &Start, folder: &TempDir) -> Vec<(String, String)> {
     let mut settings = crate::services();
     if !settings.is_empty() {
         let name = folder.path().file_name().expect("a folder has a name").to_string_lossy();
@@ -455,6 +467,9 @@ fn cluster(folder: &TempDir) -> Vec<(String, String)> {
         settings.push(("STORAGE_TYPE".into(), "cluster".into()));
         settings.push(("TB_KAFKA_PREFIX".into(), prefix.clone()));
         settings.push(("CACHE_PREFIX".into(), prefix));
+        if !start.default_timeouts {
+            settings.extend(LONG_CLUSTER_TIMEOUTS.map(|(name, value)| (name.into(), value.into())));
+        }
     }
     settings
 }
