@@ -805,10 +805,9 @@ security:
   # there is none.
   credentials-file: "${SECURITY_CREDENTIALS_FILE:}"
   mqtt:
-    # [a list of these names: basic, x509, jwt, http, default basic,x509,jwt,http] The order in
-    # which Sluice asks the enabled providers. The first one that accepts or refuses the client
-    # decides. If none does, the client is refused. Administrators can select other providers and
-    # another order while Sluice runs.
+    # [a list of names, default basic,x509,jwt,http] The order in which Sluice asks the enabled
+    # providers. The first one that accepts or refuses the client decides. If none does, the client
+    # is refused. Administrators can select other providers and another order while Sluice runs.
     auth-order: "${SECURITY_MQTT_AUTH_ORDER:basic,x509,jwt,http}"
     basic:
       # [true or false, default false] Check user names, client IDs and passwords.

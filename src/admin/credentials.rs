@@ -10,8 +10,8 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sluice_security::{
-    AuthRules, Basic, Certificate, ClientType, Credential, CredentialDraft, CredentialKey, CredentialValue,
-    Scram, ScramHash,
+    AuthRules, Basic, Certificate, ClientType, Credential, CredentialDraft, CredentialKey,
+    CredentialValue, Scram, ScramHash,
 };
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -289,7 +289,9 @@ async fn list_v2(
 impl Filters {
     fn matches(&self, credential: &Credential) -> bool {
         let (client_id, username) = match &credential.value {
-            CredentialValue::Basic(basic) => (basic.client_id.as_deref(), basic.username.as_deref()),
+            CredentialValue::Basic(basic) => {
+                (basic.client_id.as_deref(), basic.username.as_deref())
+            }
             CredentialValue::Scram(scram) => (None, Some(scram.username.as_str())),
             CredentialValue::Certificate(_) => (None, None),
         };

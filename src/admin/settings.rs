@@ -5,13 +5,14 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
-use sluice_settings::{Origin, comments, redact};
+use sluice_settings::{Origin, redact};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Api;
 use super::access::Viewer;
+use crate::config::schema;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(list))
@@ -58,5 +59,5 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<SettingsBody> {
             key: comment.key,
         })
     };
-    Json(SettingsBody { data: comments().into_iter().filter_map(setting).collect() })
+    Json(SettingsBody { data: schema().comments().into_iter().filter_map(setting).collect() })
 }

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use sluice_settings::{Env, Reader, SettingComment, comments, load};
+use sluice_settings::{Env, Reader, SettingComment};
 
-use super::modules;
+use super::{modules, schema};
 
 const INTRODUCTION: &str = r#"# Configuration
 
@@ -117,11 +117,11 @@ const GROUPS: [(&str, &[Section]); 6] = [
 
 #[test]
 fn every_comment_contains_the_actual_format_and_default() {
-    let settings = load(None, &Env::new()).unwrap().by_key;
+    let settings = schema().load(None, &Env::new()).unwrap().by_key;
     let mut reader = Reader::new(&settings);
     modules::read(&mut reader);
     assert_eq!((reader.errors, reader.warnings), (vec![], vec![]), "the defaults must be valid");
-    let entries = comments();
+    let entries = schema().comments();
     for SettingComment { key, format, default, .. } in &entries {
         assert_eq!(Some(format), reader.formats.get(key), "{key}: None if nothing reads it");
         assert_eq!(default, &settings[key].text, "{key}");
@@ -132,7 +132,7 @@ fn every_comment_contains_the_actual_format_and_default() {
 #[test]
 fn every_setting_has_a_variable_of_its_own() {
     let mut variables = BTreeSet::new();
-    for SettingComment { key, variable, .. } in comments() {
+    for SettingComment { key, variable, .. } in schema().comments() {
         assert!(variables.insert(variable), "{key}: its variable belongs to another setting, too");
     }
 }
@@ -152,7 +152,7 @@ fn the_documentation_is_current() {
         }
     }
     let text = format!("{INTRODUCTION}{links}{RULES}{tables}");
-    for SettingComment { key, .. } in comments() {
+    for SettingComment { key, .. } in schema().comments() {
         assert!(text.contains(&format!("`{key}`")), "{key}: no section in GROUPS contains it");
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/configuration.md");
@@ -171,7 +171,9 @@ fn the_documentation_is_current() {
 fn table(prefixes: &[&str]) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();
     for prefix in prefixes {
-        for setting in comments().iter().filter(|setting| section_prefix(&setting.key) == *prefix) {
+        for setting in
+            schema().comments().iter().filter(|setting| section_prefix(&setting.key) == *prefix)
+        {
             let SettingComment { key, variable, format, default, effect } = setting;
             let names = format!("`{key}`<br>`{variable}`");
             let text = format!("{}<br>{format} | {effect}", format_default(default));

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_settings::{self as settings, Reader, Setting, redact};
+use sluice_settings::{self as settings, Reader, Schema, Setting, redact};
 
 pub use sluice_settings::{ConfigErrors, EffectiveSetting, Env, Origin};
 pub use storage::{EmbeddedConfig, EngineKind, Retention, StorageConfig};
@@ -78,6 +78,11 @@ impl Loaded {
     }
 }
 
+/// All settings that this program has.
+pub fn schema() -> Schema {
+    Schema::with(sluice_security::provider_settings())
+}
+
 /// Like [`load`], with the environment of this process.
 pub fn load_for_process(file: Option<&Path>) -> Result<Loaded, ConfigErrors> {
     load(file, &settings::process_env())
@@ -86,12 +91,12 @@ pub fn load_for_process(file: Option<&Path>) -> Result<Loaded, ConfigErrors> {
 /// Loads the configuration from the defaults, `env` and the optional `file`. Returns all errors at
 /// once.
 pub fn load(file: Option<&Path>, env: &Env) -> Result<Loaded, ConfigErrors> {
-    from_settings(settings::load(file, env)?)
+    from_settings(schema().load(file, env)?)
 }
 
 /// Like [`load`], as if `file` contained `text`.
 pub fn load_text(file: &Path, text: &str, env: &Env) -> Result<Loaded, ConfigErrors> {
-    from_settings(settings::load_text(Some(file), text, env)?)
+    from_settings(schema().load_text(Some(file), text, env)?)
 }
 
 fn from_settings(settings: settings::Settings) -> Result<Loaded, ConfigErrors> {

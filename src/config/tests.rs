@@ -435,7 +435,7 @@ fn kafka_settings_of_tbmq_are_supported() {
 fn every_number_is_accepted_or_rejected_with_its_range() {
     let loaded = load(None, &Env::new()).unwrap();
     let mut numbers = 0;
-    for (key, setting) in settings::load(None, &Env::new()).unwrap().by_key {
+    for (key, setting) in schema().load(None, &Env::new()).unwrap().by_key {
         let default = setting.text;
         if default.is_empty() || !default.bytes().all(|byte| byte.is_ascii_digit()) {
             continue;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 use rustix::process::geteuid;
-use sluice_settings::{Setting, load_text, process_env};
+use sluice_settings::{Setting, process_env};
 
 use super::BoxError;
 use crate::broker::Owner;
@@ -59,7 +59,9 @@ impl ConfigFile {
             // The file is optional, and only root can read it.
             env.extend(variables(&fs::read_to_string(SERVICE_ENV_FILE).unwrap_or_default()));
         }
-        let current = load_text(Some(&path), text.as_deref().unwrap_or_default(), &env)?.by_key;
+        let current = config::schema()
+            .load_text(Some(&path), text.as_deref().unwrap_or_default(), &env)?
+            .by_key;
         let (added, conflicts, access_conflicts) = Default::default();
         Ok(Self { path, text, file, write_error, env, current, added, conflicts, access_conflicts })
     }
@@ -121,7 +123,7 @@ impl ConfigFile {
     /// Returns the configuration that Sluice will have after the import.
     pub(super) fn validate(&self) -> Result<Config, ConfigErrors> {
         let text = self.text.clone().unwrap_or_default() + &self.appended_text();
-        if load_text(Some(&self.path), &text, &self.env).is_err() {
+        if config::schema().load_text(Some(&self.path), &text, &self.env).is_err() {
             return Err(ConfigErrors(vec![format!(
                 "{}: the import cannot append to this style of YAML; add the settings above by hand",
                 self.path.display()
@@ -254,7 +256,8 @@ mod tests {
     fn values_survive_being_written() {
         for value in ["/a/b.pem", "a,b", "::", "a: b # c", "", "-", "${HOME}"] {
             let text = format!("listener.unix.path: {}", to_yaml(value));
-            let settings = load_text(Some("f".as_ref()), &text, &Env::new()).unwrap();
+            let settings =
+                config::schema().load_text(Some("f".as_ref()), &text, &Env::new()).unwrap();
             assert_eq!(settings.by_key["listener.unix.path"].text, value);
         }
     }

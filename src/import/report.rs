@@ -14,8 +14,10 @@ pub(super) struct Report<'a> {
 impl<'a> Report<'a> {
     pub(super) fn new(import: &Import, file: &'a ConfigFile) -> Self {
         let others = &import.other_credentials;
-        let certificates =
-            others.iter().filter(|one| matches!(one.value, CredentialValue::Certificate(_))).count();
+        let certificates = others
+            .iter()
+            .filter(|one| matches!(one.value, CredentialValue::Certificate(_)))
+            .count();
         let subscriptions = import.sessions.iter().map(|session| session.subscriptions.len());
         let queued = import.sessions.iter().map(|session| session.queue.len());
         let counts = [

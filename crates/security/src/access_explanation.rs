@@ -62,8 +62,8 @@ impl Security {
                  service have their own rules.",
             );
         };
-        let (CredentialValue::Basic(super::Basic { rules, .. }) | CredentialValue::Scram(super::Scram { rules, .. })) =
-            &credential.value
+        let (CredentialValue::Basic(super::Basic { rules, .. })
+        | CredentialValue::Scram(super::Scram { rules, .. })) = &credential.value
         else {
             return answer(false, "The rules depend on the client's certificate.");
         };

@@ -140,13 +140,18 @@ pub enum CredentialKey {
 impl CredentialValue {
     pub fn key(&self) -> CredentialKey {
         match self {
-            CredentialValue::Basic(Basic { client_id, username, .. }) => match (client_id, username) {
-                (Some(client_id), Some(username)) => {
-                    CredentialKey::Both { username: username.clone(), client_id: client_id.clone() }
+            CredentialValue::Basic(Basic { client_id, username, .. }) => {
+                match (client_id, username) {
+                    (Some(client_id), Some(username)) => CredentialKey::Both {
+                        username: username.clone(),
+                        client_id: client_id.clone(),
+                    },
+                    (Some(client_id), None) => CredentialKey::ClientId(client_id.clone()),
+                    (None, username) => {
+                        CredentialKey::Username(username.clone().unwrap_or_default())
+                    }
                 }
-                (Some(client_id), None) => CredentialKey::ClientId(client_id.clone()),
-                (None, username) => CredentialKey::Username(username.clone().unwrap_or_default()),
-            },
+            }
             CredentialValue::Scram(scram) => {
                 CredentialKey::Scram(scram.username.clone(), scram.hash.name().into())
             }
@@ -207,7 +212,9 @@ impl Credential {
         match &self.value {
             CredentialValue::Basic(basic) => basic.rules.clone(),
             CredentialValue::Scram(scram) => scram.rules.clone(),
-            CredentialValue::Certificate(certificate) => certificate.rules_for(cn.unwrap_or_default()),
+            CredentialValue::Certificate(certificate) => {
+                certificate.rules_for(cn.unwrap_or_default())
+            }
         }
     }
 

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::Security;
-use super::credential::{Basic, ClientType, Credential, CredentialKey, CredentialValue, default_name};
+use super::credential::{
+    Basic, ClientType, Credential, CredentialKey, CredentialValue, default_name,
+};
 use super::hashing::hash_error;
 use super::management::{ManageError, check_length};
 use super::rules::{AuthRules, Rule};

@@ -6,7 +6,9 @@ use std::path::Path;
 use serde::Deserialize;
 use sluice_limits::ENTITY_BYTES;
 
-use super::credential::{Basic, ClientType, Credential, CredentialValue, Scram, ScramHash, default_name};
+use super::credential::{
+    Basic, ClientType, Credential, CredentialValue, Scram, ScramHash, default_name,
+};
 use super::management::CredentialDraft;
 use super::rules::AuthRules;
 use super::{Security, SecurityError};
@@ -78,11 +80,15 @@ impl Security {
         }
         let password = draft.password.as_deref().unwrap_or_default();
         match (&draft.value, &old.value) {
-            (CredentialValue::Basic(new), CredentialValue::Basic(basic)) if new.rules == basic.rules => {
+            (CredentialValue::Basic(new), CredentialValue::Basic(basic))
+                if new.rules == basic.rules =>
+            {
                 let Some(hash) = &basic.password else { return password.is_empty() };
                 self.pool.verify(None, hash, password.as_bytes()).await.unwrap_or(false)
             }
-            (CredentialValue::Scram(new), CredentialValue::Scram(scram)) if new.rules == scram.rules => {
+            (CredentialValue::Scram(new), CredentialValue::Scram(scram))
+                if new.rules == scram.rules =>
+            {
                 let (scram, password) = (scram.clone(), password.to_owned());
                 self.pool.run(None, move || scram.has_password(&password)).await.unwrap_or(false)
             }

@@ -68,7 +68,7 @@ pub use identity::{
 };
 pub use management::{CredentialDraft, FirstAdministrator, ManageError};
 pub use provider_selection::{EnabledProviders, ProviderState};
-pub use providers::{ConfiguredProvider, read_providers};
+pub use providers::{ConfiguredProvider, provider_settings, read_providers};
 pub use rules::{Action, AuthRules, Operation, Permissions, Rule, as_filter};
 pub use scram::ScramExchange;
 pub use unauthorized::UnauthorizedClient;

@@ -11,7 +11,9 @@ use sluice_telemetry::clock;
 use super::Security;
 use super::accounts::{Account, Role, Tokens, account_tombstone, signing_key_row};
 use super::blocked::{self, Block, BlockType};
-use super::credential::{ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id, random};
+use super::credential::{
+    ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id, random,
+};
 use super::durable_put::put_durably;
 use super::hashing::Busy;
 use super::unauthorized::UnauthorizedClient;
@@ -175,22 +177,24 @@ impl Security {
                     (None, _) => None,
                 };
             }
-            CredentialValue::Scram(scram) => match (password.filter(|password| !password.is_empty()), old) {
-                (Some(password), _) => {
-                    check_length(&password)?;
-                    let scram_without_keys = scram.clone();
-                    let derive_keys = move || scram_without_keys.with_password(&password);
-                    *scram = self.pool.run(source, derive_keys).await?;
+            CredentialValue::Scram(scram) => {
+                match (password.filter(|password| !password.is_empty()), old) {
+                    (Some(password), _) => {
+                        check_length(&password)?;
+                        let scram_without_keys = scram.clone();
+                        let derive_keys = move || scram_without_keys.with_password(&password);
+                        *scram = self.pool.run(source, derive_keys).await?;
+                    }
+                    (None, Some(CredentialValue::Scram(old)))
+                        if old.hash == scram.hash && old.username == scram.username =>
+                    {
+                        *scram = Scram { rules: scram.rules.clone(), ..old.clone() };
+                    }
+                    // The caller has supplied the derived keys instead of a password.
+                    (None, _) if !scram.stored_key.is_empty() => {}
+                    (None, _) => return Err(ManageError::Invalid("password is required".into())),
                 }
-                (None, Some(CredentialValue::Scram(old)))
-                    if old.hash == scram.hash && old.username == scram.username =>
-                {
-                    *scram = Scram { rules: scram.rules.clone(), ..old.clone() };
-                }
-                // The caller has supplied the derived keys instead of a password.
-                (None, _) if !scram.stored_key.is_empty() => {}
-                (None, _) => return Err(ManageError::Invalid("password is required".into())),
-            },
+            }
         }
         Ok(())
     }

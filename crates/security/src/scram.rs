@@ -166,7 +166,7 @@ impl ScramExchange {
 }
 
 fn scram_of(credential: &Credential) -> Option<&Scram> {
-    match &credential.proof {
+    match &credential.value {
         CredentialValue::Scram(scram) => Some(scram),
         CredentialValue::Basic(_) | CredentialValue::Certificate(_) => None,
     }
@@ -217,7 +217,7 @@ mod tests {
             name: "s".into(),
             created_ms: 0,
             client_type: ClientType::Device,
-            proof: CredentialValue::Scram(scram),
+            value: CredentialValue::Scram(scram),
         })
     }
 

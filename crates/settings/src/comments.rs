@@ -2,7 +2,7 @@
 //! comment causes a panic. The file is compiled in and a test parses all its comments, so this
 //! cannot happen in a running broker.
 
-use super::load::DEFAULTS;
+use super::load::Schema;
 use super::placeholders::variables;
 
 /// One setting as its comment describes it: `# [format, default X] effect`.
@@ -16,12 +16,18 @@ pub struct SettingComment {
     pub effect: String,
 }
 
-/// Returns the descriptions of all settings.
-pub fn comments() -> Vec<SettingComment> {
+impl Schema {
+    /// Returns the descriptions of all settings.
+    pub fn comments(&self) -> Vec<SettingComment> {
+        self.documents.iter().flat_map(|yaml| comments(yaml)).collect()
+    }
+}
+
+fn comments(yaml: &str) -> Vec<SettingComment> {
     let mut comments = Vec::new();
     let mut path: Vec<String> = Vec::new();
     let mut comment: Vec<&str> = Vec::new();
-    for line in DEFAULTS.lines() {
+    for line in yaml.lines() {
         let text = line.trim();
         if let Some(words) = text.strip_prefix('#') {
             comment.push(words.trim());

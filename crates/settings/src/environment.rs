@@ -84,11 +84,11 @@ pub(super) fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> (
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load;
+    use crate::Schema;
 
     fn errors(env: &[(&str, &str)]) -> Vec<String> {
         let env = env.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-        load(None, &env).unwrap().errors
+        Schema::with([]).load(None, &env).unwrap().errors
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Reads the configuration file and the environment, and returns each setting as a typed value.
 //!
-//! [`load`] determines the value of every setting, as a string. [`Reader`] turns it into a typed
-//! value. Both collect all errors instead of stopping at the first. Which setting belongs to which
-//! module is defined in `src/config`, except for the authentication providers, which read their own
-//! settings.
+//! [`Schema::load`] determines the value of every setting, as a string. [`Reader`] turns it into a
+//! typed value. Both collect all errors instead of stopping at the first. Which setting belongs to
+//! which module is defined in `src/config`, except for the authentication providers, which read
+//! their own settings.
 
 mod comments;
 mod environment;
@@ -14,8 +14,8 @@ mod setting;
 mod tbmq_compat;
 mod yaml;
 
-pub use comments::{SettingComment, comments};
+pub use comments::SettingComment;
 pub use environment::{Env, process_env};
-pub use load::{ConfigErrors, EffectiveSetting, Settings, load, load_text};
+pub use load::{ConfigErrors, EffectiveSetting, Schema, Settings};
 pub use reader::{Reader, host_and_port, items, number};
 pub use setting::{Origin, Setting, redact};

@@ -11,8 +11,13 @@ use super::setting::{Origin, Setting, redact};
 use super::tbmq_compat;
 use super::yaml::{self, Entry};
 
-/// All settings with their defaults and their documentation.
-pub(crate) const DEFAULTS: &str = include_str!("../../../config/sluice.yml");
+const BUILT_IN: &str = include_str!("../../../config/sluice.yml");
+
+/// Declares which settings exist, with their defaults and their documentation.
+pub struct Schema {
+    /// YAML documents, starting with `config/sluice.yml`.
+    pub(crate) documents: Vec<&'static str>,
+}
 
 /// All settings by key, with the errors and warnings found in the file and the environment.
 #[derive(Default)]
@@ -45,33 +50,47 @@ impl fmt::Display for ConfigErrors {
 
 impl std::error::Error for ConfigErrors {}
 
-/// Loads all settings. `file` contains those that differ from the defaults. Fails only if the file
-/// cannot be read or parsed; all other errors are collected in the result.
-pub fn load(file: Option<&Path>, env: &Env) -> Result<Settings, ConfigErrors> {
-    let read = |path| std::fs::read_to_string(path).map_err(|error| file_error(path, error));
-    load_text(file, &file.map(read).transpose()?.unwrap_or_default(), env)
-}
-
-/// Like [`load`], as if `file` contained `text`.
-pub fn load_text(file: Option<&Path>, text: &str, env: &Env) -> Result<Settings, ConfigErrors> {
-    let defaults = yaml::entries(DEFAULTS).expect("the built-in defaults are valid");
-    let parse = |path| yaml::entries(text).map_err(|error| file_error(path, error));
-    let entries = file.map_or(Ok(Vec::new()), parse)?;
-    let texts = defaults.iter().chain(&entries).filter_map(|(_, text)| text.as_deref());
-    let known_variables = texts.flat_map(variables).collect();
-
-    let errors = misspelled(env, &known_variables);
-    let mut settings = Settings { errors, ..Settings::default() };
-    for (key, text) in defaults {
-        let text = text.unwrap_or_default();
-        let default = resolve(&text, &Env::new()).expect("the built-in defaults are valid").text;
-        settings.by_key.insert(key, Setting { text, origin: Origin::Default, default });
+impl Schema {
+    /// The settings in `config/sluice.yml`, and those in further documents of the same format.
+    pub fn with(documents: impl IntoIterator<Item = &'static str>) -> Self {
+        Self { documents: [BUILT_IN].into_iter().chain(documents).collect() }
     }
-    if let Some(path) = file {
-        settings.apply(path, entries, env);
+
+    /// Loads all settings. `file` contains those that differ from the defaults. Fails only if the
+    /// file cannot be read or parsed; all other errors are collected in the result.
+    pub fn load(&self, file: Option<&Path>, env: &Env) -> Result<Settings, ConfigErrors> {
+        let read = |path| std::fs::read_to_string(path).map_err(|error| file_error(path, error));
+        self.load_text(file, &file.map(read).transpose()?.unwrap_or_default(), env)
     }
-    settings.resolve(env);
-    Ok(settings)
+
+    /// Like [`Self::load`], as if `file` contained `text`.
+    pub fn load_text(
+        &self,
+        file: Option<&Path>,
+        text: &str,
+        env: &Env,
+    ) -> Result<Settings, ConfigErrors> {
+        let defaults = |yaml: &&str| yaml::entries(yaml).expect("the built-in defaults are valid");
+        let defaults: Vec<Entry> = self.documents.iter().flat_map(defaults).collect();
+        let parse = |path| yaml::entries(text).map_err(|error| file_error(path, error));
+        let entries = file.map_or(Ok(Vec::new()), parse)?;
+        let texts = defaults.iter().chain(&entries).filter_map(|(_, text)| text.as_deref());
+        let known_variables = texts.flat_map(variables).collect();
+
+        let errors = misspelled(env, &known_variables);
+        let mut settings = Settings { errors, ..Settings::default() };
+        for (key, text) in defaults {
+            let text = text.unwrap_or_default();
+            let default =
+                resolve(&text, &Env::new()).expect("the built-in defaults are valid").text;
+            settings.by_key.insert(key, Setting { text, origin: Origin::Default, default });
+        }
+        if let Some(path) = file {
+            settings.apply(path, entries, env);
+        }
+        settings.resolve(env);
+        Ok(settings)
+    }
 }
 
 fn file_error(path: &Path, error: impl fmt::Display) -> ConfigErrors {

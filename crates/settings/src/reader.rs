@@ -128,6 +128,22 @@ impl<'a> Reader<'a> {
         })
     }
 
+    /// Reads some of the `known` names, and keeps their order. Case-insensitive.
+    pub fn ordered_names<'n>(&mut self, key: &str, known: &[&'n str]) -> Vec<&'n str> {
+        self.formats.insert(key.to_owned(), "a list of names".to_owned());
+        self.parse(key, &format!("a list of these names: {}", known.join(", ")), |text| {
+            let name = |item| known.iter().copied().find(|name| name.eq_ignore_ascii_case(item));
+            let names = items(text).map(name).collect::<Option<Vec<&str>>>()?;
+            let is_unique = (1..names.len()).all(|i| !names[..i].contains(&names[i]));
+            is_unique.then_some(names)
+        })
+    }
+
+    pub fn is_default(&self, key: &str) -> bool {
+        let setting = self.setting(key);
+        setting.text == setting.default
+    }
+
     /// Reads a socket address from two settings. `address` and `port` are their keys.
     pub fn socket(&mut self, address: &str, port: &str) -> SocketAddr {
         let address = self.read(address, "IP address", |text| {

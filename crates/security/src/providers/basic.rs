@@ -10,12 +10,13 @@ use crate::credential::{CredentialKey, CredentialValue};
 use crate::hashing::Busy;
 use crate::identity::{ConnectAttempt, Identity, owner_of_user};
 
-pub(super) const PROVIDER: Provider = Provider {
+inventory::submit!(Provider {
     name: "MQTT_BASIC",
     order_name: "basic",
     enabled_by: "security.mqtt.basic.enabled",
+    settings: None,
     create: |_, _| Some(Arc::new(BasicAuthenticator)),
-};
+});
 
 struct BasicAuthenticator;
 

@@ -12,14 +12,22 @@ use crate::Security;
 use crate::hashing::Busy;
 use crate::identity::{ConnectAttempt, Identity};
 
+const SETTINGS: &str = r#"
+security.mqtt.token:
+  # [true or false, default false] Accept clients that send the token as their password.
+  enabled: "${SECURITY_MQTT_TOKEN_ENABLED:false}"
+  # [secret, default empty] The token that all clients share.
+  secret: "${SECURITY_MQTT_TOKEN_SECRET:}"
+"#;
 const TOKEN: &str = "security.mqtt.token.secret";
 
-pub(super) const PROVIDER: Provider = Provider {
+inventory::submit!(Provider {
     name: "FIXED_TOKEN",
     order_name: "token",
     enabled_by: "security.mqtt.token.enabled",
+    settings: Some(SETTINGS),
     create,
-};
+});
 
 fn create(settings: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     let token = settings.secret(TOKEN).map(str::to_owned);

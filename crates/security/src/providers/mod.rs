@@ -1,9 +1,9 @@
 //! Authentication providers: each checks one kind of credentials that a CONNECT can contain.
 //!
-//! A provider is one file. It implements [`Authenticator`], reads its own settings, and describes
-//! itself in a [`Provider`], which [`PROVIDERS`] registers. The order of the providers, their
-//! metrics and whether they are enabled are handled in the same way for all, here and in
-//! `provider_selection.rs`. `fixed_token.rs` is a small example.
+//! A provider is one file, and its `mod` line below. The file implements [`Authenticator`], and
+//! submits a [`Provider`] that declares the provider's name and settings. The order of the
+//! providers, their metrics and whether they are enabled are handled in the same way for all, here
+//! and in `provider_selection.rs`. `fixed_token.rs` is a small example.
 
 mod basic;
 #[cfg(test)]
@@ -16,7 +16,7 @@ mod x509;
 
 use std::sync::Arc;
 
-use sluice_settings::{Reader, items};
+use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use sluice_telemetry::metrics::Authentications;
 
@@ -25,13 +25,7 @@ use super::credential::Credential;
 use super::hashing::Busy;
 use super::identity::{ConnectAttempt, Identity};
 
-/// All providers. `security.mqtt.auth-order` defines the order in which they are tried.
-const PROVIDERS: &[Provider] = &[
-    basic::PROVIDER, // client ids, user names and passwords
-    x509::PROVIDER,  // client certificates
-    jwt::PROVIDER,   // JSON Web Tokens
-    http::PROVIDER,  // an external HTTP service
-];
+const ORDER: &str = "security.mqtt.auth-order";
 
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.
 ///
@@ -76,10 +70,27 @@ pub(super) struct Provider {
     order_name: &'static str,
     /// The setting that enables it.
     enabled_by: &'static str,
+    /// Declares the provider's settings, in the format of `config/sluice.yml`. `None` if that file
+    /// contains them.
+    settings: Option<&'static str>,
     /// Reads the provider's settings, and creates the authenticator if they are complete. It does
     /// so even for a disabled provider, because an administrator can enable it while the broker
     /// runs. If `enabled`, incomplete settings are an error. May read files.
     create: fn(settings: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>>,
+}
+
+inventory::collect!(Provider);
+
+/// All providers that were submitted with `inventory::submit!`, sorted by name.
+fn registered() -> Vec<&'static Provider> {
+    let mut providers: Vec<&Provider> = inventory::iter::<Provider>().collect();
+    providers.sort_by_key(|provider| provider.order_name);
+    providers
+}
+
+/// The settings that providers declare in addition to those in `config/sluice.yml`.
+pub fn provider_settings() -> impl Iterator<Item = &'static str> {
+    registered().into_iter().filter_map(|provider| provider.settings)
 }
 
 /// A provider whose settings are complete.
@@ -111,18 +122,14 @@ impl Eq for ConfiguredProvider {}
 /// Reads the settings of all providers. Returns those whose settings are complete, in the order in
 /// which they are tried.
 pub fn read_providers(settings: &mut Reader<'_>) -> Vec<ConfiguredProvider> {
-    read(PROVIDERS, settings)
-}
-
-fn read(providers: &[Provider], settings: &mut Reader<'_>) -> Vec<ConfiguredProvider> {
-    let order = order(providers, settings);
+    let providers = registered();
+    let order = order(&providers, settings);
     let mut configured = Vec::new();
-    for provider in providers {
-        let Provider { name, order_name, enabled_by, create } = *provider;
+    for &Provider { name, order_name, enabled_by, create, .. } in providers {
         let position = order.iter().position(|ordered| *ordered == order_name);
         let is_enabled = settings.flag(enabled_by);
         if is_enabled && position.is_none() {
-            let warning = format!("{name} is enabled, but not listed in security.mqtt.auth-order");
+            let warning = format!("{name} is enabled, but not listed in {ORDER}");
             settings.warnings.push(warning);
         }
         // Register the counters here, so that the metrics include disabled providers, too.
@@ -148,16 +155,16 @@ fn checked<T>(
     if enabled { settings.checked(key, result) } else { result.ok() }
 }
 
-/// The names of providers in the order in which they are tried.
-fn order(providers: &[Provider], settings: &mut Reader<'_>) -> Vec<&'static str> {
-    let names: Vec<&str> = providers.iter().map(|provider| provider.order_name).collect();
-    let format = format!("a list of these names: {}", names.join(", "));
-    settings.read("security.mqtt.auth-order", format, |text| {
-        let name = |item| names.iter().copied().find(|name| name.eq_ignore_ascii_case(item));
-        let order = items(text).map(name).collect::<Option<Vec<&str>>>()?;
-        let is_unique = (1..order.len()).all(|i| !order[..i].contains(&order[i]));
-        is_unique.then_some(order)
-    })
+/// The names of providers in the order in which they are tried. With the default order, providers
+/// that it does not name are tried last.
+fn order(providers: &[&Provider], settings: &mut Reader<'_>) -> Vec<&'static str> {
+    let mut names: Vec<&str> = providers.iter().map(|provider| provider.order_name).collect();
+    let mut order = settings.ordered_names(ORDER, &names);
+    if settings.is_default(ORDER) {
+        names.retain(|name| !order.contains(name));
+        order.extend(names);
+    }
+    order
 }
 
 impl ConfiguredProvider {

@@ -1,8 +1,7 @@
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
-use sluice_settings::{Origin, Setting};
+use sluice_settings::Schema;
 use sluice_storage::{Position, Row, TableObserver};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
 use sluice_telemetry::metrics;
@@ -11,29 +10,27 @@ use tokio::sync::Mutex;
 use super::*;
 use crate::{Config, PeerIdentity};
 
-fn settings_map(settings: &[(&str, &str)]) -> BTreeMap<String, Setting> {
-    let one = |(key, text): &(&str, &str)| {
-        let (text, default) = ((*text).to_owned(), (*text).to_owned());
-        ((*key).to_owned(), Setting { text, origin: Origin::Default, default })
-    };
-    settings.iter().map(one).collect()
+/// Reads the providers as the broker does. Also returns the errors and the warnings.
+fn providers_with(env: &[(&str, &str)]) -> (Vec<ConfiguredProvider>, Vec<String>, Vec<String>) {
+    let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+    let loaded = Schema::with(provider_settings()).load(None, &env).expect("no file is read");
+    assert_eq!(loaded.errors, [""; 0]);
+    let mut settings = Reader::new(&loaded.by_key);
+    (read_providers(&mut settings), settings.errors, settings.warnings)
 }
 
-/// `fixed_token.rs` and its entry in the list of providers are all the code that a new provider
-/// needs.
+/// Outside this test, only the `mod` line refers to `fixed_token.rs`.
 #[tokio::test]
-async fn a_new_provider_is_one_file_and_its_registration() {
-    let registered = &[basic::PROVIDER, fixed_token::PROVIDER];
-    let values = settings_map(&[
-        ("security.mqtt.auth-order", "token,basic"),
-        ("security.mqtt.basic.enabled", "true"),
-        ("security.mqtt.token.enabled", "true"),
-        ("security.mqtt.token.secret", "open sesame"),
+async fn a_new_provider_is_one_file_and_its_mod_line() {
+    let (providers, errors, warnings) = providers_with(&[
+        ("SECURITY_MQTT_BASIC_ENABLED", "true"),
+        ("SECURITY_MQTT_TOKEN_ENABLED", "true"),
+        ("SECURITY_MQTT_TOKEN_SECRET", "open sesame"),
     ]);
-    let mut settings = Reader::new(&values);
-    let providers = read(registered, &mut settings);
-    assert_eq!((&settings.errors, &settings.warnings), (&vec![], &vec![]));
-    assert_eq!(format!("{providers:?}"), "[FIXED_TOKEN, MQTT_BASIC]");
+    assert_eq!((errors, warnings), (vec![], vec![]));
+    assert_eq!(format!("{providers:?}"), "[MQTT_BASIC, X_509, FIXED_TOKEN]");
+    let documented = Schema::with(provider_settings()).comments();
+    assert!(documented.iter().any(|setting| setting.key == "security.mqtt.token.secret"));
 
     let config = Config { providers, ..Config::default() };
     let security = Security::new(config, Memory::new(MemoryConfig::default()).stores().tables);
@@ -45,9 +42,9 @@ async fn a_new_provider_is_one_file_and_its_registration() {
     assert_eq!(admit(Some(b"open sesame")).await, Ok("FIXED_TOKEN"));
     let refused = admit(Some(b"open barley")).await.expect_err("a wrong token");
     assert_eq!(refused.reason, ReasonCode::BadUserNameOrPassword);
-    assert_eq!(refused.detail, "FIXED_TOKEN: wrong token");
+    assert!(refused.detail.ends_with("; FIXED_TOKEN: wrong token"), "{refused:?}");
     let refused = admit(None).await.expect_err("no token");
-    assert!(refused.detail.contains("MQTT_BASIC: "), "the next provider was asked: {refused:?}");
+    assert!(refused.detail.contains("MQTT_BASIC: "), "both providers were asked: {refused:?}");
 
     let page = metrics::render().expect("the metrics are rendered");
     for result in ["success", "failure", "skipped"] {
@@ -57,24 +54,32 @@ async fn a_new_provider_is_one_file_and_its_registration() {
     }
 }
 
+#[test]
+fn a_new_provider_can_be_named_in_the_order() {
+    let (providers, ..) = providers_with(&[
+        ("SECURITY_MQTT_AUTH_ORDER", "token,basic"),
+        ("SECURITY_MQTT_TOKEN_SECRET", "open sesame"),
+    ]);
+    assert_eq!(format!("{providers:?}"), "[FIXED_TOKEN, MQTT_BASIC, X_509]");
+}
+
 /// Asserts that these settings create no `fixed_token` provider, and returns the errors and
 /// warnings.
 fn rejected(order: &str, enabled: &str, token: &str) -> (Vec<String>, Vec<String>) {
-    let values = settings_map(&[
-        ("security.mqtt.auth-order", order),
-        ("security.mqtt.token.enabled", enabled),
-        ("security.mqtt.token.secret", token),
+    let (providers, errors, warnings) = providers_with(&[
+        ("SECURITY_MQTT_AUTH_ORDER", order),
+        ("SECURITY_MQTT_TOKEN_ENABLED", enabled),
+        ("SECURITY_MQTT_TOKEN_SECRET", token),
     ]);
-    let mut settings = Reader::new(&values);
-    assert_eq!(read(&[fixed_token::PROVIDER], &mut settings), []);
-    (settings.errors, settings.warnings)
+    assert!(providers.iter().all(|provider| provider.name != "FIXED_TOKEN"));
+    (errors, warnings)
 }
 
 #[test]
 fn incomplete_settings_are_an_error_if_the_provider_is_enabled() {
     let not_in_order = "FIXED_TOKEN is enabled, but not listed in security.mqtt.auth-order";
     assert_eq!(rejected("token", "false", ""), (vec![], vec![]));
-    assert_eq!(rejected("", "true", ""), (vec![], vec![not_in_order.into()]));
+    assert_eq!(rejected("basic", "true", ""), (vec![], vec![not_in_order.into()]));
     let error = "security.mqtt.token.secret: expected a token";
     assert_eq!(rejected("token", "true", ""), (vec![error.into()], vec![]));
 }

@@ -11,12 +11,13 @@ use crate::credential::CredentialKey;
 use crate::hashing::Busy;
 use crate::identity::{ConnectAttempt, Identity, owner_of_certificate};
 
-pub(super) const PROVIDER: Provider = Provider {
+inventory::submit!(Provider {
     name: "X_509",
     order_name: "x509",
     enabled_by: "security.mqtt.ssl.enabled",
+    settings: None,
     create: |_, _| Some(Arc::new(X509Authenticator)),
-};
+});
 
 struct X509Authenticator;
 

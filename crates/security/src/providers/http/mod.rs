@@ -33,8 +33,13 @@ use crate::rules::AuthRules;
 
 const ENABLED: &str = "security.mqtt.http.enabled";
 
-pub(super) const PROVIDER: Provider =
-    Provider { name: "HTTP", order_name: "http", enabled_by: ENABLED, create };
+inventory::submit!(Provider {
+    name: "HTTP",
+    order_name: "http",
+    enabled_by: ENABLED,
+    settings: None,
+    create,
+});
 
 static FAILURE_LOG: Throttle = Throttle::per_minute();
 

@@ -26,8 +26,13 @@ use crate::rules::AuthRules;
 
 const ENABLED: &str = "security.mqtt.jwt.enabled";
 
-pub(super) const PROVIDER: Provider =
-    Provider { name: "JWT", order_name: "jwt", enabled_by: ENABLED, create };
+inventory::submit!(Provider {
+    name: "JWT",
+    order_name: "jwt",
+    enabled_by: ENABLED,
+    settings: None,
+    create,
+});
 
 const KEY_SET_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_KEY_SET_BYTES: usize = 256 * KB;
