@@ -68,14 +68,14 @@ fn no_file_contains_local_paths_or_registries() {
 }
 
 #[test]
-fn the_life_of_a_publish_names_real_functions() {
+fn the_steps_of_a_publish_name_real_functions() {
     let files = rust_files(&CODE);
     let text = source::read("ARCHITECTURE.md").unwrap();
     assert_none(documents::packet_steps("publish", 12, &text, &files));
 }
 
 #[test]
-fn the_life_of_a_connect_names_real_functions() {
+fn the_steps_of_a_connect_name_real_functions() {
     let files = rust_files(&CODE);
     let text = source::read("ARCHITECTURE.md").unwrap();
     assert_none(documents::packet_steps("connect", 10, &text, &files));

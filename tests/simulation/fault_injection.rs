@@ -79,7 +79,13 @@ async fn inject_fault(sim: &Simulation, running: &Running, rng: &mut Rng) {
                 false => (0, 0),
             };
             let (delay, rollback) = (Duration::from_millis(delay), faults.crashes);
-            let injected = Faults { delay, not_stored_per_mille, in_doubt_per_mille, rollback, ..Faults::default() };
+            let injected = Faults {
+                delay,
+                not_stored_per_mille,
+                in_doubt_per_mille,
+                rollback,
+                ..Faults::default()
+            };
             sim.trace.note(NAME, format_args!("{injected:?}"));
             memory.set_faults(injected);
         }

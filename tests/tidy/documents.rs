@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::source::{Source, words};
 
-/// Checks the table under the heading "Life of a PUBLISH" (or CONNECT), which must have at least
+/// Checks the table under the heading "All steps of a PUBLISH" (or CONNECT), which must have at least
 /// `minimum` steps. In each row, every `file.rs` (relative to the repository root or to
 /// `crates/server/src`) must exist, and contain the functions that follow it in the row.
 pub(crate) fn packet_steps(
@@ -13,7 +13,7 @@ pub(crate) fn packet_steps(
     text: &str,
     files: &[Source],
 ) -> Vec<String> {
-    let heading = format!("life of a {packet}");
+    let heading = format!("all steps of a {packet}");
     let Some(section) = section(text, &heading) else {
         return vec![format!("ARCHITECTURE.md: no heading \"{heading}\"")];
     };
@@ -332,7 +332,7 @@ mod tests {
         let table = |code: &str| {
             let rows: String = (1..=12).map(|n| format!("| {n} | {code} | x `y` |\n")).collect();
             format!(
-                "# A\n## Life of a PUBLISH\n| # | code |\n|---|---|\n{rows}## B\n| 1 | `b.rs` |\n"
+                "# A\n## All steps of a PUBLISH\n| # | code |\n|---|---|\n{rows}## B\n| 1 | `b.rs` |\n"
             )
         };
         let errors = |text: &str| packet_steps("publish", 12, text, &files);

@@ -131,7 +131,7 @@ impl QueueCursor {
     }
 
     /// Returns the packet id reserved for `seq`, and discards those of earlier messages.
-    pub(super) fn id_of(&mut self, seq: u64) -> Option<PacketId> {
+    pub(super) fn reserved_packet_id(&mut self, seq: u64) -> Option<PacketId> {
         while let Some(range) = self.id_ranges.front() {
             if seq < range.first_seq {
                 return None;
@@ -209,7 +209,8 @@ mod tests {
     #[test]
     fn ids_wrap_inside_a_range() {
         let mut cursor = cursor(vec![range(10, 65_534, 4)], 14, 12);
-        let ids: Vec<_> = (10..15).map(|seq| cursor.id_of(seq).map(PacketId::get)).collect();
+        let ids: Vec<_> =
+            (10..15).map(|seq| cursor.reserved_packet_id(seq).map(PacketId::get)).collect();
         assert_eq!(ids, [Some(65_534), Some(65_535), Some(1), Some(2), None]);
     }
 
@@ -244,12 +245,12 @@ mod tests {
     fn lost_ids_are_reserved_again() {
         let mut cursor = cursor(vec![range(900, 7, 1024)], 400, 1);
         cursor.skip_to(380);
-        assert!(cursor.id_of(380).is_none() && !cursor.can_send());
+        assert!(cursor.reserved_packet_id(380).is_none() && !cursor.can_send());
         assert_eq!((cursor.next_reservation(), cursor.missing_ids()), (Some(380), Some(520)));
         cursor.reservation_started(range(380, 2000, 520));
         cursor.reservation_stored();
         assert!(cursor.can_send());
-        let ids = [380, 899, 900].map(|seq| cursor.id_of(seq).map(PacketId::get));
+        let ids = [380, 899, 900].map(|seq| cursor.reserved_packet_id(seq).map(PacketId::get));
         assert_eq!(ids, [Some(2000), Some(2519), Some(7)]);
     }
 

@@ -46,32 +46,41 @@ impl Outbox {
     ) {
         let mut state = self.state.lock();
         for (seq, entry) in (first_seq..).zip(entries) {
-            let can_send = state.can_send_queued();
             if live {
                 state.remember_live_topic(&outgoing(entry));
             }
-            let Some(queue) = state.queue.as_deref_mut() else { return };
-            if queue.incarnation != incarnation {
+            if state.queue.as_ref().is_none_or(|queue| queue.incarnation != incarnation) {
                 return;
             }
-            queue.extended_to(seq + 1);
-            // A copy that cannot be sent now stays in the queue, for the writer task.
-            if !can_send || !queue.is_next(seq) {
-                continue;
-            }
-            let Some(id) = queue.id_of(seq) else { continue };
-            queue.advance_past(seq);
-            match state.send(&outgoing(entry), Some(id), false) {
-                Sent::Yes => state.add_in_flight(id, seq, entry.delivery),
-                unsent => {
-                    state.count_unsent(unsent, &outgoing(entry));
-                    self.remove_from_queue(&state, seq);
-                }
-            }
+            self.send_if_possible(&mut state, seq, entry);
         }
+        // Reserve packet ids for later messages.
         let reservation = state.reserve_ids();
         self.flush(state);
         self.store_reservation(reservation);
+    }
+
+    /// Encodes the queue's newest message, number `seq`, as a PUBLISH. The caller then writes it to
+    /// the socket. After an early return, the writer task sends the message later.
+    fn send_if_possible(&self, state: &mut WriteState, seq: u64, entry: &QueueEntry) {
+        let client_is_ready = state.can_send_queued();
+        let Some(cursor) = state.queue.as_deref_mut() else { return };
+        cursor.extended_to(seq + 1);
+        // The client must have room for the message, and all earlier ones must be sent.
+        if !client_is_ready || !cursor.is_next(seq) {
+            return;
+        }
+        let Some(packet_id) = cursor.reserved_packet_id(seq) else { return };
+        cursor.advance_past(seq);
+        let dup = false;
+        match state.send(&outgoing(entry), Some(packet_id), dup) {
+            Sent::Yes => state.add_in_flight(packet_id, seq, entry.delivery),
+            // The client can never get this message, for example because it is too large.
+            unsent => {
+                state.count_unsent(unsent, &outgoing(entry));
+                self.remove_from_queue(state, seq);
+            }
+        }
     }
 
     /// Another node has added messages to the session's queue, which now ends at `end`.
@@ -204,7 +213,7 @@ impl Outbox {
         if !message.received && !can_send {
             return false;
         }
-        let Some(id) = queue.id_of(message.seq) else { return false };
+        let Some(id) = queue.reserved_packet_id(message.seq) else { return false };
         queue.advance_past(message.seq);
         if message.received {
             // The client has already sent PUBREC, so the exchange continues with PUBREL.

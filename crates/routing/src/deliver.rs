@@ -302,16 +302,7 @@ impl Dispatcher {
         loop {
             match self.append(&writes).await {
                 Ok(appended) => return self.offer_stored(writes, appended).await,
-                Err(error) => {
-                    if let Some(suppressed) = QUEUES_UNAVAILABLE.ready() {
-                        tracing::warn!(
-                            %error,
-                            suppressed,
-                            "queues are unavailable; will retry"
-                        );
-                    }
-                    tokio::time::sleep(RETRY).await;
-                }
+                Err(error) => wait_for_retry(&error).await,
             }
         }
     }
@@ -590,4 +581,11 @@ fn has_distinct_sessions(writes: &[QueueWrite]) -> bool {
 
 fn queue_of(slot: &Slot, view: &SlotView) -> QueueKey {
     QueueKey::of(slot.client_id(), view.application)
+}
+
+async fn wait_for_retry(error: &StorageError) {
+    if let Some(suppressed) = QUEUES_UNAVAILABLE.ready() {
+        tracing::warn!(%error, suppressed, "queues are unavailable; will retry");
+    }
+    tokio::time::sleep(RETRY).await;
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, Durability, DurableQueues, LogBatch,
-    PacketIdRange, Page, QueueAppend, IntegrationProgress, QueueKey, QueuePointer, QueueState,
-    QueuedMessage, RetentionLimits, StorageError, pending_append,
+    AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, Durability, DurableQueues,
+    IntegrationProgress, LogBatch, PacketIdRange, Page, QueueAppend, QueueKey, QueuePointer,
+    QueueState, QueuedMessage, RetentionLimits, StorageError, pending_append,
 };
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
@@ -163,7 +163,8 @@ impl EmbeddedQueues {
         incarnation: u64,
         since_ms: u64,
     ) -> Result<u64, StorageError> {
-        let IntegrationProgress { first_seq, next_seq, .. } = self.queues.progress(key, incarnation)?;
+        let IntegrationProgress { first_seq, next_seq, .. } =
+            self.queues.progress(key, incarnation)?;
         let (mut from, mut to) = (first_seq, next_seq);
         while from < to {
             let middle = from + (to - from) / 2;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Appended, LogBatch, PacketIdRange, QueueEntry, IntegrationProgress, QueuePointer, QueueState,
+    Appended, IntegrationProgress, LogBatch, PacketIdRange, QueueEntry, QueuePointer, QueueState,
     QueuedMessage, SourceId,
 };
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use ahash::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use sluice_storage::{
-    Appended, LogBatch, QueueAppend, IntegrationProgress, QueueKey, QueuePointer, QueueState,
+    Appended, IntegrationProgress, LogBatch, QueueAppend, QueueKey, QueuePointer, QueueState,
     QueuedMessage, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};

@@ -32,9 +32,8 @@ pub use replay_start::ReplayStart;
 pub use retained::{retained_message, retained_row};
 pub use traits::{
     AppendOutcome, AppendSink, Appended, ApplicationTopics, Backlog, BoxFuture, ClusterChange,
-    Committed, DirectCopy, DropStats, DropStatsRow, Durability, DurableQueues, LogBatch,
-    LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position, PublishLog, QueueAppend,
-    QueueEntry, IntegrationProgress, QueuePointer, QueueState, QueuedMessage, ResolvedRow, Resolver,
-    RetentionLimits, Row, SourceId, StorageError, Stores, Table, TableObserver, TableStore,
-    TokenBucket, TopicOwner,
+    Committed, DirectCopy, DropStats, DropStatsRow, Durability, DurableQueues, IntegrationProgress,
+    LogBatch, LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position, PublishLog, QueueAppend,
+    QueueEntry, QueuePointer, QueueState, QueuedMessage, ResolvedRow, Resolver, RetentionLimits,
+    Row, SourceId, StorageError, Stores, Table, TableObserver, TableStore, TokenBucket, TopicOwner,
 };

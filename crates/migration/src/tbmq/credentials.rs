@@ -8,8 +8,8 @@ use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
 use serde_json::Value;
 use sluice_security::{
-    AuthRules, Certificate, ClientType, CredentialDraft, ImportedCredential, ImportedPassword,
-    CredentialValue, Scram, ScramHash, as_filter,
+    AuthRules, Certificate, ClientType, CredentialDraft, CredentialValue, ImportedCredential,
+    ImportedPassword, Scram, ScramHash, as_filter,
 };
 
 use super::{RestApi, pages};

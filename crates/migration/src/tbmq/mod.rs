@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sluice_mqtt::codec::{ForwardedProperty, put_forwarded_property};
 use sluice_mqtt::{ClientId, QoS};
-use sluice_security::{Block, BlockType, MatchTarget, CredentialValue};
+use sluice_security::{Block, BlockType, CredentialValue, MatchTarget};
 
 use super::{Import, ImportError, Message};
 

@@ -23,7 +23,7 @@ pub use sluice_integrations::hide_private_settings;
 use sluice_integrations::{
     FieldError, Message, MessageId, Outcome, Permissions, Target, hide_secrets, keep_secrets,
 };
-use sluice_storage::{Position, IntegrationProgress, StorageError, TableStore};
+use sluice_storage::{IntegrationProgress, Position, StorageError, TableStore};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
 use sluice_telemetry::{clock, task};
 use tokio::task::JoinHandle;

@@ -16,9 +16,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::conn::{Conn, EndReason};
 use super::context::Context;
-use super::registry::{Deadlines, Locked, Session, memory_of};
+use super::registry::{Deadlines, Locked, Session, StoredClaim, memory_of};
 use super::request::ConnectRequest;
-use super::rows::SessionRow;
 use super::session_counter::SessionPermit;
 use super::session_index::ExceededLimit;
 use super::{cluster_claim, groups, lifecycle, rows, wills};
@@ -48,43 +47,82 @@ pub(super) async fn claim(
     claimed
 }
 
+/// The steps have the same numbers as in ARCHITECTURE.md, "All steps of a CONNECT".
 async fn claim_in_turn(
     context: &Arc<Context>,
     request: ConnectRequest,
-    mut connack: Connack,
+    connack: Connack,
     deadlines: Deadlines,
 ) -> Result<Arc<Conn>, ReasonCode> {
-    let client_id = &request.client_id;
-
-    // Step 8 in ARCHITECTURE.md: lock the session, and check the limits.
+    // Step 8: lock the session, and check the limits on the number of sessions.
     let mut locked = lock(context, &request, deadlines).await?;
-    let permit = session_permit(context, &request, locked.session().as_ref())?;
-    let application_permit = application_permit(context, &request, locked.session().as_ref())?;
+    let permits = Permits::acquire(context, &request, locked.session().as_ref())?;
 
-    // Step 9: store the claim. From here on, the older connection appends nothing.
-    let (old, row, stored) = match &context.directory {
+    // Step 9: store the claim. From here on, the older connection appends nothing to the log.
+    let claim = match &context.directory {
+        // A single node has no directory of the sessions in a cluster.
         None => store_claim(context, &mut locked, &request, deadlines.claim).await?,
         Some(directory) => {
-            let claimed =
-                cluster_claim::claim(context, directory, &mut locked, &request, deadlines);
-            let (old, row) = claimed.await?;
-            (old, row, true)
+            cluster_claim::claim(context, directory, &mut locked, &request, deadlines).await?
         }
     };
-    let (incarnation, epoch) = (row.incarnation, row.epoch);
+
+    // Step 10: give the session to the new connection, and close the older one.
+    let owner = take_over(context, &mut locked, &request, claim, permits);
+
+    // Step 11: put CONNACK into the outbox, and then let messages reach it.
+    start_delivery(context, &mut locked, &request, owner, connack).await
+}
+
+/// Count a session towards the node's limits, for as long as it exists.
+struct Permits {
+    session: Arc<SessionPermit>,
+    application: Option<Arc<SessionPermit>>,
+}
+
+impl Permits {
+    fn acquire(
+        context: &Context,
+        request: &ConnectRequest,
+        known: Option<&Session>,
+    ) -> Result<Self, ReasonCode> {
+        Ok(Self {
+            session: session_permit(context, request, known)?,
+            application: application_permit(context, request, known)?,
+        })
+    }
+}
+
+/// The connection that has taken over a session.
+struct NewOwner {
+    conn: Arc<Conn>,
+    /// The session as the dispatcher will see it.
+    view: SlotView,
+    session_present: bool,
+}
+
+/// Replaces the old session, closes its connection, and publishes the Wills that are due.
+fn take_over(
+    context: &Arc<Context>,
+    locked: &mut Locked<'_>,
+    request: &ConnectRequest,
+    StoredClaim { old, row, stored }: StoredClaim,
+    permits: Permits,
+) -> NewOwner {
+    let client_id = &request.client_id;
+    let incarnation = row.incarnation;
     let resumed = old.as_ref().filter(|old| old.incarnation == incarnation);
     let session_present = resumed.is_some();
     let inbound_state = resumed.map(|old| Arc::clone(&old.inbound_state)).unwrap_or_default();
-    inbound_state.set_appending_epoch(epoch);
+    inbound_state.set_appending_epoch(row.epoch);
 
-    // Step 10: replace the old session, and close its connection.
-    let is_application = row.is_application();
-    if is_application != request.application && request.expiry_s > 0 {
+    let application = row.is_application();
+    if application != request.application && request.expiry_s > 0 {
         let text = "client type changed; the existing session keeps its type until a clean start";
-        tracing::info!(%client_id, application = is_application, "{text}");
+        tracing::info!(%client_id, application, "{text}");
     }
-    let application_permit = is_application.then(|| {
-        application_permit.unwrap_or_else(|| Arc::new(context.application_counter.acquire()))
+    let application_permit = application.then(|| {
+        permits.application.unwrap_or_else(|| Arc::new(context.application_counter.acquire()))
     });
     let outbox = Outbox::new(
         request.settings.clone(),
@@ -95,14 +133,14 @@ async fn claim_in_turn(
     // messages must still be delivered.
     let persistent = request.expiry_s > 0 || session_present;
     let conn =
-        Conn::new(&request, &row, persistent, Arc::clone(&outbox), Arc::clone(&inbound_state));
+        Conn::new(request, &row, persistent, Arc::clone(&outbox), Arc::clone(&inbound_state));
     let conn = Arc::new(conn);
     let session = locked.session().insert(Session {
         conn: Some(Arc::clone(&conn)),
         grant: request.grant.clone(),
         inbound_state,
         stored,
-        ..Session::new(row, permit, application_permit)
+        ..Session::new(row, permits.session, application_permit)
     });
     session.update_memory_use(client_id);
     if old.as_ref().is_some_and(|old| wills::inherit(session, old)) {
@@ -110,15 +148,26 @@ async fn claim_in_turn(
     }
     lifecycle::displace(context, client_id, old, session_present);
     lifecycle::publish_wills(context, client_id, session);
+    let view = SlotView { incarnation, persistent, application, outbox: Some(outbox) };
+    NewOwner { conn, view, session_present }
+}
 
-    // Step 11: open the queue, and put CONNACK into the outbox.
-    let queue = persistent.then(|| QueueKey::of(client_id, is_application));
+/// Puts CONNACK into the outbox, and connects the outbox to the dispatcher and to the session's
+/// queue.
+async fn start_delivery(
+    context: &Arc<Context>,
+    locked: &mut Locked<'_>,
+    request: &ConnectRequest,
+    NewOwner { conn, view, session_present }: NewOwner,
+    mut connack: Connack,
+) -> Result<Arc<Conn>, ReasonCode> {
+    let (client_id, incarnation, epoch) = (&request.client_id, conn.incarnation, conn.epoch);
+    let queue = view.persistent.then(|| QueueKey::of(client_id, view.application));
     let Ok(opened) = open_before_connack(context, queue.as_ref(), incarnation, epoch).await else {
-        abandon_claim(context, client_id, &mut locked);
+        abandon_claim(context, client_id, locked);
         return Err(ReasonCode::ServerUnavailable);
     };
 
-    // CONNACK must be in the outbox before routing adds messages to it.
     if request.will.is_some() {
         metrics::LAST_WILL_CLIENTS.inc();
     }
@@ -126,9 +175,8 @@ async fn claim_in_turn(
     context.update_group_gauge(&conn);
     // MQTT-3.2.2-2: in MQTT 3.1, CONNACK has no Session Present flag.
     connack.session_present = session_present && request.settings.version != ProtocolVersion::V31;
-    outbox.control(&Packet::Connack(Box::new(connack)));
-    let view =
-        SlotView { incarnation, persistent, application: is_application, outbox: Some(outbox) };
+    // CONNACK must be in the outbox before routing adds messages to it.
+    conn.outbox.control(&Packet::Connack(Box::new(connack)));
     attach_to_routing(context, client_id, view);
     groups::client_connected(context, client_id);
     if let Some(queue) = queue {
@@ -239,14 +287,13 @@ fn application_permit(
     permit.map(|permit| Some(Arc::new(permit))).ok_or_else(|| ExceededLimit::Applications.reject())
 }
 
-/// Stores the claim if this node is not part of a cluster. Returns the previous session, the new
-/// row, and the value for [`Session::stored`].
+/// Stores the claim if this node is not part of a cluster.
 async fn store_claim(
     context: &Arc<Context>,
     locked: &mut Locked<'_>,
     request: &ConnectRequest,
     deadline: Instant,
-) -> Result<(Option<Session>, SessionRow, bool), ReasonCode> {
+) -> Result<StoredClaim, ReasonCode> {
     let client_id = &request.client_id;
     let is_resumed = |old: &Session| !request.clean_start && old.is_resumable();
     let resumes = locked.session().as_ref().is_some_and(is_resumed);
@@ -291,7 +338,7 @@ async fn store_claim(
         lifecycle::keep_session(context, client_id, locked);
         return Err(ReasonCode::ServerUnavailable);
     }
-    Ok((locked.session().take(), row, keeps_session))
+    Ok(StoredClaim { old: locked.session().take(), row, stored: keeps_session })
 }
 
 /// Stores the rows of a claim. Returns `false` if they are not stored, or if that is unknown.

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::context::Context;
 use super::directory::{ClaimResult, Directory};
 use super::inbound_state::ExchangeState;
-use super::registry::{Deadlines, Locked, Session};
+use super::registry::{Deadlines, Locked, Session, StoredClaim};
 use super::request::ConnectRequest;
 use super::rows::{ClientDetails, SessionRow};
 use super::{groups, lifecycle, wills};
@@ -23,16 +23,15 @@ const NO_EPOCH: u64 = u64::MAX;
 /// How often to check whether the client has disconnected from another node.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Claims the session. Returns the previous session and the new row. If the session is resumed,
-/// this waits until this node has routed all records before the claim, and has stored the resulting
-/// messages in the session's queue.
+/// Claims the session. If the session is resumed, this waits until this node has routed all records
+/// before the claim, and has stored the resulting messages in the session's queue.
 pub(super) async fn claim(
     context: &Arc<Context>,
     directory: &Directory,
     locked: &mut Locked<'_>,
     request: &ConnectRequest,
     deadlines: Deadlines,
-) -> Result<(Option<Session>, SessionRow), ReasonCode> {
+) -> Result<StoredClaim, ReasonCode> {
     let client_id = &request.client_id;
     if let Some(old) = locked.session() {
         old.inbound_state.set_appending_epoch(NO_EPOCH);
@@ -73,7 +72,11 @@ pub(super) async fn claim(
         // The old session joined a shared group too late for `store_claim` to notice it.
         return_group_messages(context, client_id, before.as_ref(), &after, deadlines.claim).await;
     }
-    Ok((take_previous(context, client_id, locked, before), after))
+    Ok(StoredClaim {
+        old: take_previous(context, client_id, locked, before),
+        row: after,
+        stored: true,
+    })
 }
 
 /// Claims the session of an integration, which has no connection, and creates it if necessary.

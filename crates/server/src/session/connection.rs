@@ -138,7 +138,7 @@ where
 /// Why decoding has stopped, and what has to be done before it continues.
 enum Step {
     /// The buffer contains no complete packet: read more.
-    Read,
+    ReadMore,
     /// The batch or the read-ahead is full: append the batch to the log.
     Flush,
     /// Wait for the quota, then decode the same packet again.
@@ -234,20 +234,33 @@ impl SessionTask {
     /// Handles the buffered packets as far as possible without waiting. Returns `None` if the next
     /// read can follow at once.
     fn handle_buffered(&mut self) -> Option<Box<Step>> {
-        let mut step =
-            self.decode().unwrap_or_else(|error| Step::End(EndReason::ProtocolError(error)));
-        if !self.acks.is_empty() {
-            if let Err(WrongAck) = self.conn.outbox.acknowledge(&self.acks) {
-                step = Step::End(EndReason::ProtocolError(WRONG_ACK));
-            }
-            self.acks.clear();
+        // Check each PUBLISH, and add it to the batch.
+        let decoded = self.decode();
+        // Remove the messages that the client has acknowledged from its queue.
+        let acknowledged = self.handle_acks();
+        match acknowledged.and(decoded) {
+            // All packets are decoded: append the batch to the log.
+            Ok(Step::ReadMore) => self.append_before_read(),
+            Ok(step) => Some(Box::new(step)),
+            Err(error) => Some(Box::new(Step::End(EndReason::ProtocolError(error)))),
         }
-        if !matches!(step, Step::Read) {
-            return Some(Box::new(step));
+    }
+
+    fn handle_acks(&mut self) -> Result<(), DecodeError> {
+        if self.acks.is_empty() {
+            return Ok(());
         }
+        let acknowledged = self.conn.outbox.acknowledge(&self.acks);
+        self.acks.clear();
+        acknowledged.map_err(|WrongAck| WRONG_ACK)
+    }
+
+    /// Appends the batch, if there is one and memory is available for it. Returns `None` if the
+    /// next read can follow at once.
+    fn append_before_read(&mut self) -> Option<Box<Step>> {
         match self.inbound.as_deref_mut().map_or(Ok(true), Inbound::try_flush) {
             Ok(true) if !self.must_pause() => None,
-            Ok(_) => Some(Box::new(step)),
+            Ok(_) => Some(Box::new(Step::ReadMore)),
             Err(end) => Some(Box::new(Step::End(end))),
         }
     }
@@ -264,8 +277,8 @@ impl SessionTask {
             }
         }
         match step {
-            Step::Read | Step::Flush if self.must_pause() => self.pause_reading().await,
-            Step::Read | Step::Flush => Ok(()),
+            Step::ReadMore | Step::Flush if self.must_pause() => self.pause_reading().await,
+            Step::ReadMore | Step::Flush => Ok(()),
             Step::WaitForQuota => self.inbound().wait_for_quota().await,
             Step::Subscribe(packet) => self.subscriber().subscribe(packet).await,
             Step::Unsubscribe(packet) => self.subscriber().unsubscribe(packet).await,
@@ -295,7 +308,7 @@ impl SessionTask {
             let frame = codec::frame_length(unread, version, Peer::Client, self.max_packet_bytes)?;
             self.needed = frame.map_or(0, |frame| frame.total);
             if frame.is_none() || unread.len() < self.needed {
-                break Step::Read;
+                break Step::ReadMore;
             }
             received = true;
             let packet = codec::decode(&unread[..self.needed], version, Peer::Client)?;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use sluice_delivery::{ReceivePermissions, Settings};
 use sluice_mqtt::codec::{
     self, Connack, ConnackProperties, Connect, DecodeError, EncodeLimits, MAX_PACKET_SIZE, Packet,
-    Peer as Side, connack_v3_code, encode_within,
+    Peer as Side, Will, connack_v3_code, encode_within,
 };
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode, is_reserved};
-use sluice_security::{ClientType, ConnectAttempt, Grant};
+use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity};
 use sluice_storage::is_integration;
 use sluice_telemetry::{Direction, DropReason, RejectReason, clock, metrics};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -81,7 +81,7 @@ where
 }
 
 /// Answers a CONNECT. The first failed step determines the reason code in CONNACK. The steps have
-/// the same numbers as in ARCHITECTURE.md, "Life of a CONNECT".
+/// the same numbers as in ARCHITECTURE.md, "All steps of a CONNECT".
 async fn answer<R, W>(
     context: &Arc<Context>,
     stream: &mut HandshakeStream<R, W>,
@@ -97,70 +97,103 @@ where
     check_early_packets(context, &stream.buffer, &connect, stream.max_packet_bytes)?;
     check_limits(context, &connect)?;
 
-    // Step 6: authenticate the client. Nothing about it is stored before that.
-    let assigned_client_id = connect.client_id.is_empty().then(generated_id);
-    let client_id = ClientId::new(assigned_client_id.as_deref().unwrap_or(&connect.client_id));
+    // Step 6: authenticate the client.
+    let will = connect.will.take();
+    let client_id = requested_or_generated_id(&connect);
     let identity = peer_identity(&peer);
-    let attempt = ConnectAttempt {
-        client_id: client_id.as_str(),
-        username: connect.username.as_deref(),
-        password: connect.password.as_deref(),
-        peer: &identity,
-    };
+    let attempt = connect_attempt(&client_id, &connect, &identity);
     let authenticated = authenticate(&context.security, &connect, &attempt, stream).await?;
-    let Authenticated { grant, method, data } = authenticated;
-    if let (Some(grant), Some(will)) = (&grant, &connect.will)
-        && !grant.may_publish(&will.topic)
-    {
-        metrics::AUTHORIZATION_PUBLISH.inc();
-        return Err(ReasonCode::NotAuthorized.into());
-    }
+    check_will_permission(will.as_ref(), &authenticated)?;
 
-    // Step 7: determine the effective session expiry and keep alive. CONNACK tells the client if
-    // they differ from its request.
-    let expiry_s = effective_expiry(context, &connect);
-    let keep_alive_s = effective_keep_alive(context, &connect);
-    let (config, requested) = (&context.config, &connect.properties);
-    let connack = Connack {
-        // `claim` sets this flag.
-        session_present: false,
-        code: ReasonCode::Success.byte(),
-        properties: ConnackProperties {
-            session_expiry_s: Some(expiry_s)
-                .filter(|s| *s != requested.session_expiry_s.unwrap_or(0)),
-            receive_maximum: Some(config.receive_maximum),
-            maximum_packet_size: Some(stream.max_packet_bytes),
-            assigned_client_id,
-            topic_alias_maximum: Some(config.topic_alias_max).filter(|max| *max > 0),
-            server_keep_alive_s: Some(keep_alive_s).filter(|s| *s != connect.keep_alive_s),
-            response_information: response_information(context, &connect),
-            shared_subscription_available: (!config.shared_subscriptions).then_some(false),
-            authentication_method: method.clone(),
-            authentication_data: data,
-            ..ConnackProperties::default()
-        },
-    };
-    let client_type = grant.as_ref().map(|grant| grant.client_type());
-    let request = ConnectRequest {
-        client_id: client_id.clone(),
-        clean_start: connect.clean_start,
-        expiry_s,
-        keep_alive_s,
-        application: expiry_s > 0 && client_type == Some(ClientType::Application),
-        settings: settings(context, client_id.clone(), &connect, grant.as_ref()),
-        will: connect.will.take().map(|will| Box::new(WillRow::new(will))),
-        peer,
-        grant,
-        method,
-    };
+    // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.
+    let request = connect_request(context, &connect, &client_id, will, peer, &authenticated);
+    let connack = connack(context, &connect, &request, authenticated, stream.max_packet_bytes);
 
-    // Step 8: claim the session. This closes an older connection of the client, and puts CONNACK
-    // into the outbox (steps 9 to 11).
+    // Steps 8 to 11: claim the session, and put CONNACK into the outbox.
     let claimed = claim(context, request, connack).await;
     if let Err(ReasonCode::NotAuthorized) = &claimed {
         context.security.record_session_owner_mismatch(&attempt);
     }
     Ok((claimed?, tracker_token))
+}
+
+fn connect_attempt<'a>(
+    client_id: &'a ClientId,
+    connect: &'a Connect,
+    peer: &'a PeerIdentity,
+) -> ConnectAttempt<'a> {
+    ConnectAttempt {
+        client_id: client_id.as_str(),
+        username: connect.username.as_deref(),
+        password: connect.password.as_deref(),
+        peer,
+    }
+}
+
+/// A client must be allowed to publish to the topic of its Will.
+fn check_will_permission(will: Option<&Will>, client: &Authenticated) -> Result<(), ReasonCode> {
+    if let (Some(grant), Some(will)) = (&client.grant, will)
+        && !grant.may_publish(&will.topic)
+    {
+        metrics::AUTHORIZATION_PUBLISH.inc();
+        return Err(ReasonCode::NotAuthorized);
+    }
+    Ok(())
+}
+
+fn connect_request(
+    context: &Context,
+    connect: &Connect,
+    client_id: &ClientId,
+    will: Option<Will>,
+    peer: Peer,
+    Authenticated { grant, method, .. }: &Authenticated,
+) -> ConnectRequest {
+    let expiry_s = effective_expiry(context, connect);
+    let client_type = grant.as_ref().map(|grant| grant.client_type());
+    ConnectRequest {
+        client_id: client_id.clone(),
+        clean_start: connect.clean_start,
+        expiry_s,
+        keep_alive_s: effective_keep_alive(context, connect),
+        application: expiry_s > 0 && client_type == Some(ClientType::Application),
+        settings: settings(context, client_id.clone(), connect, grant.as_ref()),
+        will: will.map(|will| Box::new(WillRow::new(will))),
+        peer,
+        grant: grant.clone(),
+        method: method.clone(),
+    }
+}
+
+/// Returns the CONNACK that accepts the client. It contains the session expiry and the keep alive
+/// only if they differ from the values in CONNECT.
+fn connack(
+    context: &Context,
+    connect: &Connect,
+    request: &ConnectRequest,
+    Authenticated { method, data, .. }: Authenticated,
+    max_packet_bytes: u32,
+) -> Connack {
+    let config = &context.config;
+    let requested_expiry_s = connect.properties.session_expiry_s.unwrap_or(0);
+    Connack {
+        // `claim` sets this flag.
+        session_present: false,
+        code: ReasonCode::Success.byte(),
+        properties: ConnackProperties {
+            session_expiry_s: Some(request.expiry_s).filter(|s| *s != requested_expiry_s),
+            receive_maximum: Some(config.receive_maximum),
+            maximum_packet_size: Some(max_packet_bytes),
+            assigned_client_id: connect.client_id.is_empty().then(|| request.client_id.to_string()),
+            topic_alias_maximum: Some(config.topic_alias_max).filter(|max| *max > 0),
+            server_keep_alive_s: Some(request.keep_alive_s).filter(|s| *s != connect.keep_alive_s),
+            response_information: response_information(context, connect),
+            shared_subscription_available: (!config.shared_subscriptions).then_some(false),
+            authentication_method: method,
+            authentication_data: data,
+            ..ConnackProperties::default()
+        },
+    }
 }
 
 /// The client sent no valid CONNECT.
@@ -272,11 +305,14 @@ fn check_limits(context: &Context, connect: &Connect) -> Result<(), ReasonCode> 
     Ok(())
 }
 
-/// Returns a random 128-bit client id for a client that sent none. `RandomState` gets its keys from
-/// the operating system.
-fn generated_id() -> String {
+/// Returns the client id in CONNECT, or 128 random bits if it is empty.
+fn requested_or_generated_id(connect: &Connect) -> ClientId {
+    if !connect.client_id.is_empty() {
+        return ClientId::new(&connect.client_id);
+    }
+    // `RandomState` gets its keys from the operating system.
     let bits = || RandomState::new().hash_one(clock::wall_ms());
-    format!("auto-{:016x}{:016x}", bits(), bits())
+    ClientId::new(&format!("auto-{:016x}{:016x}", bits(), bits()))
 }
 
 /// Returns the Session Expiry Interval. A v5 client gets the interval that it requested, up to the

@@ -180,51 +180,54 @@ impl Writer {
         submissions.len()
     }
 
+    /// Stores the staged frames. A frame is one append, such as a batch of messages or some table
+    /// rows.
     fn write_frames(&mut self, frames: &mut [Submission], applier: &mut dyn Applier) {
         let start = self.active.at;
+        if let Err(outcome) = self.write_and_sync(frames) {
+            frames.iter_mut().for_each(|submission| submission.reply.settle(outcome));
+            return;
+        }
+        let end = self.active.at;
+        // Update the tables and queues in memory.
+        for (offset, submission) in with_offsets(start, frames) {
+            applier.apply(offset, &submission.frame);
+        }
+        applier.group_applied(end);
+        // Report the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
+        for (offset, submission) in with_offsets(start, frames) {
+            submission.reply.settle(AppendOutcome::Stored(Position { partition: 0, offset }));
+        }
+        // Only now can the dispatcher read the messages.
+        applier.group_settled(end);
+    }
+
+    /// Writes the staged frames, and syncs them if any of them is durable. The error is the outcome
+    /// for all of them.
+    fn write_and_sync(&mut self, frames: &mut [Submission]) -> Result<(), AppendOutcome> {
         for submission in frames.iter_mut() {
             submission.reply.outcome_on_drop = AppendOutcome::InDoubt;
         }
         let started = Instant::now();
-        let durable = frames.iter().any(|one| one.durability == Durability::Durable);
-        // Write the frames, and then sync them.
-        if let Err(failed) = self.write_staged() {
-            let outcome =
-                if failed.touched { AppendOutcome::InDoubt } else { AppendOutcome::NotStored };
-            self.abandon_segment("write", &failed.error);
-            frames.iter_mut().for_each(|submission| submission.reply.settle(outcome));
-            return;
+        let (start, end) = (self.active.at, self.active.at + self.staging.bytes());
+        if let Err(WriteFailed { error, touched }) = self.write_staged() {
+            self.abandon_segment("write", &error);
+            return Err(if touched { AppendOutcome::InDoubt } else { AppendOutcome::NotStored });
         }
-        let end = start + self.staging.bytes();
+        let durable = frames.iter().any(|one| one.durability == Durability::Durable);
         if durable
             && self.config.sync == SyncMode::Always
             && let Err(error) = self.sync_to(end)
         {
             self.abandon_segment("sync", &error);
-            frames
-                .iter_mut()
-                .for_each(|submission| submission.reply.settle(AppendOutcome::InDoubt));
-            return;
+            return Err(AppendOutcome::InDoubt);
         }
         metrics::LOG_SYNC.observe(started.elapsed());
         metrics::LOG_APPENDED_BYTES.add(end - start);
         tracing::trace!(step = 6, position = start, end, frames = frames.len(), durable, "written");
         self.active.at = end;
         self.segments.set_end(end);
-        let mut offset = start;
-        for submission in frames.iter() {
-            applier.apply(offset, &submission.frame);
-            offset += submission.header(0).frame_len();
-        }
-        applier.group_applied(end);
-        let mut offset = start;
-        for submission in frames.iter_mut() {
-            let position = Position { partition: 0, offset };
-            offset += submission.header(0).frame_len();
-            submission.reply.settle(AppendOutcome::Stored(position));
-        }
-        // Only now can the dispatcher read the messages.
-        applier.group_settled(end);
+        Ok(())
     }
 
     fn write_staged(&mut self) -> Result<(), WriteFailed> {
@@ -425,6 +428,18 @@ impl Writer {
 enum SegmentState {
     Unchanged,
     Unknown,
+}
+
+/// Pairs consecutive frames with their offsets in the log. The first one is at `start`.
+fn with_offsets(
+    start: u64,
+    frames: &mut [Submission],
+) -> impl Iterator<Item = (u64, &mut Submission)> {
+    frames.iter_mut().scan(start, |next, submission| {
+        let offset = *next;
+        *next += submission.header(0).frame_len();
+        Some((offset, submission))
+    })
 }
 
 /// Whether the frame's lengths fit into the 32-bit fields of the header.

@@ -77,7 +77,12 @@ mod with_faults {
 async fn injected_faults_never_report_a_wrong_outcome() {
     let memory = Memory::new(MemoryConfig { seed: 7, ..MemoryConfig::default() });
     let delay = Duration::from_millis(5);
-    memory.set_faults(Faults { delay, not_stored_per_mille: 200, in_doubt_per_mille: 200, ..Faults::default() });
+    memory.set_faults(Faults {
+        delay,
+        not_stored_per_mille: 200,
+        in_doubt_per_mille: 200,
+        ..Faults::default()
+    });
     let (stores, outcomes) = (memory.stores(), std::sync::Arc::new(AppendOutcomes::default()));
     for ticket in 0..300 {
         let batch = batch_of("p", &[&ticket.to_string()], None);

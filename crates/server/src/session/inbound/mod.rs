@@ -15,7 +15,7 @@ use sluice_limits::quota::Charge;
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
 use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
 use sluice_storage::{
-    AppendSink, BatchBuilder, Durability, Kind, MessageRef, MessageView, Publisher, Row,
+    AppendSink, Batch, BatchBuilder, Durability, Kind, MessageRef, MessageView, Publisher, Row,
     retained_row,
 };
 use sluice_telemetry::{Direction, DropReason, clock, metrics};
@@ -406,43 +406,70 @@ impl Inbound {
         Ok(())
     }
 
-    fn append_batch(&self, batch: BatchBuilder, current: CurrentRead, bytes: usize) {
-        let context = &self.context;
+    /// Submits the batch to the log, without waiting for the outcome. `bytes` is its size.
+    fn append_batch(&self, batch: BatchBuilder, mut current: CurrentRead, bytes: usize) {
         let batch = batch.finish();
-        let messages = batch.len();
-        metrics::PUBLISHED_TOTAL.add(messages as u64);
-        if !current.staged.is_empty() {
-            let mut open = self.conn.inbound_state.exchanges();
-            current.staged.into_iter().for_each(|(id, state)| open.set(id, state));
+        metrics::PUBLISHED_TOTAL.add(batch.len() as u64);
+        self.update_qos2_exchanges(&current.staged);
+        // A batch that contains only QoS 0 messages needs no sync.
+        let durability = if current.durable { Durability::Durable } else { Durability::Relaxed };
+        let retained = std::mem::take(&mut current.retained);
+        // The window holds back the acknowledgements, and sends them when the log settles this
+        // ticket.
+        let ticket = self.hold_acks(&batch, current, &retained, bytes);
+        let sink = Arc::clone(&self.window) as Arc<dyn AppendSink>;
+        if retained.is_empty() {
+            self.context.log.append(batch, durability, sink, ticket);
+        } else {
+            self.append_with_retained(batch, &retained, sink, ticket);
         }
-        let message = |index| MessageRef::new(Arc::clone(&batch), index);
-        let retained: Vec<_> = current.retained.into_iter().map(message).collect();
-        let retained_indices: Vec<u32> = retained.iter().map(|one| one.index() as u32).collect();
-        let log_stores_retained = context.log.supports_append_retaining();
-        let rows: Vec<Row> =
-            retained.iter().filter(|_| !log_stores_retained).map(retained_row).collect();
+    }
+
+    fn update_qos2_exchanges(&self, staged: &[(PacketId, ExchangeState)]) {
+        if !staged.is_empty() {
+            let mut open = self.conn.inbound_state.exchanges();
+            staged.iter().for_each(|(id, state)| open.set(*id, *state));
+        }
+    }
+
+    /// Adds the acknowledgements of a batch to the window, and returns the ticket for its append.
+    fn hold_acks(
+        &self,
+        batch: &Arc<Batch>,
+        current: CurrentRead,
+        retained: &[usize],
+        bytes: usize,
+    ) -> u64 {
+        let puts_rows = !retained.is_empty() && !self.context.log.supports_append_retaining();
         let ticket = self.window.push(Append {
             acks: current.acks,
-            messages,
+            messages: batch.len(),
             qos0_messages: current.qos0_messages,
             bytes,
             exchanges: current.exchanges,
-            pending_results: if rows.is_empty() { 1 } else { 2 },
-            retained,
+            pending_results: if puts_rows { 2 } else { 1 },
+            retained: messages_at(batch, retained).collect(),
             charge: current.charge,
         });
-        let client = &self.publisher.client_id;
+        let (client, messages) = (&self.publisher.client_id, batch.len());
         tracing::trace!(step = 5, %client, ticket, messages, bytes, "appended to the log");
-        let sink: Arc<dyn AppendSink> = Arc::clone(&self.window) as _;
-        if retained_indices.is_empty() {
-            // The usual case.
-            let durability =
-                if current.durable { Durability::Durable } else { Durability::Relaxed };
-            return context.log.append(batch, durability, sink, ticket);
+        ticket
+    }
+
+    /// Appends a batch, and stores its messages with the indexes in `retained` as retained messages.
+    fn append_with_retained(
+        &self,
+        batch: Arc<Batch>,
+        retained: &[usize],
+        sink: Arc<dyn AppendSink>,
+        ticket: u64,
+    ) {
+        let context = &self.context;
+        if context.log.supports_append_retaining() {
+            let indexes: Vec<u32> = retained.iter().map(|index| *index as u32).collect();
+            return context.log.append_retaining(batch, &indexes, sink, ticket);
         }
-        if log_stores_retained {
-            return context.log.append_retaining(batch, &retained_indices, sink, ticket);
-        }
+        let rows: Vec<Row> = messages_at(&batch, retained).map(|one| retained_row(&one)).collect();
         context.retained.append_message(|| {
             context.log.append(batch, Durability::Durable, Arc::clone(&sink), ticket);
             context.tables.put(rows, Durability::Durable, sink, ticket);
@@ -527,6 +554,10 @@ impl Inbound {
     pub(super) fn window(&self) -> &Arc<AckWindow> {
         &self.window
     }
+}
+
+fn messages_at(batch: &Arc<Batch>, indexes: &[usize]) -> impl Iterator<Item = MessageRef> {
+    indexes.iter().map(|index| MessageRef::new(Arc::clone(batch), *index))
 }
 
 fn ack_of(qos: QoS) -> AckKind {

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use sluice_storage::{
     AppendOutcome, AppendSink, Appended, ApplicationTopics, Backlog, BoxFuture, DurableQueues,
-    PacketIdRange, Page, QueueAppend, IntegrationProgress, QueueKey, QueueState, RetentionLimits,
+    IntegrationProgress, PacketIdRange, Page, QueueAppend, QueueKey, QueueState, RetentionLimits,
     StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped, task};
