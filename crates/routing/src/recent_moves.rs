@@ -59,6 +59,9 @@ impl MoveAppends {
     }
 
     /// Appends the moves to the log, and returns the position of the last one.
+    ///
+    /// Cancel safe: no. The moves may still reach the log at any offset, so a cancelled append
+    /// stays in progress. A single node cancels it only at shutdown.
     pub(super) async fn append(&self, log: &dyn PublishLog, moves: &[DirectAppend]) -> Position {
         self.in_progress.fetch_add(1, Ordering::AcqRel);
         let last = append_all(log, moves, None).await;

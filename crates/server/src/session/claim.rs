@@ -297,17 +297,13 @@ async fn store_claim(
     let client_id = &request.client_id;
     let is_resumed = |old: &Session| !request.clean_start && old.is_resumable();
     let resumes = locked.session().as_ref().is_some_and(is_resumed);
-    if let Some(old) = locked.session().as_mut().filter(|_| !resumes)
-        && groups::must_return_messages(context, client_id, old)
+    if let Some(old) = locked.session()
+        && timeout_at(deadline, settle_group_messages(context, client_id, old, resumes))
+            .await
+            .is_err()
     {
-        // Close the connection first: its client must not acknowledge messages that are returned to
-        // the group.
-        lifecycle::close_connection(context, client_id, old);
-        let returned = groups::return_messages(context, client_id, old);
-        if timeout_at(deadline, returned).await.is_err() {
-            lifecycle::keep_session(context, client_id, locked);
-            return Err(ReasonCode::ServerUnavailable);
-        }
+        lifecycle::keep_session(context, client_id, locked);
+        return Err(ReasonCode::ServerUnavailable);
     }
 
     let epoch = context.next_epoch();
@@ -339,6 +335,24 @@ async fn store_claim(
         return Err(ReasonCode::ServerUnavailable);
     }
     Ok(StoredClaim { old: locked.session().take(), row, stored: keeps_session })
+}
+
+/// Returns the messages of shared groups if the `old` session ends. If it is resumed, waits for a
+/// return that an earlier CONNECT has started.
+async fn settle_group_messages(
+    context: &Arc<Context>,
+    client_id: &ClientId,
+    old: &mut Session,
+    resumes: bool,
+) {
+    if resumes {
+        groups::finish_return(old).await;
+    } else if groups::must_return_messages(context, client_id, old) {
+        // Close the connection first: its client must not acknowledge messages that are returned to
+        // the group.
+        lifecycle::close_connection(context, client_id, old);
+        groups::return_messages(context, client_id, old).await;
+    }
 }
 
 /// Stores the rows of a claim. Returns `false` if they are not stored, or if that is unknown.

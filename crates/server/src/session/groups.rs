@@ -9,6 +9,7 @@ use std::time::Duration;
 use sluice_mqtt::ClientId;
 use sluice_routing::{MemberQueue, ReturnedCopies};
 use sluice_storage::{QueueKey, StorageError};
+use sluice_telemetry::task;
 use tokio::time::Instant;
 
 use super::conn::Conn;
@@ -132,9 +133,10 @@ async fn return_messages_of_offline_member(
     client_id: &ClientId,
 ) -> Result<bool, StorageError> {
     let mut locked = context.registry.lock(client_id).await;
-    let Some(session) = locked.session().as_ref().filter(|session| session.conn.is_none()) else {
+    let Some(session) = locked.session().as_mut().filter(|session| session.conn.is_none()) else {
         return Ok(true);
     };
+    finish_return(session).await;
     let queue = member_queue(client_id, session, false);
     match context.groups.return_messages(&queue).await {
         Err(StorageError::Fenced) => Ok(true),
@@ -191,6 +193,9 @@ pub(super) fn must_return_messages(
     client_id: &ClientId,
     session: &Session,
 ) -> bool {
+    if session.group_return.is_some() {
+        return true;
+    }
     // In a cluster, this node does not know whether the queue is empty.
     let may_have_messages =
         context.directory.is_some() || context.queues.depth(&session.queue(client_id)) > 0;
@@ -213,16 +218,37 @@ pub(super) async fn return_messages_of_ended_session(
 }
 
 /// Moves a session's messages back to its groups before the session ends. Its queue must not be
-/// read meanwhile.
+/// read meanwhile. If this is cancelled, call [`finish_return`] before opening the queue.
 pub(super) async fn return_messages(
-    context: &Context,
+    context: &Arc<Context>,
     client_id: &ClientId,
     session: &mut Session,
 ) {
-    return_all(context, member_queue(client_id, session, true)).await;
+    let member = member_queue(client_id, session, true);
+    if context.directory.is_some() {
+        return_all(context, member).await;
+    } else {
+        // A move that was appended to the log cannot be cancelled, and a single node has no fences
+        // to make it void. So the return has its own task, which always waits for its moves.
+        finish_return(session).await;
+        let context = Arc::clone(context);
+        let returned = async move { return_all(&context, member).await };
+        session.group_return = Some(task::spawn("group return", returned));
+        finish_return(session).await;
+    }
     context.group_members.offline.lock().remove(client_id);
     context.group_members.left.lock().remove(client_id);
     session.group_messages_returned = true;
+}
+
+/// Waits until the session is no longer returning messages. Until then, its queue may contain
+/// messages that other members also receive. Cancel safe: yes.
+pub(super) async fn finish_return(session: &mut Session) {
+    if let Some(task) = &mut session.group_return {
+        // The error only says that the task has panicked, which was logged.
+        drop(task.await);
+        session.group_return = None;
+    }
 }
 
 /// Waits until all messages that were assigned to members are in their queues. It waits for the end

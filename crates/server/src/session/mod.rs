@@ -93,6 +93,8 @@ pub use shares::{GroupView, MemberView, ShareDraft, ShareError};
 #[cfg(test)]
 mod batch_tests;
 #[cfg(test)]
+mod group_tests;
+#[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod will_tests;

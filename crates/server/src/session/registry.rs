@@ -14,6 +14,7 @@ use sluice_security::Grant;
 use sluice_storage::QueueKey;
 use sluice_telemetry::clock;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
 use super::config::Config;
@@ -104,6 +105,9 @@ pub(super) struct Session {
     /// The session has returned its unacknowledged shared subscription messages to their groups,
     /// and may end.
     pub(super) group_messages_returned: bool,
+    /// The task that returns these messages. It outlives a CONNECT that times out, and nothing else
+    /// may open the session's queue until it has finished.
+    pub(super) group_return: Option<JoinHandle<()>>,
 }
 
 impl Session {
@@ -131,6 +135,7 @@ impl Session {
             permit,
             application,
             group_messages_returned: false,
+            group_return: None,
         }
     }
 

@@ -78,7 +78,7 @@ fn delivery() -> delivery::Config {
 
 /// A node with in-memory storage.
 pub(super) struct Node {
-    memory: Memory,
+    pub(super) memory: Memory,
     pub(super) sessions: Sessions,
     dispatcher: JoinHandle<()>,
 }
@@ -186,6 +186,13 @@ impl Node {
 
     /// Connects a client with the given CONNECT body.
     pub(super) async fn connect_with(&self, level: u8, body: &[u8]) -> Client {
+        let (client, reason_code) = self.try_connect(level, body).await;
+        assert_eq!(reason_code, 0, "the reason code in CONNACK");
+        client
+    }
+
+    /// Sends a CONNECT with the given body. Also returns the reason code in CONNACK.
+    pub(super) async fn try_connect(&self, level: u8, body: &[u8]) -> (Client, u8) {
         let (ours, theirs) = tokio::io::duplex(1 << 16);
         let (read, write) = tokio::io::split(theirs);
         let sessions = self.sessions.clone();
@@ -197,8 +204,7 @@ impl Node {
         let mut client = Client { stream: ours, level };
         client.send(0x10, body).await;
         let connack = client.expect(0x20).await;
-        assert_eq!(connack[1], 0, "the reason code in CONNACK");
-        client
+        (client, connack[1])
     }
 }
 
