@@ -96,6 +96,8 @@ struct Broker {
     engine: StorageEngine,
     /// Stores the history: client events and the audit log.
     events: history::Stores,
+    history: JoinHandle<()>,
+    stop_history: CancellationToken,
     listeners: Vec<JoinHandle<()>>,
     /// Sends messages to other systems.
     integrations: JoinHandle<()>,
@@ -166,7 +168,9 @@ impl Broker {
         let drain = node.sessions().drain_when_requested(config.service.disconnects_per_second);
         background.push(task::spawn("drain", drain));
         let events = engine.events(&config);
-        background.push(node.sessions().start_history(events.clone(), config.history));
+        let stop_history = CancellationToken::new();
+        let history =
+            node.sessions().start_history(events.clone(), config.history, stop_history.clone());
 
         let certificates = Certificates::default();
         let stop_admin = CancellationToken::new();
@@ -228,6 +232,8 @@ impl Broker {
             node,
             engine,
             events,
+            history,
+            stop_history,
             listeners,
             integrations,
             stop_integrations,
@@ -249,6 +255,7 @@ impl Broker {
         self.listeners.iter().chain(&self.background).for_each(JoinHandle::abort);
         self.node.abort();
         self.integrations.abort();
+        self.history.abort();
         self.admin.abort();
         BoxError::from(format!("the cluster has excluded this node: {reason}"))
     }
@@ -269,8 +276,11 @@ impl Broker {
         // The error only says that the task has panicked, which was logged.
         drop(self.integrations.await);
         self.background.iter().for_each(JoinHandle::abort);
+        // Aborting this task would lose the events that it is storing.
+        self.stop_history.cancel();
         let history = Arc::clone(self.node.sessions().history());
         self.node.stop(self.drain_timeout).await;
+        drop(self.history.await);
         history::flush(&history, &self.events).await;
         self.engine.stop(self.drain_timeout).await?;
         drop(self.stop_admin);

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use sluice_storage::{EventLog, StoredEvent};
 use sluice_telemetry::clock;
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use super::Config;
 
@@ -68,18 +69,19 @@ impl<E: Event> EventList<E> {
         found.take(limit).cloned().collect()
     }
 
-    /// Periodically stores pending events and loads new ones. Calls `on_new` with the events that
-    /// were loaded, and their positions.
+    /// Periodically stores pending events and loads new ones, until `stop` is cancelled. Calls
+    /// `on_new` with the events that were loaded, and their positions.
     pub(super) async fn run(
         &self,
         log: &dyn EventLog,
         config: Config,
         on_new: impl Fn(&[(u64, E)]),
+        stop: &CancellationToken,
     ) {
         let mut last = 0;
-        loop {
+        while !stop.is_cancelled() {
             self.store(log).await;
-            while let Ok(page) = log.read(last).await
+            while let Some(Ok(page)) = stop.run_until_cancelled(log.read(last)).await
                 && let Some((position, _)) = page.last()
             {
                 last = *position;
@@ -88,11 +90,13 @@ impl<E: Event> EventList<E> {
                 self.stored.write().extend(events);
             }
             self.remove_old(config);
-            drop(tokio::time::timeout(INTERVAL, self.batch_ready.notified()).await);
+            let wait = tokio::time::timeout(INTERVAL, self.batch_ready.notified());
+            stop.run_until_cancelled(wait).await;
         }
     }
 
-    /// Stores the pending events. If that fails, they stay pending.
+    /// Stores the pending events. If that fails, they stay pending. Cancel safe: no, the events of
+    /// the current append may be lost.
     pub(super) async fn store(&self, log: &dyn EventLog) {
         let appends = self.pending.lock().len().div_ceil(EVENTS_PER_APPEND);
         for _ in 0..appends {
@@ -143,11 +147,14 @@ mod tests {
     use super::super::Change;
     use super::*;
 
+    const CONFIG: Config = Config { max_events: 8, ttl_ms: 60_000 };
+
     /// Fails as long as `fails` is set.
     #[derive(Default)]
     struct MemoryLog {
         events: Mutex<Vec<String>>,
         fails: Mutex<bool>,
+        append_started: Notify,
     }
 
     impl EventLog for MemoryLog {
@@ -155,8 +162,12 @@ mod tests {
             if *self.fails.lock() {
                 return Box::pin(async { Err(StorageError::Unavailable("down".into())) });
             }
-            self.events.lock().extend(events);
-            Box::pin(async { Ok(()) })
+            Box::pin(async {
+                self.append_started.notify_one();
+                tokio::time::sleep(INTERVAL / 10).await;
+                self.events.lock().extend(events);
+                Ok(())
+            })
         }
 
         fn read(&self, after: u64) -> BoxFuture<'_, Result<Vec<StoredEvent>, StorageError>> {
@@ -178,10 +189,10 @@ mod tests {
         let now = clock::wall_ms();
         *log.fails.lock() = true;
         (0..9).for_each(|n| list.record(change(now + n)));
-        let config = Config { max_events: 8, ttl_ms: 60_000 };
         let (list_to_run, stored) = (Arc::clone(&list), Arc::clone(&log));
-        let running =
-            task::spawn("history", async move { list_to_run.run(&*stored, config, |_| {}).await });
+        let running = task::spawn("history", async move {
+            list_to_run.run(&*stored, CONFIG, |_| {}, &CancellationToken::new()).await;
+        });
         tokio::time::sleep(INTERVAL * 2).await;
         assert_eq!(list.find(None, 9, |_| true), []);
         *log.fails.lock() = false;
@@ -193,5 +204,21 @@ mod tests {
         assert_eq!(times(list.find(Some(7), 2, |event| event.time % 2 == now % 2)), [4, 2]);
         assert_eq!(times(list.find(Some(3), 9, |_| true)), [1], "the oldest event was removed");
         running.abort();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shutdown_during_an_append_stores_every_event_once() {
+        let (log, list) = (MemoryLog::default(), EventList::default());
+        let stop = CancellationToken::new();
+        list.record(change(1));
+        let shut_down = async {
+            log.append_started.notified().await;
+            list.record(change(2));
+            stop.cancel();
+        };
+        tokio::join!(list.run(&log, CONFIG, |_| {}, &stop), shut_down);
+        list.store(&log).await;
+        let stored = log.read(0).await.expect("the log is available");
+        assert_eq!(decode::<Change>(stored), [(1, change(1)), (2, change(2))]);
     }
 }

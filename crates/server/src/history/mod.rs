@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sluice_telemetry::clock;
+use tokio_util::sync::CancellationToken;
 
 pub use client_event::{ClientEvent, ClientEventKind};
 pub use event_list::{Event, EventList};
@@ -80,7 +81,7 @@ impl std::fmt::Debug for Stores {
     }
 }
 
-/// Stores and loads events until the task is aborted. Calls `on_clients` with the client events
+/// Stores and loads events until `stop` is cancelled. Calls `on_clients` with the client events
 /// from all nodes, each with its position in the event log: first with all stored ones, then with
 /// new ones.
 pub async fn run(
@@ -88,13 +89,14 @@ pub async fn run(
     stores: Stores,
     config: Config,
     on_clients: impl Fn(&[(u64, ClientEvent)]),
+    stop: CancellationToken,
 ) {
-    let clients = history.clients.run(&*stores.clients, config, on_clients);
-    let changes = history.changes.run(&*stores.changes, config, |_| {});
+    let clients = history.clients.run(&*stores.clients, config, on_clients, &stop);
+    let changes = history.changes.run(&*stores.changes, config, |_| {}, &stop);
     tokio::join!(clients, changes);
 }
 
-/// Stores any pending events before the process exits.
+/// Stores any pending events before the process exits. Call this after [`run`] has returned.
 pub async fn flush(history: &History, stores: &Stores) {
     history.clients.store(&*stores.clients).await;
     history.changes.store(&*stores.changes).await;

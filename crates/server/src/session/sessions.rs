@@ -8,6 +8,7 @@ use sluice_storage::StorageError;
 use sluice_telemetry::task;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 use super::conn::EndReason;
 use super::connection::AcceptedClient;
@@ -70,10 +71,11 @@ impl Sessions {
         &self,
         stores: history::Stores,
         config: history::Config,
+        stop: CancellationToken,
     ) -> JoinHandle<()> {
         let system_topics = Arc::clone(self.system_topics());
         let publish = move |events: &[(u64, ClientEvent)]| system_topics.publish_events(events);
-        let run = history::run(Arc::clone(self.history()), stores, config, publish);
+        let run = history::run(Arc::clone(self.history()), stores, config, publish, stop);
         task::spawn("history", run)
     }
 
