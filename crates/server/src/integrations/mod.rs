@@ -242,7 +242,7 @@ impl Integrations {
         let settings =
             Settings::read(&integration.configuration).map_err(IntegrationError::Invalid)?;
         let queue = self.sessions.open_integration(id).await?;
-        self.sessions.set_integration_filters(id, &settings.filters).await?;
+        self.sessions.set_integration_filters(id, &settings.filters, None).await?;
         if let Some(since_ms) = integration.rewind_to_ms {
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
@@ -520,8 +520,8 @@ impl Integrations {
         if is_new {
             self.sessions.open_integration(&integration.id).await?;
         }
-        self.sessions.set_integration_filters(&integration.id, &settings.filters).await?;
-        self.store.save(&integration).await?;
+        let row = Some(integration.row()?);
+        self.sessions.set_integration_filters(&integration.id, &settings.filters, row).await?;
         Ok(without_secrets(&integration))
     }
 

@@ -47,6 +47,15 @@ pub struct Integration {
     pub(super) rewind_to_ms: Option<u64>,
 }
 
+impl Integration {
+    pub(super) fn row(&self) -> Result<Row, StorageError> {
+        let text = serde_json::to_string(self).map_err(|error| {
+            StorageError::Rejected(format!("the integration cannot be stored: {error}"))
+        })?;
+        Ok(row(self.id.clone(), Some(encode_row(&text))))
+    }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct StoredIntegration {
     pub(super) integration: Integration,
@@ -198,10 +207,7 @@ impl Store {
     }
 
     pub(super) async fn save(&self, integration: &Integration) -> Result<(), StorageError> {
-        let text = serde_json::to_string(integration).map_err(|error| {
-            StorageError::Rejected(format!("the integration cannot be stored: {error}"))
-        })?;
-        self.put(vec![row(integration.id.clone(), Some(encode_row(&text)))]).await
+        self.put(vec![integration.row()?]).await
     }
 
     /// Deletes the integration and its dead letters.

@@ -125,11 +125,13 @@ impl Sessions {
     }
 
     /// Replaces the topic filters of an integration whose queue exists. Its queue receives all
-    /// messages that are published after this has returned.
+    /// messages that are published after this has returned. `definition` is the integration's own
+    /// row, if it changes too: either both changes are stored, or neither.
     pub(crate) async fn set_integration_filters(
         &self,
         id: &str,
         filters: &[TopicFilter],
+        definition: Option<Row>,
     ) -> Result<(), StorageError> {
         let context = &self.context;
         let client_id = integration_client(id);
@@ -150,7 +152,7 @@ impl Sessions {
                 }
             }
         });
-        let rows: Vec<Row> = added.chain(removed).collect();
+        let rows: Vec<Row> = added.chain(removed).chain(definition).collect();
         if rows.is_empty() {
             return Ok(());
         }
@@ -161,7 +163,9 @@ impl Sessions {
         });
         match tokio::time::timeout(context.config.append_timeout, settled.outcome()).await {
             Ok(AppendOutcome::Stored(_)) => Ok(()),
-            Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => Err(unavailable()),
+            Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => {
+                Err(StorageError::Unavailable("the change could not be stored".into()))
+            }
         }
     }
 
@@ -197,4 +201,49 @@ async fn create(
     session.update_memory_use(client_id);
     *locked.session() = Some(session);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use sluice_storage_testing::Faults;
+
+    use super::super::tests::Node;
+    use super::*;
+    use crate::integrations::{Draft, Integrations};
+
+    fn draft(id: Option<String>, filter: &str) -> Draft {
+        let target = json!({ "restEndpointUrl": "http://127.0.0.1:1/" });
+        Draft {
+            id,
+            name: "warehouse".into(),
+            r#type: "HTTP".into(),
+            enabled: false,
+            configuration: json!({ "topicFilters": [filter], "clientConfiguration": target }),
+            additional_info: Value::Null,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn subscriptions_match_the_saved_filters_even_if_storage_fails() {
+        let node = Node::new(1 << 20);
+        let context = &node.sessions.context;
+        let (sessions, tables) = (node.sessions.clone(), Arc::clone(&context.tables));
+        let integrations = Integrations::load(sessions, Default::default(), tables);
+        let integrations = integrations.expect("the table is empty");
+        let id = integrations.save(draft(None, "first"), false).await.expect("it is stored").id;
+        let slot = context.slots.by_client(integration_client(&id).as_str()).expect("a session");
+
+        let (not_stored_per_mille, in_doubt_per_mille) = (300, 300);
+        let faults = Faults { not_stored_per_mille, in_doubt_per_mille, ..Faults::default() };
+        node.memory.set_faults(faults);
+        for number in 0..50 {
+            let result =
+                integrations.save(draft(Some(id.clone()), &number.to_string()), false).await;
+            let saved = integrations.get(&id).expect("it exists").configuration;
+            let filters = context.subscriptions.filters(slot.id());
+            let filters: Vec<&str> = filters.iter().map(TopicFilter::as_str).collect();
+            assert_eq!(json!(filters), saved["topicFilters"], "after {result:?}");
+        }
+    }
 }
