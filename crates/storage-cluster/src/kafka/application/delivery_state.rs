@@ -92,12 +92,16 @@ impl DeliveryState {
         must_deliver.then_some(is_received)
     }
 
-    /// Skips everything below `seq`. Returns the number of records that were not acknowledged.
+    /// Skips everything below `seq`. Returns the number of records that were not acknowledged,
+    /// except for known duplicates.
     pub(super) fn discard_below(&mut self, seq: u64) -> u64 {
         let mut discarded = 0;
         while self.acked_below < seq {
-            self.window.pop_front();
-            discarded += u64::from(!self.acked.remove(&self.acked_below));
+            let record = self.window.pop_front();
+            let (is_duplicate, is_acked) =
+                (record == Some(None), self.acked.remove(&self.acked_below));
+            discarded += u64::from(!is_duplicate && !is_acked);
+            self.last_source = record.flatten().or(self.last_source);
             self.acked_below += 1;
         }
         self.remove_old_marks();
@@ -105,17 +109,15 @@ impl DeliveryState {
     }
 
     /// Sets the position of an integration: everything below `seq` was sent. The position may move
-    /// back, so that messages are sent again.
+    /// back, so that messages are sent again. It must not move back to a duplicate, because the
+    /// sources of earlier records are no longer known.
     pub(super) fn move_to(&mut self, seq: u64) {
-        if seq < self.acked_below {
+        // If the position stays the same, this is no rewind, even if `acked_below` has meanwhile
+        // moved past duplicates.
+        if seq < self.acked_below && seq != self.sent_below {
             *self = Self { acked_below: seq, ..Self::new() };
         }
-        while self.acked_below < seq {
-            if let Some(Some(source)) = self.window.pop_front() {
-                self.last_source = Some(source);
-            }
-            self.acked_below += 1;
-        }
+        self.discard_below(seq);
         self.sent_below = seq;
     }
 
@@ -289,6 +291,29 @@ mod tests {
         state.move_to(2);
         assert_eq!(read_from(&mut state, 2), [2, 4]);
         assert_eq!(state.queue_state(1, 5).sent_below, 2);
+    }
+
+    /// INT-2: a rewind to a time after the last message that was sent sets the same position again.
+    #[test]
+    fn a_rewind_to_the_current_position_does_not_deliver_a_duplicate() {
+        let mut state = DeliveryState::new();
+        assert_eq!(state.read(1, source(1)), Some(false));
+        state.move_to(2);
+        assert_eq!(state.read(2, source(1)), None);
+        state.move_to(state.queue_state(1, 3).sent_below);
+        assert_eq!(state.read(2, source(1)), None);
+        assert_eq!(state.read(3, source(2)), Some(false));
+    }
+
+    /// APP-3.
+    #[test]
+    fn duplicates_of_discarded_messages_are_neither_counted_nor_delivered() {
+        let mut state = DeliveryState::new();
+        for (seq, number) in (1..).zip([1, 1, 2]) {
+            state.read(seq, source(number));
+        }
+        assert_eq!(state.discard_below(4), 2);
+        assert_eq!(state.read(4, source(2)), None);
     }
 
     /// APP-3.
