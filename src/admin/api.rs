@@ -159,5 +159,5 @@ pub(super) async fn blocking<T: Send + 'static>(
         drop(permit);
         done
     });
-    done.await.map_err(|_| ApiError::storage())
+    Ok(done.await?)
 }

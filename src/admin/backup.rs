@@ -85,8 +85,7 @@ fn busy() -> ApiError {
 }
 
 async fn start(backups: Backups) -> Result<Backup, ApiError> {
-    let started = tokio::task::spawn_blocking(move || backups.start()).await;
-    let started = started.map_err(|_| ApiError::storage())?;
+    let started = tokio::task::spawn_blocking(move || backups.start()).await?;
     started.map_err(|error| unavailable(&error))?.ok_or_else(busy)
 }
 

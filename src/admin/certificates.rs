@@ -42,8 +42,7 @@ struct CertificateBody {
     responses((status = 200, body = CertificatesBody)))]
 async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<CertificatesBody>, ApiError> {
     let certificates = api.certificates.clone();
-    let found = tokio::task::spawn_blocking(move || certificates.list()).await;
-    let found = found.map_err(|_| ApiError::storage())?;
+    let found = tokio::task::spawn_blocking(move || certificates.list()).await?;
     let body = |one: CertificateInfo| CertificateBody {
         listener: one.section,
         file: one.file.display().to_string(),
@@ -60,8 +59,7 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Certificate
     responses((status = 200), (status = 400, body = ErrorBody), (status = 403, body = ErrorBody)))]
 async fn reload(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusCode, ApiError> {
     let certificates = api.certificates.clone();
-    let result = tokio::task::spawn_blocking(move || certificates.reload()).await;
-    let result = result.unwrap_or_else(|_| Err(vec!["cannot read the files".to_owned()]));
+    let result = tokio::task::spawn_blocking(move || certificates.reload()).await?;
     result.map_err(|errors| ApiError::invalid(errors.join("; ")))?;
     by.log_change("certificates reloaded", "");
     Ok(StatusCode::OK)

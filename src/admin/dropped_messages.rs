@@ -202,7 +202,7 @@ async fn list(
         };
         filter.reply(rows, partial)
     });
-    reply.await.map(Json).map_err(|_| ApiError::storage())
+    Ok(Json(reply.await?))
 }
 
 /// Deletes the rows of all nodes. The Prometheus counters are not reset.
@@ -212,8 +212,7 @@ async fn clear(by: Administrator, State(api): State<Arc<Api>>) -> Result<StatusC
     if let Some(shared) = &api.drop_stats {
         shared.delete().await.map_err(|_| ApiError::storage())?;
     }
-    let cleared = tokio::task::spawn_blocking(drop_stats::clear).await;
-    cleared.map_err(|_| ApiError::storage())?;
+    tokio::task::spawn_blocking(drop_stats::clear).await?;
     by.log_change("dropped messages cleared", "");
     Ok(StatusCode::OK)
 }

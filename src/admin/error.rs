@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use sluice_security::ManageError;
 use sluice_telemetry::clock;
+use tokio::task::JoinError;
 use utoipa::ToSchema;
 
 #[derive(Debug)]
@@ -78,6 +79,13 @@ impl From<ManageError> for ApiError {
     }
 }
 
+/// A task has panicked. This is a bug, so the status must not suggest that a retry will help.
+impl From<JoinError> for ApiError {
+    fn from(_: JoinError) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal error; see the broker's log")
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let body = ErrorBody {
@@ -92,5 +100,17 @@ impl IntoResponse for ApiError {
             response.headers_mut().insert(header::RETRY_AFTER, minute);
         }
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_is_an_internal_server_error() {
+        let panicked = tokio::task::spawn_blocking(|| panic!("a bug")).await;
+        let error = ApiError::from(panicked.expect_err("the task panics"));
+        assert_eq!(error.status, StatusCode::INTERNAL_SERVER_ERROR);
     }
 }
