@@ -44,7 +44,7 @@ impl<'a> Parser<'a> {
     }
 
     fn expected(&self, what: &str) -> String {
-        let line = self.text[..self.at].lines().count().max(1);
+        let line = self.text[..self.at].matches('\n').count() + 1;
         let found: String = self.rest().chars().take(20).collect();
         format!("line {line}: expected {what}, but found {found:?}")
     }
@@ -177,6 +177,8 @@ authorization {
     fn invalid_text_is_refused() {
         for (text, expected) in [
             ("a {\nb = 1", "line 2: expected }"),
+            ("a = 1\n}", "line 2: expected a key"),
+            ("a = 1\n\n  }", "line 3: expected a key"),
             ("a = [1", "expected a value"),
             ("a\nb\n", "expected = or {"),
             ("a = \"\"\"b", "a closing"),
