@@ -78,6 +78,8 @@ pub(super) struct Listener {
     uses_websockets: bool,
     uses_pre_shared_keys: bool,
     socket_domain: String,
+    /// It also replaces an IPv6 listener on the same port.
+    is_dual_stack: bool,
     /// One of its [`RESTRICTIONS`].
     restriction: Option<String>,
     /// Keys below the section of the listener, with their values.
@@ -95,6 +97,7 @@ impl Listener {
             uses_websockets: false,
             uses_pre_shared_keys: false,
             socket_domain: String::new(),
+            is_dual_stack: false,
             restriction: None,
             settings: Vec::new(),
         }
@@ -184,6 +187,25 @@ impl Listener {
         host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
     }
 
+    /// Whether it listens on all addresses of one IP version: the `socket_domain` with this
+    /// `wildcard` address.
+    fn listens_on_all(&self, socket_domain: &str, wildcard: &str) -> bool {
+        matches!(&self.address, Address::Tcp { host, .. }
+            if host == wildcard || (host.is_empty() && self.socket_domain == socket_domain))
+    }
+
+    /// Whether both listeners have the same port, and treat their clients alike.
+    fn is_equivalent(&self, other: &Self) -> bool {
+        let mut keys = self.settings.iter().chain(&other.settings).map(|(key, _)| key);
+        self.port() == other.port()
+            && self.section() == other.section()
+            && self.access == other.access
+            && self.flags == other.flags
+            && self.uses_pre_shared_keys == other.uses_pre_shared_keys
+            && self.restriction == other.restriction
+            && keys.all(|key| self.setting(key) == other.setting(key))
+    }
+
     fn setting(&self, key: &str) -> Option<&str> {
         self.settings.iter().rev().find(|(one, _)| *one == key).map(|(_, value)| value.as_str())
     }
@@ -224,15 +246,13 @@ impl Listener {
 
     /// Returns why the listener would accept more clients in Sluice than it did in Mosquitto.
     fn unsupported_reason(&self) -> Option<String> {
-        let is_only_ipv6 = matches!(&self.address, Address::Tcp { host, .. }
-            if host == "::" || (host.is_empty() && self.socket_domain == "ipv6"));
         if let Some(key) = &self.restriction {
             Some(format!("Sluice has no {key}, so its clients would have more access"))
         } else if self.uses_pre_shared_keys && !self.uses_tls() {
             Some("Sluice does not support pre-shared keys".into())
         } else if self.login() != Login::Password && !self.requires_certificate() {
             Some("it takes user names from certificates, but does not require certificates".into())
-        } else if is_only_ipv6 {
+        } else if self.listens_on_all("ipv6", "::") {
             Some("it accepts only IPv6, and Sluice would also accept IPv4".into())
         } else {
             None
@@ -269,6 +289,7 @@ impl Listener {
             Address::Unix(path) => settings.push(("path", path.clone())),
             Address::Tcp { port, host } => {
                 let address = match host.as_str() {
+                    _ if self.is_dual_stack => "::",
                     "" if self.socket_domain != "ipv4" && has_ipv6() => "::",
                     "" => "0.0.0.0",
                     "localhost" => "127.0.0.1",
@@ -312,6 +333,22 @@ pub(super) fn with_users(listeners: &[Listener]) -> Option<&Listener> {
         .min_by_key(|one| lacks(one))
 }
 
+/// Replaces equivalent listeners for IPv4 and IPv6 by one. In Sluice, `::` accepts both.
+fn merge_ip_versions(listeners: &mut Vec<Listener>) {
+    let mut merged = Vec::new();
+    for (index, ipv6) in listeners.iter().enumerate() {
+        let is_twin =
+            |one: &Listener| one.listens_on_all("ipv4", "0.0.0.0") && one.is_equivalent(ipv6);
+        if ipv6.listens_on_all("ipv6", "::")
+            && let Some(ipv4) = listeners.iter().position(is_twin)
+        {
+            merged.push((ipv4, index));
+        }
+    }
+    merged.iter().for_each(|(ipv4, _)| listeners[*ipv4].is_dual_stack = true);
+    merged.iter().rev().for_each(|(_, ipv6)| drop(listeners.remove(*ipv6)));
+}
+
 /// Selects at most one listener of each kind, and adds notes for the others.
 fn select(listeners: &mut [Listener], notes: &mut Vec<String>) {
     let mut skip = |listener: &Listener, reason: &str| {
@@ -343,7 +380,12 @@ fn select(listeners: &mut [Listener], notes: &mut Vec<String>) {
 
 /// Adds the settings for the listeners that Sluice can replace. `max_packet` is the size limit for
 /// packets, if one is configured.
-pub(super) fn translate(listeners: &mut [Listener], max_packet: Option<&str>, import: &mut Import) {
+pub(super) fn translate(
+    listeners: &mut Vec<Listener>,
+    max_packet: Option<&str>,
+    import: &mut Import,
+) {
+    merge_ip_versions(listeners);
     select(listeners, &mut import.notes);
     let mut unused: BTreeSet<_> =
         listeners.iter().map(Listener::section).chain(ENABLED_BY_DEFAULT).collect();

@@ -89,6 +89,25 @@ fn the_right_listener_is_imported() {
 }
 
 #[test]
+fn equivalent_listeners_for_ipv4_and_ipv6_become_one() {
+    let other_users = "per_listener_settings true\nlistener 1 0.0.0.0\nallow_anonymous true";
+    for (first, second, address) in [
+        ("listener 1 0.0.0.0", "listener 1 ::", "::"),
+        ("listener 1\nsocket_domain ipv6", "listener 1\nsocket_domain ipv4", "::"),
+        ("listener 1 0.0.0.0", "listener 2 ::", "0.0.0.0"),
+        ("listener 1 127.0.0.1", "listener 1 ::", "127.0.0.1"),
+        ("listener 1 0.0.0.0", "listener 1 ::\nmount_point a/", "0.0.0.0"),
+        ("listener 1 0.0.0.0", "listener 1 ::\ncertfile /c", "0.0.0.0"),
+        (other_users, "listener 1 ::", "0.0.0.0"),
+    ] {
+        let config = format!("{first}\n{second}");
+        let import = read(&config, &[]);
+        assert_eq!(value(&import, "listener.tcp.bind_address"), address, "{config}");
+        assert_eq!(import.notes.concat().contains("not imported"), address != "::", "{config}");
+    }
+}
+
+#[test]
 fn included_files_are_read_as_in_mosquitto() {
     let (open, closed) = ("allow_anonymous true", "allow_anonymous false");
     let per_listener = "per_listener_settings true\ninclude_dir @/d";
