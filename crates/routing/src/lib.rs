@@ -80,6 +80,8 @@ pub use trie::Trie;
 #[cfg(test)]
 mod dispatcher_tests;
 #[cfg(test)]
+mod group_redelivery_tests;
+#[cfg(test)]
 mod policy_tests;
 #[cfg(test)]
 mod queue_writer_tests;

@@ -1,0 +1,74 @@
+//! Tests how a member returns messages to its shared group.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_delivery::SlotView;
+use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
+use sluice_storage::{
+    Durability, MessageRef, PacketIdRange, Position, QueueAppend, QueueEntry, QueueKey, SourceId,
+    pending_append,
+};
+use sluice_storage_testing::cluster::Cluster;
+use sluice_storage_testing::{Faults, Memory, MemoryConfig};
+
+use super::dispatcher_tests::{batch, subscribe};
+use super::{Dispatcher, GroupRedelivery, MemberQueue};
+
+const FILTER: &str = "$share/g/t";
+
+/// Queues a QoS 2 message of the group. The member's connection reserves a packet id for it, but
+/// ends before sending it.
+async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
+    let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
+    let entry = QueueEntry {
+        source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
+        message: MessageRef::new(batch("unsent"), 0),
+        delivery: Delivery { qos: QoS::ExactlyOnce, retain: false },
+        subscription_ids: Arc::from([]),
+        expires_at_ms: None,
+        group: Some(group),
+    };
+    let queues = &dispatcher.queues;
+    let first_seq = queues.open_as(queue, 1, 1).await.expect("the queue opens").next_seq;
+    let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] };
+    queues.append(vec![append]).await.expect("the message is stored");
+    let (sink, mut reserved) = pending_append();
+    let range = PacketIdRange { first_seq, first_id: PacketId::MIN, count: 1 };
+    queues.reserve_ids(queue, 1, range, sink, 0);
+    reserved.outcome().await;
+    queues.ack(queue, 1, &[], first_seq);
+}
+
+/// SHR-5: after a cancelled return, an unsent QoS 2 message must not count as sent, or it would end
+/// with the session.
+#[tokio::test(start_paused = true)]
+async fn an_unsent_message_is_returned_after_a_cancelled_return() {
+    let (memory, cluster) = (Memory::new(MemoryConfig::default()), Cluster::new(1));
+    let (stores, node) = (memory.stores(), cluster.start("a").await);
+    // Unlike those of `memory`, these queues forget what was sent when they are opened.
+    let dispatcher = Dispatcher { queues: node.stores().queues, ..Dispatcher::for_test(&stores) };
+    for client_id in ["ending", "other"].map(ClientId::new) {
+        let view = SlotView { incarnation: 1, persistent: true, ..SlotView::default() };
+        dispatcher.slots.ensure(&client_id).set(view);
+        subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::ExactlyOnce);
+    }
+    let queue = QueueKey::Device(ClientId::new("ending"));
+    queue_unsent_message(&dispatcher, &queue).await;
+    let member = MemberQueue { queue, incarnation: 1, epoch: 1, session_ended: true };
+    let groups = GroupRedelivery::new(dispatcher.clone());
+    let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
+
+    memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
+    let returned = tokio::time::timeout(Duration::from_secs(1), groups.return_messages(&member));
+    returned.await.expect_err("the log rejects the move");
+    // The log settles appends in order, so after this, it has also rejected the last attempt.
+    let (sink, mut rejected) = pending_append();
+    stores.log.append(batch("later"), Durability::Durable, sink, 0);
+    rejected.outcome().await;
+    memory.set_faults(Faults::default());
+    assert!(groups.return_messages(&member).await.expect("the queues are available"));
+    let backlogs = cluster.backlogs();
+    assert!(matches!(&backlogs[..], [(queue, 1)] if queue.contains(FILTER)), "{backlogs:?}");
+    task.abort();
+}
