@@ -20,10 +20,10 @@ service:
 
 # A plan limits the throughput and the number of sessions of a cluster (docs/limits.md).
 license:
-  # [text, default empty] File with a plan: a signed token that limits the throughput and the number
-  # of sessions until an expiry date. No other setting can raise or disable these limits. An invalid
-  # or expired plan aborts startup. If empty, there is no plan, and `mqtt.rate-limits.total`
-  # applies.
+  # [text, default empty] File with a licence plan: a signed token that limits the throughput and
+  # the number of sessions until an expiry date. No other setting can raise or disable these limits.
+  # An invalid or expired plan aborts startup. If empty, there is no plan, and
+  # `mqtt.rate-limits.total` applies.
   file: "${TBMQ_LICENSE_FILE:}"
 
 # The HTTP server: the REST API, `/actuator/health`, `/actuator/info` and `/actuator/prometheus`.
@@ -183,7 +183,8 @@ queue:
       # topic.
       additional-consumer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG:}"
       # [name:value;name:value;…, default empty] Additional settings for the producers of this
-      # topic. `linger.ms` (3 by default) is the usual time between two requests to Kafka.
+      # topic. `linger.ms` (3 by default) is how long Sluice collects messages after one produce
+      # request before it sends the next, unless the batch fills up sooner.
       additional-producer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG:}"
     retained-msg:
       # [letters, digits, dot, _ and -, default tbmq.msg.retained] Topic for retained messages
@@ -301,8 +302,8 @@ queue:
 listener:
   # [KB, 1 to 4194304, default 1280] A client is not writable while more data than this waits to be
   # sent to it. Its QoS 0 messages are then dropped and counted. QoS 1 and 2 messages wait: those of
-  # persistent sessions in their queues, others in memory (`mqtt.flow-control`). Payloads above 1
-  # KiB count as the memory that is allocated for them.
+  # persistent sessions in their queues, others in memory (`mqtt.flow-control`). For payloads above
+  # 1 KiB, Sluice counts the allocated memory, which can exceed the payload size.
   write_buffer_high_water_mark: "${NETTY_WRITE_BUFFER_HIGH_WATER_MARK:1280}"
   # [KB, 1 to 4194304, default 640] The client becomes writable again when less data than this is
   # pending. Must not be above the high-water mark.
@@ -378,7 +379,7 @@ listener:
     netty:
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
       # 5 clients learn this limit from CONNACK. A larger packet ends the connection (MQTT 5: with
-      # 0x95), and the log contains its topic and size.
+      # 0x95), and Sluice logs its topic and size.
       max_payload_size: "${TCP_NETTY_MAX_PAYLOAD_SIZE:10485760}"
       # [true or false, default true] Send TCP keep-alive probes on each connection.
       so_keep_alive: "${TCP_NETTY_SO_KEEPALIVE:true}"
@@ -440,7 +441,7 @@ listener:
     netty:
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
       # 5 clients learn this limit from CONNACK. A larger packet ends the connection (MQTT 5: with
-      # 0x95), and the log contains its topic and size.
+      # 0x95), and Sluice logs its topic and size.
       max_payload_size: "${SSL_NETTY_MAX_PAYLOAD_SIZE:10485760}"
       # [true or false, default true] Send TCP keep-alive probes on each connection.
       so_keep_alive: "${SSL_NETTY_SO_KEEPALIVE:true}"
@@ -467,10 +468,10 @@ listener:
     # [true or false, default false] Read the address of the client from `X-Forwarded-For`, or else
     # `X-Real-IP`, if the request comes from a trusted network.
     forwarded_enabled: "${LISTENER_WS_FORWARDED_ENABLED:false}"
-    # [https://name, https://name:port, …, default empty] Web pages that can connect, according to
-    # the `Origin` header that browsers send. Others are refused with 403. If empty, all pages can
-    # connect. Pages from other machines need credentials, unless anonymous access is allowed for
-    # everyone.
+    # [https://name, https://name:port, …, default empty] Allowed values of the `Origin` header,
+    # which browsers send to identify the web page. Other origins are refused with 403. If empty,
+    # all origins are allowed. Pages that were not loaded from localhost need credentials, unless
+    # anonymous access is allowed for everyone.
     allowed_origins: "${LISTENER_WS_ALLOWED_ORIGINS:}"
     # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
     any_path: "${LISTENER_WS_ANY_PATH:false}"
@@ -480,7 +481,7 @@ listener:
       sub_protocols: "${WS_NETTY_SUB_PROTOCOLS:mqttv3.1,mqtt}"
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
       # 5 clients learn this limit from CONNACK. A larger packet ends the connection (MQTT 5: with
-      # 0x95), and the log contains its topic and size.
+      # 0x95), and Sluice logs its topic and size.
       max_payload_size: "${WS_NETTY_MAX_PAYLOAD_SIZE:10485760}"
       # [true or false, default true] Send TCP keep-alive probes on each connection.
       so_keep_alive: "${WS_NETTY_SO_KEEPALIVE:true}"
@@ -507,10 +508,10 @@ listener:
     # [true or false, default false] Read the address of the client from `X-Forwarded-For`, or else
     # `X-Real-IP`, if the request comes from a trusted network.
     forwarded_enabled: "${LISTENER_WSS_FORWARDED_ENABLED:false}"
-    # [https://name, https://name:port, …, default empty] Web pages that can connect, according to
-    # the `Origin` header that browsers send. Others are refused with 403. If empty, all pages can
-    # connect. Pages from other machines need credentials, unless anonymous access is allowed for
-    # everyone.
+    # [https://name, https://name:port, …, default empty] Allowed values of the `Origin` header,
+    # which browsers send to identify the web page. Other origins are refused with 403. If empty,
+    # all origins are allowed. Pages that were not loaded from localhost need credentials, unless
+    # anonymous access is allowed for everyone.
     allowed_origins: "${LISTENER_WSS_ALLOWED_ORIGINS:}"
     # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
     any_path: "${LISTENER_WSS_ANY_PATH:false}"
@@ -555,7 +556,7 @@ listener:
       sub_protocols: "${WSS_NETTY_SUB_PROTOCOLS:mqttv3.1,mqtt}"
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
       # 5 clients learn this limit from CONNACK. A larger packet ends the connection (MQTT 5: with
-      # 0x95), and the log contains its topic and size.
+      # 0x95), and Sluice logs its topic and size.
       max_payload_size: "${WSS_NETTY_MAX_PAYLOAD_SIZE:10485760}"
       # [true or false, default true] Send TCP keep-alive probes on each connection.
       so_keep_alive: "${WSS_NETTY_SO_KEEPALIVE:true}"
@@ -583,7 +584,7 @@ listener:
     max_connections: "${LISTENER_UNIX_MAX_CONNECTIONS:0}"
     # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT 5
     # clients learn this limit from CONNACK. A larger packet ends the connection (MQTT 5: with
-    # 0x95), and the log contains its topic and size.
+    # 0x95), and Sluice logs its topic and size.
     max_payload_size: "${LISTENER_UNIX_MAX_PAYLOAD_SIZE:10485760}"
 
 # Shutdown.
@@ -661,8 +662,8 @@ mqtt:
     # limit can be exceeded by one message.
     delayed-queue-max-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_MAX_BYTES:16777216}"
     # [bytes, 0 to 1099511627776, default 268435456] Like `delayed-queue-max-bytes`, but for all
-    # sessions together. Messages that fit below the high-water mark of their connection do not
-    # count.
+    # sessions together. Only the bytes by which a session exceeds
+    # `listener.write_buffer_high_water_mark` count towards this limit.
     delayed-queue-total-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_TOTAL_BYTES:268435456}"
     # [messages, 1 to 65535, default 65535] Maximum number of unacknowledged messages that Sluice
     # sends to an MQTT 3.x client. MQTT 5 clients choose this limit themselves (Receive Maximum).
@@ -707,7 +708,7 @@ mqtt:
     # always the same one, while it is connected and writable. `HASH_CLIENT` and `HASH_TOPIC`:
     # always the same one for each publisher or topic. `LEAST_INFLIGHT`: the one with the fewest
     # unacknowledged messages, as far as this node knows. Use `/api/app/shared/subs` to override
-    # this for a group. Lower case and dashes are also accepted.
+    # this for a group. Spellings such as `round-robin` are also accepted.
     processing-type: "${MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE:ROUND_ROBIN}"
     # [true or false, default false] If `true`, members that are not writable are skipped. If
     # `false`, messages wait for them, except QoS 0 messages, which are dropped and counted.
@@ -754,39 +755,39 @@ mqtt:
   # Rate limits. The shorter keys `rate-limits.…`, without `mqtt.`, also work.
   rate-limits:
     incoming-publish:
-      # [true or false, default false] Limit the messages from each client. Above the limit,
+      # [true or false, default false] Limit the rate of messages from each client. Above the limit,
       # messages are dropped and counted. MQTT 5 clients receive 0x97 for QoS 1 and 2, and MQTT 3.x
       # clients are disconnected.
       enabled: "${MQTT_INCOMING_RATE_LIMITS_ENABLED:false}"
-      # [messages:seconds,bytes:bytes:seconds,…, default 10:1,300:60] Limits for the messages from
-      # one client. Up to four pairs are allowed, and all of them apply. A pair with the prefix
-      # `bytes:`, as in `bytes:5000:1`, limits the bytes of topics, properties and payloads instead
-      # of messages.
+      # [messages:seconds,bytes:N:seconds,…, default 10:1,300:60] Limits for the messages from one
+      # client. `10:1` means 10 messages per second. You can list up to four limits, and all of them
+      # apply. A limit with the prefix `bytes:`, as in `bytes:5000:1`, counts the bytes of topics,
+      # properties and payloads instead of messages.
       client-config: "${MQTT_INCOMING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     outgoing-publish:
-      # [true or false, default false] Limit the QoS 0 messages to each subscriber. Above the limit,
-      # they are dropped and counted.
+      # [true or false, default false] Limit the rate of QoS 0 messages to each subscriber. Above
+      # the limit, they are dropped and counted.
       enabled: "${MQTT_OUTGOING_RATE_LIMITS_ENABLED:false}"
-      # [messages:seconds,bytes:bytes:seconds,…, default 10:1,300:60] Limits for the messages to one
-      # subscriber. Up to four pairs are allowed, and all of them apply. A pair with the prefix
-      # `bytes:`, as in `bytes:5000:1`, limits the bytes of topics, properties and payloads instead
-      # of messages.
+      # [messages:seconds,bytes:N:seconds,…, default 10:1,300:60] Limits for the messages to one
+      # subscriber. `10:1` means 10 messages per second. You can list up to four limits, and all of
+      # them apply. A limit with the prefix `bytes:`, as in `bytes:5000:1`, counts the bytes of
+      # topics, properties and payloads instead of messages.
       client-config: "${MQTT_OUTGOING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     device-persisted-messages:
-      # [true or false, default false] Limit the messages that are added to the queues of all
-      # persistent sessions together. Above the limit, they are dropped and counted.
+      # [true or false, default false] Limit the total rate at which messages are added to the
+      # queues of persistent sessions. Above the limit, they are dropped and counted.
       enabled: "${MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,messages:seconds,…, default 100:1,1000:60] Limits for the messages that
-      # are added to these queues. All pairs apply.
+      # are added to these queues. All listed limits apply.
       config: "${MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_CONFIG:100:1,1000:60}"
     total:
-      # [true or false, default false] Limit the messages that all nodes together receive and
-      # deliver (docs/limits.md). Above the limit, messages from clients are refused as with
+      # [true or false, default false] Limit the total rate at which all nodes receive and deliver
+      # messages (docs/limits.md). Above the limit, messages from clients are refused as with
       # `incoming-publish`, and messages to subscribers without a persistent session are dropped and
       # counted.
       enabled: "${MQTT_TOTAL_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,messages:seconds,…, default 1000:1,50000:60] Limits for the messages that
-      # all nodes together receive and deliver. All pairs apply.
+      # all nodes together receive and deliver. All listed limits apply.
       config: "${MQTT_TOTAL_RATE_LIMITS_CONFIG:1000:1,50000:60}"
       # [tokens, 0 to 4294967295, default 0] How many tokens (one per message) a node reserves from
       # the shared quota at a time. 0 means enough for a tenth of a second, but at least 1.
@@ -801,8 +802,7 @@ security:
   # `loopback`: only clients on the same machine, and only if no provider below is enabled. `true`:
   # all clients; wrong credentials are still refused. `false`: none.
   allow-anonymous: "${SECURITY_ALLOW_ANONYMOUS:loopback}"
-  # [text, default empty] YAML file with credentials, which Sluice applies at each start. If empty,
-  # there is none.
+  # [text, default empty] YAML file with credentials, which Sluice imports at each start. Optional.
   credentials-file: "${SECURITY_CREDENTIALS_FILE:}"
   mqtt:
     # [a list of names, default basic,x509,jwt,http] The order in which Sluice asks the enabled
@@ -827,18 +827,18 @@ security:
       # [secret, default empty] Shared secret for HS256, HS384 and HS512, at least 32 bytes. If
       # empty, such tokens are refused.
       secret: "${SECURITY_MQTT_JWT_SECRET:}"
-      # [text, default empty] PEM file with a public key for tokens (RSA, EC P-256 or P-384,
-      # Ed25519). If empty, there is none.
+      # [text, default empty] PEM file with a public key to verify tokens (RSA, EC P-256 or P-384,
+      # Ed25519). Optional.
       public-key-file: "${SECURITY_MQTT_JWT_PUBLIC_KEY_FILE:}"
       # [text, default empty] URL of a JSON Web Key Set, `http://` or `https://`. Sluice loads it
-      # periodically, and also when a token names an unknown key, but at most every 5 seconds. If
-      # empty, there is none.
+      # periodically, and also when a token names an unknown key, but at most every 5 seconds.
+      # Optional.
       jwks-url: "${SECURITY_MQTT_JWT_JWKS_URL:}"
       # [text, default empty] PEM file with the CA certificates used to verify the server. If empty,
       # Sluice uses the system trust store.
       jwks-ca-file: "${SECURITY_MQTT_JWT_JWKS_CA_FILE:}"
-      # [text, default empty] PEM file with a client certificate for this server, followed by its
-      # chain.
+      # [text, default empty] PEM file with the client certificate that Sluice presents to the
+      # server, followed by its chain.
       jwks-cert-file: "${SECURITY_MQTT_JWT_JWKS_CERT_FILE:}"
       # [text, default empty] PEM file with the private key of the client certificate.
       jwks-key-file: "${SECURITY_MQTT_JWT_JWKS_KEY_FILE:}"
@@ -898,8 +898,8 @@ security:
       # [text, default empty] PEM file with the CA certificates used to verify the server. If empty,
       # Sluice uses the system trust store.
       ca-file: "${SECURITY_MQTT_HTTP_CA_FILE:}"
-      # [text, default empty] PEM file with a client certificate for this server, followed by its
-      # chain.
+      # [text, default empty] PEM file with the client certificate that Sluice presents to the
+      # server, followed by its chain.
       cert-file: "${SECURITY_MQTT_HTTP_CERT_FILE:}"
       # [text, default empty] PEM file with the private key of the client certificate.
       key-file: "${SECURITY_MQTT_HTTP_KEY_FILE:}"

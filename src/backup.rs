@@ -1,5 +1,5 @@
-//! `sluice backup` and `sluice restore`. The broker sends a backup through its REST API, so the
-//! broker can be on another machine or in a container.
+//! `sluice backup` and `sluice restore`. `sluice backup` downloads the backup through the REST API,
+//! so the broker can be on another machine or in a container.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -50,7 +50,7 @@ pub fn create_or_verify(args: &BackupArgs) -> ExitCode {
         if args.verify { verify(&args.file) } else { create(&args.connection, &args.file) };
     finish(outcome.map(|(info, contents)| {
         let created = local_time(info.created_at_ms);
-        format!("the backup of {created} is complete: {}", describe(&contents))
+        format!("the backup created at {created} is complete: {}", describe(&contents))
     }))
 }
 

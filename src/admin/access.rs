@@ -29,7 +29,7 @@ use super::error::ApiError;
 const TOKEN_HEADER: &str = "x-authorization";
 
 /// How often an event stream checks that its token is still valid.
-const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An account with any role.
 pub(super) struct Viewer(pub(super) Arc<Account>);
@@ -44,7 +44,7 @@ impl StreamViewer {
     /// or the server stops.
     pub(super) async fn ended(self, api: Arc<Api>) {
         while api.security.account_of(&self.token).is_some() && !api.stop.is_cancelled() {
-            drop(tokio::time::timeout(LOGIN_CHECK_INTERVAL, api.stop.cancelled()).await);
+            drop(tokio::time::timeout(TOKEN_CHECK_INTERVAL, api.stop.cancelled()).await);
         }
     }
 }
@@ -94,15 +94,16 @@ pub(super) async fn buffer_request(
         Err(error) => return ApiError::new(error.status(), error.body_text()).into_response(),
     };
     let _guard = origin.start_request();
-    // Anybody can send logins, so an abandoned one must not keep its place in the hashing queue.
+    // A login is cancelled if its client disconnects. Otherwise, anybody could fill the queue for
+    // password hashing with abandoned logins.
     let is_change = !head.method.is_safe() && head.uri.path() != "/api/auth/login";
     let response = next.run(Request::from_parts(head, Body::from(body)));
-    if is_change { run_to_end(response).await } else { response.await }
+    if is_change { run_to_completion(response).await } else { response.await }
 }
 
-/// Runs a handler to its end even if the client disconnects. Otherwise, a change could be stored in
-/// part, or without its entry in the audit log.
-async fn run_to_end(handler: impl Future<Output = Response> + Send + 'static) -> Response {
+/// Runs a handler to completion even if the client disconnects. Otherwise, a change could be stored
+/// in part, or without its entry in the audit log.
+async fn run_to_completion(handler: impl Future<Output = Response> + Send + 'static) -> Response {
     // The connection limit does not cover handlers whose clients have disconnected.
     static RUNNING: Semaphore = Semaphore::const_new(ADMIN_CONNECTIONS);
     let permit = RUNNING.acquire().await;

@@ -40,13 +40,13 @@ struct CheckReply {
     allowed: bool,
     /// The name of the credential whose rules apply, or null if there is none.
     credential: Option<String>,
-    /// The rule that decides, or null if none matches.
+    /// The rule that allows or denies the operation, or null if none matches.
     rule: Option<String>,
     explanation: String,
 }
 
 /// Returns whether a client with a stored credential may publish or subscribe to a topic, and which
-/// rule decides. The password is not checked.
+/// rule allows or denies it. The password is not checked.
 #[utoipa::path(post, path = "/api/access-check", tag = "credentials", request_body = CheckBody,
     responses((status = 200, body = CheckReply), (status = 400, body = ErrorBody)))]
 async fn check(

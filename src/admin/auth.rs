@@ -1,4 +1,4 @@
-//! Login, and accounts of administrators.
+//! Login, and the accounts of the console and the REST API.
 
 use std::sync::Arc;
 
@@ -85,8 +85,9 @@ impl From<&Account> for AccountView {
     }
 }
 
-/// Returns tokens for a user name and password. After ten failed logins for one user name from one
-/// address within a minute, further ones are rejected with 429 until the minute is over.
+/// Returns tokens for a user name and password. If ten logins for one user name, or 50 in total,
+/// fail from one address within a minute, further ones are rejected with 429 until the minute is
+/// over.
 #[utoipa::path(post, path = "/api/auth/login", tag = "auth", security(()),
     request_body = LoginBody,
     responses((status = 200, body = TokenBody), (status = 401, body = ErrorBody),

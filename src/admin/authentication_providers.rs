@@ -1,5 +1,5 @@
 //! Enables and disables authentication providers while the broker runs. A provider can be enabled
-//! only if its settings are complete, for example if they contain a key.
+//! only if its settings are complete, for example if the JWT provider has a key.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ struct ProviderBody {
     /// them.
     #[serde(rename = "enabledBySettings")]
     enabled_by_settings: bool,
-    /// The zero-based position in the order in which the enabled providers are tried.
+    /// The zero-based position in the list. Enabled providers come first, in the order in which
+    /// they are tried.
     position: u64,
 }
 
@@ -73,8 +74,8 @@ async fn list(
 }
 
 /// Enables exactly these authentication providers on all nodes, in this order. Clients that were
-/// authenticated by any other provider are disconnected with 0x87. From now on, the settings that
-/// enable providers have no effect.
+/// authenticated by any other provider are disconnected with 0x87. This selection overrides the
+/// settings that enable providers, until it is reset with DELETE.
 #[utoipa::path(put, path = "/api/mqtt/auth/providers", tag = "providers",
     request_body = SelectionBody,
     responses((status = 200), (status = 400, body = ErrorBody)))]

@@ -137,7 +137,7 @@ async fn block(
     Ok(Json((&block).into()))
 }
 
-/// Deletes a block.
+/// Unblocks clients by deleting their entry from the block list.
 #[utoipa::path(delete, path = "/api/blockedClient", tag = "blocked clients", params(BlockParams),
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn unblock(
@@ -150,7 +150,7 @@ async fn unblock(
     Ok(StatusCode::OK)
 }
 
-/// Lists blocks.
+/// Returns the entries of the block list.
 #[utoipa::path(get, path = "/api/blockedClient", tag = "blocked clients", params(PageParams),
     responses((status = 200, body = PageData<BlockView>), (status = 400, body = ErrorBody)))]
 async fn list_blocked(
@@ -176,7 +176,7 @@ async fn list_blocked(
     Ok(Json(pager.finish().map(|block| (&*block).into())))
 }
 
-/// Returns how long expired blocks remain in the list, in minutes.
+/// Returns how long expired entries remain in the block list, in minutes.
 #[utoipa::path(get, path = "/api/blockedClient/ttl", tag = "blocked clients",
     responses((status = 200, body = u64)))]
 async fn retention(State(api): State<Arc<Api>>, _: Viewer) -> Json<u64> {

@@ -1,4 +1,4 @@
-//! Reloads certificates, keys and revocation lists.
+//! Lists the TLS certificates, and reloads certificates, keys and revocation lists.
 
 use std::sync::Arc;
 

@@ -28,8 +28,8 @@ struct ClientParams {
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct DetailsBody {
-    /// QoS 1 and 2 messages that the client has not acknowledged, including those in flight. Null:
-    /// only the client's node knows the number, or storage is unavailable.
+    /// QoS 1 and 2 messages that the client has not acknowledged, including those in flight. Null
+    /// if the number is only known to another node, or if storage is unavailable.
     waiting_messages: Option<u64>,
     /// When the oldest of them was received, in milliseconds since 1970-01-01 UTC. Null: there is
     /// none, or the time is unknown. It is unknown for sessions that end with their connection, and

@@ -102,10 +102,11 @@ struct ByClient {
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
 struct SessionFilters {
+    /// A substring of the client ID.
     client_id: Option<String>,
-    /// `CONNECTED` or `DISCONNECTED`.
+    /// A comma-separated list of `CONNECTED` and `DISCONNECTED`.
     connected_status_list: Option<String>,
-    /// `DEVICE` or `APPLICATION`.
+    /// A comma-separated list of `DEVICE` and `APPLICATION`.
     client_type_list: Option<String>,
     /// A substring of the IP address of connected clients.
     client_ip_address: Option<String>,
@@ -135,7 +136,7 @@ struct Search {
 #[into_params(parameter_in = Query)]
 struct SessionParams {
     client_id: String,
-    /// Only this connection of the client.
+    /// If given, the request fails unless it equals the session's current `sessionId`.
     session_id: Option<String>,
 }
 
@@ -365,7 +366,7 @@ async fn remove(
 }
 
 /// Lists shared groups with their members and the number of waiting messages. With `clientId`,
-/// returns a list of all subscriptions of this client.
+/// returns all subscriptions of this client instead.
 #[utoipa::path(get, path = "/api/subscription", tag = "subscriptions",
     params(PageParams, ByClient),
     responses((status = 200, body = PageData<GroupBody>), (status = 400, body = ErrorBody)))]

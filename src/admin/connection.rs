@@ -77,8 +77,8 @@ struct ConnectionGuard {
 
 impl Connections {
     /// Adds a connection. If its address or the node has too many, one is closed: the one that has
-    /// been without a complete request for the longest time, or, if all of them are handling
-    /// requests, the one with the oldest request.
+    /// been idle the longest, or, if all of them are handling requests, the one with the oldest
+    /// request. A connection that has sent only part of a request counts as idle.
     fn add(all: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
         let source = source_of(address);
         let (_evict_on_drop, evicted) = oneshot::channel();
@@ -150,7 +150,7 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Marks that a complete request has arrived.
+    /// Counts a complete request as being handled, until the guard is dropped.
     pub(super) fn start_request(&self) -> RequestGuard {
         self.activity.change(|requests| requests + 1);
         RequestGuard(Arc::clone(&self.activity))

@@ -55,8 +55,8 @@ struct Mapping {
 
 #[derive(Deserialize, ToSchema)]
 struct Column {
-    // Not a `ColumnType`, because the name usually comes from the first line of the file, and the
-    // error for an unknown one has to be readable.
+    // A `String` that `kind` parses, so that an unknown column gets a readable error. Users can
+    // easily cause this error, because the name usually comes from the header of their file.
     #[serde(rename = "type")]
     #[schema(value_type = ColumnType)]
     name: String,
@@ -164,8 +164,8 @@ impl Mapping {
                 ColumnType::Username => credential.username = non_empty(field),
                 ColumnType::ClientType => credential.client_type = client_type(&field)?,
                 ColumnType::Password | ColumnType::PasswordHash if field.is_empty() => {
-                    // Keep the empty value: with `None`, a new credential would be accepted without
-                    // a password.
+                    // Keep the empty value: with `None`, the import would create a credential that
+                    // requires no password.
                     credential.password.get_or_insert(ImportedPassword::Plain(field));
                 }
                 ColumnType::Password | ColumnType::PasswordHash if has_password(&credential) => {

@@ -351,7 +351,7 @@ async fn show(
     Ok(Json((&*found).into()))
 }
 
-/// Deletes a credential. Clients that use it are disconnected with 0x87.
+/// Deletes a credential. Clients that use it are disconnected with 0x87 (Not authorized).
 #[utoipa::path(delete, path = "/api/mqtt/client/credentials/{id}", tag = "credentials",
     params(("id" = String, Path)),
     responses((status = 200), (status = 404, body = ErrorBody)))]
@@ -367,7 +367,7 @@ async fn delete(
 }
 
 /// Changes the password of an MQTT_BASIC credential. If it has a password, `currentPassword` is
-/// required. Clients that use the credential are disconnected with 0x87.
+/// required. Clients that use the credential are disconnected with 0x87 (Not authorized).
 #[utoipa::path(post, path = "/api/mqtt/client/credentials/{id}", tag = "credentials",
     params(("id" = String, Path)), request_body = CredentialPasswordBody,
     responses((status = 200, body = CredentialView), (status = 400, body = ErrorBody),

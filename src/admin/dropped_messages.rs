@@ -51,8 +51,8 @@ pub(super) struct DroppedQuery {
     end_time: Option<u64>,
 }
 
-/// The validated query.
-struct DroppedFilter {
+/// A validated query, with the pager that collects its results.
+struct DroppedSearch {
     pager: Pager<DroppedRow>,
     reason: Option<DropReason>,
     direction: Option<Direction>,
@@ -68,7 +68,7 @@ impl DroppedQuery {
         }
     }
 
-    fn validate(self) -> Result<DroppedFilter, ApiError> {
+    fn validate(self) -> Result<DroppedSearch, ApiError> {
         let parse_reason = |text: &String| {
             let found =
                 DropReason::ALL.into_iter().find(|why| why.text().eq_ignore_ascii_case(text));
@@ -100,11 +100,11 @@ impl DroppedQuery {
                 ("count", |row| SortKey::Number(row.count)),
             ],
         )?;
-        Ok(DroppedFilter { pager, reason, direction, query: self })
+        Ok(DroppedSearch { pager, reason, direction, query: self })
     }
 }
 
-impl DroppedFilter {
+impl DroppedSearch {
     fn matches(&self, row: &DroppedRow) -> bool {
         let query = &self.query;
         self.reason.is_none_or(|reason| reason == row.reason)
@@ -182,7 +182,7 @@ async fn list(
     State(api): State<Arc<Api>>,
     QueryParams(query): QueryParams<DroppedQuery>,
 ) -> Result<Json<DroppedPage>, ApiError> {
-    let filter = query.validate()?;
+    let search = query.validate()?;
     let others = match &api.drop_stats {
         Some(shared) => shared.others().await.ok(),
         None => Some(Vec::new()),
@@ -192,7 +192,7 @@ async fn list(
     let others = others.unwrap_or_default();
     // This searches the whole table, so it runs on a thread that may block.
     let reply = tokio::task::spawn_blocking(move || {
-        let own = drop_stats::matching_rows(filter.query.row_filter());
+        let own = drop_stats::matching_rows(search.query.row_filter());
         let rows = match others.is_empty() {
             true => own,
             false => {
@@ -200,12 +200,12 @@ async fn list(
                 drop_stats::merged(own.into_iter().chain(remote))
             }
         };
-        filter.reply(rows, partial)
+        search.reply(rows, partial)
     });
     reply.await.map(Json).map_err(|_| ApiError::storage())
 }
 
-/// Deletes the rows of all nodes. The Prometheus counters are not reset.
+/// Clears the list of dropped messages on all nodes. The Prometheus counters are not reset.
 #[utoipa::path(delete, path = "/api/dropped-messages", tag = "dropped messages",
     responses((status = 200)))]
 async fn clear(by: Administrator, State(api): State<Arc<Api>>) -> Result<StatusCode, ApiError> {

@@ -238,7 +238,7 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     }
 }
 
-/// Like [`view`], but omits the parts that can contain secrets, unless the account may change them.
+/// Like [`view`], but hides the parts that can contain secrets from accounts with the role VIEWER.
 fn view_for(by: &Viewer, api: &Api, mut integration: Integration) -> IntegrationView {
     if by.0.role != Role::Viewer {
         return view(api, integration);

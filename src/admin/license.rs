@@ -16,7 +16,8 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(throughput)).routes(routes!(acknowledge))
 }
 
-/// Returns the plan, and whether the throughput quota was exceeded.
+/// Returns the limits of the installed license (`plan`), and whether the throughput quota was
+/// exceeded.
 #[utoipa::path(get, path = "/api/license/throughput", tag = "throughput",
     responses((status = 200, body = Value)))]
 async fn throughput(_: Viewer, State(api): State<Arc<Api>>) -> Json<Value> {

@@ -123,8 +123,8 @@ async fn publish(
         };
         ApiError::new(status, error.to_string())
     })?;
-    // Only retained messages are recorded in the audit log. Others change no state, and a script
-    // that publishes them would flood it.
+    // Only retained messages are recorded in the audit log. Other messages are ordinary traffic,
+    // and a script that publishes them would flood the audit log.
     if body.retain {
         by.log_change("retained message published", &body.topic);
     }
@@ -166,7 +166,7 @@ impl PropertiesBody {
         let correlation = self.correlation_data.as_deref();
         let correlation =
             correlation.map(|text| decode_base64("correlationData", text)).transpose()?;
-        let single = [
+        let standard = [
             self.payload_format_indicator
                 .map(|format| ForwardedProperty::PayloadIsText(format == 1)),
             self.content_type.as_deref().map(ForwardedProperty::ContentType),
@@ -176,7 +176,7 @@ impl PropertiesBody {
         let user = self.user_properties.iter();
         let user = user.map(|one| ForwardedProperty::User(&one.name, &one.value));
         let mut encoded = Vec::new();
-        for property in single.into_iter().flatten().chain(user) {
+        for property in standard.into_iter().flatten().chain(user) {
             put_forwarded_property(&mut encoded, property)
                 .map_err(|_| ApiError::invalid("a property is longer than 65,535 bytes"))?;
         }

@@ -117,8 +117,8 @@ pub struct BindError {
     error: io::Error,
 }
 
-/// The bound port. Requests wait until an [`Admin`] handles them. While the node is starting, an
-/// `Admin` without the REST API reports its health.
+/// The listening socket of the HTTP server. Connections wait in its accept queue until an [`Admin`]
+/// runs. During startup, a temporary `Admin` without the REST API reports the node's health.
 #[derive(Debug)]
 pub struct HttpSocket {
     socket: std::net::TcpListener,
@@ -141,11 +141,11 @@ impl HttpSocket {
     }
 }
 
-/// Handles requests while [`Admin::run`] is running.
+/// The HTTP server. Start it with [`Admin::run`].
 #[derive(Debug)]
 pub struct Admin {
     listener: TcpListener,
-    encryption: Option<TlsServer>,
+    tls_server: Option<TlsServer>,
     router: axum::Router,
 }
 
@@ -162,24 +162,24 @@ impl Admin {
         let listener = socket.socket.try_clone().and_then(TcpListener::from_std).map_err(failed)?;
         let mut router = actuator::router(config, info, health);
         let certificates = api.as_ref().map(|api| api.certificates.clone());
-        let encryption = config.tls.as_ref().map(|tls| {
+        let tls_server = config.tls.as_ref().map(|tls| {
             let loaded = TlsServer::load("server.ssl", tls, &certificates.unwrap_or_default());
             loaded.map_err(|error| failed(io::Error::other(error)))
         });
-        let encryption = encryption.transpose()?;
+        let tls_server = tls_server.transpose()?;
         if let Some(api) = api {
             router = router.merge(api::router(api));
         }
         let router = router
             .layer(middleware::from_fn(access::buffer_request))
             .layer(DefaultBodyLimit::max(limits::ADMIN_BODY_BYTES));
-        Ok(Admin { listener, encryption, router })
+        Ok(Admin { listener, tls_server, router })
     }
 
     /// Serves requests until `stop` is cancelled. Then it finishes the requests in progress, for a
     /// limited time.
     pub async fn run(self, stop: CancellationToken) {
-        let listener = connection::LimitedListener::new(self.listener, self.encryption);
+        let listener = connection::LimitedListener::new(self.listener, self.tls_server);
         let service = self.router.into_make_service_with_connect_info::<connection::Origin>();
         let serve =
             axum::serve(listener, service).with_graceful_shutdown(stop.clone().cancelled_owned());

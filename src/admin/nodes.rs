@@ -26,8 +26,8 @@ struct DrainOptions {
 }
 
 /// Takes a node out of service until it is resumed or restarted. Within a few seconds, it refuses
-/// new clients with 0x9C and reports to load balancers that it is not ready. Then it disconnects
-/// its clients gradually. `/api/overview` shows how many are left.
+/// new clients with 0x9C (Use another server) and reports to load balancers that it is not ready.
+/// Then it disconnects its clients gradually. `/api/overview` shows how many are left.
 #[utoipa::path(post, path = "/api/nodes/{id}/drain", tag = "monitoring",
     params(("id" = String, Path, description = "`nodeId` of the node"), DrainOptions),
     responses((status = 200), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]

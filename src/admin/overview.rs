@@ -26,8 +26,8 @@ use super::integrations::without_response_body;
 /// A week, in seconds.
 const LONGEST_PERIOD: u64 = 7 * 24 * 3600;
 const STREAM_INTERVAL: Duration = Duration::from_secs(5);
-/// An integration that is retrying is reported as a problem when a message has waited this long, or
-/// when receiving has failed for this long.
+/// An integration is reported as a problem if it is retrying and its oldest message has waited this
+/// long, or if it has been unable to receive messages from the remote system for this long.
 const LONG_WAIT_MS: u64 = 60_000;
 /// An integration that has used this much of its retention limit will soon lose messages.
 const NEARLY_FULL_PERCENT: u64 = 80;
@@ -42,7 +42,8 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct OverviewBody {
-    /// The worst status of all nodes: `UP`, `DEGRADED` or `DOWN`.
+    /// The worst status of all nodes: `UP`, `DEGRADED` or `DOWN`. It is also `DEGRADED` if an
+    /// integration has a problem.
     status: &'static str,
     problems: Vec<ProblemBody>,
     /// `embedded` or `cluster`.
@@ -82,7 +83,7 @@ struct TotalsBody {
 #[utoipa::path(get, path = "/api/overview", tag = "monitoring",
     responses((status = 200, body = OverviewBody)))]
 async fn overview(State(api): State<Arc<Api>>, _: Viewer) -> Json<OverviewBody> {
-    Json(current(&api))
+    Json(build_overview(&api))
 }
 
 /// Returns the same as `/api/overview` as server-sent events (`metrics`): at once, and then every
@@ -99,13 +100,13 @@ async fn live(
     let start = (Arc::clone(&api), origin.start_request(), Instant::now());
     let events = unfold(start, |(api, request, due)| async move {
         sleep_until(due).await;
-        let event = Event::default().event("metrics").json_data(current(&api));
+        let event = Event::default().event("metrics").json_data(build_overview(&api));
         Some((event, (api, request, Instant::now() + STREAM_INTERVAL)))
     });
     Sse::new(events.take_until(viewer.ended(api))).into_response()
 }
 
-fn current(api: &Api) -> OverviewBody {
+fn build_overview(api: &Api) -> OverviewBody {
     let members = api.peers.as_ref().map(|peers| peers.members());
     let mut nodes = api.monitoring.reports();
     nodes.iter_mut().for_each(hide_response_bodies);

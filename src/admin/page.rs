@@ -30,7 +30,7 @@ pub(super) struct PageParams {
 
 impl PageParams {
     /// The size and the number of the page.
-    fn position(&self) -> Result<(usize, usize), ApiError> {
+    fn size_and_page(&self) -> Result<(usize, usize), ApiError> {
         let size = checked_size(self.page_size)?;
         let page = self.page.unwrap_or(0);
         if page.saturating_add(1).saturating_mul(size) > PAGED_ENTRIES_MAX {
@@ -101,14 +101,14 @@ pub(super) struct PageData<T> {
 }
 
 impl<T> PageData<T> {
-    pub(super) fn map<U>(self, mut change: impl FnMut(T) -> U) -> PageData<U> {
-        self.filter_map(|entry| Some(change(entry)))
+    pub(super) fn map<U>(self, mut convert: impl FnMut(T) -> U) -> PageData<U> {
+        self.filter_map(|entry| Some(convert(entry)))
     }
 
-    /// `change` returns `None` for an entry that was deleted since the list was searched.
-    pub(super) fn filter_map<U>(self, change: impl FnMut(T) -> Option<U>) -> PageData<U> {
+    /// `convert` returns `None` for an entry that was deleted since the list was searched.
+    pub(super) fn filter_map<U>(self, convert: impl FnMut(T) -> Option<U>) -> PageData<U> {
         PageData {
-            data: self.data.into_iter().filter_map(change).collect(),
+            data: self.data.into_iter().filter_map(convert).collect(),
             total_pages: self.total_pages,
             total_elements: self.total_elements,
             has_next: self.has_next,
@@ -126,14 +126,15 @@ pub(super) struct Pager<T> {
     ranking: Ranking,
     search: TextSearch,
     key: fn(&T) -> SortKey,
-    /// The first entries in sort order so far, at the indexes that `ranking` has assigned.
+    /// The entries that currently belong on the requested page or an earlier one. They are not
+    /// sorted: `ranking` assigns the indexes and keeps track of the order.
     kept: Vec<Option<T>>,
     total: usize,
 }
 
 impl<T> Pager<T> {
     pub(super) fn new(paging: &PageParams, sortable: &Sortable<T>) -> Result<Self, ApiError> {
-        let (size, page) = paging.position()?;
+        let (size, page) = paging.size_and_page()?;
         let ranking = Ranking::new((page + 1) * size, paging.is_descending()?);
         let property = paging.sort_property.as_deref().unwrap_or_default();
         let (_, key) = sortable

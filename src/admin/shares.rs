@@ -31,15 +31,15 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(remove_topics))
 }
 
-/// A shared subscription in a request.
+/// The definition of a shared subscription, in a request.
 #[derive(ToSchema)]
 #[schema(rename_all = "camelCase")]
 #[expect(
     dead_code,
-    reason = "describes the request, whose fields are read one by one for better error messages"
+    reason = "only used for the OpenAPI schema; `draft` parses the request, with better errors"
 )]
 struct ShareBody {
-    /// The shared subscription to change. Omit it to create a new one.
+    /// The definition to change. Omit it to create a new one.
     id: Option<String>,
     name: String,
     /// The complete filter of one group, including `$share/…`. A filter without this prefix applies
@@ -53,7 +53,7 @@ struct ShareBody {
     processing_type: Option<String>,
 }
 
-/// A shared subscription in a response.
+/// The definition of a shared subscription, in a response.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct ShareView {
@@ -88,10 +88,9 @@ pub(super) struct GroupBody {
     /// Whether the group has APPLICATION clients.
     application: bool,
     processing_type: &'static str,
-    /// The id of the shared subscription that an administrator created for the group, if there is
-    /// one.
+    /// The id of the definition that an administrator created for the group, if there is one.
     entity_id: Option<String>,
-    /// Messages that wait for the members, as far as this node knows.
+    /// The number of messages in the group's backlog, as far as this node knows.
     waiting_messages: u64,
     members: Vec<MemberBody>,
 }
@@ -142,7 +141,7 @@ impl From<ShareError> for ApiError {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct ByTopic {
-    /// Only the shared subscription with this topicFilter.
+    /// Only the definition with this topicFilter.
     topic: Option<String>,
 }
 
@@ -176,8 +175,8 @@ fn draft(fields: &Fields) -> Result<ShareDraft, ApiError> {
     })
 }
 
-/// Creates a shared subscription, or changes the name or the processingType of an existing one. The
-/// change applies from the next message. Each topicFilter can have only one shared subscription.
+/// Creates the definition of a shared subscription, or changes its name or processingType. The
+/// change applies from the next message. Each topicFilter can have only one definition.
 #[utoipa::path(post, path = "/api/app/shared/subs", tag = "shared subscriptions",
     request_body = ShareBody,
     responses((status = 200, body = ShareView), (status = 400, body = ErrorBody),
@@ -192,7 +191,8 @@ async fn save(
     Ok(Json((&*saved).into()))
 }
 
-/// Lists shared subscriptions. With `topic`, returns the one with this topicFilter.
+/// Lists the definitions of shared subscriptions. With `topic`, returns the one with this
+/// topicFilter.
 #[utoipa::path(get, path = "/api/app/shared/subs", tag = "shared subscriptions",
     params(PageParams, ByTopic),
     responses((status = 200, body = PageData<ShareView>), (status = 404, body = ErrorBody)))]
@@ -242,7 +242,7 @@ async fn create_topics(_: Administrator) -> StatusCode {
     StatusCode::OK
 }
 
-/// Returns a shared subscription.
+/// Returns the definition of a shared subscription.
 #[utoipa::path(get, path = "/api/app/shared/subs/{id}", tag = "shared subscriptions",
     params(("id" = String, Path)),
     responses((status = 200, body = ShareView), (status = 404, body = ErrorBody)))]
@@ -256,7 +256,8 @@ async fn show(
     Ok(Json((&*found).into()))
 }
 
-/// Deletes a shared subscription. This is rejected while it has members.
+/// Deletes the definition of a shared subscription. Fails while a group that it applies to has
+/// members.
 #[utoipa::path(delete, path = "/api/app/shared/subs/{id}", tag = "shared subscriptions",
     params(("id" = String, Path)),
     responses((status = 200), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]

@@ -167,8 +167,8 @@ async fn a_new_request_is_handled_although_there_are_too_many_connections() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_request_is_aborted() {
     let server = start(config()).await;
-    let body = "POST /actuator/info HTTP/1.1\r\nHost: s\r\nContent-Length: 1000\r\n\r\n";
-    for request in ["GET /", body] {
+    let head = "POST /actuator/info HTTP/1.1\r\nHost: s\r\nContent-Length: 1000\r\n\r\n";
+    for request in ["GET /", head] {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let since = Instant::now();

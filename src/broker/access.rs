@@ -26,7 +26,7 @@ pub(super) async fn prepare(
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     node.security().prepare(print_password).await?;
-    log_anonymous_access(config, node.security().authenticates());
+    log_anonymous_access(config, node.security().is_authentication_enabled());
     Ok(())
 }
 

@@ -43,7 +43,8 @@ pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T,
 }
 
 impl Owner {
-    /// Returns `None` unless this process runs as root and the broker does not.
+    /// Returns the user that this process should switch to before it writes to `folder`. Returns
+    /// `None` unless this process runs as root and the broker does not.
     pub fn to_switch_to(folder: &Path) -> Option<Self> {
         let owner = if folder.exists() { Self::of(folder) } else { Self::sudo_user() };
         owner.filter(|_| geteuid().is_root())

@@ -102,7 +102,7 @@ fn kills_while_publishing_lose_nothing() {
 /// INV-2, DEV-5: acknowledgements of subscribers are stored long before the next regular
 /// checkpoint. Otherwise, the acknowledged messages would reappear in the queue after each crash.
 #[test]
-fn acknowledged_messages_are_not_redelivered_after_every_kill() {
+fn subscriber_acknowledgements_are_stored_promptly() {
     const MESSAGES: usize = 1000;
     let late_checkpoint = Start::new().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
     let mut broker = late_checkpoint.start();

@@ -410,7 +410,7 @@ fn slow_acknowledgements_across_reconnects_skip_nothing() {
     }
 }
 
-/// Section 4.12, MQTT-4.12.0-6: without an authentication method, AUTH is a protocol error, before
+/// Section 4.12, MQTT-4.12.0-7: without an authentication method, AUTH is a protocol error, before
 /// and after CONNECT.
 #[test]
 fn auth_without_a_method_is_a_protocol_error() {

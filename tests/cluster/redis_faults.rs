@@ -163,11 +163,11 @@ async fn an_earlier_owner_is_fenced() {
     let earlier = Redis::connect(server.settings()).await.unwrap();
     let later = Redis::connect(server.settings()).await.unwrap();
     let (queue, outcomes) = (client("c"), Arc::new(AppendOutcomes::default()));
-    earlier.queues().open_as(&queue, 1, 700).await.unwrap();
+    earlier.queues().open_with_epoch(&queue, 1, 700).await.unwrap();
     let stale = earlier.queues();
     stale.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
-    later.queues().open_as(&queue, 1, 70_000_000_000).await.unwrap();
-    let opened = earlier.queues().open_as(&queue, 1, 700).await;
+    later.queues().open_with_epoch(&queue, 1, 70_000_000_000).await.unwrap();
+    let opened = earlier.queues().open_with_epoch(&queue, 1, 700).await;
     assert!(matches!(opened, Err(StorageError::Fenced)), "a delayed open is fenced");
     stale.reserve_ids(&queue, 1, id_range(1, 9, 9), Arc::clone(&outcomes) as _, 1);
     stale.mark_received(&queue, 1, &[1], Arc::clone(&outcomes) as _, 2);

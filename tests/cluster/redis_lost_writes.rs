@@ -43,7 +43,7 @@ async fn recent_writes_are_restored_after_redis_restarts_empty() {
     let redis = Redis::connect(settings(&server)).await.unwrap();
     let (queue, gone, queues) = (client("c"), client("gone"), redis.queues());
     for queue in [&queue, &gone] {
-        queues.open_as(queue, 1, 7).await.unwrap();
+        queues.open_with_epoch(queue, 1, 7).await.unwrap();
     }
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 30)).await;
     queues.ack(&queue, 1, &[1, 2, 5], 6);
@@ -98,7 +98,7 @@ async fn repeated_writes_restore_the_sequence_numbers() {
         Redis::connect(settings(&server)).await.unwrap(),
     );
     let (queue, queues) = (client("c"), second.queues());
-    first.queues().open_as(&queue, 1, 7).await.unwrap();
+    first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     let records = records(std::slice::from_ref(&queue), 0, 10);
     append(&*first.queues(), &records).await;
     append(&*queues, &records).await;
@@ -126,7 +126,7 @@ async fn late_writes_keep_their_sequence_numbers() {
     );
     let (queue, queues) = (client("c"), late.queues());
     let entries = |from, to| records(std::slice::from_ref(&queue), from, to);
-    successor.queues().open_as(&queue, 1, 7).await.unwrap();
+    successor.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     append(&*successor.queues(), &entries(0, 5)).await;
     server.command(&["save"]);
     append(&*successor.queues(), &entries(5, 10)).await;
@@ -151,7 +151,7 @@ async fn moved_entries_do_not_come_back() {
     );
     let (queue, queues) = (client("c"), second.queues());
     let records = records(std::slice::from_ref(&queue), 0, 5);
-    first.queues().open_as(&queue, 1, 7).await.unwrap();
+    first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     append(&*first.queues(), &records).await;
     queues.remove_entries(&queue, 1, &[2, 3]).await.unwrap();
     append(&*queues, &records).await;
@@ -174,15 +174,15 @@ async fn packet_ids_of_an_earlier_connection_are_restored() {
     );
     let (queue, queues) = (client("c"), second.queues());
     let (range, outcomes) = (id_range(1, 40, 16), Arc::new(AppendOutcomes::default()));
-    first.queues().open_as(&queue, 1, 7).await.unwrap();
+    first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     append(&*first.queues(), &records(std::slice::from_ref(&queue), 0, 3)).await;
     first.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 1);
     outcomes.stored(1).await;
     drop(first);
-    assert_eq!(queues.open_as(&queue, 1, 8).await.unwrap().id_ranges, [range]);
+    assert_eq!(queues.open_with_epoch(&queue, 1, 8).await.unwrap().id_ranges, [range]);
     server.kill();
     server.run();
-    let state = retry("the queue", async || queues.open_as(&queue, 1, 9).await).await;
+    let state = retry("the queue", async || queues.open_with_epoch(&queue, 1, 9).await).await;
     assert_eq!(state.id_ranges, [range]);
 }
 
@@ -195,7 +195,7 @@ async fn a_lost_idle_queue_keeps_its_sequence_numbers() {
     let redis = Redis::connect(RedisSettings { replica_lag, ..settings(&server) }).await.unwrap();
     let (queue, other, queues) = (client("c"), client("other"), redis.queues());
     for queue in [&queue, &other] {
-        queues.open_as(queue, 1, 7).await.unwrap();
+        queues.open_with_epoch(queue, 1, 7).await.unwrap();
     }
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 5)).await;
     queues.ack(&queue, 1, &[1, 2, 3, 4, 5], 6);

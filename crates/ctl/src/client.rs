@@ -84,7 +84,11 @@ impl Client {
     }
 
     /// Logs in without storing the token. The login lasts until the token expires.
-    pub(crate) fn log_in_once(&mut self, username: &str, password: &str) -> Result<(), CtlError> {
+    pub(crate) fn log_in_without_storing(
+        &mut self,
+        username: &str,
+        password: &str,
+    ) -> Result<(), CtlError> {
         let body = json!({ "username": username, "password": password });
         self.request_tokens(LOGIN, &body)?;
         self.context.refresh_token.clear();

@@ -24,8 +24,9 @@ type Result<T> = std::result::Result<T, CtlError>;
 
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A node needs up to ten seconds to start draining and to report it.
-const MAX_POLLS_BEFORE_DRAINING: u32 = 20;
+/// Give up after this many consecutive polls in which the node is not draining. A node needs up to
+/// ten seconds to start draining and to report it.
+const MAX_POLLS_WITHOUT_DRAINING: u32 = 20;
 
 pub(crate) fn run(command: Command, mut client: Client, output: &Output) -> Result<()> {
     let client = &mut client;
@@ -147,7 +148,7 @@ fn nodes(client: &mut Client, command: NodesCommand, output: &Output) -> Result<
 /// Shows how many clients are left, until there are none.
 fn wait_until_drained(client: &mut Client, name: &str, output: &Output) -> Result<()> {
     let (mut shown, mut polls) = (None, 0);
-    while polls < MAX_POLLS_BEFORE_DRAINING {
+    while polls < MAX_POLLS_WITHOUT_DRAINING {
         let overview = client.get("/api/overview", &[])?;
         let mut nodes = overview["nodes"].as_array().into_iter().flatten();
         let draining = nodes.find(|node| node["nodeId"] == name && node["draining"] == true);

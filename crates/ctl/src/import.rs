@@ -84,7 +84,8 @@ fn read(path: &Path) -> Result<String, CtlError> {
     Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
-/// Builds the column mapping in TBMQ's format. `header` is the first line of the file.
+/// Builds the column mapping for the import request, in the format of the TBMQ broker's API.
+/// `header` is the first line of the file.
 fn mapping(header: &str) -> Value {
     let delimiter = [';', '\t', '|'].into_iter().find(|delimiter| header.contains(*delimiter));
     let delimiter = delimiter.unwrap_or(',');

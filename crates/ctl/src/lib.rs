@@ -63,7 +63,7 @@ impl RestClient {
             ConnectionArgs { url: Some(url.to_owned()), token: None, context: None, ca };
         let mut client = Client::new(&connection, Contexts::default())?;
         let password = read_password(&format!("Password for {username}"))?;
-        client.log_in_once(username, &password)?;
+        client.log_in_without_storing(username, &password)?;
         Ok(Self(client))
     }
 

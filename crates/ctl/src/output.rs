@@ -65,6 +65,7 @@ impl Output {
         self.value(body, |output| output.rows(&body["data"], columns))
     }
 
+    /// Prints a JSON array as a table with column titles, or "none found" if it is empty.
     pub(crate) fn rows(&self, list: &Value, columns: &[Column<'_>]) -> Result<(), CtlError> {
         let entries = list.as_array().map(Vec::as_slice).unwrap_or_default();
         match entries {

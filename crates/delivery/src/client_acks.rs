@@ -68,7 +68,7 @@ impl Outbox {
         if state.closing {
             return Ok(());
         }
-        let mut completed = 0;
+        let mut pubcomps = 0;
         let mut result = Ok(());
         for ack in acks {
             let before = acked.finished.len();
@@ -77,7 +77,7 @@ impl Outbox {
                 break;
             }
             if ack.kind == AckKind::Pubcomp {
-                completed += acked.finished.len() - before;
+                pubcomps += acked.finished.len() - before;
             }
         }
         let AckedMessages { finished, received } = acked;
@@ -97,8 +97,8 @@ impl Outbox {
         self.store_reservation(reservation);
         if let Some((queue, incarnation, sent_below)) = queue {
             if queue.is_application() {
-                metrics::APP_PUBLISH_ACKS.add((finished.len() + received.len() - completed) as u64);
-                metrics::APP_PUBREL_ACKS.add(completed as u64);
+                metrics::APP_PUBLISH_ACKS.add((finished.len() + received.len() - pubcomps) as u64);
+                metrics::APP_PUBREL_ACKS.add(pubcomps as u64);
             }
             if !finished.is_empty() {
                 fail_point::hit("delivery.acknowledged");

@@ -110,17 +110,17 @@ impl DelayedMessages {
 
     /// The messages that must be returned to their shared groups.
     pub(super) fn group_messages(&self) -> impl Iterator<Item = ReturnedMessage> {
-        self.messages.iter().filter_map(|one| Some((one.message.clone(), one.group?.group)))
+        self.messages.iter().filter_map(|entry| Some((entry.message.clone(), entry.group?.group)))
     }
 
     /// Drops all messages that do not belong to a shared group. Calls `dropped` with the topic of
     /// each.
     pub(super) fn keep_group_messages(&mut self, mut dropped: impl FnMut(&str)) {
-        self.messages.retain(|one| {
-            if one.group.is_none() {
-                dropped(one.message.view().topic);
+        self.messages.retain(|entry| {
+            if entry.group.is_none() {
+                dropped(entry.message.view().topic);
             }
-            one.group.is_some()
+            entry.group.is_some()
         });
     }
 }

@@ -211,13 +211,13 @@ fn run_connection(direct: bool) {
     let writer_socket = Arc::clone(&socket);
     let writer = thread::spawn(move || writers(&writer_socket));
     let dispatchers: Vec<_> = (0..DISPATCHERS)
-        .map(|at| {
+        .map(|dispatcher| {
             let outbox = Arc::clone(&outbox);
-            thread::spawn(move || dispatch(&outbox, at))
+            thread::spawn(move || dispatch(&outbox, dispatcher))
         })
         .collect();
     session(&outbox, &socket);
-    dispatchers.into_iter().for_each(|one| one.join().expect("no panic"));
+    dispatchers.into_iter().for_each(|handle| handle.join().expect("no panic"));
     assert_eq!(outbox.in_flight(), 0);
     outbox.close(None);
     let mut rest = Vec::new();

@@ -1,9 +1,11 @@
 //! Sends messages and acknowledgements to one connected client.
 //!
-//! Routing offers copies of messages; the session passes on control packets and the
-//! acknowledgements that it has read. This crate writes everything to the client's socket in
-//! order, as far as the client's credit and the watermarks allow. It does not decide who receives a
-//! message, and never waits for the task that reads from the client.
+//! The dispatcher gives the client's [`Outbox`] a copy of each message. The session task gives it
+//! the control packets to send, and the acknowledgements that the client has sent. The outbox
+//! writes to the socket in order, as far as the client's credit and the watermarks of the write
+//! buffer allow. It does not decide who receives a message, and never waits for the session task.
+//!
+//! Labels such as OUT-1 and RM-2 refer to docs/requirements.md.
 
 mod ack_timer;
 mod alias;
@@ -70,7 +72,8 @@ pub struct Settings {
     pub topic_alias_maximum: u16,
     /// Whether acknowledgements may carry Reason Strings and User Properties (MQTT-3.1.2-29).
     pub problem_information: bool,
-    /// The topics that the client may receive. `None` allows all topics.
+    /// The topics that the client may receive. `None` allows all topics, except that
+    /// [`Outbox::may_receive`] denies the client events under `$SYS`.
     pub permissions: Option<ReceivePermissions>,
 }
 

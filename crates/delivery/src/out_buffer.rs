@@ -21,8 +21,8 @@ const SHARED_OVERHEAD_BYTES: usize = 128;
 /// Empty buffers that a thread keeps for reuse.
 const MAX_SPARE_BUFFERS: usize = 8;
 
-/// Only every 8th buffer is timed, because reading the clock twice costs as much as encoding a
-/// small packet.
+/// The time that bytes wait for the socket is measured only for every 8th buffer, because reading
+/// the clock twice costs as much as encoding a small packet.
 const TIMED_EVERY: u32 = 8;
 
 thread_local! {
@@ -227,7 +227,7 @@ mod tests {
             }
             prop_assert_eq!(buffer.len, expected.len());
             let (out, released) = drain(&mut buffer, step);
-            // Empty payloads are never written, so their overhead is not released.
+            // If all parts are empty, nothing is written, so no overhead is released.
             if !expected.is_empty() {
                 prop_assert_eq!(released, Released { sent: expected.len(), memory });
             }

@@ -215,22 +215,23 @@ impl Outbox {
     ) -> Vec<usize> {
         let mut returned = Vec::new();
         let mut state = self.state.lock();
-        for (at, copy) in copies.enumerate() {
+        for (index, copy) in copies.enumerate() {
             if !state.offer(&copy, &self.config, limits) {
-                returned.push(at);
+                returned.push(index);
             }
         }
         self.flush(state);
         returned
     }
 
-    /// Returns the shared-group messages that a client without a queue has not acknowledged, up to
-    /// `left` bytes. Subtracts their size from `left`, or sets it to 0 if some remain.
-    pub fn group_messages(&self, left: &mut usize) -> Vec<ReturnedMessage> {
+    /// Lists the shared-group messages that a client without a queue has not acknowledged, oldest
+    /// first, up to `byte_budget`. Subtracts their size from the budget, or sets it to 0 if they do
+    /// not all fit.
+    pub fn group_messages(&self, byte_budget: &mut usize) -> Vec<ReturnedMessage> {
         let fits = |(message, _): &ReturnedMessage| {
             let bytes = message.batch().message_bytes(message.index());
-            let fits = bytes <= *left;
-            *left = if fits { *left - bytes } else { 0 };
+            let fits = bytes <= *byte_budget;
+            *byte_budget = if fits { *byte_budget - bytes } else { 0 };
             fits
         };
         self.state.lock().group_messages().take_while(fits).collect()
@@ -249,8 +250,8 @@ impl Outbox {
         self.state.lock().forget_group_messages();
     }
 
-    /// Acknowledges messages that this client has published.
-    pub fn acks(&self, acks: &[OutgoingAck]) {
+    /// Sends acknowledgements for packets that this client has sent.
+    pub fn send_acks(&self, acks: &[OutgoingAck]) {
         let mut state = self.state.lock();
         if state.closing {
             return;
@@ -377,6 +378,8 @@ impl Outbox {
                 let _fits = Self::encode_control(&mut state, last);
             }
             if let Some(queue) = state.queue.take() {
+                // An empty acknowledgement tells storage that the connection has ended, and which
+                // messages it has sent.
                 self.queues.ack(&queue.queue, queue.incarnation, &[], queue.sent_below());
             }
             state.close();

@@ -55,8 +55,9 @@ impl QueueCursor {
             incarnation: state.incarnation,
             next_seq: 1,
             end_seq: state.next_seq,
-            // After a crash, `sent_below` is the end of the reserved ids. Messages that are queued
-            // from now on were never sent, even if their sequence numbers are below it.
+            // After a crash, `sent_below` covers every sequence number that has a reserved packet
+            // id. Messages that are queued from now on were never sent, even if their sequence
+            // numbers are below it.
             dup_below: state.sent_below.min(state.next_seq),
             id_ranges: state.id_ranges.iter().copied().collect(),
             reserving: None,
@@ -112,14 +113,15 @@ impl QueueCursor {
 
     /// Whether reading a page can make progress: either the next message has a packet id, or the
     /// queue has not been read yet and the next message is unknown.
-    pub(super) fn can_send(&self) -> bool {
+    pub(super) fn is_ready_to_read(&self) -> bool {
         let covers =
             |range: &PacketIdRange| self.next_seq < range.first_seq + u64::from(range.count);
         self.never_read || self.missing_ids().is_none() && self.id_ranges.back().is_some_and(covers)
     }
 
     /// How many messages from the next one on have no packet id, although later ones do. This
-    /// happens when Redis has lost its data and knows only the ranges that were reserved since.
+    /// happens in a cluster if Redis has lost the reserved ranges, and has only those that were
+    /// reserved afterwards.
     pub(super) fn missing_ids(&self) -> Option<u16> {
         let missing = self.id_ranges.front()?.first_seq.checked_sub(self.next_seq)?;
         (missing > 0).then(|| u16::try_from(missing).unwrap_or(u16::MAX))
@@ -147,10 +149,10 @@ impl QueueCursor {
     /// Returns the sequence number of the first message without a packet id, if more ids should be
     /// reserved now.
     pub(super) fn next_reservation(&self) -> Option<u64> {
-        // Do not reserve ids for a client that has never had a message.
-        let never_had_a_message = self.id_ranges.is_empty() && self.next_seq >= self.end_seq;
+        // Do not reserve the first range until there is a message to send.
+        let needs_no_ids_yet = self.id_ranges.is_empty() && self.next_seq >= self.end_seq;
         let start_is_unknown = self.never_read && self.next_seq == 1;
-        if self.reserving.is_some() || start_is_unknown || never_had_a_message {
+        if self.reserving.is_some() || start_is_unknown || needs_no_ids_yet {
             return None;
         }
         if self.missing_ids().is_some() {
@@ -245,11 +247,11 @@ mod tests {
     fn lost_ids_are_reserved_again() {
         let mut cursor = cursor(vec![range(900, 7, 1024)], 400, 1);
         cursor.skip_to(380);
-        assert!(cursor.reserved_packet_id(380).is_none() && !cursor.can_send());
+        assert!(cursor.reserved_packet_id(380).is_none() && !cursor.is_ready_to_read());
         assert_eq!((cursor.next_reservation(), cursor.missing_ids()), (Some(380), Some(520)));
         cursor.reservation_started(range(380, 2000, 520));
         cursor.reservation_stored();
-        assert!(cursor.can_send());
+        assert!(cursor.is_ready_to_read());
         let ids = [380, 899, 900].map(|seq| cursor.reserved_packet_id(seq).map(PacketId::get));
         assert_eq!(ids, [Some(2000), Some(2519), Some(7)]);
     }

@@ -19,7 +19,7 @@ use super::{Outbox, Outgoing};
 /// What the writer task should do next.
 pub(super) enum Work {
     Write(Box<OutBuffer>),
-    /// Read the messages of the client's queue that are above `after`.
+    /// Read up to `messages` messages from the client's queue, with sequence numbers above `after`.
     ReadQueue {
         queue: QueueKey,
         incarnation: u64,

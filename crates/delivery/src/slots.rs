@@ -1,5 +1,5 @@
-//! The sessions that can receive messages, as routing sees them. Each session has a slot with a
-//! small number, from its first subscription or connection to its end.
+//! The sessions that can receive messages, as routing sees them. A session gets a numbered slot
+//! when it first subscribes or connects, and keeps it until the session ends.
 
 use std::collections::HashSet;
 use std::sync::Arc;

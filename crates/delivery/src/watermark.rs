@@ -77,7 +77,7 @@ mod tests {
     proptest! {
         /// OUT-1, OUT-3: crossings alternate, and a connection without buffered bytes is writable.
         #[test]
-        fn crossings_alternate(
+        fn high_and_low_mark_crossings_alternate(
             high in 1usize..500,
             low in 1usize..500,
             steps in prop::collection::vec((any::<bool>(), 0usize..300), 0..200),

@@ -20,7 +20,7 @@ use super::unacked_group_messages::{ReturnedMessage, UnackedGroupMessages};
 use super::watermark::{Crossing, Watermark};
 use super::{Config, Outgoing, SendLimits, Settings};
 
-/// What is buffered, in flight and waiting for one connection.
+/// The buffered bytes, in-flight messages and delayed messages of one connection.
 ///
 /// ```text
 ///       above high-water mark           below low-water mark
@@ -185,7 +185,7 @@ impl WriteState {
             && queue.has_more()
             && !queue.reading
             && self.can_send_queued()
-            && queue.can_send()
+            && queue.is_ready_to_read()
     }
 
     /// Whether there is work for the writer task.
@@ -236,7 +236,8 @@ impl WriteState {
             self.count_dropped(DropReason::SessionEnded, copy);
             return true;
         }
-        // A message must not overtake those that are already delayed.
+        // `has_capacity` is also false while messages are delayed, so this one cannot overtake
+        // them.
         let must_wait = needs_ack && !self.has_capacity();
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
         let writable = self.watermark.is_writable();
@@ -314,11 +315,11 @@ impl WriteState {
         if permissions.is_some_and(|permissions| !permissions(view.topic)) {
             return Sent::Denied;
         }
-        let is_repeat = dup && copy.delivery.qos == QoS::ExactlyOnce;
+        let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;
         let expiry_s = match copy.batch.expires_at_ms(copy.index) {
             None => None,
             Some(at_ms) => match at_ms.saturating_sub(clock::wall_ms()) {
-                0 if !is_repeat => return Sent::Expired,
+                0 if !is_qos2_resend => return Sent::Expired,
                 // At least 1: an interval of 0 would tell the client that the message has expired,
                 // which is not allowed for a retransmission (MQTT-4.3.3-7).
                 left_ms => Some(u32::try_from(left_ms.div_ceil(1000).max(1)).unwrap_or(u32::MAX)),
@@ -382,7 +383,8 @@ impl WriteState {
         self.unacked_group_messages.iter().cloned().chain(unsent)
     }
 
-    /// Must be called after [`Self::close`].
+    /// Discards the messages that [`Self::group_messages`] returns. Call this only after
+    /// [`Self::close`].
     pub(super) fn forget_group_messages(&mut self) {
         self.delayed = None;
         self.unacked_group_messages = UnackedGroupMessages::default();

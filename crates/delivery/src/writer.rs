@@ -142,7 +142,7 @@ async fn read_queue(
     Ok(page)
 }
 
-/// Waits until the task is woken, or until this time.
+/// Waits until the task is woken or the deadline `until` has passed.
 async fn wait_for_work(outbox: &Outbox, until: Option<Instant>) {
     let woken = outbox.writer.notified();
     match until {

@@ -14,7 +14,7 @@ pub(crate) const CA: &str = "clientConfiguration.credentials.caCert";
 const CERTIFICATE: &str = "clientConfiguration.credentials.cert";
 const TOKEN: &str = "clientConfiguration.credentials.token";
 
-/// The server to which librdkafka sends its OAuth client secret, as a JSON pointer.
+/// JSON pointer to the URL to which librdkafka sends its OAuth client secret.
 const TOKEN_URL: &str = "/clientConfiguration/otherProperties/sasl.oauthbearer.token.endpoint.url";
 
 /// The objects in a configuration in which secrets are recognized by their names ([`is_secret`]),

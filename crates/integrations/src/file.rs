@@ -143,7 +143,7 @@ impl Writer {
                 complete(&entry.path())?;
             }
         }
-        // Count the new file with the size that it can reach.
+        // Assume that the new file will grow to its maximum size.
         let mut total_bytes = new_bytes.max(self.max_file_bytes);
         for entry in fs::read_dir(&self.folder)? {
             total_bytes += entry?.metadata().map_or(0, |metadata| metadata.len());
@@ -387,7 +387,7 @@ mod tests {
     #[test]
     fn the_total_size_must_allow_one_file() {
         let errors = target(Path::new("files"), json!({"folder": "a", "maxTotalSizeMb": 99})).err();
-        assert_eq!(errors.expect("a file can have 100 MB")[0].field, MAX_TOTAL_SIZE);
+        assert_eq!(errors.expect("maxFileSizeMb defaults to 100")[0].field, MAX_TOTAL_SIZE);
     }
 
     /// Not even root can create a file in `/proc`.

@@ -14,8 +14,8 @@ use crate::fields::Fields;
 
 pub(crate) struct Format {
     condition: Option<Expression>,
-    /// The fields of the JSON object. If none are configured, the whole message is sent, as in
-    /// TBMQ.
+    /// The fields of the JSON object. If none are configured, the [`Envelope`] is sent, or just the
+    /// payload if `only_payload` is set.
     fields: Vec<(String, Expression)>,
     metadata: Map<String, Value>,
     only_payload: bool,

@@ -107,11 +107,11 @@ impl Reports {
                 | RDKafkaErrorCode::InvalidRecord
                 | RDKafkaErrorCode::InvalidTopic,
             ) => true,
-            // Authorization errors are retried. Otherwise, revoking a permission would discard the
-            // backlog.
             Some(RDKafkaErrorCode::UnknownTopic | RDKafkaErrorCode::UnknownTopicOrPartition) => {
                 self.has_topic_template
             }
+            // All other errors are retried, including authorization errors. Otherwise, revoking a
+            // permission would discard the backlog.
             Some(_) | None => false,
         }
     }
@@ -119,13 +119,14 @@ impl Reports {
 
 #[derive(Default)]
 struct DeliveryContext {
-    /// The cause of a connection failure. A failed request only reports that there is no
-    /// connection.
+    /// The cause of a connection failure. It is saved here because the error of a failed request
+    /// only says that there is no connection.
     connect_error: Mutex<Option<FieldError>>,
 }
 
 /// Connection errors are logged only at debug level, because they are repeated several times per
-/// second while Kafka is down. [`KafkaTarget::send`] returns them for the affected messages.
+/// second while Kafka is down. The outage is still reported: [`KafkaTarget::send`] returns an error
+/// when messages time out.
 impl ClientContext for DeliveryContext {
     fn log(&self, level: RDKafkaLogLevel, _facility: &str, message: &str) {
         tracing::debug!(?level, message, "Kafka client log");
@@ -145,7 +146,7 @@ impl ClientContext for DeliveryContext {
 }
 
 impl ProducerContext for DeliveryContext {
-    /// The batch, and the index of the message in it.
+    /// The [`Reports`] of the batch, and the index of the message in that batch.
     type DeliveryOpaque = Box<(Arc<Reports>, usize)>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, report: Self::DeliveryOpaque) {
@@ -336,8 +337,8 @@ fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
         "clientConfiguration.acks",
         &[("all", "all"), ("-1", "all"), ("1", "1"), ("0", "0")],
     );
-    // Settings of the Java client that librdkafka does not have. librdkafka always retries until
-    // the message times out.
+    // These settings of the Java client are accepted for TBMQ compatibility, but ignored. By
+    // default, librdkafka retries until the message times out.
     for ignored in [
         "clientConfiguration.retries",
         "clientConfiguration.bufferMemory",

@@ -2,7 +2,7 @@
 //!
 //! [`Target::deliver`] makes one attempt to send messages, and reports which of them have arrived.
 //! The caller stores the messages until they have arrived, sends them again after a
-//! [`TemporaryError`], and keeps those that the target has rejected.
+//! [`TemporaryError`], and keeps rejected messages as dead letters.
 
 mod batch;
 mod credentials;
@@ -50,7 +50,7 @@ pub enum Outcome {
     /// The integration's settings exclude this message. An MQTT bridge also skips messages that
     /// have expired, or that have already passed through this bridge and would otherwise loop.
     Skipped,
-    /// The target will never accept this message, for this reason.
+    /// The target will never accept this message. The string gives the reason.
     Rejected(String),
 }
 
@@ -75,7 +75,7 @@ pub struct FieldError {
 
 /// A system that receives messages.
 pub trait Target: Send + Sync {
-    /// Sends messages in this order, and returns one outcome for each of them. The caller can drop
+    /// Sends the messages in order, and returns one outcome for each of them. The caller can drop
     /// the future at any time; it is then unknown which messages have arrived.
     fn deliver<'a>(
         &'a self,
@@ -129,7 +129,8 @@ pub struct Permissions {
 const OTHER_SETTINGS: [&str; 4] = ["topicFilters", "batch", "parallelRequests", "retention"];
 
 /// Checks the settings without accessing the network, and creates the target. `kind` is one of
-/// [`kinds`]. This function must be called in a Tokio runtime, and reads files.
+/// [`kinds`]. This function must be called in a Tokio runtime. It may block while it reads the
+/// system's CA certificates.
 pub fn open(
     kind: &str,
     configuration: &Value,

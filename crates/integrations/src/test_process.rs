@@ -1,4 +1,4 @@
-//! Servers that tests start.
+//! Starts external servers, such as Mosquitto and PostgreSQL, for tests.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -44,8 +44,8 @@ pub(crate) fn free_port() -> u16 {
 #[allow(clippy::print_stderr, reason = "a skipped test says why")]
 pub(crate) fn is_installed(program: &str) -> bool {
     let mut command = Command::new(program);
-    let is_installed = command.arg("--help").stdout(Stdio::null()).stderr(Stdio::null());
-    let is_installed = is_installed.status().is_ok();
+    command.arg("--help").stdout(Stdio::null()).stderr(Stdio::null());
+    let is_installed = command.status().is_ok();
     if !is_installed {
         let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();
         assert!(!required, "{program} is missing, and SLUICE_TESTS_REQUIRE_ALL is set");

@@ -10,8 +10,8 @@ pub(crate) fn rfc3339(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hours:02}:{minutes:02}:{seconds:02}.{:03}Z", ms % 1000)
 }
 
-/// Returns year, month and day of the Gregorian calendar, for the number of days since 1970. Years
-/// begin in March here, so that the leap day is the last one of a year.
+/// Returns year, month and day of the Gregorian calendar, for the number of days since 1970. The
+/// calculation uses years that begin in March, so that the leap day is the last day of a year.
 fn date(days: u64) -> (u64, u64, u64) {
     const DAYS_IN_400_YEARS: u64 = 146_097;
     // Days since 0000-03-01.

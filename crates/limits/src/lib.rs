@@ -1,17 +1,17 @@
 //! The main fixed limits, and compile-time checks of the relations between them. Each comment says
 //! what happens when the limit is reached. Limits that an operator sets are in `config/sluice.yml`;
-//! a test compares their defaults with the `DEFAULT_` constants here, so that the sum below stays
-//! correct.
+//! a test compares their defaults with the `DEFAULT_` constants here, so that the memory table
+//! below stays correct.
 //!
 //! Hexadecimal numbers are MQTT 5 reason codes. "(v3: 3)" is the CONNACK return code that MQTT 3
-//! clients get instead.
+//! clients get instead. IDs such as IN-4 refer to `docs/requirements.md`.
 //!
 //! # Memory of one connection (default settings)
 //!
 //! | what | bytes | constant |
 //! |---|---|---|
 //! | inbound packets that are not stored yet | 262 144 | [`DEFAULT_READ_AHEAD_BYTES`] |
-//! | one larger packet | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
+//! | one inbound packet that is larger than that | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
 //! | packets before CONNACK (included in the first row) | 0 | [`DEFAULT_PRE_CONNECT_PACKETS`] |
 //! | outbound bytes, including delayed messages | 1 310 720 | [`DEFAULT_WRITE_BUFFER_HIGH_BYTES`] |
 //! | the packet that crossed the high watermark | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
@@ -32,9 +32,9 @@
 //!
 //! # Rates
 //!
-//! [`RateWindows`] holds rate limits as an operator writes them; [`RateTable`] applies them to each
-//! client or address separately. They only report whether a limit is exceeded. The caller decides
-//! how to refuse a message or a connection.
+//! [`RateWindows`] holds the parsed rate limits from the configuration; [`RateTable`] applies them
+//! to each client or address separately. They only report whether a limit is exceeded. The caller
+//! decides how to refuse a message or a connection.
 
 pub mod quota;
 mod rate_table;
@@ -56,11 +56,13 @@ pub const KB: usize = 1024;
 
 // === default settings that other limits depend on ===
 
-/// Messages of one connection that are not stored yet (IN-4). Above this, its socket is not read.
+/// The *read-ahead* of a connection: messages that were read from it, but are not stored yet
+/// (IN-4). Above this, its socket is not read.
 pub const DEFAULT_READ_AHEAD_MESSAGES: usize = 1000;
 /// Bytes of one connection that are not stored yet (IN-4). Above this, its socket is not read.
 pub const DEFAULT_READ_AHEAD_BYTES: usize = 262_144;
-/// Bytes of all connections that are not stored yet (IN-4). Above this, connections wait in turn.
+/// Bytes of all connections that are not stored yet (IN-4). Above this, connections stop reading
+/// until memory is available.
 pub const DEFAULT_INBOUND_BUDGET_BYTES: usize = 256 * KB * KB;
 /// Above this number of buffered bytes, a connection is non-writable (OUT-1): QoS 0 messages are
 /// dropped and queued ones stay in the queue.
@@ -107,9 +109,9 @@ pub const READ_CHUNK_BYTES: usize = 64 * KB;
 /// Size of a CONNECT, and of an AUTH before CONNACK: small, because the client is not authenticated
 /// yet. Larger ones are refused with 0x95 (v3: the connection is closed).
 pub const CONNECT_BYTES: u32 = 128 * KB as u32;
-/// While a client sends a packet larger than [`READ_CHUNK_BYTES`], its keep alive does not expire
-/// if it sends this many bytes every [`LARGE_PACKET_PACE_MS`]. A slower client is disconnected if
-/// other connections are waiting for memory (v5: 0x97).
+/// The minimum transfer rate for a packet larger than [`READ_CHUNK_BYTES`], in bytes per
+/// [`LARGE_PACKET_PACE_MS`]. At this rate, the Keep Alive does not expire during the transfer. A
+/// slower client is disconnected if other connections are waiting for memory (v5: 0x97).
 pub const LARGE_PACKET_PACE_BYTES: usize = 128 * KB;
 /// See [`LARGE_PACKET_PACE_BYTES`].
 pub const LARGE_PACKET_PACE_MS: u64 = 5_000;
@@ -128,17 +130,17 @@ pub const QUEUE_PAGE_BYTES: usize = 512 * KB;
 /// Filters in one SUBSCRIBE or UNSUBSCRIBE (PAR-5). With more, the client is disconnected (v5:
 /// 0x97).
 pub const FILTERS_PER_PACKET: usize = 4096;
-/// Pending replays of retained messages that a connection may have beyond one per subscription. A
-/// client can add replays by repeating a SUBSCRIBE. Above this, the SUBACK contains 0x97 (v3:
-/// 0x80).
+/// A connection may have one pending replay of retained messages per subscription, plus this many.
+/// Extra replays accumulate if a client repeats a SUBSCRIBE. Above the limit, the SUBACK contains
+/// 0x97 (v3: 0x80).
 pub const PENDING_REPLAYS: usize = 4096;
 /// Maximum memory for the topic aliases of one connection, both directions.
 pub const TOPIC_ALIAS_BYTES: usize = 2 * DEFAULT_TOPIC_ALIASES * 65_535;
 /// Memory used by a retained message, excluding its topic, properties and payload. The default of
 /// `mqtt.retain-msg.max-count` is derived from it.
 pub const RETAINED_MESSAGE_BYTES: u64 = 256;
-/// The memory that each session counts towards `mqtt.sessions-max-bytes`. It includes up to
-/// [`SESSION_TEXT_BYTES`] for the client ID and the Will.
+/// The estimated memory of a session, which counts towards `mqtt.sessions-max-bytes`. It includes
+/// up to [`SESSION_TEXT_BYTES`] for the client ID and the Will.
 pub const SESSION_BYTES: u64 = 1024;
 /// See [`SESSION_BYTES`]. Every further byte counts twice, because it is stored twice.
 pub const SESSION_TEXT_BYTES: usize = 512;
@@ -157,8 +159,9 @@ pub const PROXY_HEADER_BYTES: usize = 4 * KB;
 pub const UPGRADE_HEAD_BYTES: usize = 8 * KB;
 /// Header fields in a WebSocket upgrade request. With more, it gets status 431.
 pub const UPGRADE_HEADERS: usize = 64;
-/// Size of a client's WebSocket frame, unless the packet limit is higher. A longer one gets close
-/// code 1009. Frames are not buffered, so this is not a memory limit.
+/// Size of a WebSocket frame from a client. If the maximum packet size is higher, it applies
+/// instead. A longer frame gets close code 1009. Frames are not buffered, so this is not a memory
+/// limit.
 pub const WS_FRAME_BYTES: usize = 1024 * KB;
 /// Size of a WebSocket frame that the broker sends.
 pub const WS_FRAME_OUT_BYTES: usize = 64 * KB;
@@ -179,34 +182,36 @@ pub const ADMIN_REQUEST_MS: u64 = 30_000;
 pub const ADMIN_STOP_MS: u64 = 2_000;
 /// Body of an HTTP request. A larger one gets status 413.
 pub const ADMIN_BODY_BYTES: usize = 64 * KB;
-/// A client's queue is refilled from shared group backlogs and retained messages only up to this
-/// many messages.
+/// Retained messages, and messages from the backlog of a shared subscription, are added to a
+/// client's queue only while it holds fewer messages than this. The rest wait.
 pub const QUEUE_REFILL_LIMIT: usize = 1000;
 /// After a restart of a node, its clients have this long to reconnect before their Wills are
 /// published.
 pub const WILL_GRACE_MS: u64 = 10_000;
-/// Messages that wait to be stored in Redis while Redis is unavailable. Above this, routing waits,
-/// and eventually publishers are paused.
+/// Bytes of messages that are buffered for the queues while Redis is unavailable. Above this,
+/// routing waits, and eventually publishers are paused.
 pub const QUEUE_WRITER_BYTES: usize = 64 << 20;
-/// Messages for sessions of other nodes that those nodes may not have stored yet. Above this limit,
-/// the local node stores them itself.
+/// Bytes of messages that this node keeps for sessions on other nodes, in case those nodes have not
+/// stored them yet. Above this, it stores them in the queues itself.
 pub const REMOTE_MESSAGES_BYTES: usize = 256 << 20;
 
 // === security ===
 
-/// Entries in one list of rules. A credential with more is refused.
+/// Entries in one list of authorization rules. A credential with more is refused.
 pub const RULES_PER_LIST: usize = 128;
 /// Length of one rule. A credential with a longer one is refused.
 pub const RULE_BYTES: usize = 1024;
 /// Size of one compiled list of regular expressions, and of its cache per thread. Above this, the
-/// credential is refused. If the expressions are compiled per client, the client is refused.
+/// credential is refused. If the list exceeds the limit only when it is compiled for a specific
+/// client, that client is refused.
 pub const EXPRESSIONS_BYTES: usize = 1024 * KB;
 /// Nesting depth of a regular expression. A credential with a deeper one is refused.
 pub const EXPRESSION_NESTING: u32 = 32;
-/// Password and key checks that wait for a thread. Above this, the newest check from the address
-/// with the most waiting checks is refused with 0x89 (v3: 3).
+/// Password checks, signature checks and other CPU-intensive jobs that wait for a thread. Above
+/// this, the newest job from the address with the most waiting jobs is refused with 0x89 (v3: 3).
 pub const HASHING_QUEUE: usize = 4096;
-/// How long authentication may wait. Then the client is refused with 0x89 (v3: 3).
+/// Timeout for each wait during authentication. If no hashing thread or permit for the HTTP
+/// authentication service is available in time, the client is refused with 0x89 (v3: 3).
 pub const AUTHENTICATION_MS: u64 = 10_000;
 /// Clients that wait for the HTTP authentication service; at most half of them from one address.
 /// Further ones are refused with 0x89 (v3: 3).
@@ -247,7 +252,8 @@ pub const ENTITY_BYTES: usize = 64 * KB;
 pub const BLOCKED_EXPRESSIONS: usize = 1024;
 /// Blocked clients. Further ones are refused.
 pub const BLOCKED_CLIENTS: usize = 1_000_000;
-/// Unauthorized clients in the list for administrators. Above this, the oldest entry is removed.
+/// Entries in the list of unauthorized clients that administrators can view. Above this, the oldest
+/// entry is removed.
 pub const UNAUTHORIZED_CLIENTS: usize = 10_000;
 /// How long an unauthorized client stays in the list, as in TBMQ.
 pub const UNAUTHORIZED_MS: u64 = 3 * 24 * 3600 * 1000;
@@ -309,7 +315,7 @@ const _: () = assert!(QUEUE_PAGE_MESSAGES <= DEFAULT_QUEUE_MESSAGES);
 const _: () = assert!(DEFAULT_QUEUE_MESSAGES <= QUEUE_MESSAGES_MAX);
 // The kernel's buffer must be small compared with the watermarks, or they would have little effect.
 const _: () = assert!(NOTSENT_LOWAT_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
-// A CONNECT is answered before the client or the log times out.
+// The claim timeout expires first, so a CONNECT is answered within the other two timeouts.
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_APPEND_TIMEOUT_MS);
 const _: () = assert!(4 * ADMIN_CONNECTIONS_PER_ADDRESS <= ADMIN_CONNECTIONS);

@@ -40,7 +40,7 @@ impl RateWindows {
         (windows.len() <= WINDOWS_MAX).then(|| RateWindows(windows.into()))
     }
 
-    /// Like [`Self::parse`], but without `bytes:` windows.
+    /// Like [`Self::parse`], but returns `None` if there is a `bytes:` window.
     pub fn parse_counts(text: &str) -> Option<RateWindows> {
         let windows = RateWindows::parse(text)?;
         windows.0.iter().all(|window| window.unit == Unit::Messages).then_some(windows)
@@ -250,7 +250,7 @@ mod tests {
                 models.iter_mut().for_each(|model| model.tokens -= need(model));
                 taken += 1;
             } else {
-                assert!(!certainly_allowed, "refused within all windows at {now_ns}");
+                assert!(!certainly_allowed, "refused an allowed message at {now_ns}");
                 refused += 1;
             }
         }

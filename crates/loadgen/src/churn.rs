@@ -16,8 +16,9 @@ pub(super) struct Churn {
     end_ns: u64,
     /// `None`: clients connect again immediately.
     schedule: Option<(Schedule, Pacer)>,
-    /// Number of connections that are due.
+    /// Number of connections that are due, but not started yet.
     due: u64,
+    /// Number of scheduled connections that this thread has started.
     started: u64,
     thread: u32,
     threads: u32,
@@ -46,7 +47,8 @@ impl Churn {
     ) {
         self.end_ns = timeline.window_to_ns;
         (self.thread, self.threads) = (thread, threads);
-        // The pacer treats each thread as one publisher, so the threads take turns to connect.
+        // `Pacer` normally schedules messages. Here, each thread acts as one publisher and each
+        // connection as one message, so the threads take turns to connect.
         self.schedule =
             schedule.map(|schedule| (schedule, Pacer::new(schedule, vec![thread], threads)));
     }

@@ -54,7 +54,7 @@ pub(super) struct Conn {
     pub(super) writable: bool,
     /// The socket has reported a hang-up or an error.
     pub(super) ended: bool,
-    /// Whether the connection is in the queue of the event loop.
+    /// Whether the connection is in the event loop's queue of connections to process.
     pub(super) queued: bool,
     pub(super) opened_ns: u64,
     pub(super) last_write_ns: u64,

@@ -77,12 +77,12 @@ fn run_phases(run: &RunState, processes: &mut [WatchedProcess]) -> Result<(f64, 
     let window_to_ns = window_from_ns + args.secs * SECOND_NS;
     let timeline = Timeline { start_ns, window_from_ns, window_to_ns };
     run.timeline.set(timeline).map_err(|_| "the run was started twice")?;
-    show_progress(run, processes, &mut status, window_from_ns, "warming up");
+    monitor_until(run, processes, &mut status, window_from_ns, "warming up");
     for process in &mut *processes {
         process.from = process.sample();
         process.to = process.from;
     }
-    show_progress(run, processes, &mut status, window_to_ns, "measuring");
+    monitor_until(run, processes, &mut status, window_to_ns, "measuring");
     for process in &mut *processes {
         process.to = process.sample();
     }
@@ -152,7 +152,8 @@ fn wait_for_connections(run: &RunState, status: &mut StatusLine) -> Result<u64, 
     }
 }
 
-fn show_progress(
+/// Waits until `until_ns`. Meanwhile, samples the processes and updates the status line.
+fn monitor_until(
     run: &RunState,
     processes: &mut [WatchedProcess],
     status: &mut StatusLine,

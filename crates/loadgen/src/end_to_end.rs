@@ -1,5 +1,6 @@
-//! Runs the load generator against a minimal broker, based on `mqttbytes`, which can lose,
-//! duplicate or reorder a message. This shows that the generator finds such errors.
+//! Runs the load generator against a minimal broker that is built with `mqttbytes`. The broker can
+//! deliberately lose, duplicate or reorder a message. This shows that the generator finds such
+//! errors.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -47,16 +48,16 @@ impl TinyBroker {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let sockets = Arc::new(Mutex::new(Vec::new()));
-        let kept = Arc::clone(&sockets);
+        let accepted = Arc::clone(&sockets);
         let acceptor = thread::spawn(move || {
             let routes = Arc::new(Mutex::new(Routes::default()));
-            // `Drop` stops the broker by opening a connection that sends no data.
+            // `TinyBroker::drop` stops this loop by opening a connection that sends no data.
             for socket in listener.incoming().map_while(Result::ok) {
                 let mut first = [0];
                 if !matches!(socket.peek(&mut first), Ok(1)) {
                     return;
                 }
-                kept.lock().push(socket.try_clone().unwrap());
+                accepted.lock().push(socket.try_clone().unwrap());
                 let routes = Arc::clone(&routes);
                 thread::spawn(move || serve(socket, &routes, misbehavior));
             }
@@ -77,13 +78,13 @@ impl Drop for TinyBroker {
 
 /// Serves a client until it disconnects.
 fn serve(mut socket: TcpStream, routes: &Mutex<Routes>, misbehavior: Misbehavior) {
-    let (mut stream, mut chunk) = (BytesMut::new(), [0; 4096]);
+    let (mut received, mut chunk) = (BytesMut::new(), [0; 4096]);
     loop {
-        let packet = match v4::read(&mut stream, 1 << 20) {
+        let packet = match v4::read(&mut received, 1 << 20) {
             Ok(packet) => packet,
             Err(Error::InsufficientBytes(_)) => match socket.read(&mut chunk) {
                 Ok(count @ 1..) => {
-                    stream.extend_from_slice(&chunk[..count]);
+                    received.extend_from_slice(&chunk[..count]);
                     continue;
                 }
                 Ok(0) | Err(_) => return,

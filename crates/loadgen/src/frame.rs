@@ -165,7 +165,7 @@ pub(super) struct ReceivedPublish<'a> {
 }
 
 impl ReceivedPublish<'_> {
-    /// `None` if the payload is too short, so it does not come from this generator.
+    /// Reads the stamp at the start of the payload. `None` if the payload is too short for one.
     #[inline]
     pub(super) fn stamp(&self) -> Option<Stamp> {
         let head = self.payload.first_chunk::<STAMP_BYTES>()?;

@@ -8,7 +8,7 @@ use super::frame::Template;
 use super::plan::{Plan, Role, Version};
 
 /// Maximum size of a CONNACK or SUBACK.
-const ANSWER_MAX: usize = 256 * 1024;
+const RESPONSE_MAX: usize = 256 * 1024;
 const SESSION_EXPIRY_SECS: u32 = 3600;
 /// The packet id of the only SUBSCRIBE.
 const SUBSCRIBE_ID: u16 = 1;
@@ -23,8 +23,7 @@ fn qos(level: u8) -> QoS {
 
 fn encoded(write: impl FnOnce(&mut BytesMut) -> Result<usize, mqttbytes::Error>) -> Vec<u8> {
     let mut bytes = BytesMut::new();
-    // This cannot fail, because the arguments have been checked. If it does, the broker closes the
-    // connection, which is reported.
+    // Encoding should not fail, because the command-line arguments have been validated.
     if write(&mut bytes).is_err() {
         bytes.clear();
     }
@@ -104,8 +103,8 @@ pub(super) fn template(plan: &Plan, publisher: u32) -> Template {
     Template::new(bytes, topic_bytes, payload_bytes)
 }
 
-/// The payload must not be compressible, because the load would otherwise be unrealistically easy
-/// for brokers that compress messages.
+/// Returns pseudo-random bytes, the same on every call. A single payload is then incompressible, so
+/// a broker gains nothing by compressing each message separately.
 fn random_bytes(count: usize) -> Vec<u8> {
     let mut state = 0x2545_F491_4F6C_DD1D_u64;
     let mut next = || {
@@ -130,13 +129,13 @@ pub(super) fn connack(version: Version, frame: &[u8]) -> Result<ConnackLimits, S
     let defaults = ConnackLimits { receive_maximum: u16::MAX, keep_alive: None };
     let mut bytes = BytesMut::from(frame);
     match version {
-        Version::V4 => match v4::read(&mut bytes, ANSWER_MAX) {
+        Version::V4 => match v4::read(&mut bytes, RESPONSE_MAX) {
             Ok(v4::Packet::ConnAck(ack)) if ack.code == v4::ConnectReturnCode::Success => {
                 Ok(defaults)
             }
             packet => Err(format!("connection refused: {packet:?}")),
         },
-        Version::V5 => match v5::read(&mut bytes, ANSWER_MAX) {
+        Version::V5 => match v5::read(&mut bytes, RESPONSE_MAX) {
             Ok(v5::Packet::ConnAck(ack)) if ack.code == v5::ConnectReturnCode::Success => {
                 Ok(ack.properties.map_or(defaults, |properties| ConnackLimits {
                     receive_maximum: properties.receive_max.unwrap_or(u16::MAX),
@@ -152,14 +151,14 @@ pub(super) fn connack(version: Version, frame: &[u8]) -> Result<ConnackLimits, S
 pub(super) fn suback(version: Version, frame: &[u8]) -> Result<u8, String> {
     let mut bytes = BytesMut::from(frame);
     match version {
-        Version::V4 => match v4::read(&mut bytes, ANSWER_MAX) {
+        Version::V4 => match v4::read(&mut bytes, RESPONSE_MAX) {
             Ok(v4::Packet::SubAck(ack)) => match ack.return_codes.first() {
                 Some(v4::SubscribeReasonCode::Success(granted)) => Ok(*granted as u8),
                 refusal => Err(format!("subscription refused: {refusal:?}")),
             },
             packet => Err(format!("not a SUBACK: {packet:?}")),
         },
-        Version::V5 => match v5::read(&mut bytes, ANSWER_MAX) {
+        Version::V5 => match v5::read(&mut bytes, RESPONSE_MAX) {
             Ok(v5::Packet::SubAck(ack)) => match ack.return_codes.first() {
                 Some(v5::SubscribeReasonCode::QoS0) => Ok(0),
                 Some(v5::SubscribeReasonCode::QoS1) => Ok(1),

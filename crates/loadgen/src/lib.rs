@@ -9,8 +9,8 @@
 //! messages (the drain phase). Each payload contains publisher, sequence number and send time, so
 //! that subscribers can find lost, duplicate and reordered messages, and measure latencies.
 //! Throughput covers only the measurement window. Latencies include all messages that were *sent*
-//! during it. With `--rate`, the send time is the scheduled time, so that delays of the generator
-//! are also included.
+//! during it. With `--rate`, the send time is the scheduled time, so latencies also include any
+//! delay in sending.
 
 mod args;
 mod churn;

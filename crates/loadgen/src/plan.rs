@@ -16,6 +16,7 @@ pub(super) enum Role {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
+    /// MQTT 3.1.1, whose protocol level is 4.
     V4,
     V5,
 }

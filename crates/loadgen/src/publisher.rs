@@ -117,7 +117,7 @@ impl Publisher {
         fill
     }
 
-    /// Processes a PUBACK, PUBREC or PUBCOMP. Appends the answer to `out`, if there is one.
+    /// Processes a PUBACK, PUBREC or PUBCOMP. After a successful PUBREC, appends PUBREL to `out`.
     #[inline]
     pub(super) fn on_ack(
         &mut self,

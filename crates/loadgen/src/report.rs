@@ -28,13 +28,13 @@ pub(super) struct Process {
     generator: bool,
     /// Average number of CPU cores used during the measurement.
     cores: f64,
-    /// CPU time for each message (with the `churn` pattern, for each connection) during the
+    /// CPU time per delivered message (with the `churn` pattern, per connection) during the
     /// measurement.
     cpu_us_per_message: Option<f64>,
     rss_before_bytes: u64,
     rss_bytes: u64,
     rss_max_bytes: u64,
-    /// For idle connections: the additional memory for each of them.
+    /// With the `idle` pattern: the growth of RSS, divided by the number of connections.
     rss_bytes_per_connection: Option<f64>,
 }
 
@@ -49,6 +49,7 @@ pub(super) struct Report {
     mqtt: u8,
     payload_bytes: u32,
     rate: u64,
+    /// Maximum number of unacknowledged messages per publisher (`--window`).
     window: u16,
     persistent: bool,
     seconds: u64,

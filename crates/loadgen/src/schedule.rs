@@ -36,7 +36,7 @@ pub(super) struct Pacer {
     /// The numbers of this thread's publishers, in ascending order.
     publishers: Vec<u32>,
     total_publishers: u64,
-    /// The number of messages that each publisher has sent before this round.
+    /// The number of completed rounds. In each round, every publisher has one message due.
     round: u64,
     /// Index of the next publisher.
     at: usize,

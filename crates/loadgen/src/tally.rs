@@ -12,7 +12,8 @@ pub(super) fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(LATENCY_NS_MIN, LATENCY_NS_MAX, 3).expect("the bounds are valid")
 }
 
-/// The phases of a benchmark, in nanoseconds since its start. All zero before they are known.
+/// When the phases of a benchmark begin and end, in nanoseconds since its start. All zero until
+/// publishing starts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timeline {
     /// The start of the warm-up.
@@ -74,7 +75,7 @@ counters! {
     received,
     received_window,
     received_window_bytes,
-    /// Duplicates that MQTT allows: with DUP, and at QoS 2 before PUBREL.
+    /// Duplicates that MQTT allows: they have the DUP flag and, at QoS 2, arrive before PUBREL.
     redelivered,
     /// Other duplicates.
     duplicates,

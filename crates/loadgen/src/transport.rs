@@ -58,7 +58,7 @@ pub struct TransportArgs {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transport {
     pub(super) tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
-    /// The HTTP request for a WebSocket.
+    /// The HTTP request that upgrades the connection to WebSocket. `None` without WebSocket.
     pub(super) upgrade: Option<Arc<str>>,
 }
 
@@ -73,7 +73,7 @@ impl TransportArgs {
         }
     }
 
-    /// The conventional port for this transport.
+    /// Sluice's default port for this transport.
     pub(super) fn default_port(&self) -> u16 {
         match self.name() {
             "tls" => 8883,
@@ -83,7 +83,7 @@ impl TransportArgs {
         }
     }
 
-    /// Reads the files that the arguments name.
+    /// Builds the transport, loading any certificate and key files.
     pub(super) fn load(&self, host: &str) -> Result<Transport, String> {
         let encrypted = self.tls || self.wss;
         if !encrypted && (self.ca_file.is_some() || self.cert_file.is_some() || self.resume) {

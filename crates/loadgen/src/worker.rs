@@ -1,5 +1,5 @@
-//! A thread of the load generator: an event loop for its connections. In each turn, a connection
-//! reads and writes at most once, so that the load is distributed evenly.
+//! A thread of the load generator: an event loop for its connections. In each turn (iteration) of
+//! the loop, a connection reads and writes at most once, so that the load is distributed evenly.
 
 use std::io;
 
@@ -48,7 +48,7 @@ pub(super) struct Worker<'a> {
     opening_max: usize,
     /// This thread's publishers, as indices of `conns`.
     publishers: Vec<u32>,
-    /// The send times of all publishers. `None` until publishing starts.
+    /// The timeline and schedule that all publishers follow. `None` until publishing starts.
     pace: Option<Pace>,
     /// With a fixed rate: tells which of this thread's publishers sends next, and when.
     pacer: Option<Pacer>,
@@ -160,7 +160,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Does nothing until the start time.
+    /// Starts publishing, or connecting with the churn pattern, once the start time has come.
     fn start_publishers(&mut self, now_ns: u64) {
         let Some(&timeline) = self.run.timeline.get() else { return };
         if now_ns < timeline.start_ns {
@@ -402,8 +402,8 @@ impl<'a> Worker<'a> {
             (Stage::AwaitSuback, frame::SUBACK) => {
                 let granted = handshake::suback(plan.version, frame.whole)?;
                 let tally = &mut self.state.tally;
-                let missing = u64::from(plan.args.qos.saturating_sub(granted));
-                tally.downgrade = tally.downgrade.max(missing);
+                let downgrade = u64::from(plan.args.qos.saturating_sub(granted));
+                tally.downgrade = tally.downgrade.max(downgrade);
                 self.set_ready(id);
                 Ok(())
             }

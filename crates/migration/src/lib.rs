@@ -17,7 +17,7 @@ use sluice_security::{Block, CredentialDraft, ImportedCredential};
 /// Everything that was found in another broker.
 #[derive(Default)]
 pub struct Import {
-    /// Credentials with a user name, a client ID or both.
+    /// Basic credentials, which identify a client by its user name, its client ID or both.
     pub credentials: Vec<ImportedCredential>,
     /// Credentials for certificates and for SCRAM. The SCRAM credentials contain derived keys.
     pub other_credentials: Vec<CredentialDraft>,
@@ -56,7 +56,7 @@ pub struct Session {
     /// When the client disconnected, in seconds since the epoch. `None`: unknown.
     pub offline_since_s: Option<u64>,
     pub subscriptions: Vec<(TopicFilter, SubscriptionOptions)>,
-    /// Messages of QoS 1 and 2 for the client, in order. Those with a packet id come first.
+    /// Messages of QoS 1 and 2 for the client, in order. In-flight messages come first.
     pub queue: Vec<QueuedMessage>,
     /// QoS 2 messages from the client that it has not released with PUBREL.
     pub unreleased: Vec<(PacketId, Arc<Message>)>,

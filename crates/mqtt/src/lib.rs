@@ -1,6 +1,6 @@
 //! Types of the MQTT specification, and a [`codec`] for its packets.
 //!
-//! All values of these types are valid, because they are checked when they are created. This crate
+//! [`TopicName`], [`TopicFilter`] and [`PacketId`] are validated when they are created. This crate
 //! does no I/O and no logging, and uses neither Tokio nor a clock.
 
 mod client_id;

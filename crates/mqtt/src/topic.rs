@@ -50,7 +50,8 @@ pub fn is_reserved(topic: &str) -> bool {
 }
 
 /// Whether a topic or filter refers only to the connect and disconnect events under `$SYS`. These
-/// topics contain the ids of clients, so only explicit rules allow them.
+/// topics contain client ids, so a client may receive them only if an authorization rule explicitly
+/// allows it.
 pub fn is_client_event(topic_or_filter: &str) -> bool {
     topic_or_filter.starts_with("$SYS/brokers/")
 }

@@ -1,7 +1,7 @@
 //! A client for one external HTTP service.
 //!
-//! The time and the response size of each request are limited. Connections are reused. The client
-//! does not follow redirects or store cookies, and its errors never contain a URL or a body.
+//! Each request has a timeout and a maximum response size. Connections are reused. The client does
+//! not follow redirects or store cookies, and its errors never contain a URL or a body.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub struct HttpClientConfig {
     /// If set, a response whose body exceeds `max_response_bytes` is returned with an empty body.
     /// Otherwise, it is an error.
     pub skips_long_bodies: bool,
-    /// Maximum number of unused connections that are kept open.
+    /// Maximum number of idle connections that are kept open.
     pub max_idle: usize,
 }
 
@@ -75,7 +75,8 @@ pub enum RequestError {
 }
 
 impl HttpClient {
-    /// Fails if a setting or a file is invalid. This function reads files, so it blocks.
+    /// Fails if a setting, a certificate or a key is invalid. This function reads files, so it
+    /// blocks.
     pub fn new(config: &HttpClientConfig) -> Result<Self, InvalidSetting> {
         let (mut endpoint, is_encrypted, authority) =
             parse_url(&config.url).map_err(|text| InvalidSetting::Url(text.into()))?;
@@ -114,8 +115,8 @@ impl HttpClient {
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestError> {
-        // The service may close an unused connection at any time. Then the request is sent again on
-        // another one.
+        // The service may close an idle connection at any time. If a reused connection fails before
+        // the response arrives, send the request again on another one.
         while let Some(idle) = self.take_idle() {
             match self.send(idle, request.clone()).await {
                 Err(RequestError::NoResponse(_)) => {}
@@ -168,7 +169,7 @@ impl HttpClient {
     }
 }
 
-/// Returns the server, whether it uses TLS, and the value of the header `Host`.
+/// Returns the endpoint, whether it uses TLS, and the value of the `Host` header.
 fn parse_url(url: &str) -> Result<(Endpoint, bool, String), &'static str> {
     let url: Uri = url.parse().map_err(|_| "invalid URL")?;
     let host = url.host().ok_or("the URL has no host")?;

@@ -45,8 +45,8 @@ impl Pem {
         key.map_err(|error| self.error(&error))
     }
 
-    /// An error with the name of the file. Errors never contain the PEM text, which may be a
-    /// secret.
+    /// Formats an error message, prefixed with the path if this is a file. Errors never contain the
+    /// PEM text, which may be a secret.
     fn error(&self, error: &dyn std::fmt::Display) -> String {
         match self {
             Pem::File(path) => format!("{}: {error}", path.display()),

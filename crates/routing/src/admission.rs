@@ -1,6 +1,9 @@
-//! Applies rate limits to the copies of a batch: the DEVICE queue rate limit to copies that are
-//! stored in such a queue (DEV-7), and the throughput quota to copies that are sent without being
-//! stored (QUO-4).
+//! Applies rate limits to the message copies (one per message and recipient) of a batch.
+//!
+//! * The DEVICE queue rate limit applies to copies for the durable queues of DEVICE clients
+//!   (DEV-7). A copy that exceeds it is *refused*: it is dropped, and a *refusal* record is
+//!   appended to the log, so that the same copy is dropped if the batch is routed again.
+//! * The throughput quota applies to copies that are sent without being stored (QUO-4).
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -33,8 +36,8 @@ struct RefusedCopy {
 /// Which copies of a batch may be stored in DEVICE queues.
 #[derive(Debug, Default)]
 pub(super) struct QueueAdmission {
-    /// How many copies of each message may still be stored, by item and index. `None` means no
-    /// limit.
+    /// How many copies of each message may still be stored. The key is the `item` and `index` of a
+    /// [`MessageCopy`], which identify the message. `None` means no limit.
     remaining: Option<HashMap<(u32, u32), u64, ahash::RandomState>>,
     refused: Vec<RefusedCopy>,
 }
@@ -42,8 +45,8 @@ pub(super) struct QueueAdmission {
 impl QueueAdmission {
     /// Filters out a recipient's copies that must not be stored. Copies that were refused before a
     /// restart have already been counted as dropped. In a cluster, a refused copy is counted only
-    /// when the refusal is read from the log: if the session moved to another node first, it gets
-    /// the copy.
+    /// when the refusal is read from the log, because the refusal has no effect if the session has
+    /// moved to another node by then.
     pub(super) fn filter<'a>(
         &mut self,
         batch: &LogBatch,

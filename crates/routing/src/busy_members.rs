@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How many messages a remote member normally gets at a time.
-const MESSAGES: usize = 16;
+const NORMAL_CAPACITY: usize = 16;
 /// After returning a message, a member gets nothing for this long, and then one message at a time.
 const PAUSE: Duration = Duration::from_millis(100);
-/// This long after returning a message, a member gets [`MESSAGES`] at a time again.
+/// This long after returning a message, a member is back at [`NORMAL_CAPACITY`].
 const SINGLE_MESSAGES_UNTIL: Duration = Duration::from_millis(300);
 /// If the map reaches this size, expired entries are removed, or all if none has expired.
 const MAX_ENTRIES: usize = 10_000;
@@ -47,9 +47,9 @@ impl BusyMembers {
             Some(elapsed) if elapsed < SINGLE_MESSAGES_UNTIL => 1,
             Some(_) => {
                 returned.remove(&incarnation);
-                MESSAGES
+                NORMAL_CAPACITY
             }
-            None => MESSAGES,
+            None => NORMAL_CAPACITY,
         }
     }
 }
@@ -61,13 +61,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_busy_member_gets_a_pause_and_then_single_messages() {
         let busy = BusyMembers::default();
-        assert_eq!(busy.capacity(1), MESSAGES);
+        assert_eq!(busy.capacity(1), NORMAL_CAPACITY);
         busy.insert(1);
-        assert_eq!([busy.capacity(1), busy.capacity(2)], [0, MESSAGES]);
+        assert_eq!([busy.capacity(1), busy.capacity(2)], [0, NORMAL_CAPACITY]);
         tokio::time::advance(PAUSE).await;
         assert_eq!(busy.capacity(1), 1);
         tokio::time::advance(SINGLE_MESSAGES_UNTIL).await;
-        assert_eq!(busy.capacity(1), MESSAGES);
+        assert_eq!(busy.capacity(1), NORMAL_CAPACITY);
         (0..2 * MAX_ENTRIES as u64).for_each(|member| busy.insert(member));
         assert!(busy.returned.lock().len() <= MAX_ENTRIES);
     }

@@ -102,8 +102,8 @@ impl ClusterRouting {
         slot.is_remote() && self.state.lock().joined
     }
 
-    /// If another node coordinates the group, keeps the message in case that node fails, and
-    /// returns `true`.
+    /// Returns `true` if another node coordinates the group. A QoS 1 or 2 message is then kept in
+    /// case that node fails.
     pub(super) fn leave_to_coordinator(
         &self,
         decision: &GroupDecision,
@@ -139,7 +139,7 @@ impl ClusterRouting {
     }
 
     /// Whether this node counts messages without subscribers. All nodes notice them, but only one
-    /// may count them: the node that also writes the table topics.
+    /// may count them: the one chosen by [`Members::table_writer`].
     pub(super) fn counts_unmatched(&self) -> bool {
         let state = self.state.lock();
         state.members.table_writer().is_none_or(|node| self.is_this_node(node))
@@ -167,8 +167,8 @@ impl ClusterRouting {
         queues.into_iter().flat_map(|queue| copies.take(queue)).collect()
     }
 
-    /// Discards a copy that the session's node has refused because of a rate limit. `decision` only
-    /// identifies the message.
+    /// Discards a copy that the session's node has refused because of a rate limit. The copy is
+    /// found by the `position` and `index` of `decision`; its `group` is ignored.
     pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
         let mut state = self.state.lock();
         let RemoteCopies { by_queue, bytes } = &mut state.remote_copies;

@@ -1,4 +1,5 @@
-//! Delays each commit until Redis can no longer lose the messages that the commit covers.
+//! In a cluster, delays each commit of the dispatcher until Redis, which holds the DEVICE queues,
+//! can no longer lose the messages that the commit covers.
 //!
 //! After a restart, the log is routed again from the last commit. A position may therefore be
 //! committed only when all messages below it are durably stored in their queues.
@@ -44,9 +45,10 @@ impl PendingCommits {
         self.pending.push_back(PendingCommit { position, state: state(), stored_at: None });
     }
 
-    /// Returns the newest commit that is safe. All messages below `stored_below` are stored, and
-    /// anything stored before `durable_before` can no longer be lost.
-    pub(super) fn due(
+    /// Removes all commits that are safe, and returns the newest of them. All messages below
+    /// `stored_below` are stored, and anything stored before `durable_before` can no longer be
+    /// lost. If `durable_before` is `None`, no commit is safe.
+    pub(super) fn take_safe(
         &mut self,
         stored_below: u64,
         durable_before: Option<Instant>,
@@ -71,19 +73,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_waits_until_its_messages_are_stored_permanently() {
+    async fn a_commit_waits_until_its_messages_are_stored_durably() {
         let mut commits = PendingCommits::default();
         commits.routed(at(10), || vec![1]);
         commits.routed(at(20), || unreachable!("too early for another snapshot"));
         tokio::time::advance(SNAPSHOT_INTERVAL).await;
         commits.routed(at(30), || vec![3]);
         let stored = Instant::now();
-        assert_eq!(commits.due(9, Some(stored)), None);
-        assert_eq!(commits.due(10, None), None, "Redis may have lost it");
-        assert_eq!(commits.due(10, stored.checked_sub(SNAPSHOT_INTERVAL)), None);
+        assert_eq!(commits.take_safe(9, Some(stored)), None);
+        assert_eq!(commits.take_safe(10, None), None, "Redis may have lost it");
+        assert_eq!(commits.take_safe(10, stored.checked_sub(SNAPSHOT_INTERVAL)), None);
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(commits.due(40, Some(stored)), Some((at(10), vec![1])));
-        assert_eq!(commits.due(40, Some(Instant::now())), Some((at(30), vec![3])));
+        assert_eq!(commits.take_safe(40, Some(stored)), Some((at(10), vec![1])));
+        assert_eq!(commits.take_safe(40, Some(Instant::now())), Some((at(30), vec![3])));
     }
 
     /// INV-5.
@@ -95,7 +97,7 @@ mod tests {
             tokio::time::advance(SNAPSHOT_INTERVAL).await;
         }
         assert_eq!(commits.pending.len(), MAX_PENDING);
-        assert_eq!(commits.due(1, Some(Instant::now())), Some((at(1), Vec::new())));
-        assert_eq!(commits.due(999, Some(Instant::now())), Some((at(999), Vec::new())));
+        assert_eq!(commits.take_safe(1, Some(Instant::now())), Some((at(1), Vec::new())));
+        assert_eq!(commits.take_safe(999, Some(Instant::now())), Some((at(999), Vec::new())));
     }
 }

@@ -52,7 +52,7 @@ struct PossibleDuplicate {
 pub(super) struct StoredDecisions {
     /// The log offset and the index of each message, and its group.
     seen: Vec<(u64, u32, u64)>,
-    /// The hash of the old queue and the sequence number of each moved entry.
+    /// The hash of the source queue and the sequence number of each moved entry.
     moves: Vec<(u64, u64)>,
 }
 
@@ -67,10 +67,10 @@ pub(super) struct Decisions {
     /// In a cluster: decisions that were read from the log. Bounded by the lag of the slowest node.
     seen: BTreeSet<GroupDecision>,
     /// In a cluster: copies that this node has refused, with their topics, until it reads the
-    /// refusal from the log. Bounded by the size of one batch.
+    /// refusal from the log. Bounded by the lag of the dispatcher.
     pub(super) refused: HashMap<GroupDecision, Box<str>>,
     /// Decisions that may be in the log twice. An entry is removed once the dispatcher has read
-    /// past both records. Bounded by the size of one append.
+    /// past both records. Only appends with an unknown outcome add entries.
     possible_duplicates: HashMap<GroupDecision, PossibleDuplicate>,
     moves: RecentMoves,
     /// All records below this offset have been routed.
@@ -83,7 +83,7 @@ impl Decisions {
         let mut decisions = Self { clustered, ..Self::default() };
         for (last, decision) in decided {
             if !decisions.recovered.insert(decision) {
-                decisions.may_be_stored_twice(decision, last);
+                decisions.record_reappend(decision, last);
             }
         }
         decisions
@@ -134,23 +134,24 @@ impl Decisions {
         }
     }
 
-    /// The decision was appended again, at `last`, because the outcome of the first append was
-    /// unknown.
-    pub(super) fn may_be_stored_twice(&mut self, decision: GroupDecision, last: Position) {
+    /// Records that the decision was appended again, at `last`, because the outcome of the first
+    /// append was unknown.
+    pub(super) fn record_reappend(&mut self, decision: GroupDecision, last: Position) {
         if !self.clustered {
             self.possible_duplicates.insert(decision, PossibleDuplicate { last, found: false });
         }
     }
 
-    /// Whether the log may repeat a decision after the current position. A single node must not
-    /// commit meanwhile: after a restart, it knows only the decisions about uncommitted messages.
+    /// Whether the log may repeat a decision after the current position. If so, a single node must
+    /// not commit: after a restart, it recovers only the decisions about uncommitted messages, so
+    /// it would not recognize the duplicate.
     pub(super) fn expects_duplicate(&self) -> bool {
         !self.possible_duplicates.is_empty()
     }
 
-    /// Whether this is the first record that moves this entry out of its queue. If Redis loses a
-    /// queue, its sequence numbers start again; `received_at_ms` then tells old and new entries
-    /// apart.
+    /// Remembers a move, and returns whether it is the first one of this entry out of its queue. If
+    /// Redis loses a queue, its sequence numbers start again; `received_at_ms` then tells old and
+    /// new entries apart.
     pub(super) fn is_first_move(&mut self, moved_from: &MovedFrom, received_at_ms: u64) -> bool {
         let SourceQueue { queue, incarnation, .. } = &*moved_from.from;
         let kind = match queue {
@@ -163,7 +164,8 @@ impl Decisions {
         self.moves.is_first(hash ^ received_at_ms, moved_from.seq)
     }
 
-    /// Whether the record at `position` is the first one with this decision.
+    /// Notes that the record at `position` has been read, and returns whether it is the first one
+    /// with this decision.
     pub(super) fn is_first(&mut self, decision: &GroupDecision, position: Position) -> bool {
         if self.clustered {
             return self.seen.insert(*decision);
@@ -237,7 +239,7 @@ mod tests {
     fn a_decision_that_was_appended_several_times_counts_once() {
         for stored in [vec![], vec![20], vec![20, 21]] {
             let mut decisions = Decisions::default();
-            decisions.may_be_stored_twice(decision(10), at(30));
+            decisions.record_reappend(decision(10), at(30));
             let mut positions = stored.clone();
             positions.push(30);
             let firsts = positions.iter().filter(|p| decisions.is_first(&decision(10), at(**p)));

@@ -10,8 +10,8 @@ use sluice_storage::{Publisher, StorageError};
 
 use super::rows::{decode_row, encode_row};
 
-/// How many published Wills to remember. A Will can be repeated only after a crash, so older ones
-/// are forgotten.
+/// How many published Wills to remember in order to detect duplicates, which occur only after a
+/// crash. Above this limit, the oldest are forgotten.
 const MAX_WILLS: usize = 10_000;
 
 /// The open QoS 2 exchanges and the recently published Wills. Receive Maximum bounds the exchanges
@@ -135,7 +135,7 @@ impl Deduplicator {
         encode_row(&State { exchanges: exchanges.collect(), wills: wills.collect() }).to_vec()
     }
 
-    /// Decodes what an earlier run has stored with its commit. At the first start, `bytes` is
+    /// Decodes the state that an earlier run stored with its commit. At the first start, `bytes` is
     /// empty.
     pub fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
         if bytes.is_empty() {

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::decisions::Decisions;
 use super::direct_append::{Destination, DirectAppend, append_all};
-use super::direct_copies::{DirectCopies, NOT_DELIVERED, Removals};
+use super::direct_copies::{DirectWork, NOT_DELIVERED, Removals};
 use super::dispatcher::{Dispatcher, RETRY, count_dropped, outgoing, publishes_at, source_of};
 use super::matched_copies::{BackloggedMessage, MatchedCopies, MessageCopy};
 use super::parallel;
@@ -69,9 +69,9 @@ impl Dispatcher {
         let started = Instant::now();
         let mut admission = self.admit_to_queues(batch, &range, matches).await;
         let mut tokens = self.reserve_tokens(matches).await;
-        let DirectCopies { mut writes, mut returned } = self.direct_copies(batch, range, decisions);
+        let DirectWork { mut writes, mut returned } = self.direct_copies(batch, range, decisions);
         let mut appends = self.backlog_appends(batch, &matches.backlogged);
-        // Copies of shared groups whose recipient has disconnected, or whose session has ended.
+        // Shared-group copies whose recipient has disconnected, or whose session has ended.
         let mut undelivered = Vec::new();
         // Throughput tokens cannot be shared between threads, so a quota rules out parallel
         // sending.
@@ -80,14 +80,14 @@ impl Dispatcher {
         let mut parallel_offers = Vec::new();
         for (index, recipient) in matches.iter().enumerate() {
             let Some(slot) = self.slots.by_id(recipient.slot) else {
-                undelivered.extend(recipient.copies.iter().filter(|copy| copy.needs_recipient()));
+                undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));
                 continue;
             };
             let mut copies = Cow::Borrowed(recipient.copies.as_slice());
             let view = slot.view_of_session(matches.session_count);
-            if recipient.is_member && view.incarnation == 0 && self.cluster.is_some() {
+            if recipient.has_group_copies && view.incarnation == 0 && self.cluster.is_some() {
                 // The session has ended since it was picked.
-                undelivered.extend(recipient.copies.iter().filter(|copy| copy.needs_recipient()));
+                undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));
                 continue;
             }
             if self.try_append_pointers(batch, &slot, &view, &copies) {
@@ -96,9 +96,9 @@ impl Dispatcher {
             if view.persistent && !view.application && !self.is_remote(&slot) {
                 copies = admission.filter(batch, &slot, &recipient.copies, decisions);
             }
-            appends.extend(self.group_appends(batch, &slot, &view, &copies));
+            appends.extend(self.member_appends(batch, &slot, &view, &copies));
             writes.extend(self.queue_writes(batch, &slot, &view, &copies));
-            if recipient.is_member
+            if recipient.has_group_copies
                 && !view.persistent
                 && self.cluster.is_none()
                 && let Some(outbox) = &view.outbox
@@ -108,7 +108,7 @@ impl Dispatcher {
             if view.persistent && recipient.copies.iter().all(MessageCopy::is_queued) {
                 continue;
             }
-            if in_parallel && !recipient.is_member && view.outbox.is_some() {
+            if in_parallel && !recipient.has_group_copies && view.outbox.is_some() {
                 parallel_offers.push(Offer { recipient: index, slot, view });
                 continue;
             }
@@ -188,8 +188,8 @@ impl Dispatcher {
         self.queues.try_append_pointers(&queue_of(slot, view), view.incarnation, batch, &pointers)
     }
 
-    /// Sends unqueued copies to a connection. Returns the copies of shared groups that another
-    /// member must get, because the client has disconnected.
+    /// Sends unqueued copies to a connection. Returns the shared-group copies that another member
+    /// must get, because the client has disconnected.
     pub(super) fn offer_unqueued<'a>(
         &self,
         batch: &LogBatch,
@@ -212,7 +212,7 @@ impl Dispatcher {
                 return Vec::new();
             }
             let (undelivered, dropped): (Vec<&MessageCopy>, Vec<&MessageCopy>) =
-                unqueued.partition(|copy| copy.needs_recipient());
+                unqueued.partition(|copy| copy.must_redeliver());
             for copy in dropped {
                 if !self.is_replay(source_of(batch, copy).0) {
                     count_dropped(DropReason::SessionEnded, slot, batch, copy);
@@ -226,7 +226,7 @@ impl Dispatcher {
         returned.into_iter().filter_map(|at| unqueued.clone().nth(at)).collect()
     }
 
-    /// Like [`Self::offer_unqueued`], for many recipients without copies of shared groups.
+    /// Like [`Self::offer_unqueued`], for many recipients without shared-group copies.
     async fn offer_unqueued_in_parallel(
         &self,
         batch: &Arc<LogBatch>,
@@ -292,8 +292,8 @@ impl Dispatcher {
         }
     }
 
-    /// Stores copies in their queues, and offers them to connections. Returns the copies of shared
-    /// groups whose recipients' sessions have ended.
+    /// Stores copies in their queues, and offers them to connections. Returns the shared-group
+    /// copies whose recipients' sessions have ended.
     async fn enqueue(&self, writes: Vec<QueueWrite>) -> Vec<DirectAppend> {
         if self.cluster.is_some() {
             self.queue_writer.push(self, writes).await;
@@ -405,8 +405,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Offers copies that were stored in their queues to the connections. Returns the copies of
-    /// shared groups whose recipients' sessions have ended.
+    /// Offers copies that were stored in their queues to the connections. Returns the shared-group
+    /// copies whose recipients' sessions have ended.
     pub(super) async fn offer_stored(
         &self,
         writes: Vec<QueueWrite>,
@@ -478,7 +478,7 @@ impl Dispatcher {
         if !returns_group_copies {
             return Vec::new();
         }
-        self.return_appends(&append.queue, append.incarnation, &append.entries, NOT_DELIVERED)
+        self.build_returns(&append.queue, append.incarnation, &append.entries, NOT_DELIVERED)
     }
 
     /// Whether the caller must return an ended session's shared subscription messages to their
@@ -534,10 +534,10 @@ impl Dispatcher {
     }
 
     /// Creates appends for the copies that this recipient gets as a member of shared groups, one
-    /// for each item of the batch. In a cluster, all of them go through the log, so that a node
-    /// that takes over the group knows which member was picked. On a single node, only copies for
-    /// queues do.
-    fn group_appends(
+    /// for each item of the batch. In a cluster, all QoS 1 and 2 copies go through the log, so that
+    /// a node that takes over the group knows which member was picked. So do QoS 0 copies for a
+    /// member on another node. On a single node, only copies for durable queues do.
+    fn member_appends(
         &self,
         batch: &LogBatch,
         slot: &Slot,
@@ -548,9 +548,9 @@ impl Dispatcher {
             return Vec::new();
         }
         let is_remote = self.is_remote(slot);
-        let is_stored = |copy: &&MessageCopy| is_remote || copy.is_queued();
+        let needs_log = |copy: &&MessageCopy| is_remote || copy.is_queued();
         let copies: Vec<&MessageCopy> =
-            copies.iter().filter(|copy| copy.group.is_some()).filter(is_stored).collect();
+            copies.iter().filter(|copy| copy.group.is_some()).filter(needs_log).collect();
         let by_item = copies.chunk_by(|a, b| a.item == b.item);
         by_item
             .map(|copies| {

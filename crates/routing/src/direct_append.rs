@@ -134,8 +134,7 @@ pub(super) async fn append_all(
                     last = last.max(position);
                     if in_doubt && let Some(decisions) = &mut decisions {
                         let stored = append.copies.iter().filter_map(DirectCopy::decision);
-                        stored
-                            .for_each(|decision| decisions.may_be_stored_twice(decision, position));
+                        stored.for_each(|decision| decisions.record_reappend(decision, position));
                     }
                 }
                 AppendOutcome::NotStored => failed.push((append, in_doubt)),

@@ -29,7 +29,7 @@ pub(super) const NOT_DELIVERED: u64 = 1 << 63;
 const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 
 /// A flag in the incarnation that a moved copy is addressed to: the receiving group member has no
-/// durable queue. Only a single node sets it.
+/// durable queue. The flag is never set in a cluster.
 pub(super) const NO_QUEUE: u64 = 1 << 63;
 
 /// For each queue that copies were moved from, the sequence numbers of the entries to remove.
@@ -37,7 +37,7 @@ pub(super) type Removals = Vec<(Arc<SourceQueue>, Vec<u64>)>;
 
 /// The work that results from processing direct copies.
 #[derive(Default)]
-pub(super) struct DirectCopies {
+pub(super) struct DirectWork {
     /// Copies to store in queues.
     pub(super) writes: Vec<QueueWrite>,
     /// Copies that go back to their shared groups, because the recipient could not take them.
@@ -53,8 +53,8 @@ impl Dispatcher {
         batch: &LogBatch,
         range: Range<usize>,
         decisions: &mut Decisions,
-    ) -> DirectCopies {
-        let mut result = DirectCopies::default();
+    ) -> DirectWork {
+        let mut result = DirectWork::default();
         for (position, log_item) in &batch.items[range] {
             let LogItem::Direct { to, incarnation, batch: messages, deliveries: copies } = log_item
             else {
@@ -128,7 +128,7 @@ impl Dispatcher {
             if has_ended
                 || live && (self.is_closed(&queue, incarnation) || self.is_replaced(incarnation))
             {
-                let returned = self.return_appends(&queue, incarnation, &entries, NOT_DELIVERED);
+                let returned = self.build_returns(&queue, incarnation, &entries, NOT_DELIVERED);
                 result.returned.extend(returned);
                 let append = QueueAppend { queue, incarnation, entries: Vec::new() };
                 result.writes.push(QueueWrite { append, slot: None, live, removals });
@@ -202,7 +202,7 @@ impl Dispatcher {
         view: SlotView,
         live: bool,
         removals: Removals,
-        result: &mut DirectCopies,
+        result: &mut DirectWork,
     ) {
         let is_remote = self.is_remote(&slot);
         let QueueAppend { queue, incarnation, entries } = append;
@@ -219,7 +219,7 @@ impl Dispatcher {
             true => entries.into_iter().partition(is_denied),
             false => (Vec::new(), entries),
         };
-        result.returned.extend(self.return_appends(&queue, incarnation, &denied, NOT_AUTHORIZED));
+        result.returned.extend(self.build_returns(&queue, incarnation, &denied, NOT_AUTHORIZED));
         let (queued, unqueued): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| {
             (view.persistent || !is_current) && entry.delivery.qos.is_acknowledged()
         });
@@ -241,14 +241,14 @@ impl Dispatcher {
                 SendLimits { subscriber: self.subscriber_limit(&slot), tokens: &mut tokens };
             let refused = outbox.offer(outgoing, &mut limits);
             let refused: Vec<_> = refused.into_iter().map(|at| unqueued[at].clone()).collect();
-            result.returned.extend(self.return_appends(
+            result.returned.extend(self.build_returns(
                 &queue,
                 incarnation,
                 &refused,
                 NOT_DELIVERED,
             ));
         } else if !is_remote && !self.are_replayed(&unqueued) {
-            result.returned.extend(self.return_appends(
+            result.returned.extend(self.build_returns(
                 &queue,
                 incarnation,
                 &unqueued,
@@ -275,7 +275,7 @@ impl Dispatcher {
 
     /// Creates appends that return copies to the backlogs of their groups, because the member could
     /// not take them. `reason` is [`NOT_DELIVERED`] or [`NOT_AUTHORIZED`].
-    pub(super) fn return_appends(
+    pub(super) fn build_returns(
         &self,
         queue: &QueueKey,
         incarnation: u64,
@@ -361,7 +361,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Opens the backlogs in which these copies are stored.
+    /// Opens the backlogs in which these copies will be stored.
     pub(super) async fn open_backlogs(&self, writes: &[QueueWrite]) -> Result<(), StorageError> {
         for QueueWrite { append: QueueAppend { queue, incarnation, .. }, .. } in writes {
             if queue.group_filter().is_some() {
@@ -382,7 +382,7 @@ impl Dispatcher {
         }
         // The incarnation also serves as the epoch, so that a lagging node cannot open an earlier
         // incarnation.
-        match self.queues.open_as(queue, incarnation, incarnation).await {
+        match self.queues.open_with_epoch(queue, incarnation, incarnation).await {
             Ok(_) => self.backlogs.set_open(filter, incarnation, true),
             Err(StorageError::Fenced) => {}
             Err(error) => return Err(error),

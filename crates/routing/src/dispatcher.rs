@@ -126,7 +126,8 @@ impl Dispatcher {
                 if !taken_over.picks.is_empty() {
                     let incarnation = batch.incarnation;
                     let found = Arc::make_mut(&mut matches);
-                    let batch = self.pick_members(taken_over.picks, incarnation, found, &decisions);
+                    let batch =
+                        self.take_over_picks(taken_over.picks, incarnation, found, &decisions);
                     let all = 0..batch.items.len();
                     self.deliver(&Arc::new(batch), all, &matches, &mut decisions).await;
                 }
@@ -149,7 +150,7 @@ impl Dispatcher {
                 commits.routed(batch.end, state);
                 let durable_before = self.queues.durable_before();
                 if let Some((position, state)) =
-                    commits.due(self.progress.stored_offset(), durable_before)
+                    commits.take_safe(self.progress.stored_offset(), durable_before)
                 {
                     consumer.commit(position, &mut || state.clone());
                 }

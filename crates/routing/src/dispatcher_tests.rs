@@ -127,11 +127,11 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     dispatcher.slots.ensure(&client_id).set(view);
     subscribe(&dispatcher.subscriptions, &client_id, "t", QoS::AtLeastOnce);
 
-    let names = ["1", "2", "retained", "3", "retained", "4"];
-    for name in names {
-        match name {
-            "retained" => append_direct(&stores, &queue, name),
-            _ => append(&stores, name),
+    let payloads = ["1", "2", "retained", "3", "retained", "4"];
+    for payload in payloads {
+        match payload {
+            "retained" => append_direct(&stores, &queue, payload),
+            _ => append(&stores, payload),
         }
     }
     // Everything is in the log before the dispatcher starts, so a batch contains several items.
@@ -142,17 +142,17 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     progress.wait_routed(stores.log.end(0).offset).await;
     task.abort();
 
-    let page = stores.queues.read(&queue, 1, 0, 99, 1 << 20).await.expect("the queue is there");
+    let page = stores.queues.read(&queue, 1, 0, 99, 1 << 20).await.expect("the queue exists");
     let text = |payload: &[u8]| String::from_utf8_lossy(payload).into_owned();
     let found: Vec<String> =
-        page.messages.iter().map(|one| text(one.message.view().payload)).collect();
-    assert_eq!(found, names);
+        page.messages.iter().map(|entry| text(entry.message.view().payload)).collect();
+    assert_eq!(found, payloads);
 }
 
 /// A socket that accepts everything, and counts the bytes.
-struct Sink(AtomicU64);
+struct CountingSocket(AtomicU64);
 
-impl Socket for Sink {
+impl Socket for CountingSocket {
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -164,15 +164,15 @@ impl Socket for Sink {
     }
 }
 
-impl Owner for Sink {
+impl Owner for CountingSocket {
     fn write_side_ended(&self) {}
 }
 
 /// Connects a client without a persistent session.
-fn connect(dispatcher: &Dispatcher, client_id: &ClientId, sink: &Arc<Sink>) {
+fn connect(dispatcher: &Dispatcher, client_id: &ClientId, socket: &Arc<CountingSocket>) {
     let (config, queues) = (Arc::new(delivery_config()), Arc::clone(&dispatcher.queues));
     let outbox = Outbox::new(settings(client_id), config, queues);
-    outbox.attach_socket(Arc::clone(sink) as _, Weak::<Sink>::new());
+    outbox.attach_socket(Arc::clone(socket) as _, Weak::<CountingSocket>::new());
     let view =
         SlotView { incarnation: 1, persistent: false, outbox: Some(outbox), ..SlotView::default() };
     dispatcher.slots.ensure(client_id).set(view);
@@ -180,7 +180,7 @@ fn connect(dispatcher: &Dispatcher, client_id: &ClientId, sink: &Arc<Sink>) {
 
 /// Like `connect`, for tests that do not look at the bytes sent to the client.
 pub(super) fn connect_and_discard_output(dispatcher: &Dispatcher, client_id: &ClientId) {
-    connect(dispatcher, client_id, &Arc::new(Sink(AtomicU64::new(0))));
+    connect(dispatcher, client_id, &Arc::new(CountingSocket(AtomicU64::new(0))));
 }
 
 fn log_batch(payload: &str) -> LogBatch {
@@ -205,12 +205,12 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
 
     let slot = dispatcher.slots.by_client("earlier").expect("the client is connected");
     dispatcher.slots.remove(&slot);
-    let sink = Arc::new(Sink(AtomicU64::new(0)));
-    connect(&dispatcher, &new, &sink);
+    let socket = Arc::new(CountingSocket(AtomicU64::new(0)));
+    connect(&dispatcher, &new, &socket);
     let reused = dispatcher.slots.by_client("new").expect("the client is connected");
     assert_eq!(reused.id(), slot.id());
     dispatcher.deliver(&log, 0..1, &matches, &mut decisions).await;
-    assert_eq!(sink.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
+    assert_eq!(socket.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
 }
 
 /// Each case lists the topics of a batch. A shared group subscribes to `shared`, and every message
@@ -247,8 +247,8 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(SlotId, Vec<Messa
     let log = Arc::new(LogBatch { items: (1..).zip(topics).map(item).collect(), ..log_batch("") });
     let (mut matches, decisions, all) =
         (MatchedCopies::default(), Decisions::default(), 0..topics.len());
-    let work = if in_parallel { Duration::MAX } else { Duration::ZERO };
-    let mut state = MatchingState { work, buffers: Vec::new() };
+    let last_duration = if in_parallel { Duration::MAX } else { Duration::ZERO };
+    let mut state = MatchingState { last_duration, buffers: Vec::new() };
     let messages = dispatcher.match_batch(&log, all, &mut matches, &decisions, &mut state).await;
     assert_eq!(state.buffers.is_empty(), !in_parallel, "other threads have matched some parts");
     assert_eq!(messages, topics.len() as u64);
@@ -273,10 +273,10 @@ async fn steady_qos0_delivery_allocates_nothing() {
     const SUBSCRIBERS: u64 = 100;
     let stores = Memory::new(MemoryConfig::default()).stores();
     let dispatcher = dispatcher(&stores, RetainedTable::new(None, None));
-    let sink = Arc::new(Sink(AtomicU64::new(0)));
+    let socket = Arc::new(CountingSocket(AtomicU64::new(0)));
     for number in 0..SUBSCRIBERS {
         let client_id = ClientId::new(&format!("c{number}"));
-        connect(&dispatcher, &client_id, &sink);
+        connect(&dispatcher, &client_id, &socket);
         subscribe(&dispatcher.subscriptions, &client_id, "t", QoS::AtMostOnce);
     }
     let log = Arc::new(log_batch("payload"));
@@ -290,7 +290,7 @@ async fn steady_qos0_delivery_allocates_nothing() {
     route(10).await;
     assert_eq!(allocated(route(100)).await, 0, "bytes for {} copies", 100 * SUBSCRIBERS);
     let frame = 2 + 2 + 1 + "payload".len() as u64;
-    assert_eq!(sink.0.load(Ordering::Relaxed), 110 * SUBSCRIBERS * frame);
+    assert_eq!(socket.0.load(Ordering::Relaxed), 110 * SUBSCRIBERS * frame);
 }
 
 /// QOS-1, CLU-1: a QoS 2 PUBLISH from an old connection may reach the log after a newer connection

@@ -28,7 +28,7 @@ use super::unqueued_members::UnqueuedMembers;
 /// The value of [`Backlog::end`] while an append is in progress.
 const APPENDING: u64 = u64::MAX;
 /// The first byte of the stored state. Versions without backlogs stored only the state of the
-/// deduplicator, which begins with another byte.
+/// deduplicator, which begins with a different byte.
 const STATE: u8 = 0x80;
 /// The first byte if the state also contains unacknowledged messages.
 const STATE_WITH_MESSAGES: u8 = 0x81;
@@ -74,7 +74,7 @@ struct Backlog {
     end: u64,
     /// Up to this sequence number, the queue contains only messages that no connected member is
     /// allowed to receive. They wait for other members; later messages need not wait behind them.
-    denied_to: u64,
+    last_denied_seq: u64,
 }
 
 /// A copy of a backlog's state.
@@ -84,7 +84,7 @@ pub(super) struct BacklogSnapshot {
     pub(super) queue: QueueKey,
     pub(super) incarnation: Option<u64>,
     pub(super) end: u64,
-    pub(super) denied_to: u64,
+    pub(super) last_denied_seq: u64,
 }
 
 /// The stored form: the state of the deduplicator, and the filter, incarnation and kind of each
@@ -106,11 +106,11 @@ struct StateWithMessages<'a> {
     unacknowledged: Vec<(u64, &'a [u8])>,
 }
 
-/// What a node needs after a restart to recognize late and repeated records. It is encoded after
-/// the [`State`]: always in a cluster, and on a single node only if the log may still contain a
-/// repeated move.
+/// The state that lets a node recognize late and duplicate log records after a restart. It is
+/// encoded after the [`State`]: always in a cluster, and on a single node only if the log may still
+/// contain a repeated move.
 #[derive(Serialize, Deserialize)]
-struct EarlierRecords {
+struct ReplayState {
     fences: QueueFences,
     decisions: StoredDecisions,
 }
@@ -188,8 +188,8 @@ impl GroupBacklogs {
         (queue, incarnation)
     }
 
-    /// Applies the log record that ends a backlog. Returns the queue to delete, or `None` if this
-    /// incarnation has already ended.
+    /// Applies the log record that removes a backlog. Returns the queue to delete, or `None` if
+    /// this incarnation has already been removed.
     pub(super) fn remove(&self, filter: &Arc<str>, incarnation: u64) -> Option<QueueKey> {
         let mut backlogs = self.backlogs.lock();
         let backlog = backlogs.get_mut(filter)?;
@@ -201,7 +201,7 @@ impl GroupBacklogs {
             // The message that is being appended will create a new backlog.
             backlog.incarnation = None;
             backlog.is_open = false;
-            backlog.denied_to = 0;
+            backlog.last_denied_seq = 0;
             return Some(queue);
         }
         self.set_may_have_messages(backlog, false);
@@ -212,7 +212,7 @@ impl GroupBacklogs {
     pub(super) fn is_open(&self, filter: &str, incarnation: u64) -> bool {
         let backlogs = self.backlogs.lock();
         let backlog = backlogs.get(filter);
-        backlog.is_some_and(|one| one.is_open && one.incarnation == Some(incarnation))
+        backlog.is_some_and(|known| known.is_open && known.incarnation == Some(incarnation))
     }
 
     pub(super) fn set_open(&self, filter: &str, incarnation: u64, is_open: bool) {
@@ -238,17 +238,17 @@ impl GroupBacklogs {
         backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter)).collect()
     }
 
-    /// Records that a read found no messages after `denied_to`. No connected member is allowed to
-    /// receive the messages up to `denied_to`. Returns `false` if the backlog has changed since
-    /// `seen` was taken.
-    pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, denied_to: u64) -> bool {
+    /// Records that a read found no messages after `last_denied_seq`. No connected member is
+    /// allowed to receive the messages up to that one. Returns `false` if the backlog has changed
+    /// since `seen` was taken.
+    pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, last_denied_seq: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return true };
         let is_unchanged = backlog.end == seen.end && backlog.incarnation == seen.incarnation;
         if is_unchanged {
             self.set_may_have_messages(backlog, false);
-            backlog.denied_to = denied_to;
-            self.has_denied.fetch_or(denied_to > 0, Ordering::AcqRel);
+            backlog.last_denied_seq = last_denied_seq;
+            self.has_denied.fetch_or(last_denied_seq > 0, Ordering::AcqRel);
         }
         is_unchanged
     }
@@ -261,8 +261,8 @@ impl GroupBacklogs {
         }
         let mut backlogs = self.backlogs.lock();
         self.has_denied.store(false, Ordering::Release);
-        for backlog in backlogs.values_mut().filter(|backlog| backlog.denied_to > 0) {
-            backlog.denied_to = 0;
+        for backlog in backlogs.values_mut().filter(|backlog| backlog.last_denied_seq > 0) {
+            backlog.last_denied_seq = 0;
             self.set_may_have_messages(backlog, true);
         }
     }
@@ -275,14 +275,16 @@ impl GroupBacklogs {
 
     /// The queues of all backlogs, with their incarnations.
     pub fn queues(&self) -> Vec<(QueueKey, u64)> {
-        self.all().into_iter().filter_map(|one| Some((one.queue, one.incarnation?))).collect()
+        let backlogs = self.all().into_iter();
+        backlogs.filter_map(|backlog| Some((backlog.queue, backlog.incarnation?))).collect()
     }
 
     /// Encodes a dispatcher state that contains only these backlogs.
     pub fn restored_state(queues: &[(QueueKey, u64)]) -> Vec<u8> {
         let dedup = Deduplicator::default().encode();
-        let backlogs =
-            queues.iter().map(|(key, number)| (key.name(), *number, key.is_application()));
+        let backlogs = queues
+            .iter()
+            .map(|(key, incarnation)| (key.name(), *incarnation, key.is_application()));
         let state = State { dedup: &dedup, backlogs: backlogs.collect() };
         [&[STATE], &encode_row(&state)[..]].concat()
     }
@@ -293,10 +295,10 @@ impl GroupBacklogs {
     pub(super) fn encode(&self, dedup: &Deduplicator, decisions: &Decisions) -> Vec<u8> {
         let dedup = dedup.encode();
         let backlogs = self.backlogs.lock();
-        let begun = backlogs.iter().filter_map(|(filter, backlog)| {
+        let created = backlogs.iter().filter_map(|(filter, backlog)| {
             Some((&**filter, backlog.incarnation?, backlog.application))
         });
-        let state = State { dedup: &dedup, backlogs: begun.collect() };
+        let state = State { dedup: &dedup, backlogs: created.collect() };
         let unacknowledged = self.unqueued_members.encode();
         let mut encoded = if unacknowledged.is_empty() {
             [&[STATE], &encode_row(&state)[..]].concat()
@@ -308,8 +310,8 @@ impl GroupBacklogs {
         };
         if decisions.clustered || self.move_appends.may_repeat_from(decisions.routed_offset) {
             let fences = self.fences.lock().clone();
-            let earlier = EarlierRecords { fences, decisions: decisions.to_stored() };
-            encoded.extend_from_slice(&encode_row(&earlier));
+            let replay = ReplayState { fences, decisions: decisions.to_stored() };
+            encoded.extend_from_slice(&encode_row(&replay));
         }
         encoded
     }
@@ -331,9 +333,9 @@ impl GroupBacklogs {
             _ => return Ok((Deduplicator::decode(&committed.state)?, backlogs)),
         };
         if !rest.is_empty() {
-            let earlier: EarlierRecords = decode_row(rest, WHAT)?;
-            *backlogs.fences.lock() = earlier.fences;
-            *backlogs.stored_decisions.lock() = earlier.decisions;
+            let replay: ReplayState = decode_row(rest, WHAT)?;
+            *backlogs.fences.lock() = replay.fences;
+            *backlogs.stored_decisions.lock() = replay.decisions;
         }
         let dedup = Deduplicator::decode(state.dedup)?;
         let mut by_filter = backlogs.backlogs.lock();
@@ -360,7 +362,7 @@ impl Backlog {
             queue: queue_key(filter, self.application),
             incarnation: self.incarnation,
             end: self.end,
-            denied_to: self.denied_to,
+            last_denied_seq: self.last_denied_seq,
         }
     }
 }
@@ -411,11 +413,11 @@ mod tests {
         assert!(backlogs.mark_empty(&backlogs.nonempty().remove(0), 7));
         assert!(!backlogs.may_have_messages("g") && backlogs.has_denied());
         backlogs.add_record(&g, &to, at(20));
-        assert_eq!(backlogs.nonempty().remove(0).denied_to, 7, "the next read begins here");
+        assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 7, "the next read begins here");
         assert!(backlogs.mark_empty(&backlogs.nonempty().remove(0), 8));
         backlogs.retry_denied();
         assert!(backlogs.may_have_messages("g") && !backlogs.has_denied());
-        assert_eq!(backlogs.nonempty().remove(0).denied_to, 0);
+        assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 0);
     }
 
     /// SHR-5.
@@ -440,7 +442,7 @@ mod tests {
 
     /// SHR-3.
     #[test]
-    fn backlogs_survive_a_restart_and_end_once() {
+    fn backlogs_survive_a_restart_and_are_removed_only_once() {
         let backlogs = GroupBacklogs::default();
         for (name, application, offset) in [("g", false, 4), ("app", true, 9)] {
             let filter = filter(name);
@@ -452,7 +454,7 @@ mod tests {
         let found: Vec<_> = restored
             .nonempty()
             .into_iter()
-            .map(|one| (one.queue, one.incarnation, one.end))
+            .map(|backlog| (backlog.queue, backlog.incarnation, backlog.end))
             .collect();
         let app = (QueueKey::ApplicationGroup(filter("app")), Some(10), 30);
         assert_eq!(found, [app, (QueueKey::DeviceGroup(filter("g")), Some(5), 30)]);

@@ -43,8 +43,9 @@ pub struct MemberQueue {
     pub queue: QueueKey,
     pub incarnation: u64,
     pub epoch: u64,
-    /// The member's session has ended. In that case, it also returns messages that were sent at
-    /// QoS 1 (SHR-5), and messages that nobody can take now go to the backlog.
+    /// The member's session has ended. In that case, the member also returns messages that were
+    /// already sent at QoS 1 (SHR-5). If no other member can take a message now, it goes to the
+    /// backlog.
     pub session_ended: bool,
 }
 
@@ -280,15 +281,15 @@ impl GroupRedelivery {
             // Opening a queue that does not exist would create one, which may never be deleted.
             let slot = self.dispatcher.slot_of(&member.queue);
             if !member.queue.is_application() && slot.is_none_or(|slot| !slot.is_persistent()) {
-                let backlog = self.dispatcher.queues.backlog(&member.queue, member.incarnation);
-                if backlog.await?.messages == 0 {
+                let size = self.dispatcher.queues.backlog(&member.queue, member.incarnation);
+                if size.await?.messages == 0 {
                     return Ok(true);
                 }
             }
         }
         let (queue, incarnation) = (&member.queue, member.incarnation);
         let queues = &self.dispatcher.queues;
-        let state = queues.open_as(queue, incarnation, member.epoch).await?;
+        let state = queues.open_with_epoch(queue, incarnation, member.epoch).await?;
         let _opened = OpenedQueue { queues: &**queues, member, sent_below: state.sent_below };
         self.return_pages(member, state.sent_below).await
     }
@@ -363,7 +364,7 @@ impl Dispatcher {
         let queue = backlog.queue.clone();
         self.open_backlog(&queue, incarnation).await?;
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
-        let mut after = backlog.denied_to;
+        let mut after = backlog.last_denied_seq;
         loop {
             let page = self.queues.read(&from.queue, incarnation, after, PAGE, PAGE_BYTES).await;
             let page = match page {
@@ -375,7 +376,7 @@ impl Dispatcher {
                 let is_empty = is_all_stored && self.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
             };
-            if after == backlog.denied_to {
+            if after == backlog.last_denied_seq {
                 self.update_remote_depths(&backlog.filter).await;
             }
             let plan = self.plan(&from, &page.messages, None);
@@ -601,9 +602,9 @@ impl Dispatcher {
     }
 }
 
-/// A member's queue that was opened only to return its messages. When this is dropped, even after a
-/// timeout, it stores which messages were sent. Otherwise, the next reader would assume that all
-/// were, and would not return those with QoS 2.
+/// A member's queue that was opened only to return its messages. Dropping this guard stores which
+/// messages were sent, even if a timeout cancels the return. Otherwise, the next reader would
+/// assume that all were sent, and would not return those with QoS 2.
 struct OpenedQueue<'a> {
     queues: &'a dyn DurableQueues,
     member: &'a MemberQueue,

@@ -51,7 +51,7 @@ impl IdTable {
 
     pub(super) fn remove(&mut self, hash: u32, id: u32) {
         let shard = &mut self.shards[shard(hash)];
-        let entry = shard.entry(spread(hash), |one| one.id == id, |one| spread(one.hash));
+        let entry = shard.entry(spread(hash), |entry| entry.id == id, |entry| spread(entry.hash));
         if let Entry::Occupied(entry) = entry {
             entry.remove();
         }

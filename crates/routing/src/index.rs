@@ -1,6 +1,6 @@
-//! All subscriptions: plain ones in a trie by session, and shared ones in a second trie by group.
-//! With two tries, the two kinds cannot be confused (SHR-12), and shared subscriptions cost nothing
-//! if there are none.
+//! All subscriptions. One trie maps the filters of non-shared ("plain") subscriptions to sessions,
+//! and a second trie maps the filters of shared subscriptions to groups. With two tries, the two
+//! kinds cannot be confused (SHR-12), and shared subscriptions cost nothing if there are none.
 
 use std::hash::Hash;
 

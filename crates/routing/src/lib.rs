@@ -11,7 +11,11 @@
 //! * A *direct copy* is a copy that is written to the log, addressed to one queue.
 //! * An *item* is one record of a `LogBatch`: the messages of one publisher, or direct copies.
 //! * A *backlog* is the queue in which the messages of a shared group wait for a member.
-//! * A shared group is identified by the hash of its filter.
+//! * A *move* is a direct copy that transfers a message between a backlog and a member.
+//! * A *decision* records in the log which member gets a message, or that a rate limit refused a
+//!   copy, so that a replay has the same result.
+//! * A shared group is identified by its *number*, the hash of its filter. In a cluster, one node
+//!   is the group's *coordinator*: it picks the members and delivers the backlog.
 
 mod admission;
 mod busy_members;

@@ -120,7 +120,7 @@ mod tests {
         let live = LiveMessages::default();
         let offer = || {
             let observers = live.observers()?;
-            (0..2).for_each(|index| observers.iter().for_each(|one| one.offer(&batch, index)));
+            (0..2).for_each(|index| observers.iter().for_each(|each| each.offer(&batch, index)));
             Some(observers.len())
         };
         assert_eq!(offer(), None);

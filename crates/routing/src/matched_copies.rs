@@ -36,7 +36,7 @@ enum SubscriptionIds {
 pub(super) struct RecipientCopies {
     pub(super) slot: SlotId,
     /// Some of the copies belong to shared groups.
-    pub(super) is_member: bool,
+    pub(super) has_group_copies: bool,
     pub(super) copies: Vec<MessageCopy>,
 }
 
@@ -44,12 +44,12 @@ pub(super) struct RecipientCopies {
 #[derive(Clone, Debug, Default)]
 pub(super) struct MatchedCopies {
     /// For each slot number, the index of its entry in `recipients` plus 1, or 0 if there is none.
-    positions: Vec<u32>,
+    by_slot: Vec<u32>,
     recipients: Vec<RecipientCopies>,
     /// The number of entries in `recipients` that belong to this batch.
     used: usize,
     copies: usize,
-    /// What [`session_count`] returned before matching began. A session that began later may have
+    /// The value of [`session_count`] before matching began. A session that began later may have
     /// reused a slot, and must not get these copies.
     pub(super) session_count: u64,
     /// A buffer for the non-shared subscriptions that match one message.
@@ -125,7 +125,7 @@ impl MessageCopy {
     }
 
     /// Whether another member of the group must get the message if the recipient cannot.
-    pub(super) fn needs_recipient(&self) -> bool {
+    pub(super) fn must_redeliver(&self) -> bool {
         self.is_queued() && self.group.is_some()
     }
 
@@ -151,7 +151,7 @@ impl SubscriptionIds {
             }
             // A client can have 100,000 identifiers, so searching the list each time would be slow.
             // A PUBLISH may repeat an identifier (MQTT 5 section 3.3.4), so duplicates are removed
-            // only when the list is full.
+            // only when the list reaches its capacity.
             Self::Many(all) => {
                 if all.len() == all.capacity() {
                     all.sort_unstable();
@@ -168,7 +168,7 @@ impl MatchedCopies {
     /// Prepares for the next batch. Reserves space for slot numbers below `slot_end`.
     pub(super) fn clear(&mut self, slot_end: usize) {
         for recipient in &mut self.recipients[..self.used] {
-            self.positions[recipient.slot.0 as usize] = 0;
+            self.by_slot[recipient.slot.0 as usize] = 0;
             recipient.copies.clear();
             recipient.copies.shrink_to(KEEP_COPIES);
         }
@@ -176,20 +176,20 @@ impl MatchedCopies {
         self.copies = 0;
         self.backlogged.clear();
         self.session_count = session_count();
-        if self.positions.len() < slot_end {
-            self.positions.resize(slot_end, 0);
+        if self.by_slot.len() < slot_end {
+            self.by_slot.resize(slot_end, 0);
         }
     }
 
-    /// The number of copies for all recipients.
+    /// The number of copies for all recipients, counted before duplicates are merged.
     pub(super) fn copies(&self) -> usize {
         self.copies
     }
 
     /// The number of copies for one recipient.
     pub(super) fn copies_for(&self, slot: SlotId) -> usize {
-        let position = self.positions.get(slot.0 as usize).copied().unwrap_or(0) as usize;
-        position.checked_sub(1).map_or(0, |at| self.recipients[at].copies.len())
+        let entry = self.by_slot.get(slot.0 as usize).copied().unwrap_or(0) as usize;
+        entry.checked_sub(1).map_or(0, |at| self.recipients[at].copies.len())
     }
 
     pub(super) fn iter(&self) -> std::slice::Iter<'_, RecipientCopies> {
@@ -214,27 +214,27 @@ impl MatchedCopies {
     #[inline]
     fn entry(&mut self, slot: SlotId) -> &mut RecipientCopies {
         let number = slot.0 as usize;
-        if number >= self.positions.len() {
-            self.positions.resize(number + 1, 0);
+        if number >= self.by_slot.len() {
+            self.by_slot.resize(number + 1, 0);
         }
-        if self.positions[number] == 0 {
+        if self.by_slot[number] == 0 {
             if self.used == self.recipients.len() {
                 let copies = Vec::new();
-                self.recipients.push(RecipientCopies { slot, is_member: false, copies });
+                self.recipients.push(RecipientCopies { slot, has_group_copies: false, copies });
             }
             self.recipients[self.used].slot = slot;
-            self.recipients[self.used].is_member = false;
+            self.recipients[self.used].has_group_copies = false;
             self.used += 1;
-            self.positions[number] = self.used as u32;
+            self.by_slot[number] = self.used as u32;
         }
-        &mut self.recipients[self.positions[number] as usize - 1]
+        &mut self.recipients[self.by_slot[number] as usize - 1]
     }
 
     /// Copies of the same message must be added one after another, those for groups last.
     pub(super) fn add(&mut self, slot: SlotId, copy: MessageCopy) {
         self.copies += 1;
         let recipient = self.entry(slot);
-        recipient.is_member |= copy.group.is_some();
+        recipient.has_group_copies |= copy.group.is_some();
         if let Some(last) = recipient.copies.last_mut()
             && copy.group.is_none()
             && last.group.is_none()

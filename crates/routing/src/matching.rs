@@ -101,6 +101,7 @@ impl Dispatcher {
         }
     }
 
+    /// Returns `true` if another node coordinates the group, and so picks the member.
     fn leave_to_coordinator(&self, decision: &GroupDecision, batch: &Arc<Batch>) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.leave_to_coordinator(decision, batch))
     }
@@ -133,7 +134,7 @@ impl Dispatcher {
             Pick::Nobody
                 if view.qos.is_acknowledged()
                     && !denied.get()
-                    && were_members_replaced(group, decision.position) =>
+                    && gained_members_since(group, decision.position) =>
             {
                 to_backlog()
             }
@@ -180,7 +181,7 @@ impl Dispatcher {
     /// Picks members for messages on behalf of a failed node that coordinated their group. Like
     /// [`Self::match_messages`], but only for shared groups. Returns the messages as a batch, to be
     /// delivered.
-    pub(super) fn pick_members(
+    pub(super) fn take_over_picks(
         &self,
         picks: Vec<PendingPick>,
         incarnation: u64,
@@ -223,14 +224,15 @@ impl Dispatcher {
             && self.slots.by_id(slot).is_some_and(|slot| slot.is_connected_remotely())
     }
 
+    /// Whether this node counts messages without subscribers. In a cluster, only one node does.
     fn counts_unmatched(&self) -> bool {
         self.cluster.as_ref().is_none_or(|cluster| cluster.counts_unmatched())
     }
 
     /// Whether this subscription belongs to `client_id`.
     fn belongs_to(&self, slot: SlotId, entry: &SubscriptionEntry, client_id: &ClientId) -> bool {
-        // A shortcut for the subscriptions of integrations (`queues_qos_0`), which all use No Local:
-        // they cannot belong to an ordinary client. It avoids the lock of the slot lookup.
+        // Only integrations set `queues_qos_0`, so such a subscription cannot belong to an ordinary
+        // client. Integrations always use No Local, and this shortcut avoids locking the slots.
         if entry.queues_qos_0 && !is_integration(client_id.as_str()) {
             return false;
         }
@@ -307,7 +309,7 @@ impl Dispatcher {
 
 /// Whether some members of the group joined before this message, and others after it.
 /// If the earlier members have since left, the later ones must receive the message.
-fn were_members_replaced(group: &Group<SlotId, SubscriptionEntry>, position: Position) -> bool {
+fn gained_members_since(group: &Group<SlotId, SubscriptionEntry>, position: Position) -> bool {
     let joined_before = |member: &Member| member.entry.since < position.offset;
     let had_members =
         group.ended_members_since < position.offset || group.members().any(joined_before);

@@ -23,7 +23,7 @@ const SLOW_MATCHING: Duration = Duration::from_millis(1);
 pub(super) struct MatchingState {
     /// The total time that all threads spent on the last batch. Time spent waiting for a thread is
     /// excluded. Otherwise, even cheap batches would look slow on a busy machine.
-    pub(super) work: Duration,
+    pub(super) last_duration: Duration,
     pub(super) buffers: Vec<MatchedCopies>,
 }
 
@@ -37,13 +37,14 @@ impl Dispatcher {
         decisions: &Decisions,
         state: &mut MatchingState,
     ) -> u64 {
-        let threads = if state.work > SLOW_MATCHING { parallel::worker_threads() } else { 1 };
+        let threads =
+            if state.last_duration > SLOW_MATCHING { parallel::worker_threads() } else { 1 };
         let part_len = range.len().div_ceil(threads);
         // Use one thread while administrators watch messages live, so that they see them in order.
         if part_len == range.len() || self.live_messages.observers().is_some() {
             let started = Instant::now();
             let messages = self.match_messages(batch, range, matches, decisions);
-            *state = MatchingState { work: started.elapsed(), buffers: Vec::new() };
+            *state = MatchingState { last_duration: started.elapsed(), buffers: Vec::new() };
             return messages;
         }
         matches.clear(self.slots.id_end());
@@ -61,13 +62,13 @@ impl Dispatcher {
         };
         let jobs: Vec<_> = parts.clone().map(start_job).collect();
         let mut total = 0;
-        state.work = Duration::ZERO;
+        state.last_duration = Duration::ZERO;
         for (part, job) in parts.zip(jobs) {
             // At shutdown, Tokio cancels jobs that have not started.
-            if let Ok(Some((messages, mut buffer, work))) = job.await {
+            if let Ok(Some((messages, mut buffer, elapsed))) = job.await {
                 matches.append(&mut buffer);
                 state.buffers.push(buffer);
-                state.work += work;
+                state.last_duration += elapsed;
                 total += messages;
             } else {
                 total += self.add_matches(batch, part, matches, decisions);

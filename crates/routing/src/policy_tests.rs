@@ -163,9 +163,9 @@ proptest! {
             None => Vec::new(),
         };
         let any = |wanted: &dyn Fn(MemberState) -> bool| current.iter().any(|m| wanted(states[*m]));
-        let any_available = any(&|one| one == MemberState::Available);
-        let any_connected_queue = any(&|one| one == MemberState::Congested { can_queue: true });
-        let any_offline_queue = any(&|one| one == MemberState::Offline { can_queue: true });
+        let any_available = any(&|state| state == MemberState::Available);
+        let any_connected_queue = any(&|state| state == MemberState::Congested { can_queue: true });
+        let any_offline_queue = any(&|state| state == MemberState::Offline { can_queue: true });
         for _ in 0..rounds {
             let got = group.pick(policy, eligible, &key);
             if let Some((member, _)) = got {

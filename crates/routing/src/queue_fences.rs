@@ -1,13 +1,13 @@
 //! In a cluster, decides whether messages of shared groups may leave and enter a member's queue
 //! (docs/decisions/010).
 //!
-//! A *move* is a log record that transfers messages out of a member's queue. It can reach the log
-//! after the member has connected to another node. Likewise, a record that adds a message to the
-//! queue can reach the log after the member's session has ended. All nodes must treat such late
-//! records in the same way. They cannot rely on the sessions table, which is ahead of the
-//! dispatcher, especially after a restart. So the node that owns the session writes a *fence* into
-//! the log: a record that invalidates the late records after it. The fences are part of the
-//! dispatcher's stored state.
+//! A *move* is a log record that transfers messages between queues. A move out of a member's queue
+//! can reach the log after the member has connected to another node. Likewise, a record that adds a
+//! message to the queue can reach the log after the member's session has ended. All nodes must
+//! treat such late records in the same way. They cannot rely on the sessions table, which is ahead
+//! of the dispatcher, especially after a restart. So the node that owns the session writes a
+//! *fence* into the log: a record that invalidates the late records after it. The fences are part
+//! of the dispatcher's stored state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use sluice_mqtt::ClientId;
 use sluice_storage::{Batch, BatchBuilder, Position, Publisher};
 use sluice_telemetry::clock;
 
-/// Above this limit, the least recently used queue is evicted.
+/// The maximum number of queues with a fence. Above it, the least recently used fence is forgotten.
 const MAX_QUEUES: usize = 4096;
 
 /// If a queue has several fences, the one with the highest epoch applies. For equal epochs, a

@@ -78,7 +78,8 @@ struct Pending {
     waiting: Vec<(u64, oneshot::Sender<()>)>,
 }
 
-/// The writes of one call to [`QueueWriter::push`].
+/// The writes of one call to [`QueueWriter::push`]. This is not the same as a [`Batch`], which
+/// holds the messages of one publisher.
 struct PendingBatch {
     /// Everything below this log offset had been routed before this batch.
     log_offset: u64,
@@ -171,8 +172,8 @@ impl QueueWriter {
         state.batches.front().map_or(Duration::ZERO, |oldest| oldest.since.elapsed())
     }
 
-    /// Like [`Self::age`], but zero while a shard is unavailable: back-pressure is only for a store
-    /// that is too slow.
+    /// Like [`Self::age`], but zero while a shard is unavailable. Lag pauses publishers, and during
+    /// an outage they may continue until the buffer is full.
     pub fn lag(&self) -> Duration {
         let is_unavailable = self.unavailable_shards.load(Ordering::Relaxed) > 0;
         if is_unavailable { Duration::ZERO } else { self.age() }

@@ -26,13 +26,13 @@ struct SlowQueues {
 }
 
 impl DurableQueues for SlowQueues {
-    fn open_as(
+    fn open_with_epoch(
         &self,
         queue: &QueueKey,
         incarnation: u64,
         epoch: u64,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
-        self.queues.open_as(queue, incarnation, epoch)
+        self.queues.open_with_epoch(queue, incarnation, epoch)
     }
 
     fn append(

@@ -44,8 +44,8 @@ impl RecentMoves {
     }
 }
 
-/// Tracks the appends with which this node moves messages. A single node includes [`RecentMoves`]
-/// in a commit only if a duplicate move may still follow in the log.
+/// Tracks the appends with which this node moves messages. In single-node mode, a commit includes
+/// [`RecentMoves`] only if a duplicate move may still follow in the log.
 #[derive(Debug, Default)]
 pub(super) struct MoveAppends {
     in_progress: AtomicUsize,

@@ -142,9 +142,9 @@ impl<V> Retained<V> {
         topics.into_iter().filter_map(remove).collect()
     }
 
-    /// Calls `visit` for up to `max` values (at least one) that match a filter without `$share`,
-    /// beginning at `from`. Returns where the next page begins, or `None` at the end. A page may be
-    /// empty although more values follow.
+    /// Calls `visit` for up to `max` values that match a filter without `$share`, beginning at
+    /// `from`. A `max` of 0 is treated as 1. Returns where the next page begins, or `None` at the
+    /// end. A page may be empty although more values follow.
     pub fn page(
         &self,
         filter: &str,

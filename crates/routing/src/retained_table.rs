@@ -21,7 +21,8 @@ pub(super) const PAGE: usize = 256;
 /// How many expired messages are removed per lock acquisition.
 const EXPIRE_PAGE: usize = 1024;
 
-/// All retained messages. A message that would exceed the configured limits is refused with 0x97.
+/// All retained messages. A message that would exceed the configured limits is refused with reason
+/// code 0x97 (Quota exceeded).
 #[derive(Debug)]
 pub struct RetainedTable {
     inner: RwLock<Retained<Encoded>>,
@@ -369,7 +370,8 @@ mod tests {
         assert!(table.get("t").is_none());
     }
 
-    /// MEM-8: in a cluster, the table is updated after the acknowledgement is sent.
+    /// MEM-8: several messages for one topic can be pending, because a cluster updates the table
+    /// only after it has acknowledged a message.
     #[test]
     fn a_topic_counts_once_while_its_messages_are_pending() {
         let limit = Some(DataLimit { total: 10, per_client: 10 });

@@ -68,9 +68,9 @@ proptest! {
     ) {
         let mut store = Retained::new();
         let mut model: BTreeMap<String, (u32, u64, Option<u64>)> = BTreeMap::new();
-        for (round, (topic, what, number)) in operations.into_iter().enumerate() {
+        for (round, (topic, kind, number)) in operations.into_iter().enumerate() {
             let round = round as u32;
-            match what {
+            match kind {
                 0 | 1 => {
                     let old = model.remove(&topic).map(|(value, _, _)| value);
                     prop_assert_eq!(store.remove(&topic), old);
@@ -78,26 +78,26 @@ proptest! {
                 2 => {
                     let gone = store.expire(number, 3, |_| false);
                     for (topic, _) in &gone {
-                        let due = model.remove(topic).and_then(|(_, _, due)| due);
-                        prop_assert!(due.is_some_and(|due| due <= number));
+                        let expiry = model.remove(topic).and_then(|(_, _, expiry)| expiry);
+                        prop_assert!(expiry.is_some_and(|expiry| expiry <= number));
                     }
-                    let next_expiry = model.values().filter_map(|(_, _, due)| *due).min();
-                    prop_assert!(gone.len() == 3 || next_expiry.is_none_or(|due| due > number));
+                    let next_expiry = model.values().filter_map(|(_, _, expiry)| *expiry).min();
+                    prop_assert!(gone.len() == 3 || next_expiry.is_none_or(|next| next > number));
                 }
                 _ => {
-                    let due = (what % 2 == 0).then_some(number);
+                    let expiry = (kind % 2 == 0).then_some(number);
                     let size = number + topic.len() as u64;
-                    let old = model.insert(topic.clone(), (round, size, due));
+                    let old = model.insert(topic.clone(), (round, size, expiry));
                     let old = old.map(|(value, _, _)| value);
-                    prop_assert_eq!(store.set(&topic, round, number, due), old);
+                    prop_assert_eq!(store.set(&topic, round, number, expiry), old);
                 }
             }
             prop_assert_eq!(store.len(), model.len());
             prop_assert_eq!(store.bytes(), model.values().map(|(_, size, _)| size).sum::<u64>());
         }
-        for (topic, (value, _, due)) in &model {
-            prop_assert_eq!(store.get(topic, 0), (*due != Some(0)).then_some(value));
-            prop_assert_eq!(store.get(topic, 60), due.is_none().then_some(value));
+        for (topic, (value, _, expiry)) in &model {
+            prop_assert_eq!(store.get(topic, 0), (*expiry != Some(0)).then_some(value));
+            prop_assert_eq!(store.get(topic, 60), expiry.is_none().then_some(value));
         }
     }
 }
@@ -134,7 +134,7 @@ fn a_scan_skips_and_a_page_is_bounded() {
         topics.push(format!("site/{device}/status"));
     }
     let store = filled(topics.iter().map(String::as_str));
-    // There are 100 200 topics, and 200 of them match. A few keys are read for each of these.
+    // Only 200 of the 100,200 topics match. A few keys are read for each match.
     let (got, pages) = read(&store, "site/+/status", 500, 0);
     assert_eq!((got.len(), pages), (200, 1));
     assert_eq!(read(&store, "site/7/#", 1000, 0).0.len(), 501);
@@ -147,7 +147,7 @@ fn a_scan_skips_and_a_page_is_bounded() {
 }
 
 #[test]
-fn a_cursor_survives_changes_of_the_store() {
+fn a_cursor_survives_changes_to_the_store() {
     let mut store = filled(["a/1", "a/3", "a/5", "a/7"]);
     let mut seen = Vec::new();
     let mut take_one = |store: &Retained<u32>, cursor: Option<&RetainedCursor>| {
@@ -172,6 +172,6 @@ fn deep_topics_are_read_without_recursion() {
     assert_eq!(read(&store, "#", 100, 0).0.len(), 20);
     assert_eq!(read(&store, &format!("{}+", "+/".repeat(32_000)), 100, 0).0.len(), 0);
     let exact_depth = format!("{}#", "/".repeat(65_010));
-    // The parent of `#` has 65 009 slashes: topics with at least that many match.
+    // The parent of `#` has 65,009 slashes: topics with at least that many match.
     assert_eq!(read(&store, &exact_depth, 100, 0).0.len(), 11);
 }

@@ -10,7 +10,8 @@
 //!   counted.
 //! * If no member is available, a member whose queue can store the message is picked, preferably a
 //!   connected one. The dispatcher then stores the message in the group's backlog.
-//! * If there is no such member either, the caller drops the message and counts it.
+//! * If there is no such member either, nobody is picked. The caller then drops the message and
+//!   counts it, unless it must wait in the backlog for members that joined later.
 //!
 //! This module uses neither Tokio nor a clock, and takes no locks.
 
@@ -98,7 +99,8 @@ impl Policy {
     }
 }
 
-/// A policy, with the functions that it needs.
+/// How [`Group::pick`] compares members: a [`Policy`], with its score or load function if it has
+/// one.
 pub enum Selection<'a, K, E> {
     RoundRobin,
     Sticky,
@@ -149,7 +151,8 @@ pub struct Group<K, E> {
     indexes: HashMap<K, u32, RandomState>,
     /// Among the members whose sessions have ended, the earliest log offset at which one joined, or
     /// `u64::MAX` if there are none. Such a member is removed at once, even if messages that were
-    /// stored while it was a member have not been routed yet.
+    /// stored while it was a member have not been routed yet. This offset tells the dispatcher that
+    /// the group had members when those messages were stored.
     pub(super) ended_members_since: u64,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two tasks
     /// pick the same member at the same time, the distribution is slightly uneven, but no message

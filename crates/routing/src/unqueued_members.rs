@@ -1,10 +1,10 @@
 //! Tracks the unacknowledged messages of shared group members that have no durable queue.
 //!
 //! When such a member disconnects, its messages go back to their groups. To make this also work
-//! after a crash, a single node stores them in the dispatcher's state, which is committed together
-//! with a log position. After a crash, messages beyond this position are routed again anyway. A
-//! cluster does not store the unacknowledged messages, because its dispatcher state is one Kafka
-//! record, which is too small for them.
+//! after a crash, a broker in single-node mode stores them in the dispatcher's state, which is
+//! committed together with a log position. After a crash, messages beyond this position are routed
+//! again anyway. A cluster does not store the unacknowledged messages, because its dispatcher state
+//! is one Kafka record, which is too small for them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

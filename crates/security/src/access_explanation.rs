@@ -9,6 +9,7 @@ use super::config::Anonymous;
 use super::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
 use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule};
 
+/// Client events are the connect and disconnect events that the broker publishes under `$SYS`.
 const NEEDS_SYS_RULE: &str =
     "Client events need a rule that contains `$SYS`, and no such rule allows this topic.";
 
@@ -49,7 +50,7 @@ impl Security {
             true => answer(false, NEEDS_SYS_RULE),
             false => answer(true, explanation),
         };
-        if !self.authenticates() {
+        if !self.is_authentication_enabled() {
             return without_rules("No authentication provider is enabled, so there are no rules.");
         }
         let Some(credential) = self.credential_of(query) else {

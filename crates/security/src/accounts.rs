@@ -17,10 +17,11 @@ use sluice_telemetry::{clock, metrics};
 use super::config::AccountsConfig;
 use super::credential::{decode, encode, random};
 
-const ACCOUNT: &str = "account/";
+const ACCOUNT_KEY_PREFIX: &str = "account/";
 /// The issuer of all tokens.
 const ISSUER: &str = "sluice";
-const SIGNING_KEY: &str = "signing-key";
+/// The key of the table row that stores the signing key.
+const SIGNING_KEY_ROW: &str = "signing-key";
 
 /// The permissions of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,7 +114,7 @@ impl Account {
 }
 
 fn account_key(username: &str) -> Bytes {
-    Bytes::from(format!("{ACCOUNT}{username}").into_bytes())
+    Bytes::from(format!("{ACCOUNT_KEY_PREFIX}{username}").into_bytes())
 }
 
 pub(super) fn account_tombstone(username: &str) -> Row {
@@ -122,17 +123,17 @@ pub(super) fn account_tombstone(username: &str) -> Row {
 
 pub(super) fn signing_key_row(key: &[u8]) -> Row {
     let key_bytes = key.to_vec();
-    let key = Bytes::from_static(SIGNING_KEY.as_bytes());
+    let key = Bytes::from_static(SIGNING_KEY_ROW.as_bytes());
     Row { table: Table::Settings, key, value: Some(encode(&key_bytes)) }
 }
 
 impl Accounts {
     pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
         let key = String::from_utf8_lossy(key);
-        if key == SIGNING_KEY {
+        if key == SIGNING_KEY_ROW {
             let decoded = value.map(|value| decode::<Vec<u8>>(value, "signing key")).transpose()?;
             *self.signing_key.write() = decoded.map(Arc::from);
-        } else if let Some(username) = key.strip_prefix(ACCOUNT) {
+        } else if let Some(username) = key.strip_prefix(ACCOUNT_KEY_PREFIX) {
             let account = value.map(|value| decode::<Account>(value, "account")).transpose()?;
             let mut accounts = self.accounts.write();
             match account {
@@ -232,9 +233,9 @@ impl Accounts {
 
     pub(super) fn login_succeeded(&self, username: &str, address: Option<IpAddr>) {
         let mut failed_logins = self.failed_logins.lock();
-        let [account, source] = LoginSource::both(username, address);
-        failed_logins.remove(&account);
-        if let Some((failures, _)) = failed_logins.get_mut(&source) {
+        let [account_and_address, address] = LoginSource::both(username, address);
+        failed_logins.remove(&account_and_address);
+        if let Some((failures, _)) = failed_logins.get_mut(&address) {
             *failures = failures.saturating_sub(1);
         }
     }
@@ -276,10 +277,10 @@ mod tests {
         assert!(
             verify(&tokens.token, true).is_none() && verify(&tokens.refresh_token, false).is_none()
         );
-        let forged = accounts_with(&account);
+        let with_other_key = accounts_with(&account);
         let key = signing_key_row(&[8; 64]);
-        forged.set(&key.key, key.value.as_deref()).expect("the row is valid");
-        assert!(forged.verify_token(&config, &tokens.token, false).is_none());
+        with_other_key.set(&key.key, key.value.as_deref()).expect("the row is valid");
+        assert!(with_other_key.verify_token(&config, &tokens.token, false).is_none());
         let changed = Account::new("a", "other".into(), Role::Viewer, 1).row();
         accounts.set(&changed.key, changed.value.as_deref()).expect("the row is valid");
         assert!(verify(&tokens.token, false).is_none(), "the password was changed");

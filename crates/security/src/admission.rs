@@ -136,8 +136,8 @@ impl Security {
         }
     }
 
-    /// Creates the permissions of an authenticated client. Later changes to `credential` apply to
-    /// them.
+    /// Creates the grant of an authenticated client. Later changes to `credential` update or revoke
+    /// the grant.
     pub(super) fn grant(
         &self,
         provider: &'static str,

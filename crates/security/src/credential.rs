@@ -82,8 +82,9 @@ pub enum ScramHash {
 }
 
 /// TBMQ's `X_509`: a common name, or a regular expression for one. `rules` maps keywords to rule
-/// sets. If the common name contains several keywords, the longest wins. The order of the keywords
-/// cannot be used for this, because the fields of a JSON object are unordered.
+/// sets: a client gets the rule set whose keyword is a substring of its common name. If several
+/// keywords match, the longest wins rather than the first, because the REST API receives them as an
+/// unordered JSON object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub cn: String,
@@ -194,20 +195,21 @@ impl Credential {
     /// Whether connections that were authenticated with `old` may stay open. They may if only the
     /// rules and the name have changed.
     pub fn keeps_connections_of(&self, old: &Self) -> bool {
-        let essential = |credential: &Self| {
-            let mut essential = credential.clone();
-            essential.name = String::new();
-            match &mut essential.value {
+        let without_name_and_rules = |credential: &Self| {
+            let mut copy = credential.clone();
+            copy.name = String::new();
+            match &mut copy.value {
                 CredentialValue::Basic(basic) => basic.rules = AuthRules::default(),
                 CredentialValue::Scram(scram) => scram.rules = AuthRules::default(),
                 CredentialValue::Certificate(certificate) => certificate.rules.clear(),
             }
-            essential
+            copy
         };
-        essential(self) == essential(old)
+        without_name_and_rules(self) == without_name_and_rules(old)
     }
 
-    /// Returns the rules for a client with this common name.
+    /// Returns the topic rules. For a certificate credential, they depend on `cn`, the common name
+    /// of the client's certificate.
     pub fn rules(&self, cn: Option<&str>) -> AuthRules {
         match &self.value {
             CredentialValue::Basic(basic) => basic.rules.clone(),

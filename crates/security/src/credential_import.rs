@@ -23,8 +23,8 @@ pub struct ImportedCredential {
     pub client_id: Option<String>,
     pub username: Option<String>,
     pub password: Option<ImportedPassword>,
-    /// Regular expressions for the topics that the client may publish to. An empty list allows all
-    /// topics.
+    /// Regular expressions for the topics that the client may publish to. An empty list removes the
+    /// expressions, so that all topics are allowed unless the credential has `rules`.
     pub publish: Option<Vec<String>>,
     /// Like `publish`, for subscriptions.
     pub subscribe: Option<Vec<String>>,

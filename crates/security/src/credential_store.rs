@@ -18,13 +18,14 @@ use super::identity::Grant;
 #[derive(Debug, Default)]
 pub(super) struct CredentialStore {
     inner: RwLock<Inner>,
-    /// The permissions of each existing connection, by credential ID.
+    /// The grants of existing connections, by credential ID.
     grants: Mutex<HashMap<Arc<str>, Vec<Weak<Grant>>, ahash::RandomState>>,
     /// Changed credentials whose connections have not been updated yet, with their previous state.
     changed: Mutex<HashMap<Arc<str>, Option<Arc<Credential>>, ahash::RandomState>>,
     /// Held while changes are applied, so that [`Self::apply_changes`] does not return while
     /// another thread is still applying a change.
     applying: Mutex<()>,
+    /// Notified when a credential is added to `changed`.
     pub(super) changes_added: Notify,
 }
 
@@ -267,7 +268,7 @@ mod tests {
     /// TBMQ-195: `apply_changes` returns only after a change has reached all connections, even if
     /// another thread is applying it.
     #[test]
-    fn a_change_is_applied_before_it_is_reported() {
+    fn apply_changes_waits_for_a_change_that_another_thread_is_applying() {
         let (credentials, old) = (Arc::new(CredentialStore::default()), credential("old"));
         credentials.set(Arc::clone(&old));
         credentials.apply_changes();

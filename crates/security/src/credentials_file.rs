@@ -13,7 +13,7 @@ use super::management::CredentialDraft;
 use super::rules::AuthRules;
 use super::{Security, SecurityError};
 
-/// Larger files are rejected, because storing their credentials would delay the start too long.
+/// Larger files are rejected, because storing their credentials would delay startup too much.
 const MAX_FILE_BYTES: u64 = 1024 * ENTITY_BYTES as u64;
 
 #[derive(Deserialize)]
@@ -90,7 +90,8 @@ impl Security {
                 if new.rules == scram.rules =>
             {
                 let (scram, password) = (scram.clone(), password.to_owned());
-                self.pool.run(None, move || scram.has_password(&password)).await.unwrap_or(false)
+                let check = move || scram.matches_password(&password);
+                self.pool.run(None, check).await.unwrap_or(false)
             }
             _ => false,
         }

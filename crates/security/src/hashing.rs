@@ -66,8 +66,7 @@ impl Queue {
         if self.len >= limits::HASHING_QUEUE {
             let own = self.jobs.get(&source).map_or(0, VecDeque::len);
             let longest = self.jobs.iter().max_by_key(|(_, jobs)| jobs.len());
-            let Some(busiest) = longest.filter(|(_, jobs)| jobs.len() > own).map(|(of, _)| *of)
-            else {
+            let Some((&busiest, _)) = longest.filter(|(_, jobs)| jobs.len() > own) else {
                 return;
             };
             self.jobs.get_mut(&busiest).and_then(VecDeque::pop_back);
@@ -161,7 +160,7 @@ impl Pool {
 
     pub(super) async fn hash(&self, source: Source, password: &[u8]) -> Result<String, Busy> {
         let (argon2, password) = (self.argon2.clone(), password.to_vec());
-        let hashed = self.run(source, move || hash_now(&argon2, &password)).await?;
+        let hashed = self.run(source, move || hash_blocking(&argon2, &password)).await?;
         hashed.ok_or(Busy)
     }
 
@@ -180,8 +179,8 @@ impl Pool {
             let submitted = next.map(|(password, known)| {
                 let argon2 = self.argon2.clone();
                 self.submit(source, move || match known {
-                    Some(known) if verify_now(&known, password.as_bytes()) => Some(known),
-                    Some(_) | None => hash_now(&argon2, password.as_bytes()),
+                    Some(known) if verify_blocking(&known, password.as_bytes()) => Some(known),
+                    Some(_) | None => hash_blocking(&argon2, password.as_bytes()),
                 })
             });
             let submitted: Vec<oneshot::Receiver<Option<String>>> = submitted.collect();
@@ -210,11 +209,11 @@ impl Pool {
         }
         let (argon2, hash, password) = (self.argon2.clone(), hash.to_owned(), password.to_vec());
         let check = move || {
-            let is_correct = verify_now(&hash, &password);
+            let is_correct = verify_blocking(&hash, &password);
             if !is_correct && OtherHash::parse(&hash).is_some() {
                 // Imported hashes can be much cheaper than Argon2. Spend as much time as for an
                 // unknown user, so that the response time does not show which users exist.
-                hash_now(&argon2, &password);
+                hash_blocking(&argon2, &password);
             }
             is_correct
         };
@@ -317,13 +316,13 @@ fn run_jobs(queue: &(Mutex<Queue>, Condvar)) {
     }
 }
 
-fn hash_now(argon2: &Argon2<'_>, password: &[u8]) -> Option<String> {
+fn hash_blocking(argon2: &Argon2<'_>, password: &[u8]) -> Option<String> {
     let hash: Result<PasswordHash, _> = argon2.hash_password(password);
     hash.ok().map(|hash| hash.to_string())
 }
 
-/// Compares the hashes in constant time.
-fn verify_now(hash: &str, password: &[u8]) -> bool {
+/// Whether `password` matches `hash`. The comparison takes constant time.
+fn verify_blocking(hash: &str, password: &[u8]) -> bool {
     if let Some(other) = OtherHash::parse(hash) {
         return other.matches(password);
     }
@@ -390,7 +389,7 @@ mod tests {
         let hashes = pool.hash_all(None, passwords).await.expect("the queue has space");
         assert_eq!(hashes[1], known);
         for (number, hash) in hashes.iter().enumerate() {
-            assert!(verify_now(hash, number.to_string().as_bytes()));
+            assert!(verify_blocking(hash, number.to_string().as_bytes()));
         }
     }
 

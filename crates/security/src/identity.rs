@@ -31,6 +31,7 @@ pub struct PeerIdentity {
     pub may_be_remote: bool,
     /// Whether the connection is encrypted.
     pub secure: bool,
+    /// `None`: there is no verified client certificate, or its chain contains no common name.
     pub certificate: Option<Arc<ClientCertificate>>,
 }
 
@@ -44,8 +45,7 @@ pub fn owner_of_certificate(cn: &str) -> String {
     format!("cn:{cn}")
 }
 
-/// The client's certificate, after its chain was verified. A listener that cannot verify it passes
-/// `None`.
+/// The common names in a client's verified certificate chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientCertificate {
     /// The common names of the client's certificate, then of the other certificates in the chain.
@@ -138,8 +138,8 @@ pub(super) struct Identity {
     pub(super) username: Option<String>,
     pub(super) cn: Option<String>,
     /// The verified identity that owns the client's session: `user:…`, `cn:…` (certificate),
-    /// `sub:…` (token), or `client-id` if only the client id was verified. It stays the same when a
-    /// password, token or certificate is renewed.
+    /// `sub:…` (token), or the literal string `client-id` if only the client id was verified. It
+    /// stays the same when a password, token or certificate is renewed.
     pub(super) owner: Option<String>,
     /// When the authentication expires, which ends the connection.
     pub(super) expires_at_ms: Option<u64>,

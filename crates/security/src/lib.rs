@@ -5,8 +5,11 @@
 //! message and each subscription. Credentials, blocked clients and accounts are stored in tables,
 //! which administrators change through this crate. Administrators log in here and receive tokens.
 //!
-//! No password, token or key appears in a log line, a metric or a response. Passwords are never
-//! hashed on a network thread. This crate does not use the sockets of clients.
+//! Passwords, tokens and keys never appear in log lines or metrics, and stored secrets are never
+//! sent in a response. Passwords are never hashed on a network thread (a Tokio worker that serves
+//! connections). The session, not this crate, exchanges packets with the client.
+//!
+//! Credential types and JSON formats follow those of TBMQ, another MQTT broker.
 
 mod access_explanation;
 mod accounts;
@@ -87,7 +90,7 @@ pub struct Security {
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
     unauthorized: UnauthorizedClients,
-    /// Held during a change through the REST API, so that each change is based on the previous one.
+    /// Serializes administrative changes on this node, so that each sees the previous one's result.
     writes: Mutex<()>,
     /// Signals that existing connections must be rechecked.
     permissions_changed: watch::Sender<()>,

@@ -84,6 +84,8 @@ impl Security {
         self.credentials.find_by_name(name)
     }
 
+    /// Creates or changes a credential. `source` is the IP address of the requester; the hashing
+    /// threads are shared fairly between addresses.
     pub async fn save_credential(
         &self,
         source: Option<IpAddr>,
@@ -112,8 +114,8 @@ impl Security {
         self.put_credential(credential).await
     }
 
-    /// Returns the new or changed credential, or why it is invalid. This is checked before anything
-    /// is hashed.
+    /// Builds and validates the new or changed credential, without storing it. Callers do this
+    /// before they hash the password, which is slow.
     pub(super) async fn checked_credential(
         &self,
         old: Option<&Credential>,
@@ -133,11 +135,13 @@ impl Security {
         // them retains several megabytes.
         let check = move || credential.invalid_reason().map_or(Ok(credential), Err);
         let credential = self.pool.run(None, check).await?.map_err(ManageError::Invalid)?;
-        self.check_is_unique(&credential)?;
+        self.check_conflicts(&credential)?;
         Ok(credential)
     }
 
-    fn check_is_unique(&self, credential: &Credential) -> Result<(), ManageError> {
+    /// Fails if another credential has the same key or name, or if this one would exceed the limit
+    /// on credentials with regular expressions.
+    fn check_conflicts(&self, credential: &Credential) -> Result<(), ManageError> {
         let other = |found: Option<Arc<Credential>>| found.filter(|one| one.id != credential.id);
         let conflict = |what: &str| Err(ManageError::Conflict(what.to_owned()));
         if other(self.credentials.find(&credential.key())).is_some() {
@@ -363,7 +367,7 @@ impl Security {
         let account = self.check_login(address, username, current).await?;
         let _guard = self.writes.lock().await;
         // An administrator may have deleted or changed the account during the slow password check.
-        if self.accounts.get(username).is_none_or(|now| now.revision != account.revision) {
+        if self.accounts.get(username).is_none_or(|latest| latest.revision != account.revision) {
             return Err(ManageError::WrongPassword);
         }
         let account = self.store_account(address, username, new, account.role).await?;

@@ -24,7 +24,7 @@ fn loaded(storage: &Memory) -> Arc<Security> {
 }
 
 #[tokio::test]
-async fn a_regex_credential_can_be_changed_when_their_limit_is_reached() {
+async fn a_regex_credential_can_be_changed_when_no_more_can_be_added() {
     let storage = Memory::new(MemoryConfig::default());
     let security = loaded(&storage);
     let save = |id, number: usize| {
@@ -40,7 +40,7 @@ async fn a_regex_credential_can_be_changed_when_their_limit_is_reached() {
         save(None, number).await.expect("below the limit");
     }
     assert!(matches!(save(None, CN_EXPRESSIONS).await, Err(ManageError::Conflict(_))));
-    save(Some(first.id.to_string()), CN_EXPRESSIONS).await.expect("the number stays the same");
+    save(Some(first.id.to_string()), CN_EXPRESSIONS).await.expect("an update adds no credential");
 }
 
 #[tokio::test(start_paused = true)]

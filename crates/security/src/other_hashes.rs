@@ -87,7 +87,7 @@ impl OtherHash {
         }
     }
 
-    /// Compares the hashes in constant time.
+    /// Whether `password` matches this hash. The comparison takes constant time.
     pub(super) fn matches(&self, password: &[u8]) -> bool {
         match self {
             Self::Digest { function, salt_is_first, salted } => {

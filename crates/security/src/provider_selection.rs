@@ -1,6 +1,6 @@
-//! Which authentication providers are enabled, and in which order they are tried. The settings
-//! decide this until an administrator changes it. The change is a row of the settings table, so it
-//! applies to all nodes, and remains after a restart.
+//! Which authentication providers are enabled, and in which order they are tried. Each node's
+//! configuration decides this until an administrator overrides it. The administrator's selection is
+//! stored in the settings table, so it applies to all nodes, and survives a restart.
 
 use std::sync::Arc;
 
@@ -43,18 +43,18 @@ impl EnabledProviders {
     }
 }
 
-/// A provider that can be enabled.
+/// A configured provider, and whether it is enabled.
 pub struct ProviderState {
     pub name: &'static str,
     pub enabled: bool,
-    /// Whether the settings of this node enable it. An administrator's selection overrides them.
+    /// Whether this node's configuration enables it. An administrator's selection overrides that.
     pub enabled_by_settings: bool,
 }
 
 pub(super) struct ProviderSelection {
-    /// All providers that can be enabled, in the order of the settings.
+    /// All providers that can be enabled, in the configured order.
     configured: Vec<ConfiguredProvider>,
-    /// The providers that the settings enable.
+    /// The providers that this node's configuration enables.
     from_settings: Arc<EnabledProviders>,
     enabled: RwLock<Arc<EnabledProviders>>,
     changed: watch::Sender<()>,
@@ -84,8 +84,8 @@ impl ProviderSelection {
                 let names: Vec<String> = decode(value, "authentication providers")?;
                 tracing::info!(
                     enabled = names.join(","),
-                    "administrators have selected the authentication providers: the settings that \
-                     enable them have no effect"
+                    "using the authentication providers that an administrator selected; this \
+                     overrides the configuration"
                 );
                 Arc::new(self.select(&names))
             }
@@ -120,7 +120,7 @@ impl ProviderSelection {
 }
 
 impl Security {
-    /// The providers that the settings of this node configure. The enabled ones come first, in the
+    /// Returns the providers that are configured on this node. The enabled ones come first, in the
     /// order in which they are tried.
     pub fn providers(&self) -> Vec<ProviderState> {
         let enabled = self.enabled_providers();
@@ -135,7 +135,7 @@ impl Security {
     }
 
     /// Whether any authentication provider is enabled.
-    pub fn authenticates(&self) -> bool {
+    pub fn is_authentication_enabled(&self) -> bool {
         self.enabled_providers().can_authenticate()
     }
 
@@ -185,7 +185,7 @@ impl Security {
         }
     }
 
-    /// Reverts each node to the providers that its own settings enable.
+    /// Reverts each node to the providers that its own configuration enables.
     pub async fn reset_providers(&self) -> Result<(), ManageError> {
         let _guard = self.writes.lock().await;
         self.store(vec![row(None)]).await

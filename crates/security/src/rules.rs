@@ -1,10 +1,10 @@
 //! Decides which topics a client may publish and subscribe to. A credential's rules are compiled
-//! for one client.
+//! separately for each client.
 //!
 //! The ordered rules are checked first, and the first match wins. Then the regular expressions are
 //! checked, and any match allows the topic. All other topics are denied, even if the lists are
-//! empty (ACL-7). If a credential has neither a list of ordered rules nor a list of regular
-//! expressions for an operation, all topics are allowed.
+//! empty (ACL-7). An operation (publish or subscribe) is unrestricted only if the credential has no
+//! list of regular expressions for it, and no list of ordered rules at all.
 //!
 //! The topics of client events (connects and disconnects) under `$SYS` contain the ids of other
 //! clients. Only rules whose text contains `$SYS` apply to them, so that a rule like `.*` does not
@@ -18,8 +18,9 @@ use sluice_mqtt::{TopicFilter, is_client_event};
 use super::credential::unsupported_expression;
 use super::template::Template;
 
-/// The rules of a credential, in the format of the table and the REST API. The first two lists are
-/// TBMQ's: regular expressions, one of which has to match the whole topic or filter.
+/// The rules of a credential, as they are stored and as the REST API shows them. `publish` and
+/// `subscribe` use the format of TBMQ, another MQTT broker: a list of regular expressions, one of
+/// which has to match the whole topic or filter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuthRules {
@@ -59,7 +60,7 @@ pub enum Operation {
     All,
 }
 
-/// The values of one client for the placeholders in rules.
+/// The values that replace the placeholders when rules are compiled for a client.
 #[derive(Clone, Copy, Debug)]
 pub struct PlaceholderValues<'a> {
     pub client_id: &'a str,
@@ -352,7 +353,7 @@ impl Levels {
         matches!(self.0.first(), Some(Level::One | Level::Rest))
     }
 
-    /// The same as `mqtt::matches`, for a filter that is already split into levels.
+    /// The same as `sluice_mqtt::matches`, for a filter that is already split into levels.
     fn matches(&self, topic: &str) -> bool {
         if topic.starts_with('$') && self.begins_with_wildcard() {
             return false;

@@ -35,7 +35,7 @@ impl Scram {
     }
 
     /// Whether the keys were derived from this password. As slow as [`Self::with_password`].
-    pub(super) fn has_password(&self, password: &str) -> bool {
+    pub(super) fn matches_password(&self, password: &str) -> bool {
         let salted = self.hash.pbkdf2(password.as_bytes(), &self.salt, self.iterations);
         self.hash.hmac(&salted, b"Server Key") == self.server_key
     }
@@ -243,8 +243,8 @@ mod tests {
         exchange.server_first = format!("r={},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096", exchange.nonce);
         let last =
             format!("c=biws,r={},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=", exchange.nonce);
-        let (_, ours) = exchange.finish(last.as_bytes()).expect("the proof is correct");
-        assert_eq!(ours, b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
+        let (_, server_final) = exchange.finish(last.as_bytes()).expect("the proof is correct");
+        assert_eq!(server_final, b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
         let wrong = last.replace("p=dH", "p=eH");
         assert!(exchange.finish(wrong.as_bytes()).is_err());
     }

@@ -27,7 +27,7 @@ pub(super) fn use_ring() {
 
 /// Supports only HMAC, because Sluice signs its own tokens with a shared secret.
 fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
-    let hash = hash(*algorithm).filter(|_| key.family().algorithms().contains(algorithm));
+    let hash = hmac_algorithm(*algorithm).filter(|_| key.family().algorithms().contains(algorithm));
     let hash = hash.ok_or(ErrorKind::InvalidKeyFormat)?;
     Ok(Box::new(Secret { algorithm: *algorithm, key: hmac::Key::new(hash, key.as_bytes()) }))
 }
@@ -37,7 +37,7 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
     if !key.family().algorithms().contains(algorithm) {
         return Err(ErrorKind::InvalidKeyFormat.into());
     }
-    Ok(match hash(*algorithm) {
+    Ok(match hmac_algorithm(*algorithm) {
         Some(hash) => {
             let key = hmac::Key::new(hash, key.try_get_as_bytes()?);
             Box::new(Secret { algorithm: *algorithm, key })
@@ -48,7 +48,7 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
 
 /// Returns the HMAC algorithm, or `None` if `algorithm` uses a public key instead of a shared
 /// secret.
-fn hash(algorithm: Algorithm) -> Option<hmac::Algorithm> {
+fn hmac_algorithm(algorithm: Algorithm) -> Option<hmac::Algorithm> {
     match algorithm {
         Algorithm::HS256 => Some(hmac::HMAC_SHA256),
         Algorithm::HS384 => Some(hmac::HMAC_SHA384),
@@ -145,7 +145,7 @@ mod tests {
 
     fn keys(algorithm: Algorithm) -> (EncodingKey, DecodingKey) {
         let generate = |kind| KeyPair::generate_for(kind).expect("a new key");
-        let curve = match algorithm {
+        let key_pair = match algorithm {
             Algorithm::ES256 => generate(&PKCS_ECDSA_P256_SHA256),
             Algorithm::ES384 => generate(&PKCS_ECDSA_P384_SHA384),
             Algorithm::EdDSA => generate(&PKCS_ED25519),
@@ -161,7 +161,7 @@ mod tests {
                 return (private, DecodingKey::from_rsa_der(public.public_key_raw()));
             }
         };
-        let (private, public) = (curve.serialize_der(), curve.public_key_raw());
+        let (private, public) = (key_pair.serialize_der(), key_pair.public_key_raw());
         if algorithm == Algorithm::EdDSA {
             (EncodingKey::from_ed_der(&private), DecodingKey::from_ed_der(public))
         } else {

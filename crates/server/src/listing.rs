@@ -63,7 +63,7 @@ enum Rank {
 pub struct Ranking {
     limit: usize,
     descending: bool,
-    /// The first entries so far, with their indexes in the vector.
+    /// The entries that sort first among those offered so far, with their indexes in the vector.
     first: BinaryHeap<(Rank, usize)>,
 }
 

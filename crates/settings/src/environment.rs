@@ -10,7 +10,7 @@ pub type Env = BTreeMap<String, String>;
 const SLUICE_PREFIXES: [&str; 5] =
     ["HTTP_BIND_", "LISTENER_", "QUEUE_DISPATCH_LAG_", "SECURITY_MQTT_", "STORAGE_EMBEDDED_"];
 
-/// Prefixes of TBMQ variables that have no effect in Sluice.
+/// Prefixes of TBMQ variables that Sluice ignores, although they match [`SLUICE_PREFIXES`].
 const TBMQ_PREFIXES: [&str; 5] = [
     "LISTENER_SSL_KEY_",
     "LISTENER_SSL_SKIP_VALIDITY_CHECK_FOR_CLIENT_CERT",
@@ -21,8 +21,8 @@ const TBMQ_PREFIXES: [&str; 5] = [
 
 /// A name that differs from a known one in at most this many characters is probably misspelled.
 pub(super) const TYPO_DISTANCE: usize = 2;
-/// Minimum name length for typo detection. A near match of a shorter name may belong to another
-/// program, such as `REDIS_HOSTS`.
+/// Minimum name length for typo detection. A variable that resembles a shorter name, as
+/// `REDIS_HOSTS` resembles `REDIS_HOST`, may belong to another program.
 const TYPO_MIN_LEN: usize = 16;
 
 /// The environment of this process, without the service addresses that Kubernetes adds. Bytes that

@@ -1,9 +1,9 @@
 //! Reads the configuration file and the environment, and returns each setting as a typed value.
 //!
 //! [`Schema::load`] determines the value of every setting, as a string. [`Reader`] turns it into a
-//! typed value. Both collect all errors instead of stopping at the first. Which setting belongs to
-//! which module is defined in `src/config`, except for the authentication providers, which read
-//! their own settings.
+//! typed value. Both collect all errors instead of stopping at the first. The root crate
+//! (`src/config`) uses them to build the configuration of each module. Only the authentication
+//! providers read their settings themselves.
 
 mod comments;
 mod environment;

@@ -128,7 +128,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Reads some of the `known` names, and keeps their order. Case-insensitive.
+    /// Reads a list of distinct `known` names, in the order in which the setting lists them.
+    /// Case-insensitive.
     pub fn ordered_names<'n>(&mut self, key: &str, known: &[&'n str]) -> Vec<&'n str> {
         self.formats.insert(key.to_owned(), "a list of names".to_owned());
         self.parse(key, &format!("a list of these names: {}", known.join(", ")), |text| {
@@ -158,7 +159,7 @@ impl<'a> Reader<'a> {
 
     /// Reads rate limits for messages and bytes.
     pub fn rate(&mut self, key: &str) -> RateWindows {
-        self.read(key, "messages:seconds,bytes:bytes:seconds,…", RateWindows::parse)
+        self.read(key, "messages:seconds,bytes:N:seconds,…", RateWindows::parse)
     }
 
     /// Reads rate limits for messages only.
@@ -211,6 +212,6 @@ pub fn host_and_port(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let (host, port) = (bare.unwrap_or(host), number(port, &(1..=u16::MAX))?);
-    // Addresses appear in the log, so they must not contain credentials.
+    // Addresses are logged, so they must not contain credentials.
     (!host.is_empty() && !host.contains('@')).then(|| (host.to_owned(), port))
 }

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_without_keys_is_refused() {
+    fn a_document_that_is_not_a_valid_mapping_is_rejected() {
         assert!(entries("a: [1").is_err());
         assert!(entries("a: 1\na: 2").is_err(), "duplicate key");
         assert!(entries("just words").is_err());

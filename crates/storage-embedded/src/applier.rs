@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use sluice_storage::{Batch, LogItem, Row, StorageError, Table};
 
-use super::checkpoint::{CheckpointTrigger, EARLY_ROW_BYTES};
+use super::checkpoint::{CheckpointTrigger, EARLY_CHECKPOINT_BYTES};
 use super::feed::{Feed, Item, PendingItem, item_bytes};
 use super::format::{read_direct_frame, read_relaxed_flag, read_rows};
 use super::queues::Queues;
@@ -21,6 +21,7 @@ pub(super) struct FrameApplier {
     pub(super) feed: Arc<Feed>,
     /// All frames below this offset are applied.
     pub(super) applied: Arc<AtomicU64>,
+    /// Items of applied frames. They go to the feed once their appends have settled.
     pub(super) new_items: Vec<PendingItem>,
     pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
 }
@@ -114,7 +115,7 @@ impl Applier for FrameApplier {
 
     fn group_applied(&mut self, end: u64) {
         self.applied.store(end, Ordering::Release);
-        if self.tables.dirty_bytes() > EARLY_ROW_BYTES {
+        if self.tables.dirty_bytes() > EARLY_CHECKPOINT_BYTES {
             self.checkpoint_trigger.now();
         }
     }
@@ -125,8 +126,9 @@ impl Applier for FrameApplier {
 }
 
 /// Applies a frame during recovery. Messages are skipped: the consumer reads them from the log,
-/// starting at its last commit. `checkpointed` means that the last checkpoint covers the frame, so
-/// only rows of [`ROUTING_TABLES`] can be missing from the database.
+/// starting at its last commit. `checkpointed` means that the last checkpoint covers the frame. Its
+/// rows are then already in the database, except those of [`ROUTING_TABLES`], which a checkpoint
+/// stores only up to the consumer's last commit.
 pub(super) fn replay(
     tables: &Tables,
     queues: &Queues,

@@ -1,10 +1,10 @@
 //! A checkpoint saves the table rows, the queues and the dispatcher's commit in the projection (the
 //! fjall database). The broker keeps running in the meantime.
 //!
-//! A checkpoint consists of several atomic batches. Each batch contains whole queues, and the last
-//! one contains the [`Checkpoint`] record. The dispatcher's commit is read before the queues, so a
-//! stored queue is never older than the commit. It may be newer: after a crash, the queue skips the
-//! messages that it already contains.
+//! A checkpoint consists of several atomic batches. A queue is never split across batches, and the
+//! last batch contains the [`Checkpoint`] record. The dispatcher's commit is read before the
+//! queues, so a stored queue is never older than the commit. It may be newer: after a crash, the
+//! queue skips the messages that it already contains.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,7 +38,7 @@ use super::wal::Wal;
 /// Approximate size of one batch.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// If unsaved rows exceed this size in bytes, the next checkpoint starts early.
-pub(super) const EARLY_ROW_BYTES: u64 = 32 << 20;
+pub(super) const EARLY_CHECKPOINT_BYTES: u64 = 32 << 20;
 
 /// The maximum number of entries to read in one expiry scan. This many entries use 24 MB of
 /// memory.
@@ -64,7 +64,7 @@ pub(super) enum CheckpointKind {
     Final,
 }
 
-/// The pauses before the next checkpoint, by urgency.
+/// The delays before the next checkpoint, by urgency.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CheckpointDelays {
     pub(super) now: Duration,
@@ -111,19 +111,19 @@ impl CheckpointTrigger {
     }
 
     /// Waits until the next checkpoint is due, or until shutdown.
-    pub(super) async fn wait(&self, pauses: CheckpointDelays) {
+    pub(super) async fn wait(&self, delays: CheckpointDelays) {
         let started = Instant::now();
         while !self.stopped() {
-            let pause = match *self.due.lock() {
-                Urgency::Regular => pauses.regular,
-                Urgency::Soon => pauses.soon,
-                Urgency::Now => pauses.now,
+            let delay = match *self.due.lock() {
+                Urgency::Regular => delays.regular,
+                Urgency::Soon => delays.soon,
+                Urgency::Now => delays.now,
             };
-            let left = pause.saturating_sub(started.elapsed());
+            let left = delay.saturating_sub(started.elapsed());
             if left.is_zero() {
                 break;
             }
-            // A request may have shortened the pause.
+            // A request may have shortened the delay.
             drop(tokio::time::timeout(left, self.wake.notified()).await);
         }
         *self.due.lock() = Urgency::Regular;
@@ -169,6 +169,7 @@ pub(super) struct Progress {
 /// A queue whose record and entries are in the current batch.
 struct WrittenQueue {
     key: QueueKey,
+    /// The queue's `QueueMeta::number`.
     number: u64,
     /// The batch covers the entries below this sequence number.
     below: u64,
@@ -189,6 +190,7 @@ impl Checkpointer {
         }
         drop(progress);
         metrics::CHECKPOINT.observe(started.elapsed());
+        // A running backup keeps log segments from being removed, and so may fill the disk.
         if let Some(backup) = self.progress.lock().retention.hold.upgrade() {
             let can_write = result.is_ok() && self.wal.problem().is_none();
             backup.cancel_if_harmful(self.wal.end(), can_write);
@@ -321,13 +323,13 @@ impl Checkpointer {
         let Some(queue) = shard.queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
         queue.dirty = false;
         let (number, below) = (queue.meta.number, queue.meta.next_seq);
-        let (ChunkChanges { chunks, list_changed, deleted }, effect) =
-            queue.begin_batch(&log_range);
+        let (ChunkChanges { chunks, list_changed, deleted }, delta) = queue.begin_batch(&log_range);
         let list = queue.chunks().list();
+        // A short list of chunks is part of the queue record. A long one needs its own record.
         let list_record = (list_changed && !has_short_list(list)).then(|| chunk_list_record(list));
         let record = queue_record(&queue.meta, list);
         drop(shard);
-        self.queues.apply_delta(&key, effect);
+        self.queues.apply_delta(&key, delta);
         for (first, record) in chunks {
             changes.put(Space::Entries, entry_key(number, first), record);
         }
@@ -344,8 +346,8 @@ impl Checkpointer {
     fn finish_queue(&self, written: WrittenQueue, stored: bool, evict: Evict) {
         let WrittenQueue { key, number, below, deleted } = written;
         self.queues.update(&key, number, |queue: &mut Queue| {
-            let effect = queue.finish_batch(stored.then_some(below), deleted, evict);
-            (effect, queue.has_changes())
+            let delta = queue.finish_batch(stored.then_some(below), deleted, evict);
+            (delta, queue.has_changes())
         });
     }
 

@@ -16,9 +16,9 @@ use sluice_storage::{FieldReader, StorageError, put_varint};
 use super::format::{put_difference, read_difference};
 use super::ranges::Ranges;
 
-/// A chunk with this many entries is closed. If a queue has more chunks than this, the number of
-/// chunks is the limit instead, which keeps the list of chunks short. The same applies to
-/// [`MIN_CLOSED_ENTRIES`].
+/// A chunk with this many entries is closed. In a very long queue, chunks grow larger, so that the
+/// list of chunks stays short: if the queue has more chunks than this, a chunk is closed when it
+/// has as many entries as the queue has chunks. [`MIN_CLOSED_ENTRIES`] is raised in the same way.
 const FULL_ENTRIES: usize = 512;
 /// A checkpoint closes the open chunk if it has this many entries. Otherwise, the next checkpoint
 /// would write all of them again.

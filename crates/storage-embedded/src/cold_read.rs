@@ -198,6 +198,7 @@ pub(super) fn read_cold(
             end = seq;
             break;
         }
+        // The caller looks up whether the PUBREC has arrived.
         let received = false;
         found.push(QueuedMessage {
             seq,

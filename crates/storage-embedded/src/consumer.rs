@@ -17,9 +17,9 @@ use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::{FrameKind, Wal};
 
-/// When the dispatcher has caught up with the log, every commit encodes its state if that is no
-/// larger than this. For a larger state, [`LARGE_STATE_INTERVAL`] must pass between two encodings
-/// for every [`STATE_PART_BYTES`] of its size.
+/// Limits the time spent on encoding the dispatcher's state while the dispatcher is caught up with
+/// the log. A state up to this size is encoded on every commit. A larger one is encoded at most
+/// once per interval, which is [`LARGE_STATE_INTERVAL`] for every [`STATE_PART_BYTES`] of state.
 const LARGE_STATE_BYTES: usize = 4096;
 const STATE_PART_BYTES: usize = 64 << 10;
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(20);

@@ -75,8 +75,8 @@ impl LoopHandle {
                 // Hold the lock throughout: a second call returns only when the first one is done.
                 let mut thread = thread.lock();
                 let current = std::thread::current().id();
-                // A thread cannot join itself. The loop is the caller if it drops the last handle
-                // of the log.
+                // A thread cannot join itself. This is called from the loop's own thread if the
+                // loop drops the last `Wal` handle.
                 if let Some(thread) = thread.take().filter(|thread| thread.thread().id() != current)
                 {
                     // If the thread has panicked, the panic hook has already reported it.

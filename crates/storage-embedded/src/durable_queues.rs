@@ -16,7 +16,7 @@ use super::checkpoint::{CheckpointKind, CheckpointTrigger, Checkpointer};
 use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
 use super::damage::Damage;
 use super::driver::Driver;
-use super::format::{id_range_frame, queue_frame, received_frame};
+use super::format::{id_range_frame, pubrec_frame, queue_frame};
 use super::projection::Projection;
 use super::queue_meta::LogRange;
 use super::queues::{PagePlan, Queues};
@@ -217,7 +217,7 @@ fn unacknowledged(
 }
 
 impl DurableQueues for EmbeddedQueues {
-    fn open_as(
+    fn open_with_epoch(
         &self,
         queue: &QueueKey,
         incarnation: u64,
@@ -294,7 +294,7 @@ impl DurableQueues for EmbeddedQueues {
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        let metadata = received_frame(queue, incarnation, seqs);
+        let metadata = pubrec_frame(queue, incarnation, seqs);
         self.submit(FrameKind::Pubrec, metadata, sink, ticket);
     }
 

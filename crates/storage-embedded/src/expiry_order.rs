@@ -1,14 +1,14 @@
 //! Detects when expired entries can be behind valid ones in a full queue.
 //!
 //! If entries expire in the order of their arrival, the queue's limit drops expired entries first
-//! anyway. Otherwise, a search must find them. A search reads the whole queue, so it runs only
-//! after many new entries have arrived.
+//! anyway. Otherwise, a scan must find them. A scan reads the whole queue, so it runs only after
+//! many new entries have arrived.
 
-/// Expiry times may be out of order by this much without causing a search. Small differences are
+/// Expiry times may be out of order by this much without causing a scan. Small differences are
 /// normal, because publishers are handled in parallel.
 const TOLERANCE_MS: u64 = 1000;
-/// A full queue is searched again after it has received an eighth of its limit in new entries.
-const SEARCH_DIVISOR: u64 = 8;
+/// A full queue is scanned again after it has received an eighth of its limit in new entries.
+const SCAN_DIVISOR: u64 = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpiryOrder {
@@ -17,17 +17,17 @@ pub(super) struct ExpiryOrder {
     /// No out-of-order entry expires before this time. An entry is out of order if it expires
     /// earlier than one ahead of it in the queue.
     soonest: u64,
-    /// The next search may start when the queue reaches this sequence number.
-    search_at: u64,
+    /// The next scan may start when the queue reaches this sequence number.
+    scan_at: u64,
 }
 
 impl ExpiryOrder {
     pub(super) fn new() -> Self {
-        Self { latest: 0, soonest: u64::MAX, search_at: 0 }
+        Self { latest: 0, soonest: u64::MAX, scan_at: 0 }
     }
 
     /// The state for a queue that was loaded from the database. Its expiry times are unknown until
-    /// the first search.
+    /// the first scan.
     pub(super) fn unknown() -> Self {
         Self { soonest: 0, ..Self::new() }
     }
@@ -46,24 +46,24 @@ impl ExpiryOrder {
         self.soonest <= now_ms
     }
 
-    /// Called for a queue that is over its limit. Returns whether a search is due, and if so,
+    /// Called for a queue that is over its limit. Returns whether a scan is due, and if so,
     /// schedules the next one.
-    pub(super) fn begin_search(&mut self, next_seq: u64, limit: u64) -> bool {
-        let is_due = next_seq >= self.search_at;
+    pub(super) fn begin_scan(&mut self, next_seq: u64, limit: u64) -> bool {
+        let is_due = next_seq >= self.scan_at;
         if is_due {
-            self.search_at = next_seq + (limit / SEARCH_DIVISOR).max(1);
+            self.scan_at = next_seq + (limit / SCAN_DIVISOR).max(1);
         }
         is_due
     }
 
-    /// Forces another search, because the last one missed some entries.
+    /// Forces another scan, because the last one missed some entries.
     pub(super) fn invalidate(&mut self) {
         self.soonest = 0;
     }
 
-    /// Resets the expiry times at the start of a search, which then adds the remaining entries
+    /// Resets the expiry times at the start of a scan, which then adds the remaining entries
     /// again.
     pub(super) fn restart(&mut self) {
-        *self = Self { search_at: self.search_at, ..Self::new() };
+        *self = Self { scan_at: self.scan_at, ..Self::new() };
     }
 }

@@ -51,7 +51,7 @@ struct FeedState {
     oldest_ms: u64,
     /// The last commit, with the dispatcher's state.
     commit: (u64, Arc<Vec<u8>>),
-    /// A checkpoint has asked for a newer commit, so the next one must not be skipped.
+    /// A checkpoint has asked for a newer commit, so the next commit must not be skipped.
     state_wanted: bool,
     opened: bool,
 }
@@ -98,14 +98,14 @@ impl Feed {
     }
 
     /// Adds new items, and evicts the oldest ones beyond the memory limits. The log calls this once
-    /// per group of frames.
+    /// for each group of frames that it has written together.
     pub(super) fn push(&self, new_items: &mut Vec<PendingItem>, end: u64) {
         {
             let mut state = self.state.lock();
             if state.next == state.processed && state.ring.is_empty() && state.next >= state.front {
                 state.oldest_ms = wall_ms();
             }
-            state.bytes += new_items.iter().map(|waiting| waiting.bytes).sum::<usize>();
+            state.bytes += new_items.iter().map(|item| item.bytes).sum::<usize>();
             state.ring.extend(new_items.drain(..));
             state.end = end;
             while state.bytes > self.settings.feed_bytes
@@ -196,7 +196,7 @@ impl Feed {
         state.state_wanted = false;
     }
 
-    /// The commit that the next checkpoint stores.
+    /// Returns the commit for a checkpoint to store, and asks the dispatcher for a newer one.
     pub(super) fn checkpoint(&self) -> (u64, Arc<Vec<u8>>) {
         let mut state = self.state.lock();
         state.state_wanted = true;

@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(found, [b"one".to_vec(), b"two".to_vec()]);
     }
 
-    /// STO-3: a damaged state folder is reported with its path. The node does not start empty.
+    /// STO-3: opening a damaged state folder fails, so the node does not start with an empty state.
     #[test]
     fn a_damaged_state_folder_is_refused() {
         let folder = tempfile::tempdir().expect("a folder");

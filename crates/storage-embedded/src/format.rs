@@ -170,16 +170,16 @@ pub(super) fn read_queue_frame(metadata: &[u8]) -> Result<(QueueKey, u64), Stora
 
 // === entries whose PUBREC has arrived ===
 
-pub(super) fn received_frame(key: &QueueKey, incarnation: u64, seqs: &[u64]) -> Bytes {
+pub(super) fn pubrec_frame(key: &QueueKey, incarnation: u64, seqs: &[u64]) -> Bytes {
     let mut out = queue_metadata(key, incarnation, 8 * seqs.len());
     seqs.iter().for_each(|seq| out.put_u64_le(*seq));
     out.into()
 }
 
-pub(super) fn read_received_frame(
+pub(super) fn read_pubrec_frame(
     metadata: &[u8],
 ) -> Result<(QueueKey, u64, Vec<u64>), StorageError> {
-    let mut reader = open_record("received frame", metadata)?;
+    let mut reader = open_record("PUBREC frame", metadata)?;
     let (key, incarnation) = read_queue(&mut reader)?;
     let mut seqs = Vec::with_capacity(reader.len() / 8);
     while !reader.is_empty() {
@@ -327,7 +327,7 @@ mod tests {
     #[test]
     fn metadata_is_decoded_as_it_was_encoded() {
         let seqs = [1, 5, u64::MAX];
-        let read = read_received_frame(&received_frame(&client(), 7, &seqs)).expect("reads");
+        let read = read_pubrec_frame(&pubrec_frame(&client(), 7, &seqs)).expect("reads");
         assert_eq!(read, (client(), 7, seqs.to_vec()));
         let range = PacketIdRange { first_seq: 9, first_id: PacketId::MAX, count: 64 };
         let read = read_id_range_frame(&id_range_frame(&client(), 8, &range)).expect("reads");

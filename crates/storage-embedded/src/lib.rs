@@ -81,6 +81,7 @@ impl Embedded {
         let last = self.checkpointer.write(CheckpointKind::Final);
         self.checkpointer.projection.flush();
         self.checkpointer.projection.close();
+        // After a clean shutdown, the LOCK file no longer marks the folder as in use.
         if let Some(lock) = self.lock.lock().take()
             && last.is_ok()
             && let Err(error) = lock.end_use()

@@ -59,7 +59,7 @@ impl WriteBatch {
 /// A callback that receives a key and its value, and returns whether the scan should continue.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, StorageError>;
 
-/// The rows of one space in order of their keys.
+/// The key-value pairs of one space, in order of their keys.
 pub(super) type Rows = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StorageError>> + Send>;
 
 pub(super) trait Projection: Send + Sync + fmt::Debug {
@@ -74,7 +74,8 @@ pub(super) trait Projection: Send + Sync + fmt::Debug {
         visit: Visit<'_>,
     ) -> Result<(), StorageError>;
 
-    /// The current rows of all spaces. Later changes do not affect them, not even `delete_below`.
+    /// The current contents of all spaces. Later changes do not affect them, not even
+    /// `delete_below`.
     fn snapshot(&self) -> Result<Vec<(Space, Rows)>, StorageError>;
 
     /// Applies all changes or none. They are durable after the next `sync`.

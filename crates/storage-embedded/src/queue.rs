@@ -28,8 +28,8 @@ const TRIMMED_MAX: usize = 65_535;
 /// Memory use of an entry without its message.
 const ENTRY_BYTES: usize = 96;
 
-/// Size of an entry without topic, properties and payload, for retention by size.
-const RECORD_BYTES: u64 = 32;
+/// For size limits, an entry counts as its topic, properties and payload plus this many bytes.
+const OVERHEAD_BYTES: u64 = 32;
 
 #[derive(Debug)]
 pub(super) struct Queue {
@@ -43,14 +43,14 @@ pub(super) struct Queue {
     stored_below: u64,
     /// The first unacknowledged entry, according to the projection.
     stored_floor: u64,
-    /// Entries removed by the queue limit while they may have been in flight. They are counted as
-    /// dropped only if the client never acknowledges them.
+    /// Entries removed from a full queue (by the limit, or because they had expired) while they may
+    /// have been in flight. They are counted as dropped only if the client never acknowledges them.
     trimmed: BTreeSet<u64>,
     /// Entries below this sequence number may have been sent before the last crash.
     maybe_sent_below: u64,
     expiries: ExpiryOrder,
     /// The queue is full and may contain expired entries. The next checkpoint removes them.
-    search_due: bool,
+    scan_due: bool,
     /// The number of entries acknowledged since the last checkpoint. After a crash, they would be
     /// in the queue again.
     pub(super) acked: u64,
@@ -61,7 +61,7 @@ pub(super) struct Queue {
     /// The size limit, if this queue belongs to an integration. Such a queue keeps entries after
     /// they were sent, so that the integration can rewind. Sent and unsent entries together are its
     /// *history*. `meta.sent_below` is the integration's position.
-    history_bytes: Option<u64>,
+    max_history_bytes: Option<u64>,
     /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
 }
@@ -71,8 +71,8 @@ const KEPT_CAPACITY: usize = 4096;
 /// When memory is short, each queue may keep this many bytes of messages in memory.
 const HOT_BYTES_UNDER_PRESSURE: usize = 16 << 10;
 /// If an integration is more than this many messages behind, new ones are evicted from memory at
-/// once. They would not be read in time, and evicting many of them together would delay the
-/// dispatcher.
+/// once. They would be evicted anyway before the integration reads them, and evicting many of them
+/// together would delay the dispatcher.
 const HOT_INTEGRATION_LAG: u64 = 20_000;
 
 fn hot_cost(entry: &QueueEntry) -> usize {
@@ -81,9 +81,9 @@ fn hot_cost(entry: &QueueEntry) -> usize {
     ENTRY_BYTES + batch.body().len() / batch.len().max(1)
 }
 
-/// The size that counts for retention by size.
+/// The size of an entry, as counted against a size limit.
 fn size(entry: &QueueEntry) -> u64 {
-    entry.message.batch().message_bytes(entry.message.index()) as u64 + RECORD_BYTES
+    entry.message.batch().message_bytes(entry.message.index()) as u64 + OVERHEAD_BYTES
 }
 
 fn range_end(range: &PacketIdRange) -> u64 {
@@ -111,11 +111,11 @@ impl Queue {
             trimmed: BTreeSet::new(),
             maybe_sent_below: 0,
             expiries: ExpiryOrder::unknown(),
-            search_due: false,
+            scan_due: false,
             acked: 0,
             dirty: false,
             closing: false,
-            history_bytes: None,
+            max_history_bytes: None,
             lost: 0,
         }
     }
@@ -123,7 +123,7 @@ impl Queue {
     /// Makes this the queue of an integration. Until [`Self::limit_history`] sets the real size
     /// limit, the limit is `u64::MAX`, and nothing is removed.
     pub(super) fn with_history(self) -> Self {
-        Self { history_bytes: Some(u64::MAX), ..self }
+        Self { max_history_bytes: Some(u64::MAX), ..self }
     }
 
     /// Called after a crash. It is unknown which of the reserved packet ids were used, so all of
@@ -148,8 +148,11 @@ impl Queue {
 
     /// How the memory counters change when the queue is removed.
     pub(super) fn removal_delta(&self) -> CounterDelta {
-        let packed = -(self.chunks.unstored_bytes() as isize);
-        CounterDelta { hot: -(self.hot_bytes as isize), packed, ..CounterDelta::default() }
+        CounterDelta {
+            hot_bytes: -(self.hot_bytes as isize),
+            unstored_chunk_bytes: -(self.chunks.unstored_bytes() as isize),
+            ..CounterDelta::default()
+        }
     }
 
     /// The first unacknowledged entry, or `next_seq` if there is none.
@@ -159,7 +162,8 @@ impl Queue {
 
     // === append ===
 
-    /// Adds the entries that are not in the queue yet. Their expiry times must be set.
+    /// Adds the entries that are not in the queue yet. The caller must have applied the queue's
+    /// time to live to entries without an expiry time.
     pub(super) fn append(
         &mut self,
         mut entries: Vec<QueueEntry>,
@@ -179,7 +183,7 @@ impl Queue {
             self.expiries.add(entry.expires_at_ms);
             let cost = hot_cost(&entry);
             self.hot_bytes += cost;
-            delta.hot += cost as isize;
+            delta.hot_bytes += cost as isize;
             self.hot.push_back(entry);
         }
         self.meta.unacked.extend(first_seq, count);
@@ -191,14 +195,14 @@ impl Queue {
             }
             QueueLimit::Bytes(max_bytes) => {
                 let sizes = self.hot.range((first_seq - self.hot_first) as usize..).map(size);
-                let max_bytes = self.history_bytes.unwrap_or(max_bytes);
-                match self.history_bytes {
+                let max_bytes = self.max_history_bytes.unwrap_or(max_bytes);
+                match self.max_history_bytes {
                     // The integration has not started yet, for example during recovery.
                     Some(u64::MAX) => self.meta.extents.add_without_limit(first_seq, sizes),
                     Some(_) | None => self.meta.extents.add(first_seq, sizes, max_bytes),
                 }
-                while let Some(end) = self.meta.extents.pop_above(max_bytes) {
-                    match self.history_bytes {
+                while let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) {
+                    match self.max_history_bytes {
                         Some(_) => self.remove_history(end, &mut delta),
                         None => while self.trim(end, &mut delta) {},
                     }
@@ -214,7 +218,7 @@ impl Queue {
             self.pack(log_range, &mut delta);
             self.drop_hot_below(self.meta.next_seq, &mut delta);
         }
-        self.drop_chunks(&mut delta);
+        self.drop_chunks_below_floor(&mut delta);
         (appended, delta)
     }
 
@@ -234,13 +238,13 @@ impl Queue {
             self.chunks.push(seq, &packed);
         }
         self.chunks.extend_to(self.meta.next_seq);
-        delta.packed += self.chunks.unstored_bytes() as isize - before as isize;
+        delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
     }
 
-    fn drop_chunks(&mut self, delta: &mut CounterDelta) {
+    fn drop_chunks_below_floor(&mut self, delta: &mut CounterDelta) {
         let before = self.chunks.unstored_bytes();
         self.chunks.drop_below(self.floor());
-        delta.packed += self.chunks.unstored_bytes() as isize - before as isize;
+        delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
     }
 
     /// How many of these entries are already in the queue.
@@ -269,7 +273,7 @@ impl Queue {
         if self.depth() <= limit || !self.expiries.may_hide_expired(now_ms) {
             return limit;
         }
-        self.search_due |= self.expiries.begin_search(self.meta.next_seq, limit);
+        self.scan_due |= self.expiries.begin_scan(self.meta.next_seq, limit);
         limit.saturating_mul(2)
     }
 
@@ -317,7 +321,7 @@ impl Queue {
             let cost = hot_cost(&entry);
             self.hot_first += 1;
             self.hot_bytes -= cost;
-            delta.hot -= cost as isize;
+            delta.hot_bytes -= cost as isize;
         }
         if self.hot.is_empty() {
             self.hot_first = self.meta.next_seq;
@@ -331,7 +335,7 @@ impl Queue {
     // === the queue of an integration ===
 
     fn is_lagging_integration(&self) -> bool {
-        self.history_bytes.is_some()
+        self.max_history_bytes.is_some()
             && self.meta.next_seq.saturating_sub(self.meta.sent_below) > HOT_INTEGRATION_LAG
     }
 
@@ -345,7 +349,7 @@ impl Queue {
         ttl_ms: Option<u64>,
         log_range: &LogRange,
     ) -> Option<CounterDelta> {
-        let max_bytes = self.history_bytes.filter(|bytes| *bytes != u64::MAX)?;
+        let max_bytes = self.max_history_bytes.filter(|bytes| *bytes != u64::MAX)?;
         let item = |pointer: &QueuePointer| &batch.items[pointer.item as usize];
         let source = |pointer: &QueuePointer| SourceId {
             incarnation: batch.incarnation,
@@ -377,17 +381,17 @@ impl Queue {
             entry.expires_at_ms = messages.expires_at_ms(pointer.index as usize).or(default);
             self.chunks.push(seq, &entry);
         }
-        let packed = self.chunks.unstored_bytes() as isize - before as isize;
+        let added_bytes = self.chunks.unstored_bytes() as isize - before as isize;
         self.set_last_source(last);
         self.meta.unacked.extend(first_seq, pointers.len() as u64);
         self.meta.next_seq += pointers.len() as u64;
         self.hot_first = self.meta.next_seq;
         let sizes = pointers.iter().map(|pointer| {
-            item(pointer).1.batch().message_bytes(pointer.index as usize) as u64 + RECORD_BYTES
+            item(pointer).1.batch().message_bytes(pointer.index as usize) as u64 + OVERHEAD_BYTES
         });
         self.meta.extents.add(first_seq, sizes, max_bytes);
         let mut delta = self.limit_history(max_bytes);
-        delta.packed += packed;
+        delta.unstored_chunk_bytes += added_bytes;
         Some(delta)
     }
 
@@ -402,8 +406,8 @@ impl Queue {
 
     pub(super) fn limit_history(&mut self, max_bytes: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
-        self.history_bytes = Some(max_bytes);
-        while let Some(end) = self.meta.extents.pop_above(max_bytes) {
+        self.max_history_bytes = Some(max_bytes);
+        while let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) {
             self.remove_history(end, &mut delta);
         }
         self.prune_metadata(&mut delta);
@@ -417,7 +421,7 @@ impl Queue {
         delta.dropped += unsent;
         self.lost += unsent;
         self.drop_hot_below(self.floor(), delta);
-        self.drop_chunks(delta);
+        self.drop_chunks_below_floor(delta);
     }
 
     /// Marks everything below `next_seq` as sent and evicts it from memory.
@@ -474,7 +478,7 @@ impl Queue {
 
     /// Removes the chunks, size extents, packet id ranges and PUBREC marks below the floor.
     fn prune_metadata(&mut self, delta: &mut CounterDelta) {
-        self.drop_chunks(delta);
+        self.drop_chunks_below_floor(delta);
         let floor = self.floor();
         self.meta.extents.forget_below(floor);
         while self.meta.id_ranges.front().is_some_and(|range| range_end(range) <= floor) {
@@ -504,7 +508,7 @@ impl Queue {
     }
 
     /// Entries from this sequence number on were never sent.
-    fn sent_below(&self) -> u64 {
+    fn never_sent_from(&self) -> u64 {
         let reserved = self.meta.id_ranges.back().map_or(0, range_end).min(self.meta.next_seq);
         match self.meta.sent_below_exact {
             true => self.meta.sent_below,
@@ -516,7 +520,7 @@ impl Queue {
     /// they are lost. Returns the state of the queue, and the number of these entries.
     pub(super) fn attach(&mut self) -> (QueueState, u64) {
         let lost = std::mem::take(&mut self.trimmed).len() as u64;
-        let sent_below = self.sent_below();
+        let sent_below = self.never_sent_from();
         let is_in_use = |range: &&PacketIdRange| {
             let unacked = self.meta.unacked.above(range.first_seq.saturating_sub(1)).next();
             unacked.unwrap_or(self.meta.next_seq) < range_end(range)
@@ -538,7 +542,7 @@ impl Queue {
 
     /// The number of messages that are lost when the queue is removed.
     pub(super) fn lost_on_removal(&self) -> u64 {
-        if self.history_bytes.is_some() {
+        if self.max_history_bytes.is_some() {
             let IntegrationProgress { position, next_seq, .. } = self.progress();
             return next_seq - position;
         }
@@ -594,8 +598,8 @@ impl Queue {
     // === expired entries in a full queue ===
 
     /// Whether expired entries must be removed. Resets the flag.
-    pub(super) fn take_search_due(&mut self) -> bool {
-        std::mem::take(&mut self.search_due)
+    pub(super) fn take_scan_due(&mut self) -> bool {
+        std::mem::take(&mut self.scan_due)
     }
 
     /// Removes expired entries, and then the oldest ones above the limit. `cold` describes the
@@ -607,7 +611,7 @@ impl Queue {
             at_ms: entry.expires_at_ms,
             qos: entry.delivery.qos,
         });
-        let (sent_below, mut seen) = (self.sent_below(), 0);
+        let (sent_below, mut seen) = (self.never_sent_from(), 0);
         self.expiries.restart();
         let cold = cold.iter().copied().filter(|entry| entry.seq < self.hot_first);
         for entry in cold.chain(hot).filter(|entry| self.meta.unacked.contains(entry.seq)) {
@@ -649,7 +653,7 @@ impl Queue {
         let (before, mut chunks) = (self.chunks.unstored_bytes(), Vec::new());
         let mut put = |first, record| chunks.push((first, record));
         let deleted = self.chunks.write_unstored(&self.meta.unacked, &mut put);
-        delta.packed += self.chunks.unstored_bytes() as isize - before as isize;
+        delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
         self.stored_floor = self.floor();
         self.acked = 0;
         (ChunkChanges { chunks, list_changed: self.chunks.take_changed(), deleted }, delta)
@@ -667,7 +671,7 @@ impl Queue {
         let mut delta = CounterDelta::default();
         let before = self.chunks.unstored_bytes();
         self.chunks.finish_batch(stored.is_some(), deleted);
-        delta.packed += self.chunks.unstored_bytes() as isize - before as isize;
+        delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
         if let Some(below) = stored.filter(|_| evict != Evict::Nothing) {
             let keep_from = if evict == Evict::All { below } else { self.stored_below };
             self.stored_below = self.stored_below.max(below);

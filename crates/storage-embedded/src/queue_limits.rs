@@ -87,7 +87,7 @@ impl SizeExtents {
 
     /// If the total size exceeds `max_bytes`, removes the oldest extent and returns its end. The
     /// newest extent always stays.
-    pub(super) fn pop_above(&mut self, max_bytes: u64) -> Option<u64> {
+    pub(super) fn pop_if_over_limit(&mut self, max_bytes: u64) -> Option<u64> {
         if self.bytes <= max_bytes || self.extents.len() < 2 {
             return None;
         }
@@ -146,10 +146,10 @@ mod tests {
     fn the_oldest_extent_is_removed_above_the_limit() {
         let mut extents = SizeExtents::default();
         extents.add(1, (0..640).map(|_| 10), 6400);
-        assert_eq!(extents.pop_above(6400), None);
+        assert_eq!(extents.pop_if_over_limit(6400), None);
         extents.add(641, std::iter::once(10), 6400);
-        assert_eq!(extents.pop_above(6400), Some(11));
-        assert_eq!(extents.pop_above(6400), None);
+        assert_eq!(extents.pop_if_over_limit(6400), Some(11));
+        assert_eq!(extents.pop_if_over_limit(6400), None);
         extents.forget_below(11);
         assert_eq!(extents.iter().next(), Some((21, 100)));
         extents.forget_below(30);

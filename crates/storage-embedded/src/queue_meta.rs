@@ -21,12 +21,14 @@ pub(super) struct QueueMeta {
     /// Entries below this sequence number were sent, as last reported by the connection or
     /// integration that reads the queue.
     pub(super) sent_below: u64,
-    /// Set if nothing from `sent_below` on was sent, because the connection reported this position
-    /// after its last reservation of packet ids.
+    /// Set if it is certain that no entry at or above `sent_below` was sent, for example because
+    /// the connection reported the value when it closed. Otherwise, any entry with a reserved
+    /// packet id may have been sent, too.
     pub(super) sent_below_exact: bool,
-    /// The source of the newest entry from each partition. `append` skips entries up to it as
-    /// duplicates.
+    /// For each partition of the log, the position of the last message that was added to the queue.
+    /// `append` skips messages up to that position as duplicates.
     pub(super) last_sources: Vec<SourceId>,
+    /// The reserved packet ids.
     pub(super) id_ranges: VecDeque<PacketIdRange>,
     pub(super) unacked: Ranges,
     /// QoS 2 entries whose PUBREC is stored. After a crash, an entry that is listed here can be
@@ -40,9 +42,9 @@ pub(super) struct QueueMeta {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct CounterDelta {
     /// Change in the memory used by messages.
-    pub(super) hot: isize,
+    pub(super) hot_bytes: isize,
     /// Change in the size of chunks that are not stored yet.
-    pub(super) packed: isize,
+    pub(super) unstored_chunk_bytes: isize,
     /// Entries removed by the queue limit.
     pub(super) dropped: u64,
     /// Expired entries that were removed from a full queue.
@@ -51,7 +53,7 @@ pub(super) struct CounterDelta {
     pub(super) damaged: u64,
 }
 
-/// The expiry time of one entry, as collected by a search for expired entries.
+/// The expiry time of one entry, as collected by a scan for expired entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Expiry {
     pub(super) seq: u64,
@@ -81,7 +83,7 @@ pub(super) enum MemoryPressure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Evict {
     Nothing,
-    /// Messages that the previous checkpoint has already stored.
+    /// Messages that the previous regular checkpoint has already stored.
     Older,
     All,
 }

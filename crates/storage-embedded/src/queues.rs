@@ -17,7 +17,7 @@ use sluice_storage::{
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
 use super::chunks::{Chunk, PageSources};
-use super::format::{read_id_range_frame, read_queue_frame, read_received_frame};
+use super::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
 use super::queue::Queue;
 use super::queue_limits::QueueLimit;
 use super::queue_meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
@@ -150,11 +150,12 @@ impl Queues {
 
     /// Applies `delta` to the memory counters and to the metrics of dropped messages.
     pub(super) fn apply_delta(&self, key: &QueueKey, delta: CounterDelta) {
-        if delta.hot != 0 {
-            self.hot.fetch_add(delta.hot as i64, Ordering::Relaxed);
+        if delta.hot_bytes != 0 {
+            self.hot.fetch_add(delta.hot_bytes as i64, Ordering::Relaxed);
         }
-        if delta.packed != 0 {
-            self.unstored_chunk_bytes.fetch_add(delta.packed as i64, Ordering::Relaxed);
+        if delta.unstored_chunk_bytes != 0 {
+            self.unstored_chunk_bytes
+                .fetch_add(delta.unstored_chunk_bytes as i64, Ordering::Relaxed);
         }
         for (reason, lost) in [
             (DropReason::QueueLimitExceeded, delta.dropped),
@@ -175,7 +176,7 @@ impl Queues {
         self.shard(&key).queues.insert(key, queue);
     }
 
-    /// Called after the log has been replayed, unless the last shutdown was clean.
+    /// Calls [`Queue::recover`] on every queue. Used after a crash, once the log has been replayed.
     pub(super) fn recovered(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
@@ -213,7 +214,7 @@ impl Queues {
                 self.apply_remove(offset, &key, incarnation);
             }
             FrameKind::Pubrec => {
-                let (key, incarnation, seqs) = read_received_frame(metadata)?;
+                let (key, incarnation, seqs) = read_pubrec_frame(metadata)?;
                 self.modify(&key, incarnation, |queue| queue.mark_received(&seqs));
             }
             FrameKind::PacketIdRange => {
@@ -313,10 +314,10 @@ impl Queues {
             delta.dropped = 0;
             queue.forget_trimmed();
         }
-        let (search_due, queue_number) = (queue.take_search_due(), queue.meta.number);
+        let (scan_due, queue_number) = (queue.take_scan_due(), queue.meta.number);
         drop(shard);
         self.apply_delta(&key, delta);
-        if search_due {
+        if scan_due {
             self.expiry_scans.lock().push((key, queue_number));
         }
         appended
@@ -479,8 +480,8 @@ impl Queues {
         self.apply_delta(key, delta);
     }
 
-    /// Called when a removal is written to the log. From now on, `open` must go through the log,
-    /// too, so that the two stay in order.
+    /// Called when a removal is written to the log. From now on, [`Self::attach`] fails, so a
+    /// request to open the queue is also written to the log, and is applied after the removal.
     pub(super) fn mark_closing(&self, key: &QueueKey, incarnation: u64) {
         if let Some(queue) = self.shard(key).find(key, incarnation) {
             queue.closing = true;

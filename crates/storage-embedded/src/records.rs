@@ -22,7 +22,7 @@ pub(super) struct Checkpoint {
     pub(super) log: u64,
     /// All frames below this log offset that change tables or queues are applied to the projection.
     pub(super) applied: u64,
-    /// The consumer's last commit, and the dispatcher's state at that offset.
+    /// The log offset of the dispatcher's last commit, and its state at that offset.
     pub(super) committed: u64,
     pub(super) state: Vec<u8>,
     /// Set by a clean shutdown: no message was sent to a client after this checkpoint.
@@ -71,8 +71,9 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<(u64, &[u8]), StorageError> {
 const QUEUE_VERSION: u8 = 2;
 /// The value of an unused field.
 const RESERVED: u64 = u64::MAX;
-/// A list of up to this many chunks is part of the queue record. A longer list has its own record,
-/// which is written only when the list changes.
+/// Each queue has a list of its chunks (the records that store its entries). A list of up to this
+/// many chunks is part of the queue record. A longer list has its own record, which is written only
+/// when the list changes.
 const SHORT_LIST: usize = 8;
 
 pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8> {
@@ -134,6 +135,7 @@ pub(super) fn read_queue(
         sent_below_exact: reader.u8()? == 1,
         ..QueueMeta::default()
     };
+    // Skip the reserved field.
     reader.u64()?;
     for _ in 0..reader.u32()? {
         let incarnation = reader.u64()?;

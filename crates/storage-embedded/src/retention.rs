@@ -75,8 +75,9 @@ impl Retention {
         Self { floor, copying: None, relocated, hold: Weak::new() }
     }
 
-    /// Starts the copy of the current segment again. After an error, messages that were taken from
-    /// the list may not be stored, and earlier copies that were not synced may be lost.
+    /// Makes the next checkpoint copy the current segment from the beginning. After an error,
+    /// messages that were already removed from `SegmentCopy::left` may not have been stored, and
+    /// earlier copies that were not synced may be lost.
     pub(super) fn restart_copy(&mut self) {
         self.copying = None;
     }
@@ -101,8 +102,8 @@ impl Checkpointer {
         synced: bool,
     ) -> Result<(), StorageError> {
         let mut is_synced = synced;
-        // Raise the limit by the size of the largest integration queue. An integration often needs
-        // most messages in the log, so copying them would free no space.
+        // Raise the limit by the size of the largest integration queue. Such a queue often contains
+        // most of the messages in the log, so relocating them would free no space.
         let max_bytes = self.retain_bytes.saturating_add(self.queues.largest_history_bytes());
         loop {
             let segments = self.wal.segments();
@@ -175,8 +176,9 @@ impl Checkpointer {
         })
     }
 
-    /// All positions in this part of the log that queues point to, in ascending order. This
-    /// includes entries acknowledged since the last checkpoint, because a crash would restore them.
+    /// The messages in this part of the log that queues point to, as log offset and index in the
+    /// batch, in ascending order. This includes entries acknowledged since the last checkpoint,
+    /// because a crash would restore them.
     fn pointers(&self, range: &Range<u64>) -> Result<Vec<(u64, u32)>, StorageError> {
         let mut records = Vec::new();
         for shard in self.queues.shards() {

@@ -33,15 +33,15 @@ pub struct EmbeddedSettings {
     pub shared_bytes: Option<u64>,
     pub shared_ttl: Option<Duration>,
     /// Size limit for queued messages in memory. Above it, messages are evicted early. Above twice
-    /// the limit, new messages are not kept in memory. A checkpoint starts early when the chunks of
-    /// queue entries that await a checkpoint exceed this size.
+    /// the limit, new messages are not kept in memory. The same limit applies separately to the
+    /// encoded queue entries that are not in the database yet: above it, a checkpoint starts early.
     pub hot_bytes: u64,
     /// Size limit for table rows that no checkpoint has stored yet. Above it, further rows are
     /// rejected (`NotStored`) until a checkpoint succeeds.
     pub row_bytes: u64,
     /// Size limit of the log. Above it, messages that queues still need are copied out of the
     /// oldest segments, which are then removed. Messages that have not been dispatched yet always
-    /// stay (IN-8). The size of the largest queue of an integration is added to this limit.
+    /// stay (IN-8). The size of the largest integration queue is added to this limit.
     pub retain_bytes: u64,
     /// fjall's block cache. A small one is enough: only consecutive pages of a queue read the same
     /// block twice.

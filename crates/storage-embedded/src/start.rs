@@ -30,11 +30,11 @@ use super::tables::{EmbeddedTables, Tables};
 use super::wal::{Disk, FolderLock, FrameKind, RealDisk, Wal};
 use super::{Driver, Embedded, EmbeddedSettings, format_file};
 
-/// The pause after a checkpoint is the checkpoint's duration times this factor. This limits the CPU
-/// time that checkpoints use when many queues are busy.
+/// Unless the next checkpoint is urgent, the pause after a checkpoint is at least its duration
+/// times this factor. This limits the CPU time that checkpoints use when many queues are busy.
 const PAUSE_FACTOR: u32 = 9;
-/// The maximum pause. After a crash, everything since the last checkpoint is routed again before
-/// clients can connect.
+/// The upper limit for the pause that results from [`PAUSE_FACTOR`]. It is short because after a
+/// crash, everything since the last checkpoint is routed again before clients can connect.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// The minimum pause before a checkpoint that stores which messages subscribers have acknowledged.
 const ACK_PAUSE: Duration = Duration::from_millis(50);
@@ -187,7 +187,8 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
             last_regular = started;
         }
         let kind = if is_regular { CheckpointKind::Regular } else { CheckpointKind::Early };
-        // A failed checkpoint has freed no memory, so starting the next one early would not help.
+        // Treat a failed checkpoint as slow. It has freed no memory, so the next one would
+        // otherwise be triggered immediately.
         took = if checkpointer.write(kind).is_ok() { started.elapsed() } else { every };
     }
 }
@@ -216,8 +217,8 @@ fn recover(
                 format!("the log contains a record at {offset}, but there is no state folder");
             return Err(StorageError::Damaged(text));
         }
-        // Collect the decisions, such as which member of a shared group got a message, that the
-        // dispatcher must not make again during the replay.
+        // Collect the dispatcher's decisions about which member of a shared group got a message. It
+        // must not choose again when it routes these messages a second time.
         if kind == FrameKind::Direct && offset >= checkpoint.committed {
             let (.., copies) = read_direct_frame(&metadata)?;
             let position = Position { partition: 0, offset };

@@ -45,8 +45,8 @@ pub(super) struct Tables {
     tables: [Mutex<TableState>; Table::ALL.len()],
     /// Size of the rows that are newer than the projection.
     dirty_bytes: AtomicU64,
-    /// Rows of `ROUTING_TABLES` that are newer than the consumer's commit, in order. The projection
-    /// receives them only together with a later commit.
+    /// Rows of `ROUTING_TABLES` that are newer than the dispatcher's last commit, in order. The
+    /// projection receives them only together with a later commit.
     after_commit: Mutex<VecDeque<(u64, Row)>>,
 }
 
@@ -68,7 +68,7 @@ impl Tables {
         self.dirty_bytes.load(Ordering::Relaxed)
     }
 
-    /// Saves a durable row for the next checkpoint.
+    /// Keeps a durable row in memory until a checkpoint stores it.
     pub(super) fn record_row(&self, offset: u64, row: &Row) {
         // A row is a slice of its frame. Copying it allows the frame to be freed.
         let key = Bytes::copy_from_slice(&row.key);
@@ -91,8 +91,8 @@ impl Tables {
         }
     }
 
-    /// Called when the consumer has committed `offset`. The next checkpoint may now store the rows
-    /// of the routing tables below it.
+    /// Called when the dispatcher has committed `offset`. The next checkpoint may now store the
+    /// rows of the routing tables below it.
     pub(super) fn committed(&self, offset: u64) {
         let mut after_commit = self.after_commit.lock();
         while after_commit.front().is_some_and(|(at, _)| *at < offset) {
@@ -109,8 +109,8 @@ impl Tables {
     }
 
     /// Sets the observer of a table. The observer of subscriptions immediately receives the rows
-    /// after the last commit, which `load` omits. For retained messages, the consumer delivers
-    /// those rows when it reaches them.
+    /// after the last commit, which `load` omits. The observer of retained messages receives those
+    /// rows when the dispatcher reaches them in the log.
     pub(super) fn set_observer(&self, table: Table, observer: Arc<dyn TableObserver>) {
         if table == Table::Subscriptions {
             let after_commit = self.after_commit.lock();

@@ -84,10 +84,10 @@ fn read_batch(journal: &mut impl Read) -> Option<()> {
     for _ in 0..items {
         read_item(journal, &mut hash)?;
     }
-    let ends = read(journal)? == [END];
+    let has_end_tag = read(journal)? == [END];
     let checksum = u64::from_le_bytes(read(journal)?);
     let trailer: [u8; 4] = read(journal)?;
-    (ends && checksum == hash.digest() && trailer == TRAILER).then_some(())
+    (has_end_tag && checksum == hash.digest() && trailer == TRAILER).then_some(())
 }
 
 fn read_item(journal: &mut impl Read, hash: &mut Xxh3) -> Option<()> {
@@ -165,7 +165,7 @@ mod tests {
         let name = journal.file_name().expect("a name").to_owned();
         let valid = valid_len(&journal);
         assert!(valid > 20 * SECTOR, "the journal is too short: {valid}");
-        let mut newest_found = 0;
+        let mut previous_found = 0;
         // Starts at the end, because each round truncates the journal.
         let sectors: Vec<u64> = (0..=valid / SECTOR).rev().step_by(3).chain([0]).collect();
         for sector in sectors {
@@ -181,10 +181,10 @@ mod tests {
             truncate(folder.path()).expect("truncates");
             assert!(valid_len(&torn) <= sector * SECTOR, "sector {sector}");
             let found = last_batch(folder.path());
-            assert!(found < BATCHES && (newest_found == 0 || found <= newest_found));
-            newest_found = found;
+            assert!(found < BATCHES && (previous_found == 0 || found <= previous_found));
+            previous_found = found;
         }
-        assert_eq!(newest_found, 0, "without its first sector, the journal has no batches");
+        assert_eq!(previous_found, 0, "without its first sector, the journal has no batches");
     }
 
     #[test]

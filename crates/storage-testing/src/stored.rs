@@ -10,11 +10,12 @@ use std::path::Path;
 const WRITE: &str = "SLUICE_TESTS_WRITE_DATA";
 
 /// Compares the records in `folder` with `samples`, which the current code has encoded. The path is
-/// relative to the test's crate. There is a file for each release, with the name and the bytes of
-/// one record in each line.
+/// relative to the test's crate. The folder has one file for each release. Each line contains the
+/// name of a record and its bytes in hexadecimal.
 ///
 /// `read` receives the name and the bytes of a record. It decodes the record according to its name,
-/// and returns a text with all of its fields, which is then compared.
+/// and returns a string with all of its fields. A stored record and the sample with the same name
+/// must produce the same string.
 ///
 /// # Panics
 ///
@@ -32,7 +33,7 @@ pub fn check(folder: &Path, samples: &[(&str, Vec<u8>)], read: impl Fn(&str, &[u
     for entry in fs::read_dir(folder).expect("the folder exists") {
         let path = entry.expect("can be listed").path();
         for line in fs::read_to_string(&path).expect("can be read").lines() {
-            let (name, digits) = line.split_once(' ').expect("a name and digits");
+            let (name, digits) = line.split_once(' ').expect("a name and hexadecimal bytes");
             let sample = samples.get(name).expect("the current code has a sample with this name");
             let location = format!("{name} in {}", path.display());
             assert_eq!(read(name, &from_hex(digits)), read(name, sample), "{location}");

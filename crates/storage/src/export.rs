@@ -12,7 +12,7 @@ use super::record::MessageRef;
 use super::traits::{LogItem, QueueState, QueuedMessage, StorageError};
 
 /// A backup fails if its [`ReturnedMessages`] exceed this size.
-const RETURNED_BYTES: usize = 64 << 20;
+const MAX_RETURNED_BYTES: usize = 64 << 20;
 
 /// A callback for each message of a queue. It also gets the packet id if the message may already
 /// have been sent to the client.
@@ -39,8 +39,8 @@ pub trait ClusterExport: Send + Sync {
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError>;
 
-    /// Starts to collect [`ReturnedMessages`] from the log, and continues until the result is
-    /// dropped. Returns `None` if the result of an earlier call still exists.
+    /// Starts to collect [`ReturnedMessages`] from the log, and continues until the returned `Arc`
+    /// is dropped. Returns `None` if an earlier call is still collecting.
     fn collect_returned(&self) -> Option<Arc<ReturnedMessages>>;
 }
 
@@ -79,7 +79,7 @@ impl ReturnedMessages {
         for (index, copy) in deliveries.iter().enumerate() {
             if let CopyOrigin::Moved(moved) = &copy.origin
                 && moved.from.queue.client().is_some()
-                && collected.bytes <= RETURNED_BYTES
+                && collected.bytes <= MAX_RETURNED_BYTES
                 && collected.entries.insert((Arc::clone(&moved.from), moved.seq))
             {
                 let message = MessageRef::new(Arc::clone(batch), index).detached();
@@ -89,11 +89,11 @@ impl ReturnedMessages {
         }
     }
 
-    /// Takes the collected messages, each with its group number. Fails if they exceeded the size
-    /// limit.
+    /// Takes the collected messages, each with the hash of its group's filter. Fails if they
+    /// exceeded the size limit.
     pub fn take(&self) -> Result<Vec<(u64, MessageRef)>, StorageError> {
         let collected = std::mem::take(&mut *self.0.lock());
-        if collected.bytes > RETURNED_BYTES {
+        if collected.bytes > MAX_RETURNED_BYTES {
             let text = "shared subscribers returned too many messages; try the backup again later";
             return Err(StorageError::Unavailable(text.into()));
         }

@@ -32,7 +32,7 @@ pub struct SourceQueue {
 pub struct MovedFrom {
     pub from: Arc<SourceQueue>,
     pub seq: u64,
-    /// The shared group of the message.
+    /// The hash of the filter of the message's shared group.
     pub group: u64,
 }
 
@@ -57,7 +57,7 @@ impl DirectCopy {
         }
     }
 
-    /// The shared group that the message belongs to.
+    /// The hash of the filter of the message's shared group, if it has one.
     pub fn group(&self) -> Option<u64> {
         match &self.origin {
             CopyOrigin::Retained => None,

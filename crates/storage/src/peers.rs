@@ -12,7 +12,7 @@ use crate::cluster::{FailureDetector, Members, MembershipRecord, hash_name};
 
 /// If this node does not read back its own heartbeats for this long, it assumes that Kafka is
 /// unavailable, and declares no other node failed.
-const OWN_HEARTBEAT_MS: u64 = 3000;
+const OWN_HEARTBEAT_TIMEOUT_MS: u64 = 3000;
 
 #[derive(Debug)]
 pub struct Peers {
@@ -31,7 +31,7 @@ pub struct Peers {
     commit: AtomicU64,
     /// The compacted Kafka topics contain all table rows below this offset. The next heartbeat
     /// reports it, if this node is the table writer.
-    tables: AtomicU64,
+    tables_written_below: AtomicU64,
     decided_below: u64,
 }
 
@@ -50,12 +50,12 @@ impl Peers {
             run,
             members: watch::Sender::new(Arc::new(members)),
             fenced: watch::Sender::new(None),
-            failures: Mutex::new(FailureDetector::new(timeout_ms, OWN_HEARTBEAT_MS)),
+            failures: Mutex::new(FailureDetector::new(timeout_ms, OWN_HEARTBEAT_TIMEOUT_MS)),
             started: Instant::now(),
             joined: AtomicBool::new(false),
             has_seen_other_heartbeat: AtomicBool::new(false),
             commit: AtomicU64::new(0),
-            tables: AtomicU64::new(0),
+            tables_written_below: AtomicU64::new(0),
             decided_below,
         }
     }
@@ -181,9 +181,9 @@ impl Peers {
     }
 
     /// Records the offsets of a stored commit, which the next heartbeat reports.
-    pub fn record_commit(&self, commit: u64, tables: u64) {
+    pub fn record_commit(&self, commit: u64, tables_written_below: u64) {
         self.commit.fetch_max(commit, Ordering::Release);
-        self.tables.fetch_max(tables, Ordering::Release);
+        self.tables_written_below.fetch_max(tables_written_below, Ordering::Release);
     }
 
     /// The heartbeat that this node writes every second.
@@ -191,7 +191,10 @@ impl Peers {
         MembershipRecord::Heartbeat {
             node: self.node.to_string(),
             commit: self.commit.load(Ordering::Acquire),
-            tables: if self.is_table_writer() { self.tables.load(Ordering::Acquire) } else { 0 },
+            tables: match self.is_table_writer() {
+                true => self.tables_written_below.load(Ordering::Acquire),
+                false => 0,
+            },
         }
     }
 

@@ -37,9 +37,10 @@ const EXPIRES: u8 = 0b0010_0000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publisher {
     pub client_id: ClientId,
-    /// Identifies the session. It is the log position of the claim that created the session.
+    /// Identifies the session. It is the epoch of the session's first connection.
     pub incarnation: u64,
-    /// Identifies the connection. It is the log position of the connection's claim.
+    /// Identifies the connection. Later connections of a client have higher epochs. In a cluster,
+    /// it is the log offset of the connection's claim.
     pub epoch: u64,
 }
 
@@ -472,11 +473,10 @@ mod tests {
     #[test]
     fn truncated_batches_and_unknown_versions_are_rejected() {
         let body = sample().finish().body().clone();
-        let whole = [28 + 4, body.len()];
         for len in 0..body.len() {
             let parsed = Batch::parse(body.slice(..len));
             let ends_between_messages = parsed.as_ref().is_ok_and(|batch| batch.len() < 2);
-            assert!(parsed.is_err() || ends_between_messages, "cut at {len} of {whole:?}");
+            assert!(parsed.is_err() || ends_between_messages, "cut at {len} of {}", body.len());
         }
         let mut other = body.to_vec();
         other[0] = 2;

@@ -15,8 +15,8 @@ pub fn retained_row(message: &MessageRef) -> Row {
     let view = message.view();
     let key = Bytes::copy_from_slice(view.topic.as_bytes());
     let value = (!view.payload.is_empty()).then(|| {
-        let alone = message.detached();
-        let body = alone.batch().body();
+        let detached = message.detached();
+        let body = detached.batch().body();
         let mut value = Vec::with_capacity(1 + body.len());
         value.push(VERSION);
         value.extend_from_slice(body);

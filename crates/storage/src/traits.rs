@@ -1,7 +1,7 @@
 //! The traits that storage engines implement, and their types.
 //!
-//! The documentation of each trait is its complete contract. `sluice-storage-testing` has a test
-//! for every guarantee.
+//! The documentation of each trait is its complete contract. `sluice-storage-testing` has the
+//! contract tests that every engine must pass.
 
 use std::fmt;
 use std::future::Future;
@@ -42,8 +42,8 @@ pub enum StorageError {
 }
 
 /// A position in one partition of the log. Positions only increase, even across restarts. An engine
-/// that has removed a torn tail (an incomplete last write) continues above it, so no offset is used
-/// twice in one incarnation.
+/// that has removed a torn tail (an incomplete last write) skips the offsets of that write, so no
+/// offset is used twice in one incarnation.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
 )]
@@ -64,7 +64,7 @@ pub struct SourceId {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// Settles when the record survives a power failure (embedded engine: `fdatasync`; Kafka:
+    /// Settles once the record would survive a power failure (embedded engine: `fdatasync`; Kafka:
     /// `acks=all`).
     Durable,
     /// Settles when the position of the record is known. A crash may lose it (QoS 0).
@@ -98,7 +98,8 @@ pub enum LogItem {
     /// Messages and PUBRELs of one publisher, in order.
     Publishes(Arc<Batch>),
     /// Copies that a node has created and addressed to one queue or session: retained messages, and
-    /// messages of a shared group for the selected member.
+    /// messages of a shared group for the selected member. `incarnation` is that of the queue or
+    /// session.
     Direct { to: QueueKey, incarnation: u64, batch: Arc<Batch>, deliveries: Arc<[DirectCopy]> },
 }
 
@@ -120,6 +121,7 @@ pub struct DirectCopy {
 
 #[derive(Clone, Debug)]
 pub struct LogBatch {
+    /// The incarnation of the log.
     pub incarnation: u64,
     /// Changes that apply before the items are routed, in order.
     pub changes: Vec<(Position, ClusterChange)>,
@@ -156,7 +158,7 @@ pub struct Committed {
 ///
 /// * Appends of one publisher are stored, settled and consumed in the order of the calls. `append`
 ///   never blocks, so the caller must limit the number of pending appends.
-/// * `Durable` appends settle when the record survives a crash, and `Relaxed` ones when its
+/// * `Durable` appends settle once the record would survive a crash, and `Relaxed` ones when its
 ///   position is known. The consumer sees a batch only after it has settled as `Stored`.
 /// * After a crash, the log contains every `Durable` record that was settled as `Stored`. It may
 ///   contain others.
@@ -219,8 +221,8 @@ pub trait PublishLog: Send + Sync {
     /// The position of the next record. All settled records are below it.
     fn end(&self, partition: u32) -> Position;
 
-    /// The size of the records awaiting dispatch, and the age of the oldest one in milliseconds. If
-    /// either is too high, clients are slowed down (IN-8).
+    /// The size in bytes of the records awaiting dispatch, and the age of the oldest one in
+    /// milliseconds. If either is too high, clients are slowed down (IN-8).
     fn lag(&self) -> (u64, u64);
 
     /// Why the log cannot store messages, or `None` if it can.
@@ -234,8 +236,8 @@ pub trait PublishLog: Send + Sync {
 
 pub trait LogConsumer: Send {
     /// Waits for the next batch. This call also confirms that the previous batch was processed.
-    /// Each batch has a higher `end` than the previous one, and the last one reaches the end of the
-    /// log.
+    /// Each batch has a higher `end` than the previous one. Once the consumer has caught up, `end`
+    /// is the end of the log.
     ///
     /// Cancel safe: yes.
     fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>>;
@@ -259,6 +261,7 @@ pub enum Table {
     Subscriptions = 2,
     Retained = 3,
     Credentials = 4,
+    /// The rules that block clients.
     Blocked = 5,
     Settings = 6,
     /// Integrations, and the messages that their targets have rejected.
@@ -299,15 +302,17 @@ pub struct Row {
 pub trait TableObserver: Send + Sync {
     fn apply(&self, position: Position, row: &Row);
 
-    /// In a cluster, called instead of `apply` for the row of a retained message. Returns `false`
-    /// if the row is outdated, in which case it must not be stored either.
+    /// In a cluster, called instead of `apply` for the row of a retained message. Applies the row
+    /// and returns `true`, unless a later connection of the same client has already published a
+    /// retained message on that topic. Then it returns `false`, and the engine must not store the
+    /// row.
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);
         true
     }
 
-    /// The current value of a key and its position. Called only if the table's resolver needs the
-    /// previous value.
+    /// Returns the log offset and the value of the key's current row. Called only if the table's
+    /// resolver needs the previous value.
     fn current_value(&self, _key: &[u8]) -> Option<(u64, Bytes)> {
         None
     }
@@ -434,7 +439,7 @@ pub struct QueueState {
     /// Entries below this sequence number may already have been sent. They are sent again with
     /// DUP=1.
     pub sent_below: u64,
-    /// The packet ids of unacknowledged entries, in order.
+    /// The reserved ranges of packet ids that cover unacknowledged or future entries, in order.
     pub id_ranges: Vec<PacketIdRange>,
 }
 
@@ -509,9 +514,10 @@ pub struct IntegrationProgress {
 ///   it. If a crash removes the end of a queue, it also removes the commits that cover the lost
 ///   entries, so the replay adds the entries again. The replay must route them in the same way.
 ///   Then each entry gets the same sequence number, packet id and `received` flag as before.
-/// * Above the limit, the oldest entries are removed and counted as `Queue limit exceeded` (DEV-5).
-///   Entries whose PUBREC has arrived stay. A removed entry that may be in flight is counted only
-///   if it is never acknowledged.
+/// * When a queue exceeds its limit, the oldest entries are removed and counted as
+///   `Queue limit exceeded` (DEV-5). Entries that the connection has reported as sent, or whose
+///   PUBREC has arrived, are kept. A removed entry may have been sent but not yet reported; it is
+///   counted only if it is never acknowledged.
 /// * Entries without an expiry time get the configured time to live, counted from the time of
 ///   receipt (DEV-6).
 /// * `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
@@ -527,20 +533,20 @@ pub trait DurableQueues: Send + Sync {
     ///
     /// In a cluster, several nodes can own the queue in turn. After this call, calls from earlier
     /// connections have no effect.
-    fn open_as(
+    fn open_with_epoch(
         &self,
         queue: &QueueKey,
         incarnation: u64,
         epoch: u64,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>>;
 
-    /// Like [`Self::open_as`], but does not fence other connections.
+    /// Like [`Self::open_with_epoch`], but does not fence other connections.
     fn open(
         &self,
         queue: &QueueKey,
         incarnation: u64,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
-        self.open_as(queue, incarnation, 0)
+        self.open_with_epoch(queue, incarnation, 0)
     }
 
     /// Appends to many queues. The results are in the same order.
@@ -701,7 +707,7 @@ impl fmt::Debug for dyn DurableQueues {
 
 /// A rate limit for the whole cluster (QUO-1).
 pub trait TokenBucket: Send + Sync {
-    /// Takes up to `n` tokens, and returns how many.
+    /// Takes up to `n` tokens, and returns the number taken.
     fn draw(&self, n: u64) -> BoxFuture<'_, Result<u64, StorageError>>;
 
     /// Like [`Self::draw`], without waiting. Returns `None` if the bucket is in another process,
@@ -710,7 +716,7 @@ pub trait TokenBucket: Send + Sync {
         None
     }
 
-    /// Returns unused tokens. The capacity is not exceeded.
+    /// Puts unused tokens back into the bucket, up to its capacity.
     fn give_back(&self, n: u64) -> BoxFuture<'_, Result<(), StorageError>>;
 }
 
@@ -736,7 +742,8 @@ pub trait DropStats: Send + Sync {
     fn delete(&self) -> BoxFuture<'_, Result<(), StorageError>>;
 }
 
-/// The client or group that owns a Kafka topic, and the incarnation. `None`: any incarnation.
+/// The client or group that owns a Kafka topic, and the incarnation of its queue. `None` matches
+/// any incarnation.
 pub type TopicOwner = (QueueKey, Option<u64>);
 
 /// The Kafka topics of APPLICATION clients and groups. A topic is left over if Kafka was

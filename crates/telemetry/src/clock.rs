@@ -17,7 +17,7 @@ static START: RwLock<Option<Instant>> = RwLock::new(None);
 static FOLLOWS_TOKIO: AtomicBool = AtomicBool::new(false);
 /// The time that [`wall_ms`] returns right after a call of [`follow_tokio`].
 const START_MS: u64 = 1_700_000_000_000;
-/// See [`accept_forward_jump`].
+/// How far [`expiry_ms`] may be ahead of [`steady_ms`]. Set by [`accept_forward_jump`].
 static EXPIRY_FORWARD_MS: AtomicI64 = AtomicI64::new(0);
 
 /// Milliseconds since 1970-01-01 UTC.

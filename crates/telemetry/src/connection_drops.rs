@@ -13,9 +13,11 @@ use parking_lot::Mutex;
 use super::drop_reason::{Direction, DropReason, dropped};
 use super::drop_stats;
 
-/// Maximum number of counters of one connection. Further drops are counted with a lock.
+/// Maximum number of counters of one connection. Drops without a counter go through
+/// `record_dropped`, which takes a lock.
 const COUNTERS_PER_CONNECTION: usize = 4;
-/// Maximum number of counters of all connections. Further drops are counted with a lock.
+/// Maximum number of counters of all connections together. Beyond it, `record_dropped` is used,
+/// too.
 const COUNTERS_MAX: usize = 100_000;
 
 /// Drops that the statistics task has not collected yet.

@@ -39,7 +39,8 @@ named_values! {
 static COUNTS: [[AtomicU64; Direction::ALL.len()]; DropReason::ALL.len()] =
     [const { [const { AtomicU64::new(0) }; Direction::ALL.len()] }; DropReason::ALL.len()];
 
-/// Counts `n` dropped messages. All code that drops messages must call this function.
+/// Counts `n` dropped messages. All code that drops messages must call this function, directly or
+/// through `record_dropped` or `ConnectionDrops::count`.
 pub fn dropped(reason: DropReason, direction: Direction, n: u64) {
     COUNTS[reason as usize][direction as usize].fetch_add(n, Ordering::Relaxed);
 }

@@ -2,11 +2,11 @@
 //! which topic, why and when.
 //!
 //! Each drop is counted in one of several shards, or by the connection itself
-//! (`connection_drops`). Once a second, a task adds these counts to one table. The work for a
-//! dropped message therefore depends neither on the size of the table nor on the clock. Drops
-//! without a row of their own (because they have no client and topic, a limit was reached, or they
-//! are too old) are counted in rows without client and topic. Unless [`clear`] was called, the sum
-//! of all rows is equal to the metric `droppedMsgs_total`.
+//! (`connection_drops`). Once a second, a task adds these counts to one table. Counting a drop
+//! therefore neither touches the table nor reads the clock. Drops without a row of their own
+//! (because they have no client and topic, a limit was reached, or they are too old) are
+//! *unattributed*: they are counted in rows with an empty client and topic. Unless [`clear`] was
+//! called, the sum of all rows is equal to the metric `droppedMsgs_total`.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -101,8 +101,8 @@ pub struct Cursor {
 #[derive(Debug)]
 pub struct Changes {
     pub rows: Vec<DroppedRow>,
-    /// Whether `rows` contains the whole table. If so, all other rows that the caller has seen have
-    /// been removed.
+    /// Whether `rows` contains the whole table. If so, the caller must replace its copy of the
+    /// table, because rows may have been removed.
     pub is_complete: bool,
     /// For the next call of [`changes`].
     pub cursor: Cursor,
@@ -238,8 +238,8 @@ impl Table {
         });
     }
 
-    /// Returns rows that changed at `from_ms` or later. With `include_empty`, this includes counts
-    /// of unattributed drops that have become 0.
+    /// Returns rows that changed at `from_ms` or later. With `include_empty`, this includes rows of
+    /// unattributed drops whose count has fallen to 0.
     fn since(&self, from_ms: u64, include_empty: bool) -> Vec<DroppedRow> {
         self.select(from_ms, include_empty, |_, _| true)
     }

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub struct Throttle {
     period_ms: u64,
-    /// How long before it is due a line may be written. To allow a burst of n lines, this is n - 1
-    /// periods.
+    /// How much earlier than `next_ms` a line may be written. To allow a burst of n lines, this is
+    /// n - 1 periods.
     burst_ms: u64,
     /// When the next line is due, in milliseconds. The clock starts at 1 when the process first
     /// uses any throttle.

@@ -32,12 +32,12 @@ const NODE_NAME: &str = "sluice-import";
 const CHUNK_SIZE: usize = 1000;
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the import waits for other nodes to leave the cluster.
-const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stores everything, or nothing if some of it already exists and `overwrite` is not set. If the
 /// import is interrupted, no node starts until it is repeated.
 ///
-/// Returns the names of the credentials that Sluice has in addition to the imported ones.
+/// Returns the names of the existing credentials that are not part of the import.
 pub fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
     if let Some(longest) = import.sessions.iter().max_by_key(|session| session.queue.len()) {
         let queue = QueueKey::Device(longest.client_id.clone());
@@ -52,7 +52,7 @@ fn with_stores<T>(
     store: impl AsyncFnOnce(&Config, Stores) -> Result<T, BoxError>,
 ) -> Result<T, BoxError> {
     if config.storage.engine == EngineKind::Cluster {
-        // A running node with the same name would be excluded from the cluster.
+        // Do not use the configured node name: a running node with that name would be fenced.
         config.service.id = Arc::from(NODE_NAME);
     }
     let run = || {
@@ -91,8 +91,8 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     if let Some(peers) = &stores.peers
         && let Err(error) = wait_until_alone(peers).await
     {
-        // Leave the cluster cleanly. Until then, the running nodes expect this process to do part
-        // of their work.
+        // Leave the cluster cleanly. As long as this process is a member, the running nodes leave
+        // part of the work to it.
         engine.stop(STOP_TIMEOUT).await?;
         return Err(error);
     }
@@ -114,9 +114,9 @@ async fn wait_until_alone(peers: &Peers) -> Result<(), BoxError> {
     let is_other = |name: &&str| *name != &**peers.node();
     let other =
         |members: &Members| members.alive().map(|(name, _)| name).find(is_other).map(str::to_owned);
-    let known =
+    let alone_or_other_is_alive =
         members.wait_for(|members| other(members).is_none() || peers.has_seen_other_heartbeat());
-    drop(timeout(FAILURE_TIMEOUT, known).await);
+    drop(timeout(OTHER_NODES_TIMEOUT, alone_or_other_is_alive).await);
     match other(&peers.members()) {
         None => Ok(()),
         Some(node) => Err(format!("node {node} is running; stop all nodes first").into()),
@@ -141,8 +141,8 @@ async fn store(
     let names = credentials.iter().map(name_of);
     let names = names.chain(other_credentials.iter().map(|draft| draft.name.as_str()));
     let imported: HashSet<&str> = names.clone().map(str::trim).collect();
-    let others = security.credentials().into_iter().map(|old| old.name.clone());
-    let others = others.filter(|name| !imported.contains(name.as_str())).collect();
+    let old_names = security.credentials().into_iter().map(|old| old.name.clone());
+    let not_imported = old_names.filter(|name| !imported.contains(name.as_str())).collect();
     // A repeated import replaces the data that the interrupted one has stored.
     if !overwrite && !is_repeated {
         let existing = names.filter(|name| security.credential_by_name(name).is_some());
@@ -156,7 +156,8 @@ async fn store(
     }
     refuse_conflicts(&security, &other_credentials)?;
     let mut writer = Writer::new(config, stores);
-    // This can refuse the import, so it must run before the marker is stored.
+    // This fails if the log still contains unrouted messages. It must run before the marker is
+    // stored, because the marker prevents the broker from starting and routing them.
     writer.process_log().await?;
     writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
     let names: Vec<String> = credentials.iter().map(|one| name_of(one).to_owned()).collect();
@@ -177,7 +178,7 @@ async fn store(
         writer.store_sessions(sessions).await?;
     }
     writer.finish(IncompleteMarker::deletion()).await?;
-    Ok(others)
+    Ok(not_imported)
 }
 
 /// Tells the operator what to do about an error that leaves the [`IncompleteMarker`] in storage.

@@ -164,11 +164,11 @@ async fn store_sessions(
 ) -> Result<Vec<(QueueKey, u64)>, BoxError> {
     // The ID of an integration's message contains the incarnation. If the old incarnation were
     // reused, the target could discard new messages as duplicates.
-    let repeats_ids = |(incarnation, (id, old)): (u64, &(ClientId, OfflineSession))| {
+    let reuses_incarnation = |(incarnation, (id, old)): (u64, &(ClientId, OfflineSession))| {
         is_integration(id.as_str()) && incarnation == old.incarnation
     };
     let mut first = writer.next_incarnation();
-    while (first..).zip(sessions).any(repeats_ids) {
+    while (first..).zip(sessions).any(reuses_incarnation) {
         writer.advance_log().await?;
         first = writer.next_incarnation();
     }

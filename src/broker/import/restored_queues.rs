@@ -52,9 +52,9 @@ impl RestoredQueues {
     /// Creates empty queues with these incarnations.
     pub(super) async fn create(&mut self, queues: &[(QueueKey, u64)]) -> Result<(), BoxError> {
         for chunk in queues.chunks(PARALLEL_QUEUES) {
-            let opened = chunk
-                .iter()
-                .map(|(key, incarnation)| self.store.open_as(key, *incarnation, *incarnation));
+            let opened = chunk.iter().map(|(key, incarnation)| {
+                self.store.open_with_epoch(key, *incarnation, *incarnation)
+            });
             match try_join_all(opened).await {
                 Ok(states) if states.iter().all(|state| state.next_seq == 1) => {}
                 Ok(_) | Err(StorageError::Fenced) => {

@@ -105,7 +105,8 @@ impl Writer {
     }
 
     /// Skips the messages that are still in the log of a cluster, and waits until no node would
-    /// read them again. Afterwards, the tables contain all rows.
+    /// read them again. Afterwards, all table rows in the log have been copied to their Kafka
+    /// topics.
     pub(super) async fn discard_log(&mut self) -> Result<(), BoxError> {
         let Some(peers) = self.stores.peers.clone() else { return Ok(()) };
         // Wait until all stopped nodes are removed from the cluster. Otherwise, the next node to
@@ -122,7 +123,7 @@ impl Writer {
     /// Waits until Kafka and Redis can no longer lose anything that was written.
     pub(super) async fn wait_until_durable(&mut self) -> Result<(), BoxError> {
         let (queues, written) = (Arc::clone(&self.stores.queues), Instant::now());
-        // The next commit contains the current state.
+        // Force a commit, so that the current dispatcher state is stored.
         self.advance_log().await?;
         self.discard_log().await?;
         self.skip_until(|| queues.durable_before().is_some_and(|safe| safe >= written)).await
@@ -146,7 +147,7 @@ impl Writer {
     }
 
     /// Deletes the backlogs of all shared groups. From the next commit on, the state of the
-    /// dispatcher contains only the new ones.
+    /// dispatcher contains only the backlogs in `new`.
     pub(super) fn replace_backlogs(&mut self, new: &[(QueueKey, u64)]) -> Result<(), BoxError> {
         let state = std::mem::replace(&mut self.state, GroupBacklogs::restored_state(new));
         let (_, old) = GroupBacklogs::decode(&Committed { state, ..Committed::default() }, 0)?;
@@ -158,7 +159,7 @@ impl Writer {
 
     /// Appends an empty record, which increases the next incarnation and causes a commit.
     pub(super) async fn advance_log(&mut self) -> Result<(), BoxError> {
-        self.put_now(Vec::new()).await
+        self.put_record(Vec::new()).await
     }
 
     /// The incarnation for the next session: the offset of the end of the log. The sessions of one
@@ -183,21 +184,22 @@ impl Writer {
         self.put(others).await
     }
 
-    /// Stores rows in several steps, because a single record would be too large.
+    /// Stores rows and processes the log. The rows are split over several records if a single
+    /// record would be too large.
     pub(super) async fn put(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (mut next, mut bytes) = (Vec::new(), 0);
         for row in rows {
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             next.push(row);
             if bytes > BATCH_BYTES {
-                self.put_now(std::mem::take(&mut next)).await?;
+                self.put_record(std::mem::take(&mut next)).await?;
                 bytes = 0;
             }
         }
-        self.put_now(next).await
+        self.put_record(next).await
     }
 
-    async fn put_now(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
+    async fn put_record(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         self.append_rows(rows).await?;
         self.process_log().await
     }

@@ -45,7 +45,7 @@ pub(crate) struct HttpTarget {
     request_format: RequestFormat,
 }
 
-/// Which messages one request contains.
+/// How messages are grouped into requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequestFormat {
     Single,

@@ -153,7 +153,7 @@ async fn templates_fill_the_url_the_headers_and_the_body() {
 }
 
 #[tokio::test]
-async fn values_cannot_change_the_path_of_the_url() {
+async fn template_values_cannot_cause_path_traversal() {
     let server = Server::start(|_| status(200)).await;
     let client =
         json!({"restEndpointUrl": "/devices/${levels[1]}${levels[2]}/state?q=${levels[3]}"});

@@ -50,9 +50,10 @@ pub(crate) struct MqttTarget {
 }
 
 struct Broker {
-    /// The value of [`ORIGIN`] in all messages that this bridge sends or receives. It is random,
-    /// because bridges of different brokers can have the same client ID. It changes at every
-    /// restart, so a message from before the restart can cross the bridge once more.
+    /// Identifies this bridge in the [`ORIGIN`] user property, which it adds to every message that
+    /// it sends or receives. It is random, because bridges of different brokers can have the same
+    /// client ID. It changes at every restart, so a message from before the restart can cross the
+    /// bridge once more.
     origin_id: String,
     endpoint: Endpoint,
     connect: Connect,
@@ -78,7 +79,7 @@ impl MqttTarget {
         let receiver = Receiver::read(settings);
         let broker = Broker::read(settings, permissions)?;
         if receiver.is_some() && !broker.connect.version.is_v5() {
-            let reason = "needs clientConfiguration.mqttVersion = 5, which prevents loops";
+            let reason = "needs clientConfiguration.mqttVersion = 5 to detect message loops";
             settings.error(receiver::FILTERS, reason);
         }
         Some(Self {
@@ -215,7 +216,7 @@ impl Broker {
         let version = ProtocolVersion::from_level(version)?;
         let keep_alive_s = settings.number("clientConfiguration.keepAliveSec", 60, 0..=65_535);
         let timeout_s = settings.number("clientConfiguration.connectTimeoutSec", 10, 1..=600);
-        // Accepted for TBMQ compatibility, but ignored: the caller decides when to retry.
+        // Accepted for TBMQ compatibility, but ignored: Sluice uses its own retry delays.
         settings.value("clientConfiguration.reconnectPeriodSec");
         let tls = has_tls.then(|| credentials::checked(settings, HOST, credentials.tls.load()));
         let only_public_addresses = permissions.only_public_addresses;

@@ -1,8 +1,8 @@
 //! The inbound half of an MQTT bridge: receives messages from the other broker.
 //!
 //! The receiver has a connection of its own with a persistent session, so the other broker keeps
-//! messages while this one is down. The receiver acknowledges a message when the [`Inbox`] has
-//! stored it.
+//! messages while Sluice is down. The receiver acknowledges a message when the [`Inbox`] has stored
+//! it.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -30,12 +30,13 @@ pub(super) const FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const TOPIC: &str = "clientConfiguration.receiveTopicName";
 
 /// The user property that prevents loops. A bridge adds it to every message, using
-/// [`Broker::origin_id`] as the value. On outgoing messages, a two-way bridge adds a second one
-/// whose value is its client ID. A bridge never sends a message that already carries its origin ID,
-/// and ignores received messages that carry its origin ID or client ID.
+/// [`Broker::origin_id`] as the value. On outgoing messages, a two-way bridge adds the property a
+/// second time, with its client ID, which does not change at a restart. A bridge never sends a
+/// message that already carries its origin ID, and ignores received messages that carry its origin
+/// ID or client ID.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
-/// How long the other broker keeps messages while this one is down.
+/// How long the other broker keeps messages while Sluice is down.
 const SESSION_EXPIRY_S: u32 = 7 * 24 * 3600;
 /// How many messages the other broker sends before the first one is acknowledged.
 const RECEIVE_MAXIMUM: u16 = 1000;
@@ -102,10 +103,10 @@ impl Receiver {
         session.write(&[subscribe(&self.filters, RetainHandling::SendIfNew)]).await?;
         loop {
             let mut pending = Vec::new();
-            while let Some(packet) =
+            while let Some(work) =
                 session.next(|packet| self.handle(&packet, &mut unreleased, broker, inbox))?
             {
-                pending.push(packet);
+                pending.push(work);
             }
             let mut acks = Vec::new();
             for Pending { storing, ack } in pending {
@@ -159,9 +160,9 @@ impl Receiver {
     ) -> Result<Pending, SessionError> {
         let (storing, ack) = match packet {
             Packet::Publish(publish) => {
-                let is_repeated = publish.qos == QoS::ExactlyOnce
+                let is_duplicate = publish.qos == QoS::ExactlyOnce
                     && publish.packet_id.is_some_and(|id| unreleased.contains(&id));
-                let message = if is_repeated { None } else { self.message(publish, broker) };
+                let message = if is_duplicate { None } else { self.message(publish, broker) };
                 let kind = match publish.qos {
                     QoS::ExactlyOnce => AckKind::Pubrec,
                     QoS::AtMostOnce | QoS::AtLeastOnce => AckKind::Puback,
@@ -192,10 +193,12 @@ impl Receiver {
     /// other broker has kept from an earlier configuration.
     fn message(&self, publish: &Publish<'_>, broker: &Broker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
-        let own =
+        let markers =
             [client_id, &broker.origin_id].map(|value| ForwardedProperty::User(ORIGIN, value));
-        let is_own = forwarded_properties(&publish.properties).any(|one| own.contains(&one));
-        if is_own || !self.filters.iter().any(|filter| matches(filter.plain(), publish.topic)) {
+        let has_looped_back =
+            forwarded_properties(&publish.properties).any(|property| markers.contains(&property));
+        let is_wanted = |filter: &TopicFilter| matches(filter.plain(), publish.topic);
+        if has_looped_back || !self.filters.iter().any(is_wanted) {
             return None;
         }
         let topic = self.local_topic(publish);
@@ -205,8 +208,8 @@ impl Receiver {
             return None;
         };
         let mut properties = publish.properties.to_vec();
-        // This fails only for strings above 64 KiB.
-        put_forwarded_property(&mut properties, own[1]).ok();
+        // Add the origin ID. This fails only for strings longer than 64 KiB.
+        put_forwarded_property(&mut properties, markers[1]).ok();
         Some(ReceivedMessage {
             topic,
             payload: publish.payload.to_vec(),

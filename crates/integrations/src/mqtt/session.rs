@@ -211,8 +211,9 @@ impl Session {
             self.ping().await?;
             at_most_once.into_iter().for_each(|index| outcomes[index] = Some(Outcome::Delivered));
         }
-        // If the broker has accepted another message since, it denies only this topic: give up on
-        // the message. Otherwise, it may be denying everything: retry later.
+        // If the broker has accepted another message since it first denied this topic, only the
+        // topic is forbidden, so reject the message. Otherwise, the broker may be denying all
+        // messages, so retry later.
         for index in denied {
             let reason = ReasonCode::NotAuthorized.text();
             match self.denials.has_accepted_since_denying(&messages[index].topic) {
@@ -336,7 +337,8 @@ impl Session {
         }
     }
 
-    /// Handles the next packet that was received completely.
+    /// Passes the next packet in the read buffer to `handle`. Returns `None` if the buffer holds no
+    /// complete packet.
     pub(super) fn next<T>(
         &mut self,
         handle: impl FnOnce(Packet<'_>) -> Result<T, SessionError>,
@@ -414,7 +416,7 @@ mod tests {
         const PUBACK: [u8; 4] = [0x40, 2, 0, 1];
         let (mut session, mut broker) = session();
         let acknowledge = async {
-            // The packet has 9 bytes in addition to its payload.
+            // Read the whole packet of 100,000 bytes: 9 bytes of headers, and the payload.
             for _ in 0..100 {
                 tokio::time::sleep(RESPONSE_TIMEOUT / 20).await;
                 broker.read_exact(&mut [0; 1000]).await.expect("the connection is open");

@@ -101,7 +101,8 @@ async fn a_message_that_loops_back_is_not_sent_again() {
     for bridge in [&first, &second] {
         assert_eq!(bridge.deliver(&[sent.clone()]).await, Ok(vec![Outcome::Delivered]));
         let received = subscriber.receive(1).await;
-        // Mosquitto prints only one value for each name.
+        // `mosquitto_sub` prints only one value per property name, so collect the bridges' user
+        // properties one at a time.
         let properties = received[0]["properties"]["user-properties"].as_object().cloned();
         let property = |(name, value): (String, Value)| Some((name, value.as_str()?.to_owned()));
         sent.user_properties.extend(properties.into_iter().flatten().filter_map(property));

@@ -18,7 +18,8 @@ fn program(name: &str) -> PathBuf {
     installed.filter(|path| path.exists()).max().unwrap_or_else(|| name.into())
 }
 
-/// PostgreSQL refuses to run as root.
+/// Builds the command for a PostgreSQL program. If root owns `folder`, the program runs as the user
+/// `postgres`, because PostgreSQL refuses to run as root.
 fn command(name: &str, folder: &Path) -> Command {
     let owner = folder.metadata().expect("the folder exists").uid();
     if owner != 0 {
@@ -34,7 +35,8 @@ async fn postgresql() -> Option<Server> {
     postgresql_with(&[]).await
 }
 
-/// `files`: names and contents of files in the data folder.
+/// Starts a server, after writing `files` (name and content) to its data folder. Returns `None` if
+/// PostgreSQL is not installed.
 async fn postgresql_with(files: &[(&str, &str)]) -> Option<Server> {
     if !is_installed(&program("postgres").to_string_lossy()) {
         return None;
@@ -156,7 +158,7 @@ async fn the_check_reports_which_setting_is_wrong() {
     }
 }
 
-/// INT-7: the server accepts this user only with TLS, a client certificate and a password.
+/// INT-7: the server accepts the user `secured` only with TLS, a client certificate and a password.
 #[tokio::test]
 async fn rows_are_sent_over_tls() {
     let [server_identity, client_identity] = ["127.0.0.1", "client"]
@@ -219,7 +221,7 @@ async fn rows_that_an_index_or_a_trigger_refuses_are_rejected() {
     assert_eq!(outcomes[1..], [Outcome::Rejected("refused".into()), Outcome::Delivered]);
 }
 
-/// The trigger raises the error with which a server prevents a wraparound of transaction IDs.
+/// The trigger simulates a server that refuses all writes to prevent transaction ID wraparound.
 #[tokio::test]
 async fn messages_wait_while_the_server_refuses_all_writes() {
     let Some(server) = postgresql().await else { return };

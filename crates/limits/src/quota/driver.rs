@@ -122,7 +122,7 @@ impl Quota {
         }
         if let Err(error) = with_timeout(self.bucket.give_back(unused)).await {
             // The bucket may have received the tokens. Using them here as well would exceed the
-            // limit, so they are lost: at most one block.
+            // limit, so discard them. This usually loses at most one block.
             self.set_unavailable(&error);
             self.drawn.notify_waiters();
         }

@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The minimum shows how many tokens were not needed since the last return, and can be returned now
-/// (QUO-7).
+/// The token count, and the lowest count since tokens were last returned to the bucket. The lowest
+/// count is the number of tokens that were never needed, and can therefore be returned (QUO-7).
 #[derive(Debug, Default)]
 pub(super) struct Lease(AtomicU64);
 

@@ -1,5 +1,6 @@
-//! One node's part of the token bucket that a cluster shares. The node leases tokens in blocks, so
-//! that a PUBLISH usually costs an atomic operation instead of a round trip (QUO-1 to QUO-9).
+//! A rate limit for the whole cluster, based on a token bucket that all nodes share. Each node
+//! leases tokens in blocks, so that a PUBLISH usually costs an atomic operation instead of a round
+//! trip (QUO-1 to QUO-9).
 //!
 //! Sessions charge the quota for PUBLISHes, Wills and retained messages; routing charges it for the
 //! copies sent to subscribers. [`Quota::run`], which the broker starts, draws tokens from the
@@ -109,8 +110,8 @@ pub enum Attempt {
     Wait,
 }
 
-/// Tokens that were taken in advance for several copies. [`Quota::release`] returns the unused
-/// ones.
+/// Tokens that were taken in advance for the copies of messages that are sent to subscribers.
+/// [`Quota::release`] returns the unused ones.
 #[derive(Debug)]
 #[must_use]
 pub struct TokenReservation {
@@ -145,8 +146,8 @@ impl TokenReservation {
 struct BucketState {
     /// The last draw found the bucket empty: do not draw again before this time.
     back_off_until: Option<Instant>,
-    /// The time of the last draw, if it got fewer tokens than requested or probably emptied the
-    /// bucket.
+    /// The time of the last draw, if tokens were *scarce*: the draw got fewer than requested, or
+    /// probably emptied the bucket.
     scarce_at: Option<Instant>,
     unavailable_since: Option<Instant>,
     /// Tokens that tasks wait for.

@@ -41,8 +41,8 @@ impl FaultyBucket {
     }
 
     async fn respond(&self) -> Result<(), StorageError> {
-        let now = self.concurrent.fetch_add(1, Ordering::Relaxed) + 1;
-        self.max_concurrent.fetch_max(now, Ordering::Relaxed);
+        let concurrent = self.concurrent.fetch_add(1, Ordering::Relaxed) + 1;
+        self.max_concurrent.fetch_max(concurrent, Ordering::Relaxed);
         let delay = *self.delay.lock();
         tokio::time::sleep(delay).await;
         while self.hangs.load(Ordering::Relaxed) {
@@ -317,7 +317,8 @@ async fn messages_that_cannot_wait_are_charged_later() {
 }
 
 /// QUO-1, QUO-2: a bucket in this process answers at once. It is never unavailable, even if the
-/// process was suspended, and messages that cannot wait are charged exactly.
+/// process was suspended, and messages that cannot wait are charged at once instead of at the next
+/// draw.
 #[tokio::test(start_paused = true)]
 async fn a_local_bucket_is_never_unavailable() {
     let window = Window { capacity: 3, period: Duration::from_secs(1_000_000) };
@@ -438,7 +439,6 @@ async fn random_operations_match_the_model() {
                 // The message was not stored.
                 let (node, charge, n) = held.swap_remove(0);
                 nodes[node].quota.give_back(charge);
-                model.spend(0);
                 model.tokens += i128::from(n) * Model::SCALE;
                 admitted -= n;
                 held.clear();
@@ -447,8 +447,8 @@ async fn random_operations_match_the_model() {
             _ => tokio::time::advance(Duration::from_millis(1 + (seed >> 40) % 8)).await,
         }
         held.truncate(16);
-        let allowed = -(2 * BLOCK as i128);
-        assert!(model.left() >= allowed, "overspent: {} left", model.left());
+        let min_left = -(2 * BLOCK as i128);
+        assert!(model.left() >= min_left, "overspent: {} left", model.left());
     }
     assert!(admitted > 100_000 && refused > 10_000, "{admitted} admitted, {refused} refused");
     // Both leases are returned, and the bucket is full.

@@ -77,7 +77,7 @@ impl Wire {
     }
 
     /// Reads bytes of MQTT packets. Returns 0 at the end of the stream. If only TLS or WebSocket
-    /// protocol data has arrived, returns `WouldBlock`, even if the socket is blocking.
+    /// protocol data has arrived, it may return `WouldBlock`, even if the socket is blocking.
     pub(super) fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
             let Some(layers) = &mut self.layers else {
@@ -118,8 +118,8 @@ impl Wire {
         let Some(layers) = &mut self.layers else { return (&self.socket).write(bytes) };
         layers.flush(&self.socket)?;
         if layers.ws.is_some() {
-            let (head, length) = ws::head(bytes.len());
-            layers.put(&head[..length])?;
+            let (header, length) = ws::header(bytes.len());
+            layers.put(&header[..length])?;
         }
         layers.put(bytes)?;
         ignore_would_block(layers.flush(&self.socket))?;

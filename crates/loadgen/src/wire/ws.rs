@@ -1,7 +1,7 @@
 //! The client side of a WebSocket: the upgrade, and frames. Payloads are decoded in place. A
 //! WebSocket library would copy each received message, and the generator usually shares the CPU
-//! with the broker that it measures. The mask of all frames is 0, which saves CPU time in the
-//! generator, but not in the broker.
+//! with the broker that it measures. Outgoing frames use the masking key 0, so the generator can
+//! skip masking, while the broker still has to unmask them.
 
 use std::io;
 
@@ -15,32 +15,32 @@ const RESPONSE_MAX: usize = 16 * 1024;
 
 /// Returns the header of a binary frame with a payload of `length` bytes, and the size of that
 /// header.
-pub(super) fn head(length: usize) -> ([u8; 14], usize) {
-    let mut head = [0; 14];
-    head[0] = BINARY;
+pub(super) fn header(length: usize) -> ([u8; 14], usize) {
+    let mut header = [0; 14];
+    header[0] = BINARY;
     if length < 126 {
-        head[1] = MASKED | length as u8;
-        (head, 6)
+        header[1] = MASKED | length as u8;
+        (header, 6)
     } else if let Ok(short) = u16::try_from(length) {
-        head[1] = MASKED | 126;
-        head[2..4].copy_from_slice(&short.to_be_bytes());
-        (head, 8)
+        header[1] = MASKED | 126;
+        header[2..4].copy_from_slice(&short.to_be_bytes());
+        (header, 8)
     } else {
-        head[1] = MASKED | 127;
-        head[2..10].copy_from_slice(&(length as u64).to_be_bytes());
-        (head, 14)
+        header[1] = MASKED | 127;
+        header[2..10].copy_from_slice(&(length as u64).to_be_bytes());
+        (header, 14)
     }
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// Contains the start of the response to the upgrade request.
+    /// Waiting for the response to the upgrade request. Holds the bytes received so far.
     Upgrade(Vec<u8>),
     /// The bytes of a frame header that have arrived so far, and their number.
-    Head([u8; 10], usize),
+    Header([u8; 10], usize),
     /// The remaining payload bytes of a data frame.
     Payload(u64),
-    /// The remaining payload bytes of a ping, and those that have arrived.
+    /// The number of remaining payload bytes of a ping, and the payload received so far.
     Ping(u64, Vec<u8>),
     /// The remaining payload bytes of a frame that is ignored.
     Skip(u64),
@@ -97,16 +97,16 @@ impl WsLayer {
                                     .unwrap_or_default()
                             )));
                         }
-                        self.stage = Stage::Head([0; 10], 0);
+                        self.stage = Stage::Header([0; 10], 0);
                     } else if response.len() > RESPONSE_MAX {
                         return Err(invalid("the response to the WebSocket upgrade is too long"));
                     }
                 }
-                Stage::Head(head, length) => {
-                    head[*length] = bytes[at];
+                Stage::Header(header, length) => {
+                    header[*length] = bytes[at];
                     *length += 1;
                     at += 1;
-                    if let Some(stage) = frame_stage(&head[..*length])? {
+                    if let Some(stage) = frame_stage(&header[..*length])? {
                         self.stage = stage;
                     }
                 }
@@ -138,18 +138,18 @@ impl WsLayer {
             }
             Stage::Payload(0) | Stage::Skip(0) => {}
             Stage::Upgrade(_)
-            | Stage::Head(..)
+            | Stage::Header(..)
             | Stage::Payload(_)
             | Stage::Ping(..)
             | Stage::Skip(_) => return,
         }
-        self.stage = Stage::Head([0; 10], 0);
+        self.stage = Stage::Header([0; 10], 0);
     }
 }
 
 /// Returns the stage after a frame header, or `None` if the header is incomplete.
-fn frame_stage(head: &[u8]) -> io::Result<Option<Stage>> {
-    let [first, second, lengths @ ..] = head else { return Ok(None) };
+fn frame_stage(header: &[u8]) -> io::Result<Option<Stage>> {
+    let [first, second, lengths @ ..] = header else { return Ok(None) };
     let left = match (second, lengths) {
         (126, [high, low]) => u64::from(u16::from_be_bytes([*high, *low])),
         (127, lengths) => match lengths.first_chunk() {
@@ -218,14 +218,14 @@ mod tests {
     }
 
     #[test]
-    fn headers_have_the_shortest_length() {
-        let head = |length| {
-            let (head, end) = head(length);
-            head[..end].to_vec()
+    fn headers_use_the_shortest_length_encoding() {
+        let header = |length| {
+            let (header, end) = header(length);
+            header[..end].to_vec()
         };
-        assert_eq!(head(125), [0x82, 0x80 | 125, 0, 0, 0, 0]);
-        assert_eq!(head(126), [0x82, 0x80 | 126, 0, 126, 0, 0, 0, 0]);
-        assert_eq!(head(65_535)[..4], [0x82, 0x80 | 126, 255, 255]);
-        assert_eq!(head(65_536), [0x82, 0x80 | 127, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(header(125), [0x82, 0x80 | 125, 0, 0, 0, 0]);
+        assert_eq!(header(126), [0x82, 0x80 | 126, 0, 126, 0, 0, 0, 0]);
+        assert_eq!(header(65_535)[..4], [0x82, 0x80 | 126, 255, 255]);
+        assert_eq!(header(65_536), [0x82, 0x80 | 127, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
     }
 }

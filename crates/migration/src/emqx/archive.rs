@@ -22,7 +22,7 @@ use crate::ImportError;
 /// the file was closed.
 const LOG_HEADER_BYTES: usize = 8;
 const LOG_MAGIC: &[u8] = &[1, 2, 3, 4];
-/// Each record begins with its length and this number.
+/// Each record begins with its length, followed by these magic bytes.
 const RECORD_MAGIC: &[u8] = b"bWLA";
 /// Records of at least this size also contain the MD5 hash of their length.
 const MIN_HASHED_BYTES: usize = 65_528;
@@ -91,7 +91,7 @@ fn rows(bytes: &[u8]) -> Result<Vec<Term>, String> {
     let ends_early = "the file is incomplete";
     let (header, mut rest) = bytes.split_at_checked(LOG_HEADER_BYTES).ok_or(ends_early)?;
     if !header.starts_with(LOG_MAGIC) {
-        return Err("is not the backup of a table".into());
+        return Err("the file is not a table backup".into());
     }
     let mut rows = Vec::new();
     while !rest.is_empty() {

@@ -105,8 +105,8 @@ impl<'a> Parser<'a> {
         Ok(text)
     }
 
-    /// Parses the text after `"""`. If it begins with `~`, its lines are indented, and it also ends
-    /// with `~`.
+    /// Parses the text after `"""`. In the form `"""~ … ~"""`, the common indentation of the lines
+    /// is removed.
     fn triple_quoted_text(&mut self) -> Result<String, String> {
         let rest = self.rest();
         let length = rest.find("\"\"\"").ok_or_else(|| self.expected("a closing \"\"\""))?;

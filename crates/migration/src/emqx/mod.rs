@@ -44,7 +44,7 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let restrictions = settings::listener_restrictions(&archive.config);
     if !restrictions.is_empty() {
         import.notes.push(format!(
-            "restrictions of listeners, not translated: {}; the settings above refuse anonymous \
+            "listener restrictions, not translated: {}; the settings above refuse anonymous \
              clients, but users have more access than before until you replace these restrictions \
              (docs/migration.md)",
             restrictions.join(", ")

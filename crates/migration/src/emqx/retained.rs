@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_table_is_listed_but_an_empty_one_is_not() {
+    fn a_missing_table_produces_a_note_but_an_empty_one_does_not() {
         let (mut archive, mut import) = (Archive::default(), Import::default());
         read(&archive, 0, &mut import).expect("the archive is valid");
         assert_eq!(import.notes.len(), 1);

@@ -27,10 +27,10 @@ enum Who {
 /// The rules of all clients.
 #[derive(Debug)]
 pub(super) struct Rules {
-    /// Each rule has its position in the order in which EMQX checks them.
+    /// The number with each rule is its position in the order in which EMQX checks all rules.
     rules: BTreeMap<Who, Vec<(usize, Rule)>>,
-    /// Whether topics without a rule are allowed.
-    allows_others: bool,
+    /// Whether access is allowed if no rule matches.
+    default_allow: bool,
 }
 
 impl Rules {
@@ -38,9 +38,10 @@ impl Rules {
     pub(super) fn read(archive: &Archive, notes: &mut Vec<String>) -> Result<Self, String> {
         let config = &archive.config["authorization"];
         let sources = config["sources"].as_array();
-        let allows_others = match config["no_match"].as_str() {
+        let default_allow = match config["no_match"].as_str() {
             Some(action) => action == "allow",
-            // By default, EMQX does not use this table, so `emqx.conf` must have other settings.
+            // The database has rules, which EMQX ignores by default. So authorization is probably
+            // configured in `emqx.conf`, which is not exported. Deny by default, to be safe.
             None if sources.is_none() && !archive.rows("emqx_acl").is_empty() => {
                 notes.push(
                     "authorization settings: the export does not contain them, so users may use \
@@ -88,29 +89,33 @@ impl Rules {
         for (position, (who, rule)) in translation.rules.into_iter().enumerate() {
             rules.entry(who).or_default().push((position, rule));
         }
-        Ok(Self { rules, allows_others })
+        Ok(Self { rules, default_allow })
     }
 
     /// The rules of one client. `None`: it may use all topics.
-    pub(super) fn of(&self, username: Option<&str>, client_id: Option<&str>) -> Option<Vec<Rule>> {
+    pub(super) fn for_client(
+        &self,
+        username: Option<&str>,
+        client_id: Option<&str>,
+    ) -> Option<Vec<Rule>> {
         let username = username.map(|name| Who::Username(name.into()));
         let client_id = client_id.map(|id| Who::ClientId(id.into()));
         let keys = [Some(Who::Everybody), username, client_id].into_iter().flatten();
         let mut rules: Vec<_> = keys.filter_map(|who| self.rules.get(&who)).flatten().collect();
         rules.sort_by_key(|(position, _)| *position);
         let mut rules: Vec<Rule> = rules.into_iter().map(|(_, rule)| rule.clone()).collect();
-        if self.allows_others {
+        if self.default_allow {
             let all = Rule { action: Action::Allow, operation: Operation::All, filter: "#".into() };
             rules.push(all);
         }
-        let restricts = !self.allows_others || rules.iter().any(|rule| rule.action == Action::Deny);
+        let restricts = !self.default_allow || rules.iter().any(|rule| rule.action == Action::Deny);
         restricts.then_some(rules)
     }
 
     /// Whether clients without a credential may use only some topics. `$SYS` does not count,
     /// because EMQX denies it by default.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
-        let Some(rules) = self.of(None, None) else { return false };
+        let Some(rules) = self.for_client(None, None) else { return false };
         !rules
             .iter()
             .take_while(|rule| rule.action == Action::Allow || rule.filter.starts_with("$SYS/"))
@@ -127,7 +132,7 @@ impl Rules {
     }
 }
 
-/// Everything is enabled unless the configuration says otherwise.
+/// Whether a listener, authenticator or source of rules is enabled, which is the default.
 pub(super) fn is_enabled(config: &Value) -> bool {
     // A default listener that was deleted remains in the configuration as this string.
     config != "marked_for_deletion" && config["enable"] != "false" && config["enabled"] != "false"
@@ -167,7 +172,7 @@ impl Translation {
                 (Some(translated), _) => self.rules.push(translated),
                 (None, Who::Everybody) => self.unsupported.push(rule.to_string()),
                 (None, Who::Username(name) | Who::ClientId(name)) => {
-                    self.unsupported.push(format!("{rule} of {name}"));
+                    self.unsupported.push(format!("{rule} for {name}"));
                 }
             }
         }
@@ -182,8 +187,7 @@ fn split_by_topic(rule: &Term) -> Vec<Term> {
     topics.iter().map(|topic| Term::Tuple(start.iter().chain([topic]).cloned().collect())).collect()
 }
 
-/// Reads `{emqx_acl, Who, Rules}`. To save space, EMQX writes numbers: 0 for everybody, 1 for a
-/// user name, 2 for a client ID.
+/// Reads `{emqx_acl, Who, Rules}`. `Who` is `0` (everybody), `{1, UserName}` or `{2, ClientId}`.
 fn table_row(row: &Term) -> Option<(Who, &[Term])> {
     let [_, who, rules] = row.as_tuple() else { return None };
     let who = match who.as_tuple() {
@@ -207,7 +211,7 @@ fn translate(who: &Who, rule: &Term) -> Option<(Who, Rule)> {
     };
     let who = match condition.as_tuple() {
         [] if condition.is_atom("all") => who.clone(),
-        // The export does not name the profile. This is the default one.
+        // The export does not say which security profile is active. Assume the default, `legacy`.
         [kind, name] if kind.is_atom("security_profile") && name.is_atom("legacy") => who.clone(),
         [kind, name] if kind.is_atom("username") || kind.is_atom("user") => {
             Who::Username(name.as_text()?)
@@ -300,10 +304,10 @@ mod tests {
             "allow",
         );
         let others = ["Deny All #", "Allow All #"];
-        assert_eq!(shown(rules.of(None, Some("b"))), others);
+        assert_eq!(shown(rules.for_client(None, Some("b"))), others);
         let of_user = ["Allow Subscribe $SYS/#", "Allow Subscribe ${clientId}/${username}"];
-        assert_eq!(shown(rules.of(Some("a"), None)), [&of_user[..], &others].concat());
-        assert_eq!(shown(rules.of(None, Some("c")))[0], "Deny Publish x");
+        assert_eq!(shown(rules.for_client(Some("a"), None)), [&of_user[..], &others].concat());
+        assert_eq!(shown(rules.for_client(None, Some("c")))[0], "Deny Publish x");
         assert_eq!(notes.len(), 2, "{notes:?}");
         assert!(notes[0].contains("mysql"), "{notes:?}");
         let unsupported = r#": {deny, {ipaddr, "10.0.0.0/8"}, all, all}; {deny, all, subscribe, "#;
@@ -312,11 +316,11 @@ mod tests {
     }
 
     #[test]
-    fn without_restrictions_there_are_no_rules() {
+    fn anonymous_clients_are_restricted_only_if_topics_are_denied_to_them() {
         let rules = "{allow, all}.";
         assert!(!read(rules, "allow").0.restricts_anonymous_clients());
         assert!(read("", "deny").0.restricts_anonymous_clients());
         let open = read(r#"{deny, {user, "a"}, all, ["b"]}."#, "allow").0;
-        assert!(!open.restricts_anonymous_clients() && open.of(Some("a"), None).is_some());
+        assert!(!open.restricts_anonymous_clients() && open.for_client(Some("a"), None).is_some());
     }
 }

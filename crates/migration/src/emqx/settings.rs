@@ -27,7 +27,7 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
     let mut unknown = Vec::new();
     for (key, value) in section("mqtt") {
         let known = MQTT.iter().find(|(name, _)| name == key).map(|(_, setting)| *setting);
-        // 0 has a different meaning in each broker.
+        // 0 is not translated, because it means different things in EMQX and Sluice.
         match known.zip(value.as_str().and_then(number).filter(|value| *value > 0)) {
             Some((setting, value)) => import.settings.push((setting.into(), value.to_string())),
             None => unknown.push(key.as_str()),

@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Term {
     Atom(String),
-    /// Larger integers are [`Term::Opaque`].
+    /// Integers of more than 120 bits are decoded as [`Term::Opaque`].
     Integer(i128),
     Float(f64),
     Binary(Vec<u8>),

@@ -21,8 +21,8 @@ struct Authenticator<'a> {
     users_are_client_ids: bool,
 }
 
-/// Whether clients can connect without credentials. The export omits authenticators in `emqx.conf`,
-/// so users in the database also count as one.
+/// Whether clients can connect without credentials. The export omits authenticators defined in
+/// `emqx.conf`, so if the database has users, assume that authentication is enabled.
 pub(super) fn allows_anonymous(archive: &Archive) -> bool {
     authenticators(archive).next().is_none() && archive.rows("emqx_authn_mnesia").is_empty()
 }
@@ -76,8 +76,8 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     }
     if !skipped.is_empty() {
         import.notes.push(format!(
-            "users whose passwords Sluice cannot check, because their hashes are too weak or \
-             belong to a single listener: {}",
+            "users whose passwords Sluice cannot check, because the hash is too weak or the \
+             user exists on only one listener: {}",
             skipped.join(", ")
         ));
     }
@@ -108,7 +108,7 @@ impl Authenticator<'_> {
         let (username, client_id) =
             if self.users_are_client_ids { (None, Some(name)) } else { (Some(name), None) };
         let is_superuser = row.as_tuple().get(4).is_some_and(|value| value.is_atom("true"));
-        let rules = rules.of(username.as_deref(), client_id.as_deref());
+        let rules = rules.for_client(username.as_deref(), client_id.as_deref());
         Ok(ImportedCredential {
             username,
             client_id,
@@ -140,7 +140,7 @@ impl Authenticator<'_> {
     }
 }
 
-/// Adds the banned clients. Those whose ban has ended at `now_s` are left out.
+/// Adds the banned clients, skipping bans that have expired by `now_s`.
 pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
     let rows = ["emqx_banned", "emqx_banned_rules"].into_iter().flat_map(|name| archive.rows(name));
     for row in rows {
@@ -169,8 +169,8 @@ fn block(row: &Term, until_s: Option<i128>) -> Option<Block> {
         "clientid" => (BlockType::ClientId, None, value.as_text()?),
         "username" => (BlockType::Username, None, value.as_text()?),
         "peerhost" => (BlockType::IpAddress, None, address(value.as_tuple())?.to_string()),
-        "clientid_re" => (BlockType::Regex, Some(MatchTarget::ByClientId), expression(value)?),
-        "username_re" => (BlockType::Regex, Some(MatchTarget::ByUsername), expression(value)?),
+        "clientid_re" => (BlockType::Regex, Some(MatchTarget::ByClientId), regex(value)?),
+        "username_re" => (BlockType::Regex, Some(MatchTarget::ByUsername), regex(value)?),
         _ => return None,
     };
     let ms = |seconds: i128| u64::try_from(seconds.saturating_mul(1000)).unwrap_or_default();
@@ -196,9 +196,9 @@ fn address(parts: &[Term]) -> Option<IpAddr> {
     Some(Ipv4Addr::from(<[u8; 4]>::try_from(octets).ok()?).into())
 }
 
-/// Wraps the expression so that it can match anywhere in a value, as it does in EMQX. Older
-/// releases store a tuple of the compiled expression and its source.
-fn expression(value: &Term) -> Option<String> {
+/// Wraps a ban's regular expression so that it can match anywhere in a value, as it does in EMQX.
+/// Older releases store a tuple of the compiled expression and its source.
+fn regex(value: &Term) -> Option<String> {
     let text = value.as_tuple().last().unwrap_or(value).as_text()?;
     Some(format!(".*(?:{text}).*"))
 }

@@ -32,7 +32,8 @@ pub(super) struct Acl {
     anonymous: Vec<Entry>,
     /// In order of first appearance.
     users: Vec<(String, Vec<Entry>)>,
-    /// Rules for all clients. They can contain the placeholders `%u` and `%c`.
+    /// The `pattern` lines, which apply to all clients. They can contain the placeholders `%u` and
+    /// `%c`.
     patterns: Vec<Entry>,
 }
 
@@ -98,8 +99,8 @@ impl Acl {
         self.anonymous.iter().any(denies) || !self.anonymous.iter().any(allows_all)
     }
 
-    /// Whether a rule contains the client ID.
-    pub(super) fn contains_client_ids(&self) -> bool {
+    /// Whether a rule contains the client ID placeholder, `%c`.
+    pub(super) fn has_client_id_rules(&self) -> bool {
         self.patterns.iter().any(|entry| entry.filter.contains("%c"))
     }
 
@@ -119,7 +120,7 @@ impl Acl {
         // Mosquitto ignores patterns if the user name contains `+` or `#`, which would act as
         // wildcards.
         let patterns = if username.contains(['+', '#']) { &[] } else { &self.patterns[..] };
-        // `%c` comes first, because a user name can contain this text.
+        // Replace `%c` before `%u`, so that a `%c` in the user name is left unchanged.
         let fill = |filter: &str| filter.replace("%c", "${clientId}").replace("%u", username);
         let own = denials_first(own).map(|entry| entry.rule(entry.filter.clone()));
         let patterns = denials_first(patterns).map(|entry| entry.rule(fill(&entry.filter)));
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_keep_their_effect() {
+    fn rules_are_translated_in_the_order_that_mosquitto_checks_them() {
         let acl = parse(
             "topic read public/#\n# comment\n\nuser a\ntopic a/#\ntopic deny a/b\n\
              pattern write %u/%c\npattern deny x\nuser b c\ntopic write  b d\n",
@@ -201,9 +202,9 @@ mod tests {
         assert_eq!(rules(&acl, "z")[1].2, "z/${clientId}");
         assert_eq!(rules(&acl, "+"), []);
         assert_eq!(acl.rules_of("a").invalid_reason(), None);
-        assert!(acl.restricts_anonymous_clients() && acl.contains_client_ids());
+        assert!(acl.restricts_anonymous_clients() && acl.has_client_id_rules());
         let open = parse("topic readwrite #").expect("the file is valid");
-        assert!(!open.restricts_anonymous_clients() && !open.contains_client_ids());
+        assert!(!open.restricts_anonymous_clients() && !open.has_client_id_rules());
     }
 
     #[test]

@@ -11,7 +11,8 @@ use super::listeners::{Listener, Login};
 /// Matches every common name, even one with a line break. If no credential matched, Sluice would
 /// try the names of the intermediate CAs, and could apply the rules of another user.
 const ANY_NAME: &str = "(?s).+";
-/// A keyword that every common name contains.
+/// A certificate credential has one set of rules per keyword, and applies the set with the longest
+/// keyword that occurs in the common name. The empty keyword occurs in every name.
 const ANY_KEYWORD: &str = "";
 
 /// Returns why Sluice cannot give the clients of `listener` the same permissions as Mosquitto.
@@ -43,10 +44,11 @@ pub(super) fn credentials(acl: Option<&Acl>) -> Vec<CredentialDraft> {
     let of_user = |name: &str| {
         let rules = vec![(ANY_KEYWORD.to_owned(), acl.rules_of(name))];
         let certificate = Certificate { cn: name.to_owned(), is_expression: false, rules };
-        // The password credential of the same user already has the plain name.
+        // The suffix avoids a name conflict with the password credential of the same user.
         credential(format!("{name} (certificate)"), certificate)
     };
-    // The longest keyword wins, so names with a wildcard get no patterns, as in Mosquitto.
+    // As in Mosquitto, the `pattern` rules must not apply to a common name with `+` or `#`. These
+    // two keywords take precedence over the empty one, and `patterns_for` omits the rules for them.
     let keywords = [(ANY_KEYWORD, "${cn}"), ("+", "+"), ("#", "#")];
     let rules = keywords.map(|(keyword, name)| (keyword.to_owned(), acl.patterns_for(name)));
     let others = credential("other certificates".into(), any_name(rules.into()));

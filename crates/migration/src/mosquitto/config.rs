@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::{ImportError, read_text};
 
-/// Mosquitto reads only the first word of these settings, so a comment can follow it.
+/// Boolean settings. Mosquitto reads only the first word of their value, so a comment can follow
+/// it.
 const BOOLEANS: [&str; 8] = [
     "allow_anonymous",
     "per_listener_settings",
@@ -15,7 +16,7 @@ const BOOLEANS: [&str; 8] = [
     "use_subject_as_username",
     "use_username_as_clientid",
 ];
-/// The same applies to these settings, and to all limits (`max_…`).
+/// Other settings whose value is only the first word, in addition to all limits (`max_…`).
 const SINGLE_WORDS: [&str; 7] = [
     "message_size_limit",
     "persistent_client_expiration",

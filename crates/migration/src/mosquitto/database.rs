@@ -47,7 +47,8 @@ pub(super) fn read(
     users: &Users,
     import: &mut Import,
 ) -> Result<(), ImportError> {
-    // A missing folder means that the path is wrong, for example because it is a container's.
+    // A missing folder means that the path is wrong, for example because it is only valid inside a
+    // container.
     let has_folder = path.with_file_name(".").exists();
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
@@ -108,7 +109,7 @@ impl<'a> Fields<'a> {
 
 #[derive(Default)]
 struct Database {
-    /// Unexpired messages, by message number.
+    /// Unexpired messages, by their number (Mosquitto's store ID), which other chunks refer to.
     messages: HashMap<u64, Arc<Message>>,
     retained: Vec<u64>,
     /// In the order of the file.
@@ -117,7 +118,7 @@ struct Database {
     /// Mosquitto also writes the file periodically while it runs.
     written_at_shutdown: bool,
     expired_sessions: usize,
-    /// Messages of QoS 0, which Sluice keeps only for connected clients.
+    /// The number of skipped QoS 0 messages. Sluice does not queue them for offline clients.
     skipped_qos0: usize,
 }
 
@@ -287,7 +288,7 @@ impl Database {
 
     fn add_to(mut self, path: &Path, import: &mut Import) {
         for session in &mut self.sessions {
-            // Only messages at the beginning of a queue can have been sent.
+            // Move the in-flight messages to the front, as `Session::queue` requires.
             session.queue.sort_by_key(|queued| queued.in_flight.is_none());
         }
         let retained = self.retained.iter().filter_map(|number| self.messages.get(number));
@@ -314,7 +315,7 @@ impl Database {
 }
 
 fn qos(bits: u8) -> Result<QoS> {
-    QoS::from_bits(bits).ok_or_else(|| format!("{bits} is not a QoS"))
+    QoS::from_bits(bits).ok_or_else(|| format!("invalid QoS {bits}"))
 }
 
 /// Reads the properties that follow a record. They are wrapped in a PUBLISH packet, so that the
@@ -349,8 +350,8 @@ fn with_properties<T: Default>(
 mod tests {
     use super::*;
 
-    /// Written by Mosquitto 2.0.11: the sessions `screen`, `five` and `shared`, five messages of
-    /// QoS 2, one with properties, and a retained one.
+    /// Written by Mosquitto 2.0.11: the sessions `screen`, `five` and `shared`, five QoS 2
+    /// messages, a sixth message with properties, and a retained message.
     const FILE: &[u8] = include_bytes!("testdata/mosquitto.db");
 
     fn parse(bytes: &[u8], now_s: u64) -> Import {

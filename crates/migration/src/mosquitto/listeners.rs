@@ -45,7 +45,7 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// Whether the users of `other` had at least the same permissions here.
+    /// Whether Mosquitto gave the users of `other` at least the same permissions on this listener.
     fn accepts_users_of(&self, other: &Self) -> bool {
         let accepts_all = self.password_file.is_none() && self.allows_anonymous;
         !self.has_plugin
@@ -78,9 +78,10 @@ pub(super) struct Listener {
     uses_websockets: bool,
     uses_pre_shared_keys: bool,
     socket_domain: String,
-    /// One of its [`RESTRICTIONS`].
+    /// The name of a setting in [`RESTRICTIONS`], if the listener has any.
     restriction: Option<String>,
-    /// Keys below the section of the listener, with their values.
+    /// The translated settings. Their keys are relative to the listener's section in Sluice's
+    /// configuration.
     settings: Vec<(&'static str, String)>,
 }
 
@@ -211,7 +212,7 @@ impl Listener {
         }
     }
 
-    /// The section of Sluice's configuration file.
+    /// The name of the corresponding listener in Sluice's configuration: `listener.<section>`.
     pub(super) fn section(&self) -> &'static str {
         match (&self.address, self.uses_websockets, self.uses_tls()) {
             (Address::Unix(_), _, _) => "unix",
@@ -239,7 +240,9 @@ impl Listener {
         }
     }
 
-    /// Mosquitto completes its certificate chain from `cafile`. Sluice sends only `cert_file`.
+    /// Mosquitto completes its certificate chain from `cafile`. Sluice sends only `cert_file`. So
+    /// if that file contains a single certificate, this switches to the `fullchain.pem` next to it,
+    /// or else adds a note.
     fn complete_chain(&mut self, notes: &mut Vec<String>) {
         let (Some(file), Some(_)) = (self.setting(CERT_FILE), self.setting(CA_FILE)) else {
             return;
@@ -256,13 +259,13 @@ impl Listener {
         } else {
             notes.push(format!(
                 "{}: Sluice does not send the certificates in cafile to clients; if an \
-                 intermediate CA has signed {file}, append the certificate of this CA to it",
+                 intermediate CA has signed {file}, append the CA's certificate to that file",
                 self.location
             ));
         }
     }
 
-    /// Returns the keys below its section, with their values.
+    /// Returns all of Sluice's settings for this listener, with keys relative to its section.
     fn translated(&self) -> Vec<(&'static str, String)> {
         let mut settings = vec![("enabled", "true".to_owned())];
         match &self.address {
@@ -301,8 +304,9 @@ fn absolute(path: String) -> String {
 }
 
 /// Returns the listener whose password file and ACL file are imported: the first imported listener
-/// that has both, or else one of them.
-pub(super) fn with_users(listeners: &[Listener]) -> Option<&Listener> {
+/// that has both files or, if there is none, the first with a password file, and then the first
+/// with an ACL file.
+pub(super) fn source_of_users(listeners: &[Listener]) -> Option<&Listener> {
     let lacks =
         |one: &Listener| (one.access.password_file.is_none(), one.access.acl_file.is_none());
     listeners
@@ -317,7 +321,7 @@ fn select(listeners: &mut [Listener], notes: &mut Vec<String>) {
     let mut skip = |listener: &Listener, reason: &str| {
         notes.push(format!("{}: not imported, because {reason}", listener.location));
     };
-    // Local clients can usually also reach a listener for remote clients.
+    // Prefer listeners for remote clients, because local clients can usually reach them too.
     listeners.sort_by_key(Listener::is_loopback);
     let mut sections = BTreeSet::new();
     for listener in listeners.iter_mut() {
@@ -331,12 +335,12 @@ fn select(listeners: &mut [Listener], notes: &mut Vec<String>) {
             skip(listener, &reason);
         }
     }
-    let Some(users) = with_users(listeners).map(|one| one.access.clone()) else { return };
+    let Some(users) = source_of_users(listeners).map(|one| one.access.clone()) else { return };
     for listener in listeners.iter_mut().filter(|one| one.is_imported) {
         let has_own_users = listener.login() == Login::Password || listener.access.has_plugin;
         if has_own_users && !listener.access.accepts_users_of(&users) {
             listener.is_imported = false;
-            skip(listener, "it has other users or rules, and in Sluice all listeners share them");
+            skip(listener, "its users or rules differ, and Sluice has one set for all listeners");
         }
     }
 }
@@ -350,7 +354,7 @@ pub(super) fn translate(listeners: &mut [Listener], max_packet: Option<&str>, im
     for listener in listeners.iter_mut().filter(|one| one.is_imported) {
         if listener.requires_certificate() {
             import.notes.push(format!(
-                "{}: Sluice refuses client certificates of X.509 version 1; check yours with \
+                "{}: Sluice refuses X.509 version 1 client certificates; check yours with \
                  `openssl x509 -noout -text -in FILE | grep Version`",
                 listener.location
             ));

@@ -25,8 +25,8 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let listeners = settings::translate(&config, &mut import);
     if !listeners.iter().any(|listener| listener.is_imported) {
         let problem = format!(
-            "no listener can be imported; remove the cause from a copy of the file, and import the \
-             copy:\n  {}",
+            "no listener can be imported; fix the problems below in a copy of the file, and import \
+             the copy:\n  {}",
             import.notes.join("\n  ")
         );
         return Err(ImportError::File { path: path.to_owned(), problem });
@@ -49,7 +49,8 @@ fn database_file(config: &Config) -> Option<PathBuf> {
     (config.last("persistence") == Some("true")).then(|| Path::new(folder).join(name))
 }
 
-/// Sluice refuses clients whose ID would change the meaning of a rule.
+/// Adds a note with the client IDs that Sluice will refuse, because they would add levels or
+/// wildcards to the topic filter of a rule.
 fn note_refused_client_ids(import: &mut Import) {
     let ids = import.sessions.iter().map(|session| session.client_id.as_str());
     let refused: Vec<&str> = ids.filter(|id| id.contains(['/', '+', '#'])).collect();

@@ -54,13 +54,13 @@ const BRIDGE_KEYS: [&str; 17] = [
 ];
 const BRIDGE_PREFIXES: [&str; 3] = ["bridge_", "local_", "remote_"];
 
-/// Settings that load a plugin. Some of them apply to all listeners.
+/// Settings that load a plugin. Those in `GLOBAL_PLUGINS` always apply to all listeners.
 const PLUGINS: [&str; 2] = ["auth_plugin", "plugin"];
 const GLOBAL_PLUGINS: [&str; 2] = ["global_plugin", "plugin_load"];
 const PLUGIN_OPTION_PREFIXES: [&str; 2] = ["auth_opt_", "plugin_opt_"];
 
 /// The highest value of `mqtt.persistent-session.device.persisted-messages.limit`.
-const LONGEST_QUEUE: usize = 100_000_000;
+const MAX_QUEUE_LIMIT: usize = 100_000_000;
 /// Mosquitto's defaults for `max_queued_messages` and `max_inflight_messages`.
 const DEFAULT_QUEUED: usize = 1000;
 const DEFAULT_IN_FLIGHT: usize = 20;
@@ -114,8 +114,8 @@ fn read_listeners(config: &Config, import: &mut Import) -> Vec<Listener> {
             key if PLUGINS.contains(&key) || GLOBAL_PLUGINS.contains(&key) => {
                 access.has_plugin = true;
                 import.notes.push(format!(
-                    "{}: Sluice cannot run plugins, and refuses the clients that this plugin has \
-                     checked; create credentials for them (docs/security-credentials.md)",
+                    "{}: Sluice cannot run plugins, and refuses the clients that this plugin \
+                     authenticated; create credentials for them (docs/security-credentials.md)",
                     setting.location()
                 ));
             }
@@ -145,8 +145,8 @@ fn read_listeners(config: &Config, import: &mut Import) -> Vec<Listener> {
                     clients, change listener.tcp.bind_address";
         import.notes.push(note.into());
     } else if !is_local && !has_default && listeners.remove(0).has_settings() {
-        let note = "port 1883: not imported; Mosquitto may have opened it for the listener \
-                    settings before the first `listener`; if clients use it, add `port 1883`";
+        let note = "port 1883: not imported; Mosquitto may listen on it, because some listener \
+                    settings precede the first `listener` line; if clients use it, add `port 1883`";
         import.notes.push(note.into());
     }
     listeners
@@ -199,13 +199,13 @@ pub(super) fn set_queue_limit(config: &Config, import: &mut Import) {
         configured => configured.unwrap_or(DEFAULT_IN_FLIGHT),
     };
     let queued = match number("max_queued_messages") {
-        Some(0) => LONGEST_QUEUE,
+        Some(0) => MAX_QUEUE_LIMIT,
         Some(queued) => queued,
         // Sluice's default is higher than Mosquitto's, so no setting is needed.
         None if longest <= DEFAULT_QUEUED + DEFAULT_IN_FLIGHT => return,
         None => DEFAULT_QUEUED,
     };
-    let limit = queued.saturating_add(in_flight).max(longest).min(LONGEST_QUEUE);
+    let limit = queued.saturating_add(in_flight).max(longest).min(MAX_QUEUE_LIMIT);
     let key = "mqtt.persistent-session.device.persisted-messages.limit";
     import.settings.push((key.into(), limit.to_string()));
 }

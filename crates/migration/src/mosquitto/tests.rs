@@ -9,7 +9,8 @@ use crate::{Import, ImportError};
 const TLS: &str = "certfile /c\nrequire_certificate true";
 const PEM: &str = "-----BEGIN CERTIFICATE-----\nA\n";
 
-/// Reads a configuration with these other files. `@` stands for their folder.
+/// Writes `config`, a password file and `files` to a temporary folder, and imports them. `@` in
+/// their text stands for this folder.
 fn try_read(config: &str, files: &[(&str, &str)]) -> Result<Import, ImportError> {
     let folder = TempDir::new().unwrap();
     for (name, text) in [("main", config), ("passwd", "a:$6$x$y")].iter().chain(files) {

@@ -14,11 +14,11 @@ use crate::{Import, ImportError};
 /// What the import of the sessions needs to know about the imported users.
 #[derive(Default)]
 pub(super) struct Users {
-    /// The users who log in with their name.
+    /// The users who log in with the user name in CONNECT, as opposed to a certificate.
     names: HashSet<String>,
     /// How clients log in on each port of Mosquitto.
     logins: Vec<(u16, Login)>,
-    /// Whether a rule contains the client ID.
+    /// Whether an imported rule contains the client ID placeholder.
     pub(super) has_client_id_rules: bool,
 }
 
@@ -63,7 +63,7 @@ impl Users {
             return Ok(());
         }
         let acl = read_acl(listener)?;
-        self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::contains_client_ids);
+        self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::has_client_id_rules);
         import.other_credentials = certificates::credentials(acl.as_ref());
         import.settings.push(("security.mqtt.ssl.enabled".into(), "true".into()));
         // Mosquitto ignores the user name and the password of a client with a certificate.
@@ -76,11 +76,12 @@ impl Users {
         all: &[Listener],
         import: &mut Import,
     ) -> Result<(), ImportError> {
-        let Some(listener) = listeners::with_users(all) else { return Ok(()) };
+        let Some(listener) = listeners::source_of_users(all) else { return Ok(()) };
         let acl = read_acl(listener)?;
         let names_in_acl = || acl.iter().flat_map(Acl::users);
         // Without a password file, Mosquitto accepts any user name. In Sluice, a credential without
-        // a password applies to all listeners, so all of them must have been that open.
+        // a password applies to all listeners, so it is safe only if all of them allowed clients
+        // without a password.
         let is_open =
             |one: &Listener| one.login() == Login::Password && one.access.allows_anonymous;
         let users: Vec<(String, Option<String>)> = match &listener.access.password_file {
@@ -97,7 +98,7 @@ impl Users {
             import.credentials.push(credential(name, hash, acl.as_ref()));
         }
         if !self.names.is_empty() {
-            self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::contains_client_ids);
+            self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::has_client_id_rules);
         }
         // This is needed even without users. Otherwise, Sluice would treat a client with any user
         // name as anonymous, whereas Mosquitto's files give it no access.
@@ -145,22 +146,23 @@ fn set_anonymous_access(listeners: &[Listener], import: &mut Import) -> Result<(
         let acl = read_acl(listener)?;
         if acl.as_ref().is_some_and(Acl::restricts_anonymous_clients) {
             import.notes.push(format!(
-                "{}: Sluice refuses its anonymous clients, because it cannot apply the ACL file to \
-                 them; create a credential for each of their client IDs",
+                "{}: Sluice refuses anonymous clients on this listener, because it cannot apply \
+                 the ACL file to them; create a credential for each of their client IDs",
                 listener.location
             ));
             continue;
         }
-        if listener.requires_certificate() && listeners::with_users(listeners).is_some() {
+        if listener.requires_certificate() && listeners::source_of_users(listeners).is_some() {
             import.notes.push(format!(
-                "{}: Sluice refuses its clients that have no password, because a client with a \
-                 certificate is not anonymous; create an X.509 credential for them, and set \
+                "{}: Sluice refuses clients without a password on this listener, because a client \
+                 with a certificate is not anonymous; create an X.509 credential for them, and set \
                  security.mqtt.ssl.enabled",
                 listener.location
             ));
         } else if acl.is_some() {
             import.notes.push(format!(
-                "{}: its anonymous clients can also read $SYS, and Sluice refuses unknown user names",
+                "{}: in Sluice, anonymous clients on this listener can also read $SYS, and unknown \
+                 user names are refused",
                 listener.location
             ));
         }
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_has_an_owner_only_if_its_login_is_known() {
+    fn a_session_has_an_owner_only_if_its_login_method_is_known() {
         let certificates = format!("listener 8883\n{TLS}\nuse_identity_as_username true");
         let owners = |lines: &str| {
             let users = Users { names: ["a".to_owned()].into(), ..read(lines).0 };

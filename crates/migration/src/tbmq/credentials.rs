@@ -99,10 +99,12 @@ pub(super) fn read_file(path: &Path, import: &mut Import) -> Result<(), ImportEr
     Ok(())
 }
 
-/// The names of credentials that are not imported.
+/// The credentials that are not imported.
 #[derive(Default)]
 struct Skipped {
+    /// The names of the credentials whose password hash is missing.
     without_hash: Vec<String>,
+    /// One note for each invalid credential.
     invalid: Vec<String>,
 }
 
@@ -110,7 +112,7 @@ impl Skipped {
     fn add_notes(self, import: &mut Import) {
         if !self.without_hash.is_empty() {
             import.notes.push(format!(
-                "credentials whose passwords this release of TBMQ does not return, so they are not \
+                "credentials whose password hashes this TBMQ release does not return, not \
                  imported: {}; add --credentials (docs/migration.md)",
                 self.without_hash.join(", ")
             ));
@@ -194,7 +196,8 @@ impl Credential {
         let value: CommonName = self.value()?;
         let (pattern, is_expression) = (value.cert_cn_pattern, value.cert_cn_is_regex);
         let certificate = Certificate {
-            // TBMQ searches the name for the expression, while Sluice matches the whole name.
+            // In TBMQ, the expression can match any part of the name. In Sluice, it must match the
+            // whole name.
             cn: if is_expression { format!(".*(?:{pattern}).*") } else { pattern },
             is_expression,
             rules: rules_by_keyword(value.auth_rules_mapping.unwrap_or_default())?,
@@ -211,8 +214,9 @@ impl Credential {
     }
 }
 
-/// TBMQ combines the rules of all expressions that it finds in a common name. Sluice uses only the
-/// longest keyword, so each keyword also gets the rules of the keywords that it contains.
+/// TBMQ combines the rules of all regular expressions that match a part of the common name. Sluice
+/// looks for keywords (plain substrings) instead, and uses only the rules of the longest one, so
+/// each keyword also gets the rules of the keywords that it contains.
 fn rules_by_keyword(
     mapping: BTreeMap<String, AuthRules>,
 ) -> Result<Vec<(String, AuthRules)>, String> {
@@ -234,7 +238,8 @@ fn rules_by_keyword(
     Ok(combined.into_iter().collect())
 }
 
-/// Returns the text that an expression such as `.*pump.*` searches for. Other dots count as text.
+/// Returns the text that an expression such as `.*pump.*` searches for. Any other `.` is treated as
+/// a literal dot.
 fn keyword(expression: &str) -> Result<String, String> {
     let text = expression.trim_start_matches(".*").trim_end_matches(".*").replace(r"\.", ".");
     if text.contains(|c| r"\^$|?*+()[]{}".contains(c)) {
@@ -253,9 +258,10 @@ fn translate_rules(rules: Option<AuthRules>) -> Result<AuthRules, String> {
     rules.invalid_reason().map_or(Ok(rules), Err)
 }
 
-/// Sluice also reads an expression such as `cmd/#` as a topic filter, but TBMQ does not. A group
-/// around the expression turns this off. Subscribe rules with `#` and `\+` need it, because TBMQ
-/// delivers everything that matches an allowed subscription.
+/// Sluice also reads an expression such as `cmd/#` as a topic filter, but TBMQ does not. Wrapping
+/// the expression in `(?:…)` prevents this. Subscribe rules whose wildcards are `#` or `\+` are not
+/// wrapped: they must still act as filters, because TBMQ delivers everything that matches an
+/// allowed subscription.
 fn prevent_filter_matching(mut rules: AuthRules) -> AuthRules {
     // In a regular expression, `a/+/b` repeats the slash. It is not a wildcard.
     let has_repeated_slash = |text: &&mut String| text.split('/').any(|level| level == "+");
@@ -268,8 +274,9 @@ fn prevent_filter_matching(mut rules: AuthRules) -> AuthRules {
     rules
 }
 
-/// Lists the subscribe rules that allow a filter with wildcards, but perhaps not its topics. TBMQ
-/// checks only the filter, while Sluice also checks the topic of each message.
+/// Adds a note about subscribe rules that allow a wildcard filter, but may not allow the topics
+/// that it matches. TBMQ checks only the filter, while Sluice also checks the topic of each
+/// message.
 pub(super) fn note_wildcard_rules(import: &mut Import) {
     let mut lists = Vec::new();
     for credential in &import.credentials {

@@ -45,8 +45,8 @@ pub fn read(
     read_rest_api(api, now_s, &mut import).map_err(ImportError::Api)?;
     credentials::note_wildcard_rules(&mut import);
     import.notes.push(
-        "administrators and registered shared subscriptions: not imported; create the accounts in \
-         Sluice, which needs no registration for shared subscriptions"
+        "administrators and registered shared subscriptions: not imported; create the admin \
+         accounts in Sluice; shared subscriptions need no registration"
             .into(),
     );
     import.notes.push(
@@ -74,7 +74,7 @@ fn read_rest_api(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Resu
     }
     if !binary.is_empty() {
         import.notes.push(format!(
-            "retained messages with binary payloads, which TBMQ corrupts, not imported: {}",
+            "retained messages with binary payloads, which TBMQ cannot export, not imported: {}",
             binary.join(", ")
         ));
     }

@@ -5,10 +5,10 @@ use super::DecodeError;
 use crate::{ProtocolVersion, ReasonCode};
 
 /// The largest possible packet: five bytes of fixed header, and the largest Remaining Length.
-pub const MAX_PACKET_SIZE: u32 = 5 + MAX_REMAINING;
+pub const MAX_PACKET_SIZE: u32 = 5 + MAX_VARINT;
 
 /// The largest Variable Byte Integer (section 1.5.5).
-pub(super) const MAX_REMAINING: u32 = 268_435_455;
+pub(super) const MAX_VARINT: u32 = 268_435_455;
 
 /// The sender of a packet. A broker decodes packets from clients; tests and tools also decode
 /// packets from servers.
@@ -84,8 +84,8 @@ pub fn frame_length(
         if index == 3 {
             return Err(DecodeError::malformed("Remaining Length has five bytes (MQTT-1.5.5-1)"));
         }
-        // Another byte follows. The last byte cannot be 0, which gives a lower bound for the
-        // length.
+        // Another byte follows. The final byte of the Remaining Length cannot be 0, so the length
+        // is at least this value.
         min_remaining = 128 << (7 * index);
     }
     if min_remaining > max_packet_size { Err(too_large()) } else { Ok(None) }

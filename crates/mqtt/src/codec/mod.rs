@@ -4,6 +4,9 @@
 //! An invalid packet results in a [`DecodeError`], which contains the reason code for the response.
 //! Encoded packets are appended to the caller's buffer. Lengths from the network are never used to
 //! allocate memory.
+//!
+//! Tags in comments, such as CON-7, refer to docs/requirements.md. Tags such as MQTT-3.1.2-8 refer
+//! to the MQTT specification.
 
 #![deny(clippy::cast_possible_truncation)]
 

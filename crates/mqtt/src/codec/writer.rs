@@ -2,7 +2,7 @@
 //! advance is appended after the content, and then moved in front of it with `rotate_right`. This
 //! avoids a temporary buffer.
 
-use super::frame::{MAX_PACKET_SIZE, MAX_REMAINING};
+use super::frame::{MAX_PACKET_SIZE, MAX_VARINT};
 use super::{EncodeError, UserProperty, properties::id};
 
 type Result = std::result::Result<(), EncodeError>;
@@ -19,7 +19,7 @@ pub(super) fn varint_len(value: u32) -> usize {
 /// `value` must be at most 268 435 455.
 #[inline]
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u32) {
-    debug_assert!(value <= MAX_REMAINING);
+    debug_assert!(value <= MAX_VARINT);
     while value >= 0x80 {
         out.push(value.to_le_bytes()[0] | 0x80);
         value >>= 7;
@@ -80,7 +80,7 @@ pub(super) fn put_property_list(
 }
 
 fn length(len: usize) -> std::result::Result<u32, EncodeError> {
-    let len = u32::try_from(len).ok().filter(|len| *len <= MAX_REMAINING);
+    let len = u32::try_from(len).ok().filter(|len| *len <= MAX_VARINT);
     len.ok_or(EncodeError::TooLarge { limit: MAX_PACKET_SIZE })
 }
 

@@ -1,9 +1,9 @@
 //! Authentication providers: each checks one kind of credentials that a CONNECT can contain.
 //!
-//! A provider is one file, and its `mod` line below. The file implements [`Authenticator`], and
-//! submits a [`Provider`] that declares the provider's name and settings. The order of the
-//! providers, their metrics and whether they are enabled are handled in the same way for all, here
-//! and in `provider_selection.rs`. `fixed_token.rs` is a small example.
+//! To add a provider, create a module and declare it below. The module implements
+//! [`Authenticator`], and registers a [`Provider`] with `inventory::submit!` to declare its name
+//! and settings. This file and `provider_selection.rs` handle ordering, metrics, and enabling and
+//! disabling for all providers. `fixed_token.rs` is a small example.
 
 mod basic;
 #[cfg(test)]
@@ -29,8 +29,9 @@ const ORDER: &str = "security.mqtt.auth-order";
 
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.
 ///
-/// SCRAM is not a provider. The client chooses it by name, no other provider is tried, and it takes
-/// several packets. An authenticated client can also repeat it (`enhanced.rs`).
+/// SCRAM is not a provider. A client requests it with the Authentication Method property, and no
+/// provider is tried. It takes several packets, and a connected client can use it to
+/// re-authenticate (`enhanced.rs`).
 pub(super) trait Authenticator: Send + Sync {
     /// Checks one client. `Busy`: too many clients are waiting for a check.
     fn authenticate<'a>(
@@ -49,8 +50,8 @@ pub(super) trait Authenticator: Send + Sync {
 /// The decision of a provider.
 #[derive(Debug)]
 pub(super) enum AuthOutcome {
-    /// The client may connect. If a stored credential was used, changes to it apply to the
-    /// connection.
+    /// The client may connect. The second field is the stored credential that matched, if any.
+    /// Later changes to that credential also apply to this connection.
     Success(Box<Identity>, Option<Arc<Credential>>),
     /// The client is rejected. No other provider is tried.
     Failure(String),
@@ -81,7 +82,7 @@ pub(super) struct Provider {
 
 inventory::collect!(Provider);
 
-/// All providers that were submitted with `inventory::submit!`, sorted by name.
+/// All providers that were submitted with `inventory::submit!`, sorted by `order_name`.
 fn registered() -> Vec<&'static Provider> {
     let mut providers: Vec<&Provider> = inventory::iter::<Provider>().collect();
     providers.sort_by_key(|provider| provider.order_name);

@@ -19,9 +19,10 @@ fn providers_with(env: &[(&str, &str)]) -> (Vec<ConfiguredProvider>, Vec<String>
     (read_providers(&mut settings), settings.errors, settings.warnings)
 }
 
-/// Outside this test, only the `mod` line refers to `fixed_token.rs`.
+/// The example provider in `fixed_token.rs` works although no code refers to it except its `mod`
+/// declaration.
 #[tokio::test]
-async fn a_new_provider_is_one_file_and_its_mod_line() {
+async fn adding_a_provider_needs_only_a_new_module() {
     let (providers, errors, warnings) = providers_with(&[
         ("SECURITY_MQTT_BASIC_ENABLED", "true"),
         ("SECURITY_MQTT_TOKEN_ENABLED", "true"),
@@ -65,7 +66,7 @@ fn a_new_provider_can_be_named_in_the_order() {
 
 /// Asserts that these settings create no `fixed_token` provider, and returns the errors and
 /// warnings.
-fn rejected(order: &str, enabled: &str, token: &str) -> (Vec<String>, Vec<String>) {
+fn errors_and_warnings(order: &str, enabled: &str, token: &str) -> (Vec<String>, Vec<String>) {
     let (providers, errors, warnings) = providers_with(&[
         ("SECURITY_MQTT_AUTH_ORDER", order),
         ("SECURITY_MQTT_TOKEN_ENABLED", enabled),
@@ -78,10 +79,10 @@ fn rejected(order: &str, enabled: &str, token: &str) -> (Vec<String>, Vec<String
 #[test]
 fn incomplete_settings_are_an_error_if_the_provider_is_enabled() {
     let not_in_order = "FIXED_TOKEN is enabled, but not listed in security.mqtt.auth-order";
-    assert_eq!(rejected("token", "false", ""), (vec![], vec![]));
-    assert_eq!(rejected("basic", "true", ""), (vec![], vec![not_in_order.into()]));
+    assert_eq!(errors_and_warnings("token", "false", ""), (vec![], vec![]));
+    assert_eq!(errors_and_warnings("basic", "true", ""), (vec![], vec![not_in_order.into()]));
     let error = "security.mqtt.token.secret: expected a token";
-    assert_eq!(rejected("token", "true", ""), (vec![error.into()], vec![]));
+    assert_eq!(errors_and_warnings("token", "true", ""), (vec![error.into()], vec![]));
 }
 
 /// An authenticator whose background task holds the mutex for as long as it runs.

@@ -63,7 +63,7 @@ impl<E: Event> EventList<E> {
     ) -> Vec<(u64, E)> {
         let stored = self.stored.read();
         let end =
-            before.map_or(stored.len(), |at| stored.partition_point(|(known, _)| *known < at));
+            before.map_or(stored.len(), |before| stored.partition_point(|(at, _)| *at < before));
         let found = stored.range(..end).rev().filter(|(_, event)| matches(event));
         found.take(limit).cloned().collect()
     }
@@ -128,7 +128,7 @@ impl<E: Event> EventList<E> {
 }
 
 fn decode<E: Event>(page: Vec<StoredEvent>) -> Vec<(u64, E)> {
-    // Events from a later version may have an unknown type.
+    // Skip events that cannot be decoded: a newer version of Sluice may have added event types.
     let event = |(position, text): StoredEvent| Some((position, serde_json::from_str(&text).ok()?));
     page.into_iter().filter_map(event).collect()
 }

@@ -80,16 +80,16 @@ impl std::fmt::Debug for Stores {
     }
 }
 
-/// Stores and loads events until the task is aborted. Calls `on_clients` with the client events
-/// from all nodes, each with its position in the event log: first with all stored ones, then with
-/// new ones.
+/// Stores and loads events until the task is aborted. Calls `on_client_events` with the client
+/// events from all nodes, each with its position in the event log: first with all stored ones, then
+/// with new ones.
 pub async fn run(
     history: Arc<History>,
     stores: Stores,
     config: Config,
-    on_clients: impl Fn(&[(u64, ClientEvent)]),
+    on_client_events: impl Fn(&[(u64, ClientEvent)]),
 ) {
-    let clients = history.clients.run(&*stores.clients, config, on_clients);
+    let clients = history.clients.run(&*stores.clients, config, on_client_events);
     let changes = history.changes.run(&*stores.changes, config, |_| {});
     tokio::join!(clients, changes);
 }

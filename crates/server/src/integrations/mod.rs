@@ -40,7 +40,7 @@ use crate::session::{IntegrationQueue, Sessions};
 
 /// How often to check which integrations this node runs.
 const OWNERSHIP_INTERVAL: Duration = Duration::from_secs(1);
-/// How often to apply the limits of a queue.
+/// How often to apply the retention limits of a queue.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before restarting an integration that has failed, for example because storage was
 /// unavailable.
@@ -144,8 +144,8 @@ impl Integrations {
 
     /// Runs the integrations of this node until `stop` is cancelled.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let observed = Arc::downgrade(&self);
-        observe_integrations(move || observed.upgrade().map_or_else(Vec::new, |all| all.metrics()));
+        let weak = Arc::downgrade(&self);
+        observe_integrations(move || weak.upgrade().map_or_else(Vec::new, |this| this.metrics()));
         let mut changed = self.store.changed.subscribe();
         self.remove_deleted().await;
         let mut running = HashMap::new();
@@ -158,14 +158,15 @@ impl Integrations {
                 () = stop.cancelled() => {}
             }
         }
-        let all: Vec<_> =
+        let stopping: Vec<_> =
             running.into_values().map(|one| task::spawn("integration", one.stop())).collect();
-        for stopped in all {
-            drop(stopped.await);
+        for handle in stopping {
+            drop(handle.await);
         }
     }
 
-    /// Deletes what remains of integrations that were deleted before the node stopped.
+    /// Removes the dead letters and sessions that deleted integrations have left behind, for
+    /// example because the node stopped during the deletion.
     async fn remove_deleted(&self) {
         self.delete_orphans().await;
         for id in self.sessions.integration_sessions() {
@@ -189,15 +190,15 @@ impl Integrations {
         let is_wanted = |id: &str| wanted.iter().any(|stored| stored.integration.id == id);
         for (id, unwanted) in running.extract_if(|id, _| !is_wanted(id)) {
             self.statuses.lock().remove(&id);
-            let all = Arc::clone(self);
+            let this = Arc::clone(self);
             task::spawn("integration", async move {
                 unwanted.stop().await;
-                all.delete_orphans().await;
+                this.delete_orphans().await;
             });
         }
         for stored in wanted {
             let id = stored.integration.id.clone();
-            if running.get(&id).is_some_and(|known| known.revision == stored.revision) {
+            if running.get(&id).is_some_and(|current| current.revision == stored.revision) {
                 continue;
             }
             let previous = running.remove(&id);
@@ -338,8 +339,8 @@ impl Integrations {
         }
     }
 
-    /// Applies the limits of the queue. If `has_no_worker` is set, this also reports the age of the
-    /// oldest unsent message, which the worker does otherwise.
+    /// Applies the queue's retention limits. If `has_no_worker` is set, this also reports the age
+    /// of the oldest unsent message, which the worker does otherwise.
     async fn apply_retention(
         &self,
         queue: &IntegrationQueue,
@@ -352,15 +353,15 @@ impl Integrations {
         let progress = queues.apply_retention(key, incarnation, settings.retention).await?;
         status.set_progress(progress);
         if has_no_worker {
-            let sent = progress.position.max(1) - 1;
-            let oldest = queues.read(key, incarnation, sent, 1, 1).await?.messages.pop();
+            let last_sent = progress.position.max(1) - 1;
+            let oldest = queues.read(key, incarnation, last_sent, 1, 1).await?.messages.pop();
             status.set_oldest(oldest.map(|oldest| oldest.message.batch().received_at_ms()));
         }
         Ok(progress)
     }
 
     fn metrics(&self) -> Vec<IntegrationMetrics> {
-        let named = |stored: &Arc<StoredIntegration>| {
+        let metrics_of = |stored: &Arc<StoredIntegration>| {
             let status = self.status(&stored.integration.id)?;
             Some(IntegrationMetrics {
                 name: stored.integration.name.clone(),
@@ -373,7 +374,7 @@ impl Integrations {
                 lag_seconds: status.lag_ms as f64 / 1000.0,
             })
         };
-        self.store.all().iter().filter_map(named).collect()
+        self.store.all().iter().filter_map(metrics_of).collect()
     }
 
     // === administration ===
@@ -417,9 +418,9 @@ impl Integrations {
 
     /// Checks a draft, and creates its target.
     fn prepare(&self, draft: Draft) -> Result<Prepared, IntegrationError> {
-        let known =
+        let existing =
             draft.id.as_deref().map(|id| self.store.get(id).ok_or(IntegrationError::NotFound));
-        let known = known.transpose()?;
+        let existing = existing.transpose()?;
         let mut errors = Vec::new();
         let name = draft.name.trim();
         let is_taken = |other: &Arc<StoredIntegration>| {
@@ -433,15 +434,15 @@ impl Integrations {
             _ => Some(format!("expected 1 to {MAX_NAME_CHARS} characters")),
         };
         errors.extend(reason.map(|reason| FieldError { field: "name".into(), reason }));
-        if known.is_none() && self.store.all().len() >= MAX_INTEGRATIONS {
+        if existing.is_none() && self.store.all().len() >= MAX_INTEGRATIONS {
             let reason = format!("there are already {MAX_INTEGRATIONS} integrations");
             errors.push(FieldError { field: "id".into(), reason });
         }
         let mut configuration = draft.configuration;
-        if let Some(known) = &known
-            && known.integration.r#type == draft.r#type
+        if let Some(existing) = &existing
+            && existing.integration.r#type == draft.r#type
         {
-            keep_secrets(&mut configuration, &known.integration.configuration)
+            keep_secrets(&mut configuration, &existing.integration.configuration)
                 .map_err(IntegrationError::Invalid)?;
         }
         let settings = Settings::read(&configuration).map_err(|found| errors.extend(found)).ok();
@@ -451,18 +452,18 @@ impl Integrations {
             return Err(IntegrationError::Invalid(errors));
         };
         let integration = Integration {
-            id: known.as_ref().map_or_else(new_id, |known| known.integration.id.clone()),
-            created_time: known
+            id: existing.as_ref().map_or_else(new_id, |existing| existing.integration.id.clone()),
+            created_time: existing
                 .as_ref()
-                .map_or_else(clock::wall_ms, |known| known.integration.created_time),
+                .map_or_else(clock::wall_ms, |existing| existing.integration.created_time),
             name: name.to_owned(),
             r#type: draft.r#type,
             enabled: draft.enabled,
             configuration,
             additional_info: draft.additional_info,
-            rewind_to_ms: known.as_ref().and_then(|known| known.integration.rewind_to_ms),
+            rewind_to_ms: existing.as_ref().and_then(|existing| existing.integration.rewind_to_ms),
         };
-        Ok(Prepared { integration, settings, target, is_new: known.is_none() })
+        Ok(Prepared { integration, settings, target, is_new: existing.is_none() })
     }
 
     /// Checks the settings and the connection to the target. Returns what would be sent for an
@@ -473,8 +474,8 @@ impl Integrations {
         Ok(target.preview(&example(&settings)))
     }
 
-    /// Sends an example message to the target, even while the integration is paused. Returns what
-    /// it has sent.
+    /// Sends an example message to the target, even while the integration is paused. Returns a
+    /// preview of what was sent.
     pub async fn send_example(&self, id: &str) -> Result<Value, IntegrationError> {
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let integration = &stored.integration;
@@ -606,12 +607,13 @@ impl Integrations {
         seqs: Option<&[u64]>,
     ) -> Result<usize, IntegrationError> {
         self.store.get(id).ok_or(IntegrationError::NotFound)?;
-        let mut known: Vec<u64> = self.store.dead_letters(id).iter().map(|one| one.seq).collect();
-        known.retain(|seq| seqs.is_none_or(|seqs| seqs.contains(seq)));
-        if !known.is_empty() {
-            self.store.delete_dead_letters(id, &known).await?;
+        let mut to_delete: Vec<u64> =
+            self.store.dead_letters(id).iter().map(|letter| letter.seq).collect();
+        to_delete.retain(|seq| seqs.is_none_or(|seqs| seqs.contains(seq)));
+        if !to_delete.is_empty() {
+            self.store.delete_dead_letters(id, &to_delete).await?;
         }
-        Ok(known.len())
+        Ok(to_delete.len())
     }
 }
 

@@ -65,9 +65,9 @@ pub struct StatusView {
     pub skipped: u64,
     pub rejected: u64,
     pub retries: u64,
-    /// Messages that the limits of the queue removed before they were sent.
+    /// Messages that were dropped unsent because the queue exceeded its retention limits.
     pub lost: u64,
-    /// Messages that were not sent yet.
+    /// Messages that have not been sent yet.
     pub lag_messages: u64,
     /// The age of the oldest unsent message.
     pub lag_ms: u64,

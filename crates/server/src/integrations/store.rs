@@ -240,8 +240,8 @@ impl Store {
         id: &str,
         new: &[DeadLetter],
     ) -> Result<(), StorageError> {
-        let known = self.dead_letters(id);
-        let mut all: Vec<&DeadLetter> = known.iter().map(|letter| &**letter).collect();
+        let existing = self.dead_letters(id);
+        let mut all: Vec<&DeadLetter> = existing.iter().map(|letter| &**letter).collect();
         all.retain(|letter| new.iter().all(|new| new.seq != letter.seq));
         all.extend(new);
         let (mut count, mut bytes) = (0, 0);

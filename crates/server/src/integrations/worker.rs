@@ -359,10 +359,10 @@ impl Sender {
     /// Shows the error in the status. Returns the pause before the next attempt.
     fn report_retry(&self, error: TemporaryError, failures: u32) -> Duration {
         let TemporaryError { message, retry_after, .. } = error;
-        let longest = RETRY_MIN.saturating_mul(1 << failures.clamp(1, 20)).min(RETRY_MAX);
+        let backoff = RETRY_MIN.saturating_mul(1 << failures.clamp(1, 20)).min(RETRY_MAX);
         // Without jitter, all integrations would retry at the same moment.
         let jitter = ahash::RandomState::new().hash_one(failures) % 512;
-        let pause = longest / 2 + longest * jitter as u32 / 1024;
+        let pause = backoff / 2 + backoff * jitter as u32 / 1024;
         let pause = pause.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
         let next_ms = clock::wall_ms() + pause.as_millis() as u64;
         tracing::debug!(integration = %self.id, error = message, ?pause, "request failed; will retry");

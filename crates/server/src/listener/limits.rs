@@ -48,8 +48,8 @@ impl ConnectionLimits {
         }
     }
 
-    /// Applies the limits that depend on the client's address. Returns `None` if there is no limit
-    /// for the number of connections from this address.
+    /// Applies the limits that depend on the client's address. Returns `None` if the client has no
+    /// IP address, or connections per address are unlimited.
     pub(super) fn check_address(
         &self,
         address: Option<SocketAddr>,
@@ -83,17 +83,17 @@ impl ListenerLimit {
     }
 
     /// Waits until this listener may accept another connection, and takes a permit for it.
-    pub(super) async fn ready(&self) {
+    pub(super) async fn reserve(&self) {
         acquire(&self.connections).await;
     }
 
     /// Admits an accepted connection. Waits while the total limit is reached or no handshake permit
-    /// is free. Call [`Self::ready`] first.
+    /// is free. Call [`Self::reserve`] first.
     pub(super) async fn admit(self: &Arc<Self>) -> (ConnectionPermit, HandshakePermit) {
         acquire(&self.limits.connections).await;
         self.listener.connection_accepted();
         let permit = ConnectionPermit(Arc::clone(self));
-        (permit, HandshakeLimit::acquire(&self.limits.handshakes).await)
+        (permit, self.limits.handshakes.acquire().await)
     }
 }
 
@@ -139,7 +139,7 @@ struct UsedPermits {
 /// A handshake permit, released when this is dropped.
 #[derive(Debug)]
 pub(super) struct HandshakePermit {
-    all: Arc<HandshakeLimit>,
+    handshakes: Arc<HandshakeLimit>,
     id: u64,
     displaced: Arc<Notify>,
 }
@@ -147,12 +147,12 @@ pub(super) struct HandshakePermit {
 impl HandshakeLimit {
     /// Waits until a permit is free, or until the oldest connection has had its permit for
     /// [`GRACE`].
-    async fn acquire(all: &Arc<Self>) -> HandshakePermit {
+    async fn acquire(self: &Arc<Self>) -> HandshakePermit {
         loop {
-            let released = all.released.notified();
-            let oldest = match all.try_acquire() {
+            let released = self.released.notified();
+            let oldest = match self.try_acquire() {
                 Ok((id, displaced)) => {
-                    return HandshakePermit { all: Arc::clone(all), id, displaced };
+                    return HandshakePermit { handshakes: Arc::clone(self), id, displaced };
                 }
                 Err(since) => since,
             };
@@ -193,8 +193,8 @@ impl HandshakePermit {
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
         // A displaced connection no longer has a permit to release.
-        if self.all.used.lock().permits.remove(&self.id).is_some() {
-            self.all.released.notify_one();
+        if self.handshakes.used.lock().permits.remove(&self.id).is_some() {
+            self.handshakes.released.notify_one();
         }
     }
 }
@@ -250,7 +250,7 @@ mod tests {
 
     /// Accepts a connection like the accept loop.
     async fn accept(listener: &Arc<ListenerLimit>) -> (ConnectionPermit, HandshakePermit) {
-        listener.ready().await;
+        listener.reserve().await;
         listener.admit().await
     }
 

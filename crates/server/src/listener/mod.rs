@@ -3,8 +3,9 @@
 //!
 //! The session gets a stream of MQTT bytes and an `IncomingConnection`, which contains the client's
 //! address and its verified certificates. The listener itself never reads an MQTT packet. The
-//! `broker` module binds and starts the listeners. This module also provides TLS for the admin
-//! server, and checks the certificate files when the configuration is validated.
+//! `broker` module of the main crate binds and starts the listeners. The `listener` module also
+//! provides TLS for the admin server, and checks the certificate files when the configuration is
+//! validated.
 
 mod bind;
 mod config;
@@ -167,11 +168,12 @@ impl Listener {
         Self { socket, limit, context: Arc::new(context) }
     }
 
-    /// While a connection limit is reached, nothing is accepted, and new connections wait in the
-    /// listen backlog.
+    /// At a connection limit, this loop pauses, and new connections wait in the listen backlog. At
+    /// a limit that all listeners share, it first accepts one more connection, which waits for a
+    /// permit.
     async fn accept_loop(self, sessions: Sessions) {
         loop {
-            self.limit.ready().await;
+            self.limit.reserve().await;
             let accepted = self.accept().await;
             let (permit, handshake_permit) = self.limit.admit().await;
             let address = match &accepted {

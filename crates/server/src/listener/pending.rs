@@ -43,7 +43,7 @@ pub(super) struct ListenerContext {
     /// Limits how many TLS handshakes use a CPU at the same time, over all listeners.
     pub(super) tls_permits: Arc<Semaphore>,
     pub(super) ws: Option<WsConfig>,
-    /// Present if clients speak MQTT directly over TCP.
+    /// Lets idle connections wait without a task. `None` unless the listener uses plain TCP.
     pub(super) hibernation: Option<Arc<Hibernation>>,
 }
 
@@ -322,9 +322,9 @@ async fn open_stream(
     peer.address = read_proxy_header(context, peer.address, &mut stream).await?;
     // A trusted HTTP proxy sends the client's address with the upgrade request.
     let is_trusted = peer.address.is_some_and(|address| context.trusted.contains(address.ip()));
-    let address_follows = is_trusted && context.ws.as_ref().is_some_and(|ws| ws.forwarded);
+    let address_in_upgrade = is_trusted && context.ws.as_ref().is_some_and(|ws| ws.forwarded);
     let mut address_permit = None;
-    if !address_follows {
+    if !address_in_upgrade {
         address_permit = context.limits.check_address(peer.address)?;
     }
     let stream: Box<dyn Transport> = match (&context.tls, &context.ws) {
@@ -339,7 +339,7 @@ async fn open_stream(
         // This cannot happen: plain TCP connections go to `serve_tcp`.
         (None, None) => return Err(RejectReason::Closed.into()),
     };
-    if address_follows {
+    if address_in_upgrade {
         address_permit = context.limits.check_address(peer.address)?;
     }
     Ok((stream, address_permit))

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_telemetry::{Throttle, metrics};
 
-/// Once per this many connections, a part of the per-source table is checked for idle sources,
-/// which are removed.
+/// The number of connections between two sweeps. Each sweep removes the idle sources from one part
+/// of the per-source table.
 const SWEEP_INTERVAL: u32 = 64;
 
 static LOG_THROTTLE: Throttle = Throttle::per_minute();

@@ -1,8 +1,8 @@
 //! The socket of a plain TCP connection, shared by its session task, its writer task, and threads
 //! that write to it directly.
 //!
-//! Unlike Tokio's `TcpStream`, it is registered with the runtime only while a task needs it, so a
-//! hibernating connection uses no memory for the registration.
+//! Unlike Tokio's `TcpStream`, it is registered with the runtime only while a task needs it, so an
+//! idle connection without a task (see `hibernation`) uses no memory for the registration.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream};

@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has not reported for this long is considered down.
 const DOWN_AFTER_MS: u64 = 20_000;
 /// After this time, a node that is down is not shown any more.
-const FORGOTTEN_AFTER_MS: u64 = 24 * 3600 * 1000;
+const REMOVE_AFTER_MS: u64 = 24 * 3600 * 1000;
 
 /// The reports of all nodes, and time series of the whole cluster.
 pub struct Monitoring {
@@ -139,7 +139,7 @@ impl Monitoring {
         let now_ms = clock::wall_ms();
         let reports = texts.iter().filter_map(|text| serde_json::from_str(text).ok());
         let mut others: Vec<NodeReport> = reports.filter(is_other).collect();
-        for gone in others.extract_if(.., |one| one.updated_at + FORGOTTEN_AFTER_MS < now_ms) {
+        for gone in others.extract_if(.., |one| one.updated_at + REMOVE_AFTER_MS < now_ms) {
             if let Err(error) = store.remove(&gone.node_id).await {
                 tracing::debug!(%error, node = gone.node_id, "cannot remove a stale node report");
             }

@@ -12,8 +12,10 @@ const COARSE: Step = Step { ms: 60_000, kept: 7 * 24 * 60 + 1 };
 /// more, because its start is rounded down to a multiple of the resulting step length.
 const VALUES_MAX: u64 = 500;
 
+/// The resolution and the length of a recorded series.
 #[derive(Clone, Copy, Debug)]
 struct Step {
+    /// The duration of one step.
     ms: u64,
     /// How many steps are kept.
     kept: usize,

@@ -42,8 +42,8 @@ pub enum PublishError {
     NotConfirmed,
 }
 
-/// A retained message reserves space within the limit for retained messages. This sink releases
-/// that space if the message was not stored, even if the caller has stopped waiting.
+/// Space in the table of retained messages is reserved before a message is appended. This sink
+/// releases that space if the append fails or is in doubt, even if the caller has stopped waiting.
 struct ReleaseOnFailure {
     table: Arc<RetainedTable>,
     topic: String,
@@ -68,7 +68,8 @@ impl Sessions {
         let client_id = ClientId::new(PUBLISHER);
         let publisher = Publisher { client_id, incarnation: epoch, epoch };
         self.append(Arc::new(publisher), &message)?.await?;
-        Ok(self.context.subscriptions.matching(&topic, 0).1 > 0)
+        let (_, subscriptions) = self.context.subscriptions.matching(&topic, 0);
+        Ok(subscriptions > 0)
     }
 
     /// Appends a message to the log at once, as if a client had published it. The returned future
@@ -105,6 +106,7 @@ impl Sessions {
         if is_retained && !context.retained.admit(&client_id, topic, bytes) {
             return Err(PublishError::QuotaExceeded);
         }
+        // The message is charged to the quota and appended in the same way as a Will.
         if !wills::try_charge_quota(context, &batch) {
             if is_retained {
                 context.retained.abandon(topic);

@@ -19,7 +19,7 @@ use super::handshake_stream::{HandshakeStream, NoPacket};
 use super::incoming::Peer;
 
 const NO_METHOD: DecodeError =
-    DecodeError::protocol("AUTH without an authentication method in CONNECT (MQTT-4.12.0-6)");
+    DecodeError::protocol("AUTH without an authentication method in CONNECT (MQTT-4.12.0-7)");
 const METHOD_CHANGED: DecodeError =
     DecodeError::protocol("AUTH with a different method than CONNECT (MQTT-4.12.0-5)");
 const UNEXPECTED_AUTH: DecodeError =
@@ -113,7 +113,7 @@ where
     let closed = |_| ReasonCode::UnspecifiedError;
     stream.write.write_all(&bytes).await.map_err(closed)?;
     stream.write.flush().await.map_err(closed)?;
-    let length = stream.next_packet(Some(v5)).await.map_err(|none| match none {
+    let length = stream.next_packet(Some(v5)).await.map_err(|error| match error {
         NoPacket::Closed => ReasonCode::UnspecifiedError,
         NoPacket::Malformed(error) => error.reason,
     })?;
@@ -134,8 +134,9 @@ pub(super) fn reauthenticate(
     pending: &mut Option<Box<ScramExchange>>,
     packet: &Auth,
 ) -> Result<(), EndReason> {
-    let known = conn.method.as_deref().zip(conn.grant.as_ref());
-    let Some((method, grant)) = known else { return Err(EndReason::ProtocolError(NO_METHOD)) };
+    let Some((method, grant)) = conn.method.as_deref().zip(conn.grant.as_ref()) else {
+        return Err(EndReason::ProtocolError(NO_METHOD));
+    };
     if packet.authentication_method.as_deref() != Some(method) {
         return Err(EndReason::ProtocolError(METHOD_CHANGED));
     }

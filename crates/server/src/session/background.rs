@@ -1,5 +1,5 @@
-//! Background tasks of sessions: timers, keep-alive checks, monitoring of the log, changed
-//! permissions, and expired retained messages.
+//! Background tasks that serve all sessions. They run timers, enforce keep alive, monitor the
+//! publish log and the wall clock, apply permission changes, and delete expired retained messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,19 +68,19 @@ async fn store_again(context: Arc<Context>) {
 /// wall-clock times, so they are stored again. Otherwise, the sessions would end too early or too
 /// late after a restart.
 async fn check_clock(context: Arc<Context>) {
-    let (mut stored_forward_ms, mut changed) = (0, Instant::now());
+    let (mut stored_offset_ms, mut last_jump) = (0, Instant::now());
     loop {
         tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
-        let forward_ms = clock::wall_offset_ms();
-        if forward_ms.abs_diff(stored_forward_ms) < MIN_CLOCK_CHANGE_MS {
-            if changed.elapsed() > context.max_message_ttl {
+        let offset_ms = clock::wall_offset_ms();
+        if offset_ms.abs_diff(stored_offset_ms) < MIN_CLOCK_CHANGE_MS {
+            if last_jump.elapsed() > context.max_message_ttl {
                 // All messages from before the last jump have expired, so message expiry can follow
                 // the wall clock again.
-                clock::accept_forward_jump(forward_ms);
+                clock::accept_forward_jump(offset_ms);
             }
             continue;
         }
-        changed = Instant::now();
+        last_jump = Instant::now();
         let mut clients = context.registry.clients_after("", CLOCK_CHECK_PAGE);
         while let Some(last) = clients.last().cloned() {
             for client_id in &clients {
@@ -94,17 +94,18 @@ async fn check_clock(context: Arc<Context>) {
             tokio::time::sleep(CLOCK_CHECK_PAUSE).await;
             clients = context.registry.clients_after(last.as_str(), CLOCK_CHECK_PAGE);
         }
-        let forward_s = (forward_ms - stored_forward_ms) / 1000;
+        let forward_s = (offset_ms - stored_offset_ms) / 1000;
         tracing::warn!(
             forward_s,
             "the wall clock has jumped; offline sessions keep their remaining time"
         );
-        stored_forward_ms = forward_ms;
+        stored_offset_ms = offset_ms;
     }
 }
 
 /// Ends connections whose keep alive has expired (MQTT-3.1.2-22), whose messages have waited too
-/// long for the log (IN-7), or whose credentials have expired. Lets silent connections hibernate.
+/// long for the log (IN-7), or whose credentials have expired. Marks silent connections as idle, so
+/// that they can wait without a session task.
 async fn check_connections(context: Arc<Context>) {
     let append_timeout = context.config.append_timeout;
     loop {
@@ -165,8 +166,8 @@ async fn apply_permission_changes(context: Arc<Context>) {
     }
 }
 
-static PAUSED_LOG: Throttle = Throttle::per_minute();
-static RESUMED_LOG: Throttle = Throttle::per_minute();
+static PAUSED_THROTTLE: Throttle = Throttle::per_minute();
+static RESUMED_THROTTLE: Throttle = Throttle::per_minute();
 
 /// Pauses publishers while routing is too far behind the log (IN-8), and logs changes of the log's
 /// health.
@@ -174,8 +175,8 @@ async fn monitor_log(context: Arc<Context>) {
     loop {
         tokio::time::sleep(LOG_CHECK_INTERVAL).await;
         let (bytes, age_ms) = context.log.lag();
-        // The queue writer reports no lag while the durable queues are unavailable. In that case,
-        // its own memory limit applies.
+        // Include the delay of writes to the durable queues. While the queues are unavailable, the
+        // queue writer reports no lag, and only its memory limit applies.
         let age_ms = age_ms.max(context.queue_writer.lag().as_millis() as u64);
         metrics::LOG_LAG_BYTES.set(bytes as i64);
         metrics::LOG_LAG_MS.set(age_ms as i64);
@@ -184,7 +185,7 @@ async fn monitor_log(context: Arc<Context>) {
         if lags != context.is_lagging() {
             // Near the limit, the state can change often, so the log lines are throttled.
             if lags {
-                if let Some(suppressed) = PAUSED_LOG.ready() {
+                if let Some(suppressed) = PAUSED_THROTTLE.ready() {
                     tracing::warn!(
                         bytes,
                         age_ms,
@@ -192,7 +193,7 @@ async fn monitor_log(context: Arc<Context>) {
                         "pausing publishers: message routing is behind the log"
                     );
                 }
-            } else if let Some(suppressed) = RESUMED_LOG.ready() {
+            } else if let Some(suppressed) = RESUMED_THROTTLE.ready() {
                 tracing::info!(suppressed, "resuming publishers: message routing has caught up");
             }
             context.set_lagging(lags);

@@ -101,7 +101,7 @@ async fn a_full_batch_is_appended() {
         };
         let frame = [&[0x30][..], &length, &body].concat();
         let before = Instant::now();
-        client.stream.write_all(&frame.repeat(MESSAGES)).await.expect("it is read");
+        client.stream.write_all(&frame.repeat(MESSAGES)).await.expect("write failed");
         client.send(0xc0, &[]).await;
         client.expect(0xd0).await;
         let sizes = std::mem::take(&mut *sizes.lock());

@@ -22,6 +22,7 @@ use super::session_counter::SessionPermit;
 use super::session_index::ExceededLimit;
 use super::{cluster_claim, groups, lifecycle, rows, wills};
 
+// Rate limits for log lines about rejected clients.
 static MEMORY_LOG: Throttle = Throttle::per_minute();
 static PLAN_LOG: Throttle = Throttle::per_minute();
 static QUEUE_LOG: Throttle = Throttle::per_minute();
@@ -60,7 +61,7 @@ async fn claim_in_turn(
 
     // Step 9: store the claim. From here on, the older connection appends nothing to the log.
     let claim = match &context.directory {
-        // A single node has no directory of the sessions in a cluster.
+        // The session directory exists only in a cluster.
         None => store_claim(context, &mut locked, &request, deadlines.claim).await?,
         Some(directory) => {
             cluster_claim::claim(context, directory, &mut locked, &request, deadlines).await?
@@ -74,7 +75,7 @@ async fn claim_in_turn(
     start_delivery(context, &mut locked, &request, owner, connack).await
 }
 
-/// Count a session towards the node's limits, for as long as it exists.
+/// The permits that count a session towards the node's limits for as long as the session exists.
 struct Permits {
     session: Arc<SessionPermit>,
     application: Option<Arc<SessionPermit>>,
@@ -227,9 +228,11 @@ fn session_permit(
         return Err(ExceededLimit::Sessions.reject());
     }
     if let Some(known) = known {
-        // Its size changes only when the claim is stored, because the claim may be refused.
-        let has_room = known.pending_wills.len() < wills::MAX_PENDING_WILLS;
-        return has_room.then(|| Arc::clone(&known.permit)).ok_or(ReasonCode::ServerUnavailable);
+        // Do not update the permit's byte count yet, because the claim may still be refused.
+        let can_add_will = known.pending_wills.len() < wills::MAX_PENDING_WILLS;
+        return can_add_will
+            .then(|| Arc::clone(&known.permit))
+            .ok_or(ReasonCode::ServerUnavailable);
     }
     let permit = Arc::new(new_session_permit(context, client_id)?);
     permit.set_bytes(bytes);
@@ -245,6 +248,7 @@ fn new_session_permit(
         return Ok(context.session_counter.acquire());
     }
     if context.config.new_sessions_until_ms.is_some_and(|until_ms| clock::wall_ms() >= until_ms) {
+        // The plan is the signed license file (docs/limits.md).
         if let Some(suppressed) = PLAN_LOG.ready() {
             tracing::error!(suppressed, "rejecting new sessions: the plan has expired");
         }
@@ -287,7 +291,7 @@ fn application_permit(
     permit.map(|permit| Some(Arc::new(permit))).ok_or_else(|| ExceededLimit::Applications.reject())
 }
 
-/// Stores the claim if this node is not part of a cluster.
+/// Stores the claim on a single node. A cluster uses `cluster_claim::claim` instead.
 async fn store_claim(
     context: &Arc<Context>,
     locked: &mut Locked<'_>,
@@ -312,6 +316,7 @@ async fn store_claim(
 
     let epoch = context.next_epoch();
     let before = locked.session().as_ref().map(|old| old.row(&context.node.0));
+    // The incarnation of a new session is the epoch of its first connection.
     let row = request.row(&context.node.0, epoch, epoch).with_application(request.application);
     let row = row.replacing(before, resumes, epoch, clock::wall_ms());
     let mut rows = Vec::new();
@@ -323,14 +328,16 @@ async fn store_claim(
             rows = lifecycle::subscription_tombstones(context, client_id, old);
         }
     }
-    let keeps_session =
+    // A session that ends with its connection and has no Wills needs no durable row. In that case,
+    // the claim deletes the row of the previous session, if there is one.
+    let needs_row =
         row.expiry_s > 0 || resumes || row.will.is_some() || !row.pending_wills.is_empty();
-    rows.push(match keeps_session || !was_stored {
+    rows.push(match needs_row || !was_stored {
         true => row.row(client_id),
         false => rows::tombstone(client_id),
     });
     let durability =
-        if keeps_session || was_stored { Durability::Durable } else { Durability::Relaxed };
+        if needs_row || was_stored { Durability::Durable } else { Durability::Relaxed };
     if !store_rows(context, client_id, rows, durability, deadline).await {
         if let Some(old) = locked.session() {
             old.inbound_state.set_appending_epoch(old.epoch);
@@ -338,7 +345,7 @@ async fn store_claim(
         lifecycle::keep_session(context, client_id, locked);
         return Err(ReasonCode::ServerUnavailable);
     }
-    Ok(StoredClaim { old: locked.session().take(), row, stored: keeps_session })
+    Ok(StoredClaim { old: locked.session().take(), row, stored: needs_row })
 }
 
 /// Stores the rows of a claim. Returns `false` if they are not stored, or if that is unknown.
@@ -355,7 +362,8 @@ async fn store_rows(
         Ok(AppendOutcome::Stored(_)) => true,
         Ok(AppendOutcome::NotStored) => false,
         Ok(AppendOutcome::InDoubt) | Err(_) => {
-            // The row may still be stored later, and is then corrected (docs/decisions/018).
+            // The failed claim may still be stored later. Once it has settled, overwrite it with
+            // the session's current state (docs/decisions/018).
             let (context, client_id) = (Arc::clone(context), client_id.clone());
             task::spawn("late claim", async move {
                 settled.outcome().await;
@@ -379,7 +387,7 @@ async fn open_before_connack(
     epoch: u64,
 ) -> Result<Option<QueueState>, StorageError> {
     let Some(queue) = queue.filter(|_| context.directory.is_some()) else { return Ok(None) };
-    let opened = context.queues.open_as(queue, incarnation, epoch).await;
+    let opened = context.queues.open_with_epoch(queue, incarnation, epoch).await;
     if let Err(error) = &opened
         && !matches!(error, StorageError::Fenced)
         && let Some(suppressed) = QUEUE_LOG.ready()
@@ -428,7 +436,7 @@ async fn attach_queue(
 ) {
     let state = match opened {
         Some(state) => Ok(state),
-        None => context.queues.open_as(&queue, incarnation, conn.epoch).await,
+        None => context.queues.open_with_epoch(&queue, incarnation, conn.epoch).await,
     };
     match state {
         Ok(state) => conn.outbox.attach_queue(queue, &state),

@@ -36,6 +36,7 @@ pub(super) async fn claim(
     if let Some(old) = locked.session() {
         old.inbound_state.set_appending_epoch(NO_EPOCH);
     }
+    // The epoch and the incarnation are not known yet: they depend on the claim's log position.
     let row = request
         .row(&context.node.0, 0, 0)
         .with_application(request.application)
@@ -124,7 +125,8 @@ async fn store_claim(
         if Instant::now() >= deadlines.claim {
             return None;
         }
-        let member = known.as_ref().filter(|known| {
+        // `Some` if the claim would end a group member that has not returned its messages yet.
+        let member_row = known.as_ref().filter(|known| {
             (row.is_clean_start() || known.expiry_s == 0)
                 && context
                     .slots
@@ -133,8 +135,8 @@ async fn store_claim(
                 && groups::is_member(context, client_id)
                 && !has_returned_messages(locked, Some(known))
         });
-        let attempt = match member {
-            Some(member) => row.clone().transfer_only(member),
+        let attempt = match member_row {
+            Some(member_row) => row.clone().transfer_only(member_row),
             None => row.clone(),
         };
         let attempt = attempt.expecting(known.as_ref().map(|known| known.epoch));
@@ -146,8 +148,8 @@ async fn store_claim(
         };
         fail_point::hit("claim.stored");
         match directory.take_claim_result(client_id, position) {
-            Some(result) if member.is_some() && result.exceeded_limit.is_none() => {
-                let prepared = prepare_end(context, client_id, locked, result);
+            Some(result) if member_row.is_some() && result.exceeded_limit.is_none() => {
+                let prepared = prepare_to_end_session(context, client_id, locked, result);
                 timeout_at(deadlines.claim, prepared).await.ok()?;
             }
             Some(result) => return Some((position, result)),
@@ -168,7 +170,7 @@ fn has_returned_messages(locked: &mut Locked<'_>, row: Option<&SessionRow>) -> b
 
 /// Prepares to end a session after its preliminary claim: closes its connection, publishes its
 /// Will, and returns its messages to its groups.
-async fn prepare_end(
+async fn prepare_to_end_session(
     context: &Arc<Context>,
     client_id: &ClientId,
     locked: &mut Locked<'_>,
@@ -265,13 +267,13 @@ pub(super) fn session_of_other_node(
         metrics::LAST_WILL_CLIENTS.inc();
     }
     let session = context.existing_session(row);
-    let mut open = session.inbound_state.exchanges();
+    let mut exchanges = session.inbound_state.exchanges();
     for id in context.dedup.open_exchanges_of(client_id, session.incarnation) {
         // The QoS 2 message is in the log. But if it has the RETAIN flag, the row for the retained
         // message may not have been stored.
-        open.set(id, ExchangeState::InDoubt);
+        exchanges.set(id, ExchangeState::InDoubt);
     }
-    drop(open);
+    drop(exchanges);
     session
 }
 

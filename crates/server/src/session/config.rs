@@ -13,8 +13,8 @@ pub struct Config {
     /// If the client is still connected to another node, the maximum time that a CONNECT waits
     /// until that connection has ended.
     pub disconnect_wait: Duration,
-    /// Packets that a client may send before CONNACK. If exceeded, the connection is closed, and
-    /// the packets are counted as `Quota exceeded` (MET-3).
+    /// Packets that a client may send before CONNACK. A client that sends more is refused with 0x97
+    /// (v3: 3), and the packets are counted as `Quota exceeded` (MET-3).
     pub pre_connect_packets: usize,
     /// Messages of one connection that may await storage (IN-4). While the limit is reached, the
     /// socket is not read.
@@ -42,8 +42,8 @@ pub struct Config {
     pub topic_alias_max: u16,
     /// Whether clients may subscribe to `#`.
     pub allow_root_wildcard: bool,
-    /// Whether shared subscriptions are available. If not, CONNACK announces it, and a v5 client
-    /// that uses one is disconnected with 0x9E (v3: 0x80 in SUBACK).
+    /// Whether shared subscriptions are available. If not, CONNACK reports them as unavailable, and
+    /// a v5 client that subscribes to one is disconnected with 0x9E (v3: 0x80 in SUBACK).
     pub shared_subscriptions: bool,
     /// Whether APPLICATION clients may use shared subscriptions that were not created with the REST
     /// API. If not, such a subscription is refused with 0x8F (v3: 0x80).

@@ -30,7 +30,7 @@ use super::handshake;
 use super::handshake_stream::{HandshakeStream, LAST_PACKET_TIMEOUT, linger};
 use super::inbound::{Inbound, PublishResult};
 use super::incoming::IncomingConnection;
-use super::large_packets::{PacketMemory, is_large, log_too_large};
+use super::large_packets::{PacketMemory, log_too_large, must_reserve_memory};
 use super::lifecycle;
 use super::read_buffer::ReadBuffer;
 use super::subscribe::Subscriber;
@@ -44,8 +44,8 @@ const EXPIRY_NOT_ALLOWED: DecodeError = DecodeError::protocol(
 const UNEXPECTED: DecodeError =
     DecodeError::protocol("client sent a packet that is not allowed in this state");
 
-/// A client that pings at shorter intervals keeps its task, which is cheaper than waking the
-/// connection from hibernation for each ping.
+/// A client that pings at intervals shorter than this keeps its task, which is cheaper than waking
+/// the connection from hibernation for each ping.
 const RAPID_PING_MS: u64 = 500;
 
 /// A client that was accepted, and the read side of its connection.
@@ -139,7 +139,8 @@ where
 enum Step {
     /// The buffer contains no complete packet: read more.
     ReadMore,
-    /// The batch or the read-ahead is full: append the batch to the log.
+    /// The batch is full, or too many messages await storage (`listener.read_ahead`): append the
+    /// batch to the log.
     Flush,
     /// Wait for the quota, then decode the same packet again.
     WaitForQuota,
@@ -189,12 +190,12 @@ impl SessionTask {
             if !std::mem::take(&mut read_first)
                 && let Some(step) = self.handle_buffered()
             {
-                Box::pin(self.wait_for(*step)).await?;
+                Box::pin(self.execute_step(*step)).await?;
                 continue;
             }
             // All earlier packets have been appended to the log, so their memory can be released.
             self.packet_memory = None;
-            if is_large(self.needed, &self.buffer) {
+            if must_reserve_memory(self.needed, &self.buffer) {
                 Box::pin(self.read_large(read)).await?;
                 continue;
             }
@@ -267,7 +268,7 @@ impl SessionTask {
 
     /// Appends the batch to the log, then carries out the step. This may wait until the quota has
     /// tokens, until a table row is stored, or until there is room for further packets.
-    async fn wait_for(&mut self, step: Step) -> Result<(), EndReason> {
+    async fn execute_step(&mut self, step: Step) -> Result<(), EndReason> {
         self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
             tokio::select! {
@@ -465,8 +466,8 @@ impl SessionTask {
             }
             Packet::Disconnect(disconnect)
         });
-        // Mark the connection as ended before closing it: once the client sees the closed
-        // connection, it may connect again at once, even as another user.
+        // Mark the connection as ended before closing it, so that other tasks stop using it. From
+        // here on, pending appends send no acknowledgements.
         self.conn.end(end);
         self.conn.outbox.close(last.as_ref());
         lifecycle::disconnected(&self.context, &self.conn, end).await;
@@ -524,7 +525,7 @@ mod tests {
     use super::*;
     use sluice_delivery as delivery;
 
-    fn size<A, B, F: Future>(_: impl Fn(A, B) -> F) -> usize {
+    fn size_of_session<A, B, F: Future>(_: impl Fn(A, B) -> F) -> usize {
         size_of::<F>()
     }
 
@@ -532,10 +533,11 @@ mod tests {
         size_of::<F>()
     }
 
-    /// Every idle TLS or WebSocket connection holds both futures.
+    /// Every idle TLS or WebSocket connection holds two futures: its session task and its writer
+    /// task.
     #[test]
     fn the_futures_of_a_connection_stay_small() {
-        let session = size(AcceptedClient::<OwnedReadHalf>::serve::<()>);
+        let session = size_of_session(AcceptedClient::<OwnedReadHalf>::serve::<()>);
         let writer = size_of_writer(delivery::write::<OwnedWriteHalf>);
         let parts = (size_of::<SessionTask>(), size_of::<delivery::Outbox>());
         assert!(session <= 128 && writer <= 350, "{session} and {writer} bytes; {parts:?}");

@@ -57,6 +57,7 @@ pub struct Handles {
     pub live_messages: Arc<LiveMessages>,
     pub history: Arc<History>,
     pub system_topics: Arc<SystemTopics>,
+    /// How often expired retained messages are deleted.
     pub retained_expiry_period: std::time::Duration,
     /// How long a message without a Message Expiry Interval can stay in any queue.
     pub max_message_ttl: std::time::Duration,
@@ -92,6 +93,7 @@ pub(super) struct Context {
     pub(super) large_packets: Arc<LargePackets>,
     pub(super) timers: Timers,
     pub(super) group_members: GroupMembers,
+    /// In a cluster, the sessions whose last write has failed and must be retried.
     pub(super) unstored_sessions: Arc<UnstoredSessions>,
     /// Limits how many long retained replays run at the same time.
     pub(super) replay_permits: Semaphore,
@@ -103,8 +105,8 @@ pub(super) struct Context {
     caught_up: Notify,
     /// Recent CONNECTs whose sessions could not be claimed, for the health check.
     pub(super) rejections: Rejections,
-    /// Counts connections from CONNECT until all their data is stored. The tracker is closed when
-    /// the node shuts down.
+    /// Tracks each connection from its CONNECT until it has ended and its session is updated. A
+    /// shutdown closes the tracker, and waits for these connections.
     pub(super) connections: TaskTracker,
     /// Whether an administrator has taken the node out of service.
     pub(super) draining: watch::Sender<bool>,
@@ -201,8 +203,8 @@ impl Context {
     }
 
     /// Stores the row of a session without waiting for the result. If that fails in a cluster, the
-    /// session is stored again. A single node only logs the failure, because it does not read the
-    /// row until it restarts.
+    /// write is retried. A single node only logs the failure, because it does not read the row
+    /// until it restarts.
     pub(super) fn put_session(&self, client_id: &ClientId, row: Row, retry_info: UnstoredRow) {
         if self.directory.is_none() {
             return self.put(vec![row], "a session's row");
@@ -252,8 +254,8 @@ impl Context {
     }
 
     /// Returns a number above every epoch and incarnation so far, including earlier runs of the
-    /// broker. The end offset of the log is such a number, because it grows faster than the number
-    /// of connections.
+    /// broker. The end offset of the log is such a number, because every connection appends at
+    /// least its claim to the log.
     pub(super) fn next_epoch(&self) -> u64 {
         let end = self.log.end(0).offset;
         let next = |last: u64| Some(end.max(last + 1));

@@ -11,8 +11,8 @@ use super::sessions::Sessions;
 /// A snapshot of a client's backlog and flow control state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryState {
-    /// The messages that the client has not acknowledged. `None` if only another node knows them
-    /// (for an APPLICATION client that it owns), or if storage is unavailable.
+    /// The messages that the client has not acknowledged. `None` if storage is unavailable, or for
+    /// an APPLICATION client whose session is on another node.
     pub backlog: Option<Backlog>,
     /// `None` if the client is not connected to this node.
     pub connection: Option<ConnectionState>,

@@ -140,7 +140,8 @@ impl Directory {
     }
 
     /// Call this before a claim is stored. If the returned guard is dropped before the claim's
-    /// result is taken, the claim is undone, even if it is only stored afterwards.
+    /// result is taken, the claim is abandoned: `cluster_claim::finish_abandoned` handles it, even
+    /// if it is only stored afterwards.
     pub(super) fn begin_claim<'a>(&'a self, client_id: &'a ClientId) -> ClaimInProgress<'a> {
         self.claiming.lock().insert(client_id.clone());
         ClaimInProgress { directory: self, client_id }
@@ -210,6 +211,7 @@ impl Directory {
         }
         let members = self.peers.members();
         let node = members.get(&row.node);
+        // If the node joined after the claim, it has restarted, and the connection is gone.
         node.is_some_and(|node| node.left_at.is_none() && node.joined <= row.epoch)
     }
 }

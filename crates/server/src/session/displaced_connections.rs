@@ -15,21 +15,22 @@ pub(super) struct DisplacedConnection {
     pub(super) client_id: ClientId,
     /// The session's row before the claim.
     pub(super) row: SessionRow,
+    /// The wall-clock time of the take-over.
     pub(super) displaced_ms: u64,
     /// The position of the claim in the log.
-    claimed: u64,
+    claim_offset: u64,
 }
 
-/// Connections to other nodes whose sessions this node has claimed. Each is kept until its node has
-/// read the claim or has failed, which takes seconds.
+/// Client connections on other nodes whose sessions this node has claimed. Each is kept until its
+/// node has read the claim or has failed, which takes seconds.
 #[derive(Debug, Default)]
 pub(super) struct DisplacedConnections(Mutex<Vec<DisplacedConnection>>);
 
 impl DisplacedConnections {
-    /// `before` was the session's row before the claim at position `claimed`.
-    pub(super) fn add(&self, client_id: &ClientId, before: &SessionRow, claimed: u64) {
+    /// `before` was the session's row before the claim at position `claim_offset`.
+    pub(super) fn add(&self, client_id: &ClientId, before: &SessionRow, claim_offset: u64) {
         let (client_id, row, displaced_ms) = (client_id.clone(), before.clone(), clock::wall_ms());
-        self.0.lock().push(DisplacedConnection { client_id, row, displaced_ms, claimed });
+        self.0.lock().push(DisplacedConnection { client_id, row, displaced_ms, claim_offset });
     }
 
     /// Removes and returns the connections whose nodes have failed.
@@ -37,7 +38,7 @@ impl DisplacedConnections {
         let mut lost = Vec::new();
         self.0.lock().retain(|connection| {
             let node = members.get(&connection.row.node);
-            let has_read_claim = node.is_some_and(|node| node.commit > connection.claimed);
+            let has_read_claim = node.is_some_and(|node| node.commit > connection.claim_offset);
             let is_lost = node.is_none_or(|node| {
                 let was_restarted = node.joined > connection.row.epoch;
                 was_restarted || node.failed && !has_read_claim

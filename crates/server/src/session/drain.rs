@@ -12,7 +12,8 @@ use super::sessions::Sessions;
 
 /// Clients are disconnected in steps, with this pause between two steps.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// At shutdown, all clients are disconnected within ten seconds.
+/// The maximum number of steps at shutdown, so that all clients are disconnected within ten
+/// seconds.
 const SHUTDOWN_STEPS: usize = 100;
 /// Load balancers need some time to notice that the node accepts no clients.
 const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(5);

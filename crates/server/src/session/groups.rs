@@ -27,7 +27,8 @@ const WAKE_UP_DELAY: Duration = Duration::from_millis(2);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to retry messages that no connected member was allowed to receive.
 const DENIED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause after a storage error.
+/// Pause after a storage error, or after some of an offline member's messages could not be
+/// returned.
 const STORAGE_RETRY: Duration = Duration::from_millis(500);
 
 /// The result of one pass over all waiting messages.
@@ -125,8 +126,8 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
     })
 }
 
-/// Moves messages of an offline member back to its groups. Returns `true` if none are left, or if
-/// the session is not on this node.
+/// Moves messages of an offline member back to its groups. Returns `true` if none are left, if the
+/// client has reconnected, or if the session is not on this node.
 async fn return_messages_of_offline_member(
     context: &Context,
     client_id: &ClientId,
@@ -147,6 +148,7 @@ fn member_queue(client_id: &ClientId, session: &Session, session_ended: bool) ->
     MemberQueue { queue: session.queue(client_id), incarnation, epoch, session_ended }
 }
 
+/// Whether the client is in a shared group, or has left one and may still hold its messages.
 pub(super) fn is_member(context: &Context, client_id: &ClientId) -> bool {
     let Some(slot) = context.slots.by_client(client_id.as_str()) else { return false };
     context.subscriptions.count_shared(slot.id()) > 0

@@ -41,6 +41,7 @@ where
     let IncomingConnection { peer, connect_by, displaced, .. } = incoming;
     let connect = tokio::select! {
         biased;
+        // The listener has evicted this connection, because `listener.max_handshakes` is reached.
         () = displaced => Err(NoConnect::from(RejectReason::Displaced)),
         connect = timeout_at(connect_by, read_connect(stream)) => {
             connect.unwrap_or(Err(RejectReason::Timeout.into()))

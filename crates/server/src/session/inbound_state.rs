@@ -9,8 +9,8 @@ use sluice_mqtt::PacketId;
 /// The state of a QoS 2 exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExchangeState {
-    /// PUBLISH is in the log, or is being stored. A repeated PUBLISH gets PUBREC and is not stored
-    /// again.
+    /// PUBLISH is in the log, or is being stored. A repeated PUBLISH gets PUBREC, and is stored
+    /// again only if it has the RETAIN flag.
     Received,
     /// PUBREL is being stored. A repeated PUBREL gets its PUBCOMP once the first one is stored.
     Releasing,
@@ -18,7 +18,8 @@ pub(super) enum ExchangeState {
     /// A repeated PUBLISH is stored again, and can no longer be rejected. The dispatcher drops the
     /// second copy.
     InDoubt,
-    /// A repeated PUBLISH is being stored after the first result was in doubt.
+    /// A repeated PUBLISH is being stored, because the outcome of the first was in doubt, or
+    /// because it has the RETAIN flag.
     Repeated,
 }
 
@@ -39,8 +40,9 @@ impl InboundState {
         *self.appending_epoch.lock() = epoch;
     }
 
-    /// Keeps the right to append during one append. Returns `None` if the connection with this
-    /// epoch does not have it. Lock order: take this lock before any other.
+    /// Returns a guard to hold during an append, so that no other connection can take over
+    /// meanwhile. Returns `None` if the connection with this epoch may not append. Lock order: take
+    /// this lock before any other.
     pub(super) fn lock_for_append(&self, epoch: u64) -> Option<MutexGuard<'_, u64>> {
         let appending = self.appending_epoch.lock();
         (*appending == epoch).then_some(appending)
@@ -80,8 +82,8 @@ impl OpenExchanges {
         }
     }
 
-    /// Records that a PUBLISH was not stored, or that this is in doubt. Returns `true` if it was
-    /// definitely not stored.
+    /// Records that the append of a PUBLISH has failed or is in doubt. Returns `true` if neither
+    /// this attempt nor an earlier one can be in the log.
     pub(super) fn failed(&mut self, id: PacketId, in_doubt: bool) -> bool {
         let is_in_doubt = in_doubt
             || matches!(self.get(id), Some(ExchangeState::InDoubt | ExchangeState::Repeated));

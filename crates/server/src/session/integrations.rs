@@ -27,7 +27,7 @@ pub(crate) struct IntegrationQueue {
     pub(crate) incarnation: u64,
     pub(crate) state: QueueState,
     /// The identity under which the integration publishes the messages that it receives from its
-    /// target.
+    /// target (the external system).
     pub(crate) publisher: Publisher,
 }
 
@@ -119,7 +119,7 @@ impl Sessions {
         let session = locked.session().as_ref().ok_or_else(unavailable)?;
         let (incarnation, epoch) = (session.incarnation, session.epoch);
         let key = QueueKey::of(&client_id, true);
-        let state = self.context.queues.open_as(&key, incarnation, epoch).await?;
+        let state = self.context.queues.open_with_epoch(&key, incarnation, epoch).await?;
         let publisher = Publisher { client_id, incarnation, epoch };
         Ok(IntegrationQueue { key, incarnation, state, publisher })
     }

@@ -56,9 +56,9 @@ impl Drop for WaitingReader<'_> {
     }
 }
 
-/// Whether memory must now be reserved for the current packet, which has `needed` bytes: it is
-/// larger than one read, and more than half a read of it is already buffered.
-pub(super) fn is_large(needed: usize, buffer: &ReadBuffer) -> bool {
+/// Whether memory must now be reserved for the current packet, which has `needed` bytes: the packet
+/// is larger than [`READ_CHUNK_BYTES`], and already fills more than half of a buffer of that size.
+pub(super) fn must_reserve_memory(needed: usize, buffer: &ReadBuffer) -> bool {
     needed > READ_CHUNK_BYTES && buffer.unread().len() > READ_CHUNK_BYTES / 2
 }
 

@@ -71,7 +71,7 @@ async fn go_offline(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
     groups::client_disconnected(context, client_id);
 }
 
-/// Handles the expiry of a session's timer.
+/// Called when a session's timer fires.
 pub(super) async fn timer_due(context: &Arc<Context>, client_id: &ClientId) {
     let mut locked = context.registry.lock(client_id).await;
     handle_offline_session(context, client_id, &mut locked, false);
@@ -248,7 +248,8 @@ pub(super) fn subscription_tombstones(
     context.subscriptions.filters(slot.id()).iter().map(row).collect()
 }
 
-/// Deletes data of an ended session that is not in tables.
+/// Deletes what an ended session has besides its table rows: its subscriptions in memory, its
+/// queue, and its QoS 2 exchanges.
 fn delete_data(context: &Context, client_id: &ClientId, session: &Session) {
     if let Some(slot) = context.slots.by_client(client_id.as_str()) {
         context.subscriptions.remove_all(slot.id());
@@ -257,8 +258,9 @@ fn delete_data(context: &Context, client_id: &ClientId, session: &Session) {
     close_exchanges(context, client_id, session);
 }
 
-/// QoS 2 exchanges end with the session (MQTT-3.1.2-4). Their end is written to the log, so that
-/// the dispatcher removes them only after it has handled their messages.
+/// QoS 2 exchanges end with the session (MQTT-3.1.2-4). This appends a PUBREL record to the log for
+/// each open exchange, so that the dispatcher forgets the exchange only after it has handled its
+/// message.
 fn close_exchanges(context: &Context, client_id: &ClientId, session: &Session) {
     let open = session.inbound_state.exchanges().ids();
     if open.is_empty() {

@@ -18,7 +18,7 @@ use super::table_observer::{self, SessionsObserver};
 /// The maximum number of rows per write.
 const ROWS_PER_WRITE: usize = 1000;
 
-/// The maximum number of rows per page.
+/// The maximum number of rows per [`Page`].
 const PAGE_ROWS: usize = 1024;
 /// Reading pauses while this many pages are waiting to be applied.
 const MAX_WAITING_PAGES: usize = 8;
@@ -62,9 +62,9 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
         collect(context.retained.load(value).map(|()| None));
     })?;
     first_error?;
-    // The client may have subscribed to the same filter again, and the deletion must not remove
-    // that new row. On other nodes, this can happen at any time, so a node deletes stale rows only
-    // if no other node is running.
+    // Deleting a stale subscription must not remove a new one of the same client with the same
+    // filter. The client can subscribe on another node at any time, so this node deletes stale rows
+    // only if no other node is running.
     let is_only_node = context
         .directory
         .as_ref()
@@ -124,8 +124,9 @@ fn load_session(
     if was_connected {
         context.record_lost_connection(client_id, &row, clock::wall_ms());
     }
-    // A client that was connected counts as offline only after `will_grace`. A stored time is
-    // capped at the same value, so that the session does not expire late if the clock was set back.
+    // A client that was connected counts as offline only after `will_grace`. A stored disconnect
+    // time is capped at the end of that period, so that the session does not expire late if the
+    // clock was set back.
     let latest_ms = clock::wall_ms() + will_grace.as_millis() as u64;
     row.offline_since_ms = Some(row.offline_since_ms.unwrap_or(latest_ms).min(latest_ms));
     if row.will.is_some() {
@@ -161,8 +162,8 @@ impl Page {
     }
 }
 
-/// Applies every row of the table, in order, on a second thread. Reading and applying each take
-/// about half of the time of a long startup.
+/// Applies every row of the table, in order, on a second thread. For a large table, reading and
+/// applying take about equally long, so doing both in parallel halves the time.
 fn load_on_thread(
     tables: &dyn TableStore,
     table: Table,

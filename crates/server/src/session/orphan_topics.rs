@@ -46,8 +46,8 @@ impl Sessions {
         let unavailable = || StorageError::Unavailable("the log is not responding".into());
         let directory = self.context.directory.as_ref().ok_or_else(unavailable)?;
         let listed = topics.list().await?;
-        // This row has no effect. When it has been read back, all rows before it have been read,
-        // too.
+        // To catch up with the log, store a row that has no effect. When this node has read it
+        // back, it has also read all earlier rows.
         let row = SharedSubscription::tombstone("none");
         self.context.put_durably(row).await.ok_or_else(unavailable)?;
         let session_topic = |client_id| {

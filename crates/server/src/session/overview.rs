@@ -52,7 +52,7 @@ pub struct SessionView {
     /// The authentication provider that accepted the client. `None` if the client is anonymous, or
     /// has not connected since the node started.
     pub provider: Option<String>,
-    /// The identity that owns the session. If `None`, any authenticated client may take it over.
+    /// The identity that owns the session. If `None`, any client may take it over.
     pub owner: Option<Arc<str>>,
 }
 
@@ -238,8 +238,8 @@ impl Sessions {
         });
     }
 
-    /// Ends the client's connection with 0x98. Fails if the client is not connected, or if
-    /// `session_id` is given and differs from [`SessionView::session_id`].
+    /// Ends the client's connection with 0x98 (Administrative action). Fails if the client is not
+    /// connected, or if `session_id` is given and differs from [`SessionView::session_id`].
     pub async fn disconnect(
         &self,
         client_id: &str,
@@ -326,26 +326,26 @@ impl Sessions {
             let command_row = rows::command(client_id, row.epoch, command);
             let at = self.context.put_durably(command_row).await;
             let at = at.ok_or(SessionError::Unavailable)?;
-            let is_done = |now: &SessionRow| {
-                let is_offline = now.offline_since_ms.is_some();
-                now.epoch != row.epoch || command == SessionCommand::Disconnect && is_offline
+            let is_done = |latest: &SessionRow| {
+                let is_offline = latest.offline_since_ms.is_some();
+                latest.epoch != row.epoch || command == SessionCommand::Disconnect && is_offline
             };
-            let now = loop {
+            let latest = loop {
                 match directory.get(client_id) {
-                    Some(now) if !is_done(&now) => tokio::time::sleep(POLL_INTERVAL).await,
-                    now => break now,
+                    Some(latest) if !is_done(&latest) => tokio::time::sleep(POLL_INTERVAL).await,
+                    latest => break latest,
                 }
             };
-            // If a newer claim precedes the command in the log, the command had no effect, and is
-            // repeated.
-            if now.is_none_or(|now| now.epoch == row.epoch || now.epoch > at.offset) {
+            // Return unless a newer claim precedes the command in the log. In that case, the
+            // command had no effect, and is sent again.
+            if latest.is_none_or(|latest| latest.epoch == row.epoch || latest.epoch > at.offset) {
                 return Ok(());
             }
         }
     }
 
     /// Waits until the session is deleted, and the deletion is stored durably. Otherwise, the
-    /// session would reappear after a restart. A newer session of the client is ignored.
+    /// session would reappear after a restart. Returns early if the client has connected again.
     async fn wait_until_removed(&self, client_id: &ClientId, epoch: u64) {
         loop {
             let mut locked = self.context.registry.lock(client_id).await;
@@ -394,7 +394,8 @@ impl Sessions {
         self.context.retained.page(filter, from)
     }
 
-    /// Deletes the retained message of a topic. Returns `false` if that could not be stored.
+    /// Deletes the retained message of a topic. Returns `false` if the topic is invalid, or if the
+    /// deletion was not stored and applied in time.
     pub async fn delete_retained(&self, topic: &str) -> bool {
         if check_topic_name(topic).is_err() {
             return false;

@@ -78,7 +78,8 @@ pub(super) struct Session {
     pub(super) expiry_s: u32,
     /// The current connection.
     pub(super) conn: Option<Arc<Conn>>,
-    /// When the client disconnected, by [`clock::steady_ms`], or `None` while it is connected.
+    /// When the client disconnected, as a [`clock::steady_ms`] time, or `None` while it is
+    /// connected.
     pub(super) offline_since_ms: Option<u64>,
     pub(super) will: Option<Box<WillRow>>,
     /// Wills that are to be published, but are not stored in the log yet. The session does not end
@@ -92,7 +93,7 @@ pub(super) struct Session {
     pub(super) owner: Option<Arc<str>>,
     /// The open QoS 2 exchanges for the client's PUBLISHes. They outlive a connection.
     pub(super) inbound_state: Arc<InboundState>,
-    /// When the session's timer expires.
+    /// When the session's timer fires.
     pub(super) timer_ms: Option<u64>,
     /// The session has a durable row in the table, which has to be deleted when the session ends.
     pub(super) stored: bool,
@@ -159,8 +160,8 @@ impl Session {
         QueueKey::of(client_id, self.application.is_some())
     }
 
-    /// When the session expires if the client does not reconnect, by [`clock::steady_ms`]. `None`
-    /// if the client is connected, or if the session never expires.
+    /// When the session expires if the client does not reconnect, as a [`clock::steady_ms`] time.
+    /// `None` if the client is connected, or if the session never expires.
     pub(super) fn expires_at_ms(&self) -> Option<u64> {
         let since_ms = self.offline_since_ms?;
         let never = self.expiry_s == NEVER;
@@ -190,7 +191,7 @@ impl Session {
         Some(self.expires_at_ms().map_or(due_ms, |end_ms| end_ms.min(due_ms)))
     }
 
-    /// When the session's timer has to expire next.
+    /// When the session's timer has to fire next.
     pub(super) fn due_ms(&self) -> Option<u64> {
         if self.pending_wills.iter().any(|will| !self.wills_in_progress.contains(&will.epoch)) {
             return Some(0);

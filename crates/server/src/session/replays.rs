@@ -9,8 +9,8 @@ use sluice_delivery::RetainedSender;
 use sluice_mqtt::TopicFilter;
 use tokio::sync::Semaphore;
 
-/// Creates a semaphore with one permit for each long replay that may run at the same time. Half of
-/// the processors stay free for everything else.
+/// Creates a semaphore with one permit for each long replay that may run at the same time (see
+/// `retained_replay::SHORT_REPLAY`). Half of the processors stay free for everything else.
 pub(super) fn replay_permits() -> Semaphore {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     Semaphore::new((processors / 2).max(1))
@@ -32,8 +32,8 @@ pub(super) struct ReplayRequest {
     /// Shared by the filters of one SUBSCRIBE.
     pub(super) sender: Arc<RetainedSender>,
     /// The end of the log when the request was made. Once the dispatcher has reached this offset,
-    /// the table of retained messages contains all those that were published too early for the
-    /// subscription to receive them live.
+    /// every retained message that was published before the subscription took effect is in the
+    /// table of retained messages.
     pub(super) log_end: u64,
 }
 

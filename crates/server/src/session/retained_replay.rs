@@ -24,7 +24,7 @@ use super::replays::ReplayRequest;
 
 /// How many bytes a replay may append to the log before it waits for them to reach the session's
 /// queue. The last batch may exceed this limit.
-const APPENDING_BYTES: usize = 1 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 /// How often a replay checks whether the session's queue has space. The interval is doubled up to
 /// the maximum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -257,7 +257,7 @@ impl Replay {
             let depth = self.context.queues.depth(&queue);
             if depth <= limit / 2 {
                 space.copies = (limit - depth) as usize;
-                space.bytes = APPENDING_BYTES;
+                space.bytes = MAX_IN_FLIGHT_BYTES;
                 return true;
             }
             tokio::time::sleep(pause).await;

@@ -213,7 +213,7 @@ impl SessionRow {
     /// Whether the session has a claim that this claim's node did not know of. This happens, for
     /// example, if that node refused the CONNECT after a timeout, and the client has reconnected
     /// since.
-    fn is_overtaken(&self, known: &SessionRow) -> bool {
+    fn is_outdated(&self, known: &SessionRow) -> bool {
         self.epoch == NO_SESSION || (1..known.epoch).contains(&self.epoch)
     }
 
@@ -329,7 +329,7 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         return Some(ResolvedRow { row, claimed: None });
     };
     if let Some(known) = &known
-        && (known.belongs_to_another_user(new_row.owner.as_ref()) || new_row.is_overtaken(known))
+        && (known.belongs_to_another_user(new_row.owner.as_ref()) || new_row.is_outdated(known))
     {
         return None;
     }
@@ -386,8 +386,8 @@ impl WillRow {
     }
 
     /// Returns the row for the table of retained messages if the Will has the RETAIN flag. If the
-    /// limit of retained messages is reached, the Will is only sent to current subscribers, and
-    /// counted as dropped.
+    /// limit of retained messages is reached, the Will still goes to current subscribers, but is
+    /// not retained. This counts as a dropped message.
     pub(super) fn retained(&self, table: &RetainedTable, batch: &Arc<Batch>) -> Option<Row> {
         if !self.retain {
             return None;
@@ -497,7 +497,8 @@ mod tests {
         assert_eq!(resolved(Some(&first), 20, expecting("b", None)), None);
         assert_eq!(resolved(Some(&first), 20, expecting("b", Some(9))), None);
         assert!(resolved(Some(&first), 20, expecting("b", Some(10))).is_some());
-        assert_eq!(resolved(Some(&first), 20, expecting("a", None)), None, "the same node");
+        let from_same_node = expecting("a", None);
+        assert_eq!(resolved(Some(&first), 20, from_same_node), None);
         assert!(
             resolved(Some(&first), 20, claim(false, "b", 60)).is_some(),
             "the claim has no condition"
@@ -505,7 +506,7 @@ mod tests {
         let mut offline = read(&first);
         offline.offline_since_ms = Some(5);
         let offline = offline.row(&ClientId::new("c"));
-        assert_eq!(resolved(Some(&offline), 20, expecting("b", None)), None, "offline by now");
+        assert_eq!(resolved(Some(&offline), 20, expecting("b", None)), None, "even if offline");
     }
 
     /// TKO-2, CLU-6: rows of an earlier connection have no effect after a newer claim.
@@ -564,8 +565,9 @@ mod tests {
                 properties: vec![],
             };
             let will = Some(Box::new(will));
-            // `Some(false)`: the node has restarted, and the grace period of its clients is not
-            // over.
+            // `is_offline` is `None` for a connected client, and `Some(true)` for a client that
+            // disconnected long ago. `Some(false)` means that the node has restarted, and the grace
+            // period of its clients is not over.
             let in_a_minute = clock::wall_ms() + 60_000;
             let since_ms = is_offline.map(|is_offline| if is_offline { 1 } else { in_a_minute });
             SessionRow::new(10, 10, "a", version, NEVER, since_ms, will).row(&ClientId::new("c"))

@@ -23,7 +23,7 @@ pub(super) enum ExceededLimit {
 }
 
 impl ExceededLimit {
-    /// Counts a rejected client, and returns the reason code.
+    /// Counts a rejected client in the metrics, and returns the reason code for its CONNACK.
     pub(super) fn reject(self) -> ReasonCode {
         match self {
             ExceededLimit::Sessions => metrics::LIMITED_SESSIONS.inc(),
@@ -75,7 +75,8 @@ impl LimitedCount {
     }
 }
 
-/// Its size is bounded by the number of sessions in the cluster plus the claims in progress.
+/// The sessions of the cluster, sorted by client id. There is one entry for each session, and for
+/// each new session whose claim is in progress.
 #[derive(Debug, Default)]
 pub(super) struct SessionIndex {
     entries: BTreeSet<ByClientId<Box<IndexEntry>>>,

@@ -64,8 +64,8 @@ impl Sessions {
         background::start(&self.context)
     }
 
-    /// Starts a task that stores and loads the history, and publishes new client events under
-    /// `$SYS`.
+    /// Starts a task that stores and loads the client history and the audit log, and publishes new
+    /// client events under `$SYS`.
     pub fn start_history(
         &self,
         stores: history::Stores,
@@ -121,7 +121,7 @@ impl Sessions {
     /// The number of sessions on all nodes, connected or not.
     pub fn total(&self) -> u64 {
         match &self.context.directory {
-            Some(all) => all.count(),
+            Some(directory) => directory.count(),
             None => self.context.session_counter.count(),
         }
     }
@@ -130,8 +130,8 @@ impl Sessions {
         self.context.registry.connected()
     }
 
-    /// Rejects new clients, disconnects all others with 0x8B (v3.x: closes the connection), and
-    /// waits until all connections have ended, up to `timeout`.
+    /// Rejects new clients, disconnects all others with 0x8B (Server shutting down; v3.x
+    /// connections are just closed), and waits until all connections have ended, up to `timeout`.
     pub async fn stop(&self, timeout: Duration) {
         let connections = &self.context.connections;
         connections.close();

@@ -1,5 +1,5 @@
-//! Lists shared groups for administrators, and manages *entities*: the settings for one or more
-//! groups, which the REST API calls shared subscriptions.
+//! Lists shared groups for administrators, and manages *entities*. An entity contains the settings
+//! for one or more groups. The REST API calls an entity a shared subscription.
 
 use std::sync::Arc;
 

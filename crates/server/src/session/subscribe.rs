@@ -25,14 +25,15 @@ use super::retained_replay::replay;
 const TOO_MANY_FILTERS: DecodeError = DecodeError::protocol("too many topic filters in one packet")
     .with_reason(ReasonCode::QuotaExceeded);
 
-/// SHR-14
+/// Ends the connection of a v5 client that uses shared subscriptions although CONNACK announced
+/// that they are not available (SHR-14).
 const SHARES_DISABLED: DecodeError = DecodeError::protocol("shared subscriptions are disabled")
     .with_reason(ReasonCode::SharedSubscriptionsNotSupported);
 
 /// Filters of one packet that were already handled.
 type Filters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
 
-/// What the limits still allow the client to add.
+/// How many more subscriptions the client may add, and how much more memory they may use.
 struct Allowance {
     subscriptions: usize,
     bytes: u64,
@@ -63,7 +64,8 @@ impl Subscriber<'_> {
     }
 
     fn durability(&self) -> Durability {
-        // Nodes that start later must find the subscription, too.
+        // In a cluster, all subscriptions are durable, because nodes that start later must find
+        // them, too.
         let durable = self.conn.persistent || self.context.directory.is_some();
         if durable { Durability::Durable } else { Durability::Relaxed }
     }
@@ -180,8 +182,9 @@ impl Subscriber<'_> {
         Ok(filter)
     }
 
-    /// Refuses a shared subscription if the feature is disabled (SHR-14). Optionally, as in TBMQ,
-    /// APPLICATION clients may use only those that an administrator has created (SHR-4).
+    /// Refuses a shared subscription if the feature is disabled (SHR-14). If
+    /// `mqtt.shared-subscriptions.app-without-entity` is `false`, APPLICATION clients may use only
+    /// shared subscriptions that an administrator has created (SHR-4).
     fn check_share(&self, filter: &TopicFilter) -> Result<(), ReasonCode> {
         let config = &self.context.config;
         if !config.shared_subscriptions {
@@ -229,7 +232,8 @@ impl Subscriber<'_> {
         is_required.then(|| filter.clone())
     }
 
-    /// Stores the rows. Returns `false` if they are not stored, or if that is unknown.
+    /// Stores the rows. Returns `false` if they are not stored, if that is unknown, or if a newer
+    /// connection has claimed the session meanwhile.
     async fn put(&self, mut rows: Vec<Row>) -> bool {
         let (directory, epoch) = (self.context.directory.as_ref(), self.conn.epoch);
         if directory.is_some() {

@@ -346,7 +346,7 @@ async fn a_message_interrupted_by_a_takeover_is_delivered_once() {
     let mut hog = node.connect(5, b'h').await;
     let mut client = node.connect(5, b'p').await;
     node.delay_appends(Duration::from_millis(500));
-    // These messages exhaust the budget.
+    // These messages use up the node's inbound memory budget.
     for id in 1..=9 {
         hog.publish(false, id, &[b'h'; 100]).await;
     }
@@ -526,7 +526,7 @@ async fn an_outdated_retained_message_is_not_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn server_messages_that_were_not_stored_do_not_count_as_retained() {
+async fn server_messages_that_were_not_stored_do_not_count_towards_the_retained_limit() {
     let node = Node::new(1 << 20);
     let publish = |number: u64| {
         node.sessions.publish(ServerMessage {

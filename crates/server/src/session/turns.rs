@@ -1,7 +1,7 @@
 //! Orders the claims of one client id: first come, first served. A claim may release the session's
-//! lock while it waits for the previous connection. Without this ordering, every time one of
-//! several concurrent claims succeeded, all the others would have to wait for its new connection,
-//! too.
+//! lock while it waits for the previous connection to handle the packets that it has received.
+//! Without this ordering, a concurrent claim could succeed in the meantime, and all waiting claims
+//! would have to start over and wait for the new connection.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! In a cluster, tracks sessions whose last change could not be stored. These writes must be
-//! retried: otherwise, other nodes would treat their clients as connected, and publish their Wills.
+//! retried: otherwise, other nodes would consider a disconnected client to be still connected, and
+//! would publish its Will if this node failed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

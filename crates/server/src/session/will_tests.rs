@@ -6,13 +6,13 @@ use sluice_mqtt::ClientId;
 
 use super::tests::{Client, Node};
 
-/// Longer than the pause between retries, shorter than any session expiry.
+/// Longer than the pause between retries, shorter than the non-zero session expiry in these tests.
 const A_WHILE: Duration = Duration::from_secs(5);
 /// How long clients have to reconnect after a crash before their Wills are published.
 const GRACE: Duration = Duration::from_secs(600);
 
 /// Connects the MQTT 5 client `w`. Its Will has QoS 1, the topic `t`, and the payload `will`.
-async fn with_will(node: &Node, expiry_s: u8, will: u8) -> Client {
+async fn connect_with_will(node: &Node, expiry_s: u8, will: u8) -> Client {
     let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x0C, 0, 0];
     body.extend([5, 0x11, 0, 0, 0, expiry_s]);
     body.extend([0, 1, b'w', 0, 0, 1, b't', 0, 1, will]);
@@ -26,7 +26,7 @@ async fn a_pending_will_survives_a_crash() {
     for expiry_s in [0, 255] {
         let node = Node::new(1 << 20);
         node.connect(5, b's').await.subscribe().await;
-        let client = with_will(&node, expiry_s, b'1').await;
+        let client = connect_with_will(&node, expiry_s, b'1').await;
         node.reject_messages();
         drop(client);
         tokio::time::sleep(A_WHILE).await;
@@ -49,17 +49,17 @@ async fn a_pending_will_of_a_displaced_connection_survives_a_crash() {
     for expiry_s in [0, 255] {
         let node = Node::new(1 << 20);
         node.connect(5, b's').await.subscribe().await;
-        let _first = with_will(&node, expiry_s, b'1').await;
+        let _first = connect_with_will(&node, expiry_s, b'1').await;
         node.reject_messages();
-        let _second = with_will(&node, expiry_s, b'2').await;
-        let _third = with_will(&node, expiry_s, b'3').await;
+        let _second = connect_with_will(&node, expiry_s, b'2').await;
+        let _third = connect_with_will(&node, expiry_s, b'3').await;
         tokio::time::sleep(A_WHILE).await;
         let node = node.crash(GRACE);
         let tasks = node.sessions.start();
         let mut subscriber = node.connect(5, b's').await;
         let mut got = [subscriber.receive().await, subscriber.receive().await];
         got.sort_unstable();
-        assert_eq!(got, *b"12", "the third client may still reconnect");
+        assert_eq!(got, *b"12", "the third Will is not due: its client may still reconnect");
         subscriber.expect_silence().await;
         tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }
@@ -72,7 +72,7 @@ async fn a_will_is_retried_until_it_is_stored() {
         let node = Node::new(1 << 20);
         let mut subscriber = node.connect(5, b's').await;
         subscriber.subscribe().await;
-        let client = with_will(&node, expiry_s, b'1').await;
+        let client = connect_with_will(&node, expiry_s, b'1').await;
         node.reject_messages();
         drop(client);
         tokio::time::sleep(A_WHILE).await;
@@ -97,7 +97,7 @@ async fn a_disconnect_behind_a_slow_subscribe_deletes_the_will() {
     let node = Node::new(1 << 20);
     let mut subscriber = node.connect(5, b's').await;
     subscriber.subscribe().await;
-    let mut client = with_will(&node, 255, b'1').await;
+    let mut client = connect_with_will(&node, 255, b'1').await;
     // A SUBSCRIBE holds this lock while it waits for storage.
     let locked = node.sessions.context.registry.lock(&ClientId::new("w")).await;
     for id in 1..=3 {

@@ -70,6 +70,7 @@ pub(super) fn inherit(session: &mut Session, old: &Session) -> bool {
 ///
 /// The returned future waits until the Will is stored, and retries if storage fails. It returns
 /// `false` if the node shuts down first. The session's row then keeps the Will for the next start.
+/// If the throughput quota is exhausted, the Will is dropped and the future returns `true`.
 pub(super) fn publish(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -100,8 +101,9 @@ pub(super) fn publish(
     }
 }
 
-/// Charges a Will or an administrator's message to the throughput quota, like any other message
-/// (QUO-2). If the quota is exhausted, counts the message as dropped and returns `false`.
+/// Charges a Will, or a message that an administrator publishes, to the throughput quota, like any
+/// other message (QUO-2). If the quota is exhausted, counts the message as dropped and returns
+/// `false`.
 pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
     let Some(quota) = &context.limits.throughput else { return true };
     let (view, publisher) = (batch.view(0), &batch.publisher().client_id);

@@ -38,7 +38,7 @@ impl BrokerState {
     /// Clients and subscriptions of the whole cluster.
     fn cluster_counts(&mut self, sessions: u64) -> [(&'static str, u64); 7] {
         let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
-        // Skip the first report, which is this node's own: the gauge is more recent.
+        // Every node reports its load. Skip this node's report (the first): the gauge is newer.
         let others = self.monitoring.reports().into_iter().skip(1);
         let connected = count(metrics::CONNECTED_SESSIONS.get())
             + others.map(|report| report.load.connections).sum::<u64>();
@@ -69,7 +69,8 @@ impl BrokerState {
         ]
     }
 
-    /// The load of the whole cluster per minute, averaged over the last `minutes`.
+    /// The values of the `load/…` topics: per-minute rates of the whole cluster, averaged over the
+    /// last `minutes`.
     fn load(&self, minutes: u64) -> Vec<(String, String)> {
         let found = self.monitoring.series(Duration::from_secs(minutes * 60));
         let value = |(measure, values): (Measure, Vec<Option<f32>>)| {

@@ -16,7 +16,8 @@ pub(super) fn topic(event: &ClientEvent) -> Option<String> {
     };
     let (node, client) = (level(&event.node_id), level(&event.client_id));
     let topic = format!("$SYS/brokers/{node}/clients/{client}/{kind}");
-    // The history truncates client ids, so this check is only a precaution.
+    // A very long client id would make the topic too long. This check is only a precaution, because
+    // client ids are truncated when an event is recorded.
     check_topic_name(&topic).is_ok().then_some(topic)
 }
 

@@ -71,8 +71,8 @@ impl SystemTopics {
         }
     }
 
-    /// Publishes which clients have connected and disconnected, on any node, since this node
-    /// started.
+    /// Publishes connect and disconnect events, which may come from any node. Skips events from
+    /// before this node started.
     pub fn publish_events(&self, events: &[(u64, ClientEvent)]) {
         let new = events.iter().map(|(_, event)| event).filter(|one| one.time >= self.started_ms);
         let message = |event: &ClientEvent| -> Option<Message> {

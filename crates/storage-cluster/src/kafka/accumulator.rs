@@ -1,4 +1,4 @@
-//! Collects records into produce requests, as a group commit does (docs/decisions/012).
+//! Batches records into produce requests, like a database's group commit (docs/decisions/012).
 //!
 //! One request is in flight at a time. Once Kafka has responded, the next request is sent as soon
 //! as it is large enough, or when the linger time has passed since the previous send. After an idle
@@ -17,15 +17,17 @@ use tokio::time::Instant;
 
 /// A request of this size is sent before its linger time is over.
 const FULL_BYTES: usize = 16 << 10;
-/// If no record arrived while the last request was in flight, the clients are waiting for its
-/// acknowledgements. Their next records arrive within this time, so waiting longer is useless.
+/// If no record arrived while the last request was in flight, the MQTT clients are waiting for
+/// acknowledgements before they publish more. Their next messages arrive within this time of
+/// Kafka's response, so there is no point in lingering longer.
 const CLIENT_RESPONSE_TIME: Duration = Duration::from_micros(500);
 /// While this node reads the log more slowly than it writes it, the linger time is multiplied by
-/// this number, whatever the size of the request: records sent earlier would only wait to be read.
+/// this number, even for full requests. Sending sooner would not help: the records would just wait
+/// until this node reads them back.
 const BACKLOG_FACTOR: u32 = 2;
 
-/// Records waiting to be sent, in order. Callers limit how many there are, as for
-/// [`PendingAppends`](super::pending_appends::PendingAppends).
+/// Records waiting to be sent, in order. There is no limit here, because callers limit their
+/// pending appends (see [`PendingAppends`](super::pending_appends::PendingAppends)).
 pub(super) struct RecordAccumulator<T> {
     linger: Duration,
     max_request_bytes: usize,
@@ -263,8 +265,8 @@ mod tests {
         }
     }
 
-    /// A new producer does not wait for responses to the old producer's requests, and closing ends
-    /// the wait.
+    /// After `clear`, a new producer does not wait for responses to the old producer's requests.
+    /// After `close`, `wait` returns `false`.
     #[test]
     fn after_clear_the_next_record_is_sent_at_once() {
         let accumulator = RecordAccumulator::new(LONG, 100);

@@ -151,7 +151,7 @@ impl TopicAdmin {
         if missing.is_empty() {
             return Ok(partitions);
         }
-        // At the first start, some of the listed brokers may not be up yet. Topics that were
+        // At the first start, some of the bootstrap servers may not be up yet. Topics that were
         // created without them would have too few replicas forever.
         let listed_brokers = settings.config.servers.split(',').count();
         self.create(settings, &missing, self.broker_count(settings)?.max(listed_brokers))?;

@@ -1,8 +1,8 @@
 //! The thread that makes the dispatcher's progress durable.
 //!
-//! It writes the dispatcher's commit and state to the state topic, and copies the rows that the
-//! commit covers from the log to the table topics. Here, one round of both steps is called a
-//! checkpoint. The thread also deletes log records that no node needs.
+//! It writes the dispatcher's commit and state to the state topic, and copies new rows from the log
+//! to the table topics. Here, one round of both steps is called a checkpoint. The thread also
+//! deletes log records that no node needs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use sluice_telemetry::fail_point;
 use tokio::time::Instant;
 
 use super::admin::TopicAdmin;
+use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::consumer_queue::ConsumerQueue;
 use super::format::{Commit, RecordHeader, RecordKind, encode_state, encode_value};
 use super::health::KafkaHealth;
 use super::tables::Tables;
-use super::transactional_writer::{OutgoingRecord, TransactionalWriter};
 use super::{KafkaSettings, position};
 
 /// Encoding the dispatcher's state above this size is expensive, so it is done less often.
@@ -37,7 +37,7 @@ const TICK: Duration = Duration::from_millis(5);
 pub(super) struct PendingCommit {
     commit: Option<Commit>,
     state_bytes: usize,
-    state_encoded: Option<Instant>,
+    state_encoded_at: Option<Instant>,
     /// The thread has something to do.
     is_woken: bool,
 }
@@ -59,9 +59,9 @@ pub(super) struct Checkpointer {
 
 /// State that only the thread uses.
 struct ThreadState {
-    commit_writer: TransactionalWriter,
+    commit_writer: BlockingWriter,
     /// `None` unless this node is the table writer: the one node that writes the table topics.
-    row_writer: Option<TransactionalWriter>,
+    row_writer: Option<BlockingWriter>,
     /// The newest durable commit.
     committed: Commit,
     /// Positions below which no node needs the log, each with the time at which this became true.
@@ -74,7 +74,8 @@ struct ThreadState {
 }
 
 impl Checkpointer {
-    /// Requests a commit: the dispatcher has processed everything below `position`.
+    /// Requests a commit: the dispatcher has processed everything below `position`. The request is
+    /// ignored if the dispatcher's state is large and was encoded recently.
     pub(super) fn commit(
         &self,
         position: u64,
@@ -84,7 +85,7 @@ impl Checkpointer {
         {
             let pending = self.pending.lock();
             let is_recent =
-                pending.state_encoded.is_some_and(|at| at.elapsed() < LARGE_STATE_INTERVAL);
+                pending.state_encoded_at.is_some_and(|at| at.elapsed() < LARGE_STATE_INTERVAL);
             if pending.state_bytes > LARGE_STATE_BYTES && is_recent {
                 return;
             }
@@ -92,7 +93,7 @@ impl Checkpointer {
         let state = encode_state();
         let mut pending = self.pending.lock();
         pending.state_bytes = state.len();
-        pending.state_encoded = Some(Instant::now());
+        pending.state_encoded_at = Some(Instant::now());
         pending.commit = Some(Commit { position, tables: 0, members: members.clone(), state });
         pending.is_woken = true;
         drop(pending);
@@ -113,7 +114,7 @@ impl Checkpointer {
         should_flush: &dyn Fn() -> bool,
     ) {
         let mut thread = ThreadState {
-            commit_writer: TransactionalWriter::new(
+            commit_writer: BlockingWriter::new(
                 self.settings.state_producer(),
                 Arc::clone(&self.health),
             ),
@@ -140,13 +141,14 @@ impl Checkpointer {
         }
         if should_flush() {
             let deadline = Instant::now() + self.settings.config.command_timeout;
-            let is_late = || Instant::now() > deadline;
-            self.checkpoint(&mut thread, &is_late);
-            // The first checkpoint has written rows after its commit. A second commit records that,
-            // so that the next start need not read them from the log.
+            let is_timed_out = || Instant::now() > deadline;
+            self.checkpoint(&mut thread, &is_timed_out);
+            // A checkpoint writes its commit first and the rows second. Commit again to record that
+            // these rows are in their topics, so that the next start need not read them from the
+            // log.
             let commit = thread.committed.clone();
             self.pending.lock().commit.get_or_insert(commit);
-            self.checkpoint(&mut thread, &is_late);
+            self.checkpoint(&mut thread, &is_timed_out);
         }
     }
 
@@ -270,8 +272,8 @@ impl Checkpointer {
         let (topic, partitions) = self.tables.topic_of(row.table);
         OutgoingRecord {
             topic,
-            // The partition is computed here rather than by Kafka's partitioner, because a key must
-            // always map to the same partition.
+            // A key must always map to the same partition, so do not rely on librdkafka's
+            // partitioner, which operators can configure.
             partition: crc32c::crc32c(&row.key) % partitions.max(1),
             key: row.key.clone(),
             payload: row.value.as_deref().map(encode_value),
@@ -289,14 +291,15 @@ impl Checkpointer {
         thread: &mut ThreadState,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<bool, StorageError> {
-        let is_chosen = || self.peers.is_table_writer() && !self.peers.is_fenced();
-        if !is_chosen() {
+        let is_table_writer = || self.peers.is_table_writer() && !self.peers.is_fenced();
+        if !is_table_writer() {
             return Ok(false);
         }
         let row_writer = thread.row_writer.get_or_insert_with(|| {
-            TransactionalWriter::new(self.settings.row_producer(), Arc::clone(&self.health))
+            BlockingWriter::new(self.settings.row_producer(), Arc::clone(&self.health))
         });
         if !row_writer.fence_others()? {
+            // An earlier call has already fenced the others and caught up with the log.
             return Ok(true);
         }
         let should_stop = || cancelled() || self.queue.is_closed();
@@ -308,7 +311,7 @@ impl Checkpointer {
             // The next call fences and reads again.
             thread.row_writer = None;
         }
-        is_up_to_date.map(|is_up_to_date| is_up_to_date && is_chosen())
+        is_up_to_date.map(|is_up_to_date| is_up_to_date && is_table_writer())
     }
 
     /// Waits until the log has been read up to `end`. Returns `false` if `should_stop` returns true
@@ -351,8 +354,8 @@ impl Checkpointer {
                     header: RecordHeader { kind: RecordKind::State, writer: self.run, number: 0 },
                 };
                 let deadline = Instant::now() + self.settings.config.command_timeout;
-                let is_late = || Instant::now() > deadline;
-                let deleted = thread.commit_writer.write(&[record], &is_late);
+                let is_timed_out = || Instant::now() > deadline;
+                let deleted = thread.commit_writer.write(&[record], &is_timed_out);
                 if let Err(error) = deleted {
                     tracing::debug!(node, %error, "cannot delete the commit of a former node");
                 }

@@ -1,6 +1,8 @@
 //! The queue between the thread that reads the log and the dispatcher that consumes it.
 //!
 //! When it is full, the reader waits, and the rest of the log stays in Kafka.
+//!
+//! All offsets in this module are those of [`Position`], that is, Kafka offsets plus 1.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -310,6 +312,7 @@ impl LogConsumer for KafkaLogConsumer {
 
     fn commit(&mut self, position: Position, state: &mut dyn FnMut() -> Vec<u8>) {
         self.queue.mark_routed(position.offset);
+        // The dispatcher runs only after the tables have been loaded.
         self.tables.set_loaded();
         while self.members.get(1).is_some_and(|(from, _)| *from < position.offset) {
             self.members.pop_front();
@@ -346,7 +349,7 @@ mod tests {
         assert!(matches!(queue.take(1), Next::Nothing));
     }
 
-    /// No batch contains messages from before and after a retained row.
+    /// No batch contains messages from both before and after a retained row.
     #[test]
     fn a_retained_row_separates_batches() {
         let queue = ConsumerQueue::new(1);

@@ -55,11 +55,11 @@ pub(super) enum RecordKind {
     State = 5,
     /// Rows that may be lost in a restart: they are applied, but not copied to their table's topic.
     RelaxedRows = 6,
-    /// A node's report on its own status or that of another node.
+    /// A node has joined, has left, sends a heartbeat, or declares another node dead.
     Membership = 7,
     /// Like `Publishes`, but some of the messages set or delete a retained message.
     Retaining = 8,
-    /// Direct copies that are moved here from other queues.
+    /// Like `Direct`, but for messages of a shared group that move from other queues to this one.
     Moved = 9,
 }
 
@@ -398,6 +398,8 @@ pub(super) struct Commit {
     pub(super) state: Vec<u8>,
 }
 
+/// Encodes a version byte and the fields. Besides the state topic, membership records and
+/// application logs also use this encoding.
 pub(super) fn encode_state<T: Serialize>(state: &T) -> Vec<u8> {
     encode_value(&encode(state))
 }
@@ -410,7 +412,7 @@ pub(super) fn decode_state<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Result<
 }
 
 fn encode<T: Serialize>(fields: &T) -> Vec<u8> {
-    postcard::to_stdvec(fields).expect("plain fields always encode into memory")
+    postcard::to_stdvec(fields).expect("serializing plain data into a `Vec` cannot fail")
 }
 
 fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], what: &str) -> Result<T, StorageError> {
@@ -471,7 +473,7 @@ mod tests {
         assert_eq!(decode_rows(&encode_rows(&rows)).expect("decodes"), rows);
     }
 
-    /// RET: a publish and the retained message that it sets are one record.
+    /// A PUBLISH and the retained message that it sets are stored in one record.
     #[test]
     fn a_record_contains_its_retained_rows() {
         let batch = batch_of("p", &["a", "b", "c"], None);

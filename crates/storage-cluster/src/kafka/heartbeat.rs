@@ -10,8 +10,8 @@ use sluice_storage::{Peers, StorageError};
 use tokio::time::Instant;
 
 use super::KafkaSettings;
+use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::format::{RecordHeader, RecordKind, encode_state};
-use super::transactional_writer::{OutgoingRecord, TransactionalWriter};
 
 /// How often the thread checks whether it must stop.
 const TICK: Duration = Duration::from_millis(50);
@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(50);
 pub(super) struct Heartbeat {
     pub(super) settings: Arc<KafkaSettings>,
     pub(super) log_topic: String,
-    pub(super) writer: Arc<Mutex<TransactionalWriter>>,
+    pub(super) writer: Arc<Mutex<BlockingWriter>>,
     pub(super) peers: Arc<Peers>,
 }
 
@@ -57,7 +57,7 @@ impl Heartbeat {
 
     fn announce(
         &self,
-        writer: &mut TransactionalWriter,
+        writer: &mut BlockingWriter,
         record: &MembershipRecord,
         cancelled: &dyn Fn() -> bool,
     ) {
@@ -70,7 +70,7 @@ impl Heartbeat {
 
 /// Writes a membership record into the log, and waits until it is durable.
 pub(super) fn announce(
-    writer: &mut TransactionalWriter,
+    writer: &mut BlockingWriter,
     log_topic: &str,
     run: u64,
     membership: &MembershipRecord,

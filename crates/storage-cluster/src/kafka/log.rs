@@ -36,7 +36,8 @@ pub(super) struct KafkaLog {
 }
 
 impl PublishLog for KafkaLog {
-    /// Appends QoS 0 messages like all others, so that one publisher's messages stay in order.
+    /// Ignores the durability: QoS 0 messages are written like all others, so that the messages of
+    /// one publisher stay in order.
     fn append(
         &self,
         batch: Arc<Batch>,

@@ -18,6 +18,7 @@
 mod accumulator;
 mod admin;
 mod application;
+mod blocking_writer;
 mod checkpointer;
 mod consumer_queue;
 mod export;
@@ -33,7 +34,6 @@ mod settings;
 #[cfg(test)]
 mod stored_records;
 mod tables;
-mod transactional_writer;
 mod writer;
 
 use std::fmt;

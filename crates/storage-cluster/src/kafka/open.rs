@@ -19,6 +19,7 @@ use sluice_telemetry::clock::wall_ms;
 use tokio::time::Instant;
 
 use super::admin::{RequiredTopic, TopicAdmin, TopicKind, await_broker};
+use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::checkpointer::{Checkpointer, commit_key_prefix};
 use super::consumer_queue::ConsumerQueue;
 use super::format::{
@@ -31,7 +32,6 @@ use super::log::KafkaLog;
 use super::reader::{LogReader, kafka_offset};
 use super::scan::{StoredRecord, open_consumer, scan_topic};
 use super::tables::Tables;
-use super::transactional_writer::{OutgoingRecord, TransactionalWriter};
 use super::writer::LogWriter;
 use super::{Kafka, KafkaSettings, RUNNING, STOPPED, STOPPING, position};
 
@@ -44,7 +44,7 @@ struct StoredState {
     pinned: Option<PinnedProperties>,
     /// The commit of each node.
     commits: BTreeMap<String, Commit>,
-    /// The newest format that any node has written.
+    /// The newest version of the data format that any node has recorded.
     format: Option<DataFormat>,
 }
 
@@ -65,7 +65,7 @@ impl StoredState {
                 }
             }
         } else if key.starts_with(PINNED_KEY) && self.pinned.is_none() {
-            // If several nodes have started at the same time, the first record applies.
+            // If several nodes have started at the same time, the first record wins.
             self.pinned = payload.map(decode_state).transpose()?;
         } else if key.starts_with(FORMAT_KEY)
             && let Some(payload) = payload
@@ -89,7 +89,8 @@ impl StoredState {
         let is_member = |(node, _): &(&String, &Commit)| newest.members.contains(node);
         let members = self.commits.iter().filter(is_member).map(|(_, commit)| commit);
         let oldest = members.min_by_key(|commit| commit.position).unwrap_or(newest);
-        // Rows that were written to their topics stay there, whichever node has written them.
+        // All nodes share the table topics, so use the highest position up to which any node knows
+        // them to be written.
         let tables = self.commits.values().map(|commit| commit.tables).max();
         Commit { tables: tables.unwrap_or(1), ..oldest.clone() }
     }
@@ -98,7 +99,8 @@ impl StoredState {
 /// The key of the [`PinnedProperties`] that this run writes at the cluster's first start. Each run
 /// uses its own key, because compaction keeps only the last record per key. With a shared key,
 /// nodes that start later could read an incarnation that differs from the one that the running
-/// nodes use. Queues would then accept the same messages twice.
+/// nodes use. Queues detect duplicates by the log's incarnation and the position, so they would
+/// then accept the same messages twice.
 fn pinned_key(run: u64) -> String {
     format!("{PINNED_KEY}/{run:016x}")
 }
@@ -115,7 +117,7 @@ struct Startup {
     log_topic: String,
     state_topic: String,
     /// Writes state and membership records during startup, and heartbeats afterwards.
-    writer: Arc<Mutex<TransactionalWriter>>,
+    writer: Arc<Mutex<BlockingWriter>>,
     phase: Arc<AtomicU8>,
 }
 
@@ -134,7 +136,7 @@ pub(super) fn open(settings: KafkaSettings) -> Result<Kafka, StorageError> {
         kind: TopicKind::Table,
     }));
     let partitions = admin.ensure_topics(&settings, &required)?;
-    let writer = TransactionalWriter::new(settings.state_producer(), Arc::clone(&health));
+    let writer = BlockingWriter::new(settings.state_producer(), Arc::clone(&health));
     let phase = Arc::new(AtomicU8::new(RUNNING));
     let startup = Startup {
         log_topic: settings.topic_name(&topics.log),
@@ -183,7 +185,7 @@ impl Startup {
         let committed = stored.start_commit();
         let own_position =
             stored.commits.get(&self.settings.node).map_or(0, |commit| commit.position);
-        let pinned = self.pin(stored.pinned)?;
+        let pinned = self.store_or_check_pinned(stored.pinned)?;
         self.record_format(stored.format.as_ref())?;
         let end = self.check_log(&committed)?;
         let timeout_ms = self.settings.failure_timeout.as_millis() as u64;
@@ -294,9 +296,13 @@ impl Startup {
         Ok(stored)
     }
 
-    /// Checks that the topics have as many partitions as at the first start, or records the numbers
-    /// if this is the first start (docs/decisions/005).
-    fn pin(&self, pinned: Option<PinnedProperties>) -> Result<PinnedProperties, StorageError> {
+    /// At the cluster's first start, chooses the log's incarnation and stores it with the partition
+    /// count of each topic. At later starts, checks that these counts have not changed
+    /// (docs/decisions/005).
+    fn store_or_check_pinned(
+        &self,
+        pinned: Option<PinnedProperties>,
+    ) -> Result<PinnedProperties, StorageError> {
         if let Some(pinned) = pinned {
             for (topic, expected) in &pinned.partitions {
                 let found = self.partitions.get(topic).copied().unwrap_or(0);
@@ -412,7 +418,8 @@ impl Startup {
             let payload = record.payload.unwrap_or_default();
             tail.end = tail.end.max(at.offset + 1);
             let is_after_commit = at.offset >= committed.position;
-            let is_new_row = at.offset >= committed.tables;
+            // The rows at this position may not be in their table topics yet.
+            let is_unwritten = at.offset >= committed.tables;
             // Records of dead nodes have no effect. Below the commit, it is no longer known which
             // nodes were alive, so all records count as valid.
             let is_valid = !is_after_commit || tail.members.is_active(record.header.writer);
@@ -420,10 +427,10 @@ impl Startup {
                 RecordKind::Membership if is_after_commit => {
                     tail.members.apply(at.offset, record.header.writer, &decode_state(payload)?);
                 }
-                RecordKind::Rows if is_valid && is_new_row => {
+                RecordKind::Rows if is_valid && is_unwritten => {
                     tables.add_recovered(at.offset, decode_rows(payload)?);
                 }
-                RecordKind::Retaining if is_new_row => {
+                RecordKind::Retaining if is_unwritten => {
                     let item = decode_messages(kind, payload)?;
                     tables.add_recovered(at.offset, retained_rows(payload, item.batch())?);
                 }

@@ -32,7 +32,7 @@ struct Inner {
 }
 
 /// Pending appends, numbered in order. Callers limit how many they have pending
-/// (`listener.read_ahead`, the node's inbound budget).
+/// (`listener.read_ahead`, `listener.inbound_budget_bytes`).
 #[derive(Default)]
 pub(super) struct PendingAppends {
     inner: Mutex<Inner>,

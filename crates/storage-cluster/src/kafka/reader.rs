@@ -25,8 +25,8 @@ use super::scan::{StoredRecord, is_missing, is_permanent, parse, unreadable};
 use super::tables::Tables;
 use super::writer::LogWriter;
 
-/// The timeout is just over a whole number of milliseconds, because librdkafka sleeps only in whole
-/// milliseconds and busy-polls for the remainder.
+/// `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls for the
+/// rest. Without the extra 0.1 ms, it would busy-poll for almost a millisecond.
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

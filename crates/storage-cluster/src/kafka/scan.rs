@@ -21,6 +21,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A record that Sluice has written.
 pub(super) struct StoredRecord<'a> {
+    /// The Kafka offset, not the position.
     pub(super) offset: u64,
     pub(super) header: RecordHeader,
     pub(super) key: &'a [u8],

@@ -164,8 +164,9 @@ impl KafkaSettings {
         let mut producer = self.producer(&self.config.topics.state);
         let max_bytes = self.max_message_bytes().max(STATE_BYTES);
         producer.set("message.max.bytes", max_bytes.to_string());
-        // `max.message.bytes` of a topic limits whole batches, and table topics have a lower limit
-        // than the state topic. `row_producer` writes to them with this batch size.
+        // `row_producer` inherits this configuration, so a batch must also fit into the table
+        // topics. Their `max.message.bytes`, which limits whole batches, is lower than that of the
+        // state topic.
         let configured = producer.get("batch.size").and_then(|bytes| bytes.parse().ok());
         let batch_bytes = configured.unwrap_or(usize::MAX).min(self.max_message_bytes());
         producer.set("batch.size", batch_bytes.to_string());

@@ -3,6 +3,9 @@
 //! A put is one record of the log. The Kafka reader thread applies its rows. The checkpointer
 //! thread copies them to the *table topic*, the compacted topic of their table, from which `load`
 //! reads.
+//!
+//! A table may have a [`Resolver`], which resolves conflicts between the rows of different nodes,
+//! and a [`TableObserver`], which receives each accepted row.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -29,22 +32,23 @@ type Claim = (ClientId, Arc<str>);
 /// Rows for observers that are not registered yet.
 ///
 /// It grows only during startup, and shares most of its data with [`UnwrittenRows`]. It has no
-/// limit of its own: a node that skipped a row would route with wrong subscriptions or sessions, and
-/// a node that refused to start would find the same rows at its next start.
+/// limit of its own: a node that skipped a row would route with the wrong subscriptions or
+/// sessions, and a node that refused to start would find the same rows at its next start.
 type Backlog = BTreeMap<Table, VecDeque<(Position, Row)>>;
 
 #[derive(Default)]
 struct Observers {
     by_table: BTreeMap<Table, Arc<dyn TableObserver>>,
     backlog: Backlog,
-    /// For tables that several nodes write.
+    /// The resolvers of loaded tables. Only tables that several nodes write have one.
     resolvers: BTreeMap<Table, Resolver>,
     /// Resolvers of tables that are not loaded yet. Without the table's content they would reject
     /// valid rows, so the rows that arrive meanwhile are kept as they are, and resolved after the
     /// load.
     waiting_resolvers: BTreeMap<Table, Resolver>,
-    /// The current rows of tables whose resolver needs them. Once a table has an observer, the
-    /// observer is asked instead.
+    /// The position and current value of each key, for the table whose resolver needs previous
+    /// values (there can be only one). Once this table has an observer, the observer supplies them
+    /// instead.
     current: HashMap<Bytes, (u64, Bytes), ahash::RandomState>,
 }
 
@@ -99,7 +103,7 @@ impl Observers {
             self.current = live.collect();
             self.backlog.remove(&table);
         }
-        let rows = unwritten.of(table);
+        let rows = unwritten.queue_for(table);
         for (position, row) in std::mem::take(rows) {
             if row.table != table {
                 rows.push_back((position, row));
@@ -128,13 +132,14 @@ pub(super) struct UnwrittenRows {
 }
 
 impl UnwrittenRows {
-    fn of(&mut self, table: Table) -> &mut VecDeque<(u64, Row)> {
+    /// The queue for the rows of `table`. Several tables share each queue.
+    fn queue_for(&mut self, table: Table) -> &mut VecDeque<(u64, Row)> {
         if affects_routing(table) { &mut self.after_commit } else { &mut self.immediate }
     }
 
     fn push(&mut self, position: u64, rows: Vec<Row>) {
         for row in rows {
-            self.of(row.table).push_back((position, row));
+            self.queue_for(row.table).push_back((position, row));
         }
     }
 }
@@ -160,7 +165,8 @@ fn update_newest(newest: &mut NewestRows, key: Bytes, position: u64, value: Opti
     }
 }
 
-/// Whether the row would replace a retained message from a later connection of the same client.
+/// Whether the current retained message was published by a later connection of the same client than
+/// the message in `row`.
 fn is_outdated(newest: &NewestRows, row: &Row) -> bool {
     let message = |value: &Option<Bytes>| retained_message(value.as_ref()?).ok();
     let current = newest.get(&row.key).and_then(|(_, value)| message(value));
@@ -328,7 +334,7 @@ impl Tables {
         let mut unwritten = self.unwritten.lock();
         observers.activate_resolver(table, &newest, &mut unwritten);
         let end = if affects_routing(table) { committed } else { u64::MAX };
-        unwritten.of(table).retain(|(position, row)| {
+        unwritten.queue_for(table).retain(|(position, row)| {
             if row.table != table || *position >= end {
                 return true;
             }

@@ -1,5 +1,5 @@
-//! Tests appends during Kafka failures, using librdkafka's mock cluster. The contract tests run on
-//! a real Kafka (`tests/cluster`).
+//! Tests how appends behave when Kafka fails, using librdkafka's mock cluster. The contract tests
+//! run on a real Kafka (`tests/cluster`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ struct Fixture {
     kafka: Kafka,
     log: Arc<dyn PublishLog>,
     outcomes: Arc<AppendOutcomes>,
-    tickets: u64,
+    last_ticket: u64,
 }
 
 impl Fixture {
@@ -41,15 +41,15 @@ impl Fixture {
         let opened = tokio::task::spawn_blocking(move || Kafka::open(settings)).await;
         let kafka = opened.expect("no panic").expect("opens");
         let log = kafka.log();
-        Self { mock, kafka, log, outcomes: Arc::default(), tickets: 0 }
+        Self { mock, kafka, log, outcomes: Arc::default(), last_ticket: 0 }
     }
 
     fn append(&mut self, text: &str) -> u64 {
-        self.tickets += 1;
+        self.last_ticket += 1;
         let sink = Arc::<AppendOutcomes>::clone(&self.outcomes);
         let batch = batch_of("p", &[text], None);
-        self.log.append(batch, Durability::Durable, sink, self.tickets);
-        self.tickets
+        self.log.append(batch, Durability::Durable, sink, self.last_ticket);
+        self.last_ticket
     }
 
     async fn stop(self) {
@@ -66,7 +66,7 @@ impl Fixture {
     }
 }
 
-async fn texts(consumer: &mut dyn LogConsumer, count: usize) -> Vec<String> {
+async fn read_payloads(consumer: &mut dyn LogConsumer, count: usize) -> Vec<String> {
     let mut found = Vec::new();
     let read = async {
         while found.len() < count {
@@ -102,7 +102,7 @@ async fn appends_during_an_outage_are_stored_afterwards() {
         fixture.outcomes.stored(*ticket).await;
     }
     let expected: Vec<String> = (0..20).map(|n| n.to_string()).collect();
-    assert_eq!(texts(&mut *consumer, 20).await, expected);
+    assert_eq!(read_payloads(&mut *consumer, 20).await, expected);
     while fixture.log.problem().is_some() {
         assert!(tokio::time::Instant::now() < deadline, "health check did not recover");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -126,7 +126,7 @@ async fn a_broken_connection_causes_no_duplicates() {
         last = Some(position);
     }
     let expected: Vec<String> = (0..50).map(|n| n.to_string()).collect();
-    assert_eq!(texts(&mut *consumer, 50).await, expected);
+    assert_eq!(read_payloads(&mut *consumer, 50).await, expected);
     drop(consumer);
     fixture.stop().await;
 }

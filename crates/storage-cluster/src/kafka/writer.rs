@@ -22,8 +22,8 @@ use super::pending_appends::PendingAppends;
 use super::position;
 
 /// How often `serve_reports` checks whether it must stop, and whether the producer has had a fatal
-/// error. The timeout is just over a whole number of milliseconds, because librdkafka sleeps only
-/// in whole milliseconds and busy-polls for the remainder.
+/// error. `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls
+/// for the rest. Without the extra 0.1 ms, it would busy-poll for almost a millisecond.
 const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
 /// If more than this many bytes have been read from the log but not yet routed, the accumulator
 /// waits longer before it sends a request. This is a few tens of milliseconds of traffic at full
@@ -60,7 +60,7 @@ impl Pending {
 
 /// The key and the payload of a record.
 pub(super) enum Content {
-    /// The payload is the body of the batch, the key is its publisher's client id.
+    /// The payload is the body of the batch, and the key is its publisher's client id.
     Batch(Arc<Batch>),
     Encoded {
         key: Vec<u8>,
@@ -276,9 +276,9 @@ impl LogWriter {
                 self.accumulator.answered();
             }
         }
-        // The first record has woken librdkafka's thread, which saw that its linger time had not
-        // elapsed and would check again after a millisecond. An immediate flush after the linger
-        // time makes it send all records in one request now.
+        // librdkafka's thread woke up for the first record, saw that `linger.ms` had not elapsed,
+        // and went back to sleep for a millisecond. Wait until `linger.ms` has elapsed, then wake
+        // the thread with a non-blocking flush, so that it sends all records now, in one request.
         while started.elapsed() < HANDOVER_TIME {
             std::hint::spin_loop();
         }

@@ -109,7 +109,7 @@ impl Appender {
             writes.push(RecentWrite {
                 keys,
                 command,
-                queue: None,
+                queue_before: None,
                 repeated: 0,
                 removes_entries: false,
                 bytes,
@@ -180,13 +180,15 @@ impl Appender {
                         if let Appended::Added { first_seq, skipped } = reply
                             && !append.append.entries.is_empty()
                         {
-                            let is_repeated = skipped == append.append.entries.len();
-                            let (next_seq, repeated) = match is_repeated {
+                            // A replay may store the skipped duplicates too. It then starts at the
+                            // first of them, so count back from the first new entry.
+                            let all_skipped = skipped == append.append.entries.len();
+                            let (next_seq, repeated) = match all_skipped {
                                 true => (first_seq, skipped as u64),
                                 false => (first_seq.saturating_sub(skipped as u64).max(1), 0),
                             };
-                            let queue = Some((append.append.incarnation, next_seq));
-                            executed.push(RecentWrite { queue, repeated, ..write });
+                            let queue_before = Some((append.append.incarnation, next_seq));
+                            executed.push(RecentWrite { queue_before, repeated, ..write });
                         }
                     }
                     Err(error) => failed = Some(error),

@@ -16,7 +16,7 @@ use super::keys::{KeyKind, RedisKeys};
 use super::script::Script;
 use super::shards::{Purpose, Shards};
 
-/// How many times a state is written before the call fails because no replica has it.
+/// How many times a durable write is attempted if no replica confirms it.
 const ATTEMPTS: usize = 3;
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 

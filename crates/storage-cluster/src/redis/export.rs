@@ -80,6 +80,7 @@ impl RedisExport {
             return Err(unexpected());
         };
         let (next_seq, sent_below, id_ranges) = (next as u64, sent as u64, parse_ranges(&ids)?);
+        // Every entry comes with its sequence number, as parked entries do in a normal read.
         let entries = fields.len() as u64 / 2;
         let messages = parse_page(&mut fields, entries)?;
         Ok((QueueState { incarnation, next_seq, sent_below, id_ranges }, messages))

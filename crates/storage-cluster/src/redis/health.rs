@@ -12,7 +12,7 @@ use super::connection::Term;
 
 #[derive(Debug)]
 pub(super) struct RedisHealth {
-    /// For how long after executing a write Redis may still lose it.
+    /// The period after a write during which Redis may still lose it.
     replica_lag: Duration,
     inner: Mutex<Inner>,
 }
@@ -24,8 +24,8 @@ struct Inner {
     /// All terms that this node has seen. A term is the period during which one server process is a
     /// master (see [`super::connection`]).
     terms: Vec<Term>,
-    /// Set once this node has connected to all masters. From then on, a new term means a new
-    /// master.
+    /// Set once this node has connected to all masters. From then on, a new term indicates a
+    /// failover, a restart or an added master.
     is_started: bool,
     last_master_change: Option<Instant>,
 }
@@ -40,7 +40,7 @@ impl RedisHealth {
         if inner.unavailable.contains_key(master) {
             return;
         }
-        // A starting node waits for Redis, and logs that itself.
+        // During startup, the code that waits for Redis logs its own message.
         if inner.is_started {
             tracing::warn!(
                 master, %error,

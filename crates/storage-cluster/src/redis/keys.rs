@@ -16,7 +16,7 @@ const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 const TAG_DIGITS: usize = 22;
 pub(super) const SLOTS: u16 = 16_384;
 
-/// The keys of one queue, and its identity for scripts.
+/// The keys of one queue, and the value with which scripts verify that they have the right queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RedisKeys {
     /// The hash tag as a number: the first half of the id's digest.
@@ -24,7 +24,8 @@ pub(super) struct RedisKeys {
     pub(super) slot: u16,
     /// The common part of all keys, up to the closing brace.
     stem: Vec<u8>,
-    /// The kind of the queue, and the id or its digest.
+    /// A byte for the kind of the queue, followed by the id or its digest. Scripts compare this
+    /// with the value stored in the queue.
     pub(super) identity: Vec<u8>,
     /// The id, if `identity` only contains its digest.
     pub(super) long_id: Option<Vec<u8>>,

@@ -43,7 +43,7 @@ use self::bucket::RedisBucket;
 use self::drop_stats::ClusterDropStats;
 use self::keys::RedisKeys;
 use self::operator_data::{ClusterNodeReports, EventStream};
-use self::pipeline::{Call, Cursor, Operation, Waiter};
+use self::pipeline::{Call, Operation, SendPositionKind, Waiter};
 use self::queues::RedisQueues;
 use self::shards::{Purpose, Shards, monitor};
 
@@ -145,9 +145,10 @@ impl Redis {
 
     /// Waits until Redis has executed all pending calls. Fails after `timeout`.
     pub async fn stop(self, timeout: Duration) -> Result<(), StorageError> {
-        self.restore_previous_cursors();
+        self.restore_send_positions();
         let deadline = Instant::now() + timeout;
         let prefix = &self.shards.settings.prefix;
+        // Every call needs keys, but a barrier does not access them.
         let any_queue = QueueKey::Device(ClientId::new(""));
         let keys = Arc::new(RedisKeys::new(prefix, &any_queue));
         let incomplete =
@@ -171,19 +172,19 @@ impl Redis {
         Ok(())
     }
 
-    /// Opening a queue invalidates the cursor (the final send position) that the previous
-    /// connection reported. This method restores the cursor of every queue from which nothing has
-    /// been sent since, so that the next connection does not set DUP needlessly.
-    fn restore_previous_cursors(&self) {
-        for (epoch, cursor) in self.shards.open_queues.previous_cursors() {
-            let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &cursor.queue));
+    /// When a connection ends, it stores how far it has sent its queue: its final send position.
+    /// Opening the queue again marks that position as provisional. This method makes it final again
+    /// if nothing has been sent since, so that the next connection does not set DUP needlessly.
+    fn restore_send_positions(&self) {
+        for (epoch, position) in self.shards.open_queues.previous_positions() {
+            let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &position.queue));
             let shard = self.shards.of_slot(keys.slot);
             let operation = Operation::Ack {
                 seqs: Vec::new(),
-                sent_below: cursor.sent_below,
-                cursor: Cursor::Final,
+                sent_below: position.sent_below,
+                kind: SendPositionKind::Final,
             };
-            let incarnation = cursor.incarnation;
+            let incarnation = position.incarnation;
             let waiter = Waiter::None;
             shard.session.push(Call { keys, incarnation, epoch, operation, waiter });
         }

@@ -20,13 +20,14 @@ pub(super) struct OpenQueue {
     pub(super) next_seq: u64,
     pub(super) epoch: u64,
     /// The final send position of the previous connection, until the current one sends something.
-    pub(super) previous_cursor: Option<PreviousCursor>,
+    pub(super) previous_position: Option<PreviousSendPosition>,
 }
 
-/// The cursor that a queue's previous connection reported when it ended: no entry from `sent_below`
-/// on was sent. It is still valid, because the current connection has not sent anything.
+/// The send position that a queue's previous connection reported when it ended: no entry from
+/// `sent_below` on was sent. It is still valid, because the current connection has not sent
+/// anything.
 #[derive(Clone, Debug)]
-pub(super) struct PreviousCursor {
+pub(super) struct PreviousSendPosition {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
     pub(super) sent_below: u64,
@@ -57,7 +58,7 @@ impl OpenQueues {
         }
     }
 
-    /// Updates the depth and the end of an open queue. Other queues are ignored.
+    /// Updates the depth and the next sequence number of an open queue. Other queues are ignored.
     pub(super) fn update_after_append(&self, tag: u128, depth: u64, next_seq: u64) {
         if let Some(queue) = self.part(tag).lock().get_mut(&tag) {
             queue.depth = depth;
@@ -65,15 +66,15 @@ impl OpenQueues {
         }
     }
 
-    /// Updates the depth and the end of a queue that was read. Adds it if this node has not opened
-    /// it.
+    /// Updates the depth and the next sequence number after a read. Adds the queue if this node has
+    /// not opened it.
     pub(super) fn update_after_read(&self, tag: u128, depth: u64, next_seq: u64) {
         let mut part = self.part(tag).lock();
         let queue = part.entry(tag).or_insert(OpenQueue {
             depth,
             next_seq,
             epoch: 0,
-            previous_cursor: None,
+            previous_position: None,
         });
         queue.depth = depth;
         queue.next_seq = queue.next_seq.max(next_seq);
@@ -90,23 +91,23 @@ impl OpenQueues {
         self.part(tag).lock().get(&tag).map_or(0, |queue| queue.epoch)
     }
 
-    /// Discards the previous cursor, because the current connection has started to send.
-    pub(super) fn discard_previous_cursor(&self, tag: u128) {
+    /// Discards the previous send position, because the current connection has started to send.
+    pub(super) fn discard_previous_position(&self, tag: u128) {
         if let Some(queue) = self.part(tag).lock().get_mut(&tag) {
-            queue.previous_cursor = None;
+            queue.previous_position = None;
         }
     }
 
-    /// All previous cursors that are still valid, with the epoch of their queue.
-    pub(super) fn previous_cursors(&self) -> Vec<(u64, PreviousCursor)> {
-        let mut cursors = Vec::new();
+    /// All previous send positions that are still valid, with the epoch of their queue.
+    pub(super) fn previous_positions(&self) -> Vec<(u64, PreviousSendPosition)> {
+        let mut positions = Vec::new();
         for part in &self.parts {
             for queue in part.lock().values() {
-                if let Some(cursor) = &queue.previous_cursor {
-                    cursors.push((queue.epoch, cursor.clone()));
+                if let Some(position) = &queue.previous_position {
+                    positions.push((queue.epoch, position.clone()));
                 }
             }
         }
-        cursors
+        positions
     }
 }

@@ -8,9 +8,9 @@ use sluice_storage::{BoxFuture, EventLog, NodeReports, StorageError, StorageUse,
 use super::shards::{Purpose, Shards};
 use super::shared_keys::SharedKeys;
 
-const PAGE: usize = 2000;
-/// A position packs the ID of a stream entry (`<ms>-<sequence>`) into a `u64`, with this many bits
-/// for the sequence number.
+const EVENTS_PER_PAGE: usize = 2000;
+/// An event's position is the ID of its stream entry (`<ms>-<sequence>`) packed into a `u64`, with
+/// this many bits for the sequence number.
 const SEQUENCE_BITS: u32 = 22;
 /// The reports of all nodes expire if no node renews them.
 const REPORT_EXPIRY_S: i64 = 3600;
@@ -44,7 +44,7 @@ impl EventStream {
         let (ms, sequence) = (after >> SEQUENCE_BITS, after % (1 << SEQUENCE_BITS));
         let mut range = Pipeline::new();
         range.cmd("XRANGE").arg(&self.key).arg(format!("({ms}-{sequence}")).arg("+");
-        range.arg("COUNT").arg(PAGE);
+        range.arg("COUNT").arg(EVENTS_PER_PAGE);
         let (entries,): (Vec<StreamEntry>,) = self.keys.run(&range).await?;
         let event = |(id, (_, event)): StreamEntry| Some((position(&id)?, event));
         Ok(entries.into_iter().filter_map(event).collect())

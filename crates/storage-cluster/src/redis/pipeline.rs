@@ -1,9 +1,9 @@
 //! The calls from sessions to one Redis master.
 //!
 //! All waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
-//! A call that acknowledges messages, records a PUBREC or removes a queue must not be lost, so it
-//! is retried until a master has executed it. All three can safely be sent twice. A call whose
-//! caller waits for a reply fails at its deadline.
+//! A call that acknowledges messages, records a PUBREC, reserves packet ids or removes a queue must
+//! not be lost, so it is retried until a master has executed it. Such calls are idempotent. If a
+//! task is waiting for the reply, however, the call fails at its deadline.
 //!
 //! The callers limit the number of waiting calls: a queue's acknowledgements are merged and cannot
 //! outnumber its messages in flight, and every other call has a caller waiting for it.
@@ -57,7 +57,7 @@ pub(super) enum Waiter {
 
 /// How to interpret the send position (`sent_below`) in an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cursor {
+pub(super) enum SendPositionKind {
     /// The connection is still open and may already have sent more.
     Provisional,
     /// The connection has ended: it has sent nothing at or above `sent_below`.
@@ -80,7 +80,7 @@ pub(super) enum Operation {
     Ack {
         seqs: Vec<u64>,
         sent_below: u64,
-        cursor: Cursor,
+        kind: SendPositionKind,
     },
     /// Marks entries whose PUBREC has arrived.
     Received {
@@ -111,9 +111,9 @@ pub(super) struct CallPipeline {
 #[derive(Default)]
 struct WaitingCalls {
     calls: VecDeque<Call>,
-    /// The number of calls taken so far, which is also the number of the first waiting call.
-    first: u64,
-    /// For each queue whose last call is an acknowledgement, the number of that call. The next
+    /// Calls have consecutive ids. This is the id of the call at the front of `calls`.
+    first_id: u64,
+    /// For each queue whose last call is an acknowledgement, the id of that call. The next
     /// acknowledgement is merged into it.
     last_acks: HashMap<u128, u64>,
 }
@@ -122,12 +122,12 @@ impl WaitingCalls {
     fn push(&mut self, call: Call) {
         let tag = call.keys.tag;
         if let Operation::Ack { .. } = call.operation {
-            let index = self.last_acks.get(&tag).and_then(|number| number.checked_sub(self.first));
+            let index = self.last_acks.get(&tag).and_then(|id| id.checked_sub(self.first_id));
             let last_ack = index.and_then(|index| self.calls.get_mut(index as usize));
             if last_ack.is_some_and(|last_ack| last_ack.merge(&call)) {
                 return;
             }
-            self.last_acks.insert(tag, self.first + self.calls.len() as u64);
+            self.last_acks.insert(tag, self.first_id + self.calls.len() as u64);
         } else {
             self.last_acks.remove(&tag);
         }
@@ -136,7 +136,7 @@ impl WaitingCalls {
 
     fn take(&mut self, max_calls: usize) -> Vec<Call> {
         let count = self.calls.len().min(max_calls);
-        self.first += count as u64;
+        self.first_id += count as u64;
         if count == self.calls.len() {
             self.last_acks.clear();
         }
@@ -160,18 +160,15 @@ impl Call {
             && self.keys.identity == later.keys.identity;
         match (&mut self.operation, &later.operation) {
             (
-                Operation::Ack { seqs, sent_below, cursor },
-                Operation::Ack {
-                    seqs: later_seqs,
-                    sent_below: later_sent_below,
-                    cursor: later_cursor,
-                },
+                Operation::Ack { seqs, sent_below, kind },
+                Operation::Ack { seqs: later_seqs, sent_below: later_sent_below, kind: later_kind },
             ) if is_same_connection
-                && (*cursor == Cursor::Unchanged) == (*later_cursor == Cursor::Unchanged) =>
+                && (*kind == SendPositionKind::Unchanged)
+                    == (*later_kind == SendPositionKind::Unchanged) =>
             {
                 seqs.extend_from_slice(later_seqs);
                 *sent_below = (*sent_below).max(*later_sent_below);
-                *cursor = *later_cursor;
+                *kind = *later_kind;
                 true
             }
             _ => false,
@@ -223,14 +220,15 @@ impl Call {
             Operation::Read { after, max_messages, max_bytes } => {
                 cmd.arg(&epoch).arg(*after).arg(*max_messages).arg(*max_bytes);
             }
-            Operation::Ack { seqs, sent_below, cursor } => {
+            Operation::Ack { seqs, sent_below, kind } => {
                 seqs.sort_unstable();
                 seqs.dedup();
                 cmd.arg(&epoch).arg(*sent_below);
-                match cursor {
-                    Cursor::Provisional => cmd.arg(&Term::default().0),
-                    Cursor::Final => cmd.arg(&term.0),
-                    Cursor::Unchanged => cmd.arg(""),
+                // The script stores the term in which the position became final (`lua/ack.lua`).
+                match kind {
+                    SendPositionKind::Provisional => cmd.arg(&Term::default().0),
+                    SendPositionKind::Final => cmd.arg(&term.0),
+                    SendPositionKind::Unchanged => cmd.arg(""),
                 };
                 cmd.arg(pack_seqs(seqs));
             }
@@ -265,11 +263,12 @@ impl Call {
         Some(RecentWrite {
             keys: Arc::clone(&self.keys),
             command: command.clone(),
-            queue: is_open.then_some((self.incarnation, 0)),
+            // `if_executed` replaces the 0 with the sequence number from the reply.
+            queue_before: is_open.then_some((self.incarnation, 0)),
             repeated: 0,
             removes_entries: matches!(
                 self.operation,
-                Operation::Ack { cursor: Cursor::Unchanged, .. }
+                Operation::Ack { kind: SendPositionKind::Unchanged, .. }
             ),
             bytes,
         })
@@ -469,12 +468,12 @@ async fn execute(
 impl RecentWrite {
     /// Returns the write, or `None` if Redis returned an error or refused to open the queue.
     fn if_executed(self, reply: &Value) -> Option<Self> {
-        match (reply, self.queue) {
+        match (reply, self.queue_before) {
             (Value::ServerError(_), _) => None,
             // The reply to `Open` contains the next sequence number of the queue.
             (Value::Array(fields), Some((incarnation, _))) => match fields.get(3) {
                 Some(Value::Int(next_seq)) => {
-                    Some(Self { queue: Some((incarnation, *next_seq as u64)), ..self })
+                    Some(Self { queue_before: Some((incarnation, *next_seq as u64)), ..self })
                 }
                 Some(_) | None => None,
             },
@@ -565,10 +564,10 @@ async fn wait_for_replica(
 ) -> Result<(), StorageError> {
     while !connection.wait_for_replica(REPLICA_TIMEOUT).await? {
         metrics::REDIS_REPLICA_LATE.inc();
-        // The replica may not confirm because it was promoted to master. Ask the Sentinels.
+        // No replica has confirmed. One may have been promoted to master, so ask the Sentinels.
         sentinel::poll(&shards.settings).await.confirm(&connection.address)?;
-        // The replica may also have disconnected. Asking for the role also updates the number of
-        // replicas.
+        // Or the replica may have disconnected. `role` checks whether the server still has
+        // replicas, so that we do not wait forever.
         if !connection.role().await?.is_master {
             return Err(unavailable("the server is no longer the Redis master"));
         }

@@ -17,8 +17,8 @@ use super::append::Appender;
 use super::connection::unavailable;
 use super::entry::Decoder;
 use super::keys::RedisKeys;
-use super::open_queues::{OpenQueue, PreviousCursor};
-use super::pipeline::{Call, Cursor, Operation, Waiter};
+use super::open_queues::{OpenQueue, PreviousSendPosition};
+use super::pipeline::{Call, Operation, SendPositionKind, Waiter};
 use super::shards::Shards;
 
 pub(super) struct RedisQueues {
@@ -78,7 +78,7 @@ impl RedisQueues {
 
     /// Opens a queue for the connection that holds `epoch`, and fences earlier connections. With
     /// epoch 0, there is no fencing.
-    pub(super) async fn open_as(
+    pub(super) async fn open_with_epoch(
         &self,
         queue: QueueKey,
         incarnation: u64,
@@ -89,6 +89,7 @@ impl RedisQueues {
         let open = Operation::Open { is_recovering };
         let value = self.call_and_wait(Arc::clone(&keys), incarnation, epoch, open).await?;
         let Value::Array(fields) = value else { return Err(unexpected()) };
+        // `lua/open.lua` describes the fields of the reply.
         let number = |index: usize| match fields.get(index) {
             Some(Value::Int(number)) => Ok(*number as u64),
             Some(_) | None => Err(unexpected()),
@@ -105,7 +106,7 @@ impl RedisQueues {
             sent_below: number(4)?,
             id_ranges: parse_ranges(id_ranges)?,
         };
-        let has_final_cursor = number(6)? == 1;
+        let has_final_position = number(6)? == 1;
         // The connection that reserved these ids may have ended before the reservation reached a
         // replica. Repeat the reservation, and wait for a replica to confirm it.
         if let Some(range) = state.unconfirmed_range(number(8)?) {
@@ -116,20 +117,20 @@ impl RedisQueues {
             if let Err(error) = replicated.map_err(no_replica).flatten() {
                 // Nothing was sent, so the final send position of the previous connection is still
                 // valid. Store it again, because opening the queue has marked it as provisional.
-                if has_final_cursor {
-                    let (sent_below, cursor) = (state.sent_below, Cursor::Final);
-                    let operation = Operation::Ack { seqs: Vec::new(), sent_below, cursor };
+                if has_final_position {
+                    let (sent_below, kind) = (state.sent_below, SendPositionKind::Final);
+                    let operation = Operation::Ack { seqs: Vec::new(), sent_below, kind };
                     self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::None });
                 }
                 return Err(error);
             }
         }
-        let previous_cursor = has_final_cursor.then(|| {
+        let previous_position = has_final_position.then(|| {
             let sent_below = state.sent_below;
-            PreviousCursor { queue, incarnation, sent_below }
+            PreviousSendPosition { queue, incarnation, sent_below }
         });
         let next_seq = state.next_seq;
-        let open_queue = OpenQueue { depth: number(5)?, next_seq, epoch, previous_cursor };
+        let open_queue = OpenQueue { depth: number(5)?, next_seq, epoch, previous_position };
         self.shards.open_queues.insert(keys.tag, open_queue);
         Ok(state)
     }
@@ -212,13 +213,13 @@ pub(super) fn parse_page(
 }
 
 impl DurableQueues for RedisQueues {
-    fn open_as(
+    fn open_with_epoch(
         &self,
         queue: &QueueKey,
         incarnation: u64,
         epoch: u64,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
-        Box::pin(Self::open_as(self, queue.clone(), incarnation, epoch))
+        Box::pin(Self::open_with_epoch(self, queue.clone(), incarnation, epoch))
     }
 
     fn append(
@@ -242,7 +243,7 @@ impl DurableQueues for RedisQueues {
     }
 
     fn shard(&self, queue: &QueueKey) -> usize {
-        self.shards.shard_number(self.keys(queue).slot)
+        self.shards.shard_index(self.keys(queue).slot)
     }
 
     fn durable_before(&self) -> Option<Instant> {
@@ -265,15 +266,15 @@ impl DurableQueues for RedisQueues {
         let keys = self.keys(queue);
         let open_queues = &self.shards.open_queues;
         let epoch = open_queues.epoch(keys.tag);
-        let cursor = if seqs.is_empty() {
+        let kind = if seqs.is_empty() {
             // An empty acknowledgement means that the connection has ended.
             open_queues.remove(keys.tag);
-            Cursor::Final
+            SendPositionKind::Final
         } else {
-            open_queues.discard_previous_cursor(keys.tag);
-            Cursor::Provisional
+            open_queues.discard_previous_position(keys.tag);
+            SendPositionKind::Provisional
         };
-        let operation = Operation::Ack { seqs: seqs.to_vec(), sent_below, cursor };
+        let operation = Operation::Ack { seqs: seqs.to_vec(), sent_below, kind };
         self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::None });
     }
 
@@ -284,8 +285,11 @@ impl DurableQueues for RedisQueues {
         seqs: &[u64],
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let keys = self.keys(queue);
-        let operation =
-            Operation::Ack { seqs: seqs.to_vec(), sent_below: 0, cursor: Cursor::Unchanged };
+        let operation = Operation::Ack {
+            seqs: seqs.to_vec(),
+            sent_below: 0,
+            kind: SendPositionKind::Unchanged,
+        };
         Box::pin(async move {
             let removal = Call {
                 keys: Arc::clone(&keys),
@@ -324,7 +328,7 @@ impl DurableQueues for RedisQueues {
     ) {
         let keys = self.keys(queue);
         let epoch = self.shards.open_queues.epoch(keys.tag);
-        self.shards.open_queues.discard_previous_cursor(keys.tag);
+        self.shards.open_queues.discard_previous_position(keys.tag);
         let operation = Operation::Reserve { range };
         self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::Sink(sink, ticket) });
     }

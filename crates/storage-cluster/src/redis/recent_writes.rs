@@ -32,19 +32,19 @@ pub(super) struct RecentWrite {
     pub(super) command: Cmd,
     /// For an open or an append: the session's incarnation, and the next sequence number of the
     /// queue before this write.
-    pub(super) queue: Option<(u64, u64)>,
+    pub(super) queue_before: Option<(u64, u64)>,
     /// How many entries the append contained, if all of them were already in the queue; otherwise
     /// 0. The reply to such an append does not show which sequence numbers the entries have.
     pub(super) repeated: u64,
-    /// Whether the write removes entries that have moved to other queues.
+    /// Whether the write removes entries that were moved to another queue or dropped.
     pub(super) removes_entries: bool,
     pub(super) bytes: usize,
 }
 
-/// The recent writes of one master. Above [`RECENT_WRITES_BYTES`], the oldest are discarded.
+/// The recent writes to one master. Above [`RECENT_WRITES_BYTES`], the oldest are discarded.
 #[derive(Debug)]
 pub(super) struct RecentWrites {
-    /// For how long after executing a write Redis may still lose it (`redis.replica-lag-ms`).
+    /// The period after a write during which Redis may still lose it (`redis.replica-lag-ms`).
     window: Duration,
     inner: Mutex<Inner>,
 }
@@ -129,7 +129,7 @@ pub(super) fn first_seqs(
 ) -> HashMap<(u128, u64), ReplayStart> {
     let mut first_seqs = HashMap::new();
     for (_, write) in writes.iter().rev() {
-        let Some((incarnation, next_seq)) = write.queue else { continue };
+        let Some((incarnation, next_seq)) = write.queue_before else { continue };
         let start = first_seqs.entry((write.keys.tag, incarnation));
         start.or_insert(ReplayStart::new(next_seq)).include(next_seq, write.repeated);
     }
@@ -148,7 +148,7 @@ mod tests {
         RecentWrite {
             keys,
             command: Cmd::new(),
-            queue: None,
+            queue_before: None,
             repeated: 0,
             removes_entries: false,
             bytes,
@@ -162,7 +162,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(60)).await;
         assert!(recent.take(|_| false).is_empty());
         let kept = recent.take(|_| true);
-        assert_eq!(kept.len(), 2, "Redis may have been unavailable all the time");
+        assert_eq!(kept.len(), 2, "Redis may have been unavailable the whole time");
         recent.put_back(kept);
         recent.add([write(3)]);
         assert_eq!(recent.take(|_| true).len(), 3, "replayed writes can be lost again");
@@ -180,7 +180,7 @@ mod tests {
         let appended = |next_seq, repeated| {
             (
                 Instant::now(),
-                Arc::new(RecentWrite { queue: Some((1, next_seq)), repeated, ..write(1) }),
+                Arc::new(RecentWrite { queue_before: Some((1, next_seq)), repeated, ..write(1) }),
             )
         };
         let first_seq =

@@ -1,4 +1,5 @@
-//! The Lua scripts. Each call changes one queue or one other key, atomically.
+//! The Lua scripts. Each call is atomic, and accesses only one queue, token bucket or delivery
+//! state.
 
 use std::sync::OnceLock;
 

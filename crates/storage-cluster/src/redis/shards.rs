@@ -56,8 +56,8 @@ pub(super) struct Shard {
     address: Option<RedisAddress>,
     /// One for each [`Purpose`].
     connections: [ConnectionCell; 3],
-    /// The current master. Writes that a former master executes from now on count as failed. `None`
-    /// while recent writes are replayed on a new master.
+    /// The current master. A write that any other server executes counts as failed. `None` while
+    /// recent writes are replayed on a new master.
     master: Mutex<Option<Master>>,
     recent_writes: RecentWrites,
     /// Held while recent writes are replayed. The master is not used until the replay is complete.
@@ -71,7 +71,7 @@ pub(super) struct Shard {
 struct Master {
     /// Identifies the server process and its replication history. A restart or failover changes it.
     term: Term,
-    /// When the replay of recent writes was complete.
+    /// When the replay of recent writes finished.
     since: Instant,
     last_reply: Instant,
 }
@@ -196,8 +196,8 @@ impl Shards {
         Arc::clone(&table.shards[table.index_of(slot)])
     }
 
-    /// The number of the shard that stores a slot.
-    pub(super) fn shard_number(&self, slot: u16) -> usize {
+    /// The index of the shard that owns a slot.
+    pub(super) fn shard_index(&self, slot: u16) -> usize {
         self.table.read().index_of(slot)
     }
 
@@ -312,8 +312,8 @@ impl Shards {
         Ok(())
     }
 
-    /// Redis can no longer lose writes that it executed before this moment. `None`: it may still
-    /// lose any write.
+    /// Redis can no longer lose writes that it executed before the returned time. Returns `None` if
+    /// it may still lose any write.
     pub(super) fn durable_before(&self) -> Option<Instant> {
         let replica_lag = self.settings.replica_lag;
         let durable_before = |shard: Arc<Shard>| {
@@ -387,7 +387,7 @@ impl Shards {
             };
             let error = match role.await {
                 Ok(role) if role.is_master && role.term == connection.term => {
-                    // This also keeps `last_reply` current for an idle master.
+                    // There are no writes to record; this only updates `last_reply`.
                     self.record_writes(shard, &connection, None).ok();
                     continue;
                 }
@@ -478,8 +478,9 @@ async fn replay(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> Result<(), StorageError> {
     let mut first_seqs = first_seqs(writes);
-    // After taking over a session, this node may have appended entries again after it had removed
-    // them. Run the removals once more at the end, so that those entries stay removed.
+    // After taking over a session, this node may have removed entries, and then repeated the append
+    // that had added them. The old master skipped them as duplicates, but the new one may store
+    // them. So run the removals once more at the end.
     let removals = writes.iter().filter(|(_, write)| write.removes_entries);
     let writes: Vec<_> = writes.iter().chain(removals).collect();
     for batch in writes.chunks(REPLAY_BATCH) {
@@ -487,7 +488,7 @@ async fn replay(
         for (_, write) in batch {
             // The new master may lack the queue, or the entries before the first replayed write. So
             // first restore the queue and its next sequence number.
-            if let Some((incarnation, _)) = write.queue
+            if let Some((incarnation, _)) = write.queue_before
                 && let Some(start) = first_seqs.remove(&(write.keys.tag, incarnation))
             {
                 let mut restore = script_call(Script::Restore, &write.keys);

@@ -21,7 +21,8 @@ use bytes::BufMut;
 use sluice_storage::{DataFormat, FieldReader, StorageError};
 
 const MAGIC: [u8; 8] = *b"SluiceBk";
-/// The version for single nodes. A cluster backup in this version contains no sessions.
+/// Single nodes still write this version. Earlier releases also used it for cluster backups, which
+/// contained no sessions.
 pub(super) const FIRST_VERSION: u32 = 1;
 /// The current version, which adds the sessions and queues of a cluster.
 pub(super) const FORMAT_VERSION: u32 = 2;
@@ -81,7 +82,7 @@ impl BlockKind {
 pub struct BackupInfo {
     pub created_at_ms: u64,
     pub format: DataFormat,
-    /// The approximate size of the backup.
+    /// The approximate size of the backup, or 0 for a cluster, where it is not known in advance.
     pub expected_bytes: u64,
 }
 

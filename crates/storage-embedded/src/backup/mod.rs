@@ -9,11 +9,11 @@
 //! its segments until they are copied. If that takes too much disk space, the broker cancels the
 //! backup.
 
+mod cluster;
 mod file;
 mod hold;
 mod read;
 mod restore;
-mod tables;
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -29,9 +29,9 @@ use super::fjall_state::keyspace_name;
 use super::projection::{Rows, Space};
 use super::wal::SegmentInfo;
 
+pub use self::cluster::{ClusterBackupWriter, ClusterItem};
 pub use self::file::{BackupError, BackupInfo};
 pub use self::read::{BackupReader, Contents};
-pub use self::tables::{ClusterBackupWriter, ClusterItem};
 
 pub(super) use self::hold::LogHold;
 pub(super) use self::restore::finish_restore;
@@ -98,8 +98,8 @@ impl Backups {
 }
 
 impl Backup {
-    /// Writes the backup. Blocks whenever `out` blocks. If the backup fails, `out` receives the
-    /// reason.
+    /// Writes the backup. Blocks whenever `out` blocks. If the backup fails, the error message is
+    /// written to `out` as the last block.
     pub fn write(self, out: &mut dyn Write) -> Result<(), BackupError> {
         let mut out = BlockWriter::new(out, FIRST_VERSION)?;
         let hold = Arc::clone(&self.hold);

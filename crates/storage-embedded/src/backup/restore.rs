@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! restoring/  incomplete data; if a restore is interrupted, the next one removes this folder
-//! restored/   complete, synced data; replaces the old data at once, or at startup after a crash
+//! restored/   complete, synced data; moved into place immediately, or at startup after a crash
 //! ```
 //! So after a crash, the folder contains either the old data or the whole backup.
 

@@ -65,7 +65,7 @@ struct Faults {
     syncs: u64,
     bytes_max: Option<u64>,
     sync_delay: Duration,
-    /// The power fails after this many changes.
+    /// The power fails after this many more modifying operations, including syncs.
     crash_in: Option<u64>,
 }
 
@@ -191,7 +191,7 @@ impl State {
         after
     }
 
-    /// Counts down to the scheduled power failure. Called before each change.
+    /// Counts down to the scheduled power failure. Called before each modifying operation.
     fn tick(&mut self) {
         match self.faults.crash_in {
             Some(0) => {
@@ -258,9 +258,9 @@ impl SimDisk {
         self.state.lock().crash()
     }
 
-    /// Simulates a power failure after `changes` more changes, just before the next one.
-    /// [`Self::crashed`] then returns an image of the disk at that moment, while the original keeps
-    /// working.
+    /// Lets `changes` more modifying operations (including syncs) run, and simulates a power
+    /// failure just before the next one. [`Self::crashed`] then returns an image of the disk at
+    /// that moment, while the original keeps working.
     pub fn crash_in(&self, changes: u64) {
         self.state.lock().faults.crash_in = Some(changes);
     }

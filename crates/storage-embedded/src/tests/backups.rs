@@ -49,14 +49,14 @@ async fn restored(bytes: &[u8]) -> Vec<(u64, String)> {
     page.messages.iter().map(|one| (one.seq, text(&one.message))).collect()
 }
 
-/// A backup contains messages that are acknowledged while it is being written. Their log segments
-/// are not deleted until the backup has finished.
+/// Messages that are acknowledged while a backup is being written are still part of the backup.
+/// Their log segments are not deleted until the backup has finished.
 #[tokio::test]
 async fn later_changes_are_not_part_of_a_backup() {
     let mut settings = settings();
     settings.retain_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
-    engine.open().await;
+    engine.open_queue().await;
     // Some of these messages stay in the log, and others are copied out of removed segments.
     for number in 1..=200 {
         engine.publish(&[&number.to_string()]).await;
@@ -84,7 +84,7 @@ async fn later_changes_are_not_part_of_a_backup() {
 #[tokio::test]
 async fn an_incomplete_or_damaged_backup_is_refused() {
     let mut engine = Harness::new(settings());
-    engine.open().await;
+    engine.open_queue().await;
     engine.publish(&["m"]).await;
     engine.route().await;
     let complete = back_up(&engine, || {});

@@ -1,4 +1,4 @@
-//! Tests packed queue entries with random operations.
+//! Tests `Chunks`, the encoded entries of a queue, with random operations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -65,7 +65,7 @@ async fn the_error_names_an_unsupported_record_version() {
         (Space::Queues, b"cc".to_vec(), "queue record: unsupported version 9"),
     ] {
         let engine = Harness::new(settings());
-        engine.open().await;
+        engine.open_queue().await;
         engine.checkpoint();
         let projection = Arc::clone(&engine.projection);
         let mut record = projection.get(space, &key).expect("reads").expect("is there");
@@ -84,7 +84,7 @@ async fn the_error_names_an_unsupported_record_version() {
 #[tokio::test]
 async fn failed_checkpoints_are_reported_and_retried() {
     let mut engine = Harness::new(settings());
-    engine.open().await;
+    engine.open_queue().await;
     engine.publish(&["1"]).await;
     engine.route().await;
     engine.checkpoint();
@@ -205,7 +205,7 @@ async fn appends_succeed_again_after_a_failed_sync() {
 #[tokio::test]
 async fn the_sent_position_is_ignored_after_a_crash() {
     let mut engine = Harness::new(settings());
-    engine.open().await;
+    engine.open_queue().await;
     engine.publish(&["1", "2", "3"]).await;
     engine.route().await;
     let range = PacketIdRange { first_seq: 1, first_id: sluice_mqtt::PacketId::MIN, count: 9 };
@@ -232,7 +232,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     const MESSAGES: u64 = 1200;
     let lost = || dropped_so_far(DropReason::StorageDamaged, Direction::Outbound);
     let mut engine = Harness::new(settings());
-    engine.open().await;
+    engine.open_queue().await;
     let mut offsets = Vec::new();
     for n in 1..=MESSAGES {
         offsets.push(engine.publish(&[&n.to_string()]).await.offset);
@@ -267,7 +267,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     let Harness { disk, projection, settings, embedded, .. } = engine;
     drop(embedded);
     let mut engine = Harness::with_storage(disk, projection, settings);
-    let damage = engine.stores.log.damage().expect("damage at the start");
+    let damage = engine.stores.log.damage().expect("the damage is reported at startup");
     assert!(damage.contains("2 stored records") && damage.contains(".wal"), "{damage}");
     let before = lost();
     let expected: Vec<_> =

@@ -109,7 +109,7 @@ impl Harness {
         self.stores.queues.append(vec![append]).await.expect("appends");
     }
 
-    pub(super) async fn open(&self) {
+    pub(super) async fn open_queue(&self) {
         self.stores.queues.open(&self.queue, 1).await.expect("opens");
     }
 

@@ -1,6 +1,8 @@
 //! Tests limits for memory, queues and the log.
 //!
-//! A queue entry is *hot* while its message is in memory, and *cold* after that.
+//! A queue entry is *hot* while its message is in memory, and *cold* after that. The message is
+//! evicted by the second checkpoint after it was queued, so many tests write two checkpoints in a
+//! row.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +61,7 @@ async fn a_slow_consumer_reads_older_items_from_the_log() {
 #[tokio::test]
 async fn stored_messages_are_evicted_from_memory() {
     let mut engine = Harness::new(settings());
-    engine.open().await;
+    engine.open_queue().await;
     for n in 1..=300_u64 {
         engine.publish(&[&n.to_string()]).await;
     }
@@ -86,7 +88,7 @@ async fn appends_never_wait_for_a_checkpoint() {
     let mut settings = settings();
     settings.hot_bytes = 5_000;
     let mut engine = Harness::new(settings);
-    engine.open().await;
+    engine.open_queue().await;
     engine.checkpoint();
     engine.projection.fail(true);
     for n in 1..=400_u64 {
@@ -107,7 +109,7 @@ async fn appends_never_wait_for_a_checkpoint() {
 #[tokio::test]
 async fn acknowledged_entries_are_never_stored() {
     let mut engine = Harness::new(settings());
-    engine.open().await;
+    engine.open_queue().await;
     for n in 1..=10_u64 {
         engine.publish(&[&n.to_string()]).await;
     }
@@ -120,13 +122,13 @@ async fn acknowledged_entries_are_never_stored() {
     assert!(engine.stored_entries().is_empty());
 }
 
-/// DEV-5, for entries that are no longer in memory.
+/// DEV-5: the queue limit also applies to entries that are no longer in memory.
 #[tokio::test]
 async fn the_limit_also_drops_stored_messages() {
     let mut settings = settings();
     settings.queue_limit = 5;
     let mut engine = Harness::new(settings);
-    engine.open().await;
+    engine.open_queue().await;
     for n in 1..=5_u64 {
         engine.publish(&[&n.to_string()]).await;
     }
@@ -154,7 +156,7 @@ async fn expired_messages_leave_a_full_queue_first() {
         let mut settings = settings();
         settings.queue_limit = 100;
         let mut engine = Harness::new(settings);
-        engine.open().await;
+        engine.open_queue().await;
         for n in 1..=100_u64 {
             engine.publish(&[&n.to_string()]).await;
             let mut batch = engine.next().await;
@@ -188,13 +190,13 @@ async fn expired_messages_leave_a_full_queue_first() {
 }
 
 /// INV-2: after many acknowledgements, a checkpoint starts early. Otherwise, a crash would restore
-/// these messages into a queue that is already full.
+/// the acknowledged messages, and they could push the queue over its limit.
 #[tokio::test(start_paused = true)]
 async fn acknowledgements_do_not_wait_for_the_regular_checkpoint() {
     let mut settings = settings();
     settings.queue_limit = 320;
     let mut engine = Harness::new(settings);
-    engine.open().await;
+    engine.open_queue().await;
     for n in 1..=60_u64 {
         engine.publish(&[&n.to_string()]).await;
     }
@@ -214,7 +216,7 @@ async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
     let mut settings = settings();
     settings.queue_limit = 2;
     let mut engine = Harness::new(settings);
-    engine.open().await;
+    engine.open_queue().await;
     engine.publish(&["1", "2"]).await;
     engine.route().await;
     let first_id = sluice_mqtt::PacketId::MIN;
@@ -231,7 +233,8 @@ async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
     engine.stores.queues.backlog(&engine.queue, 1).await.expect("the queue exists");
     // Other tests change the counter, too, so only a lower bound is possible.
     let before = count();
-    engine.open().await;
+    // The client reconnects, so it can no longer acknowledge entry 2.
+    engine.open_queue().await;
     assert!(count() > before, "entry 2 now counts as dropped");
     assert_eq!(engine.read().await, numbers(3..5));
 }
@@ -243,7 +246,7 @@ async fn segments_are_removed_when_they_are_no_longer_needed() {
     let mut settings = settings();
     settings.retain_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
-    engine.open().await;
+    engine.open_queue().await;
     let filler = "x".repeat(500);
     for n in 1..=200_u64 {
         engine.publish(&[&n.to_string(), &filler]).await;
@@ -294,7 +297,7 @@ async fn a_log_of_table_rows_is_truncated() {
 #[tokio::test]
 async fn messages_of_another_log_are_stored_in_the_queue() {
     let mut engine = Harness::new(settings());
-    engine.open().await;
+    engine.open_queue().await;
     engine.publish(&["here"]).await;
     let mut batch = engine.next().await;
     while batch.items.is_empty() {

@@ -14,7 +14,7 @@ const QUEUES: usize = 50;
 const MESSAGES: u64 = 60;
 
 fn queues() -> Vec<QueueKey> {
-    (0..QUEUES).map(|number| client(&format!("shared-{number}"))).collect()
+    (0..QUEUES).map(|number| client(&format!("client-{number}"))).collect()
 }
 
 /// Adds all messages of the log to these queues, and commits.
@@ -90,13 +90,13 @@ async fn a_message_in_many_queues_is_relocated_once() {
     }
 }
 
-/// IN-8.
+/// IN-8: if relocation fails, the segment is kept, and the next checkpoint tries again.
 #[tokio::test]
 async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
     let mut settings = settings();
     settings.retain_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
-    engine.open().await;
+    engine.open_queue().await;
     for n in 1..=MESSAGES {
         engine.publish(&[&format!("{n:0500}")]).await;
     }
@@ -120,7 +120,7 @@ async fn relocated_messages_are_deleted_with_the_last_queue_that_needs_them() {
     let queues = queues();
     fill_queues_and_log(&mut engine, &queues).await;
     let all: Vec<u64> = (1..=MESSAGES).collect();
-    let (last, others) = queues.split_last().expect("there are some");
+    let (last, others) = queues.split_last().expect("there are queues");
     for queue in others {
         engine.stores.queues.ack(queue, 1, &all, MESSAGES + 1);
     }
@@ -155,7 +155,8 @@ async fn the_messages_of_an_integration_stay_in_the_log() {
     assert_eq!(texts(&engine, &queues[0]).await, numbers(1..251));
 }
 
-/// INT-4: messages for an unavailable target are evicted from memory, and none is lost.
+/// INT-4: the queued messages of an integration that lags far behind are evicted from memory, and
+/// none is lost.
 #[tokio::test]
 async fn a_lagging_integration_keeps_no_messages_in_memory() {
     let mut engine = Harness::new(settings());
@@ -170,8 +171,8 @@ async fn a_lagging_integration_keeps_no_messages_in_memory() {
     assert_eq!(texts(&engine, &queues[0]).await, messages);
 }
 
-/// INT-1, INT-4: appending pointers and appending entries produce identical queues, even above the
-/// limit and after a crash.
+/// INT-1, INT-4: `try_append_pointers` and `append` produce identical queues, even above the
+/// queue's size limit and after a crash.
 #[tokio::test]
 async fn appending_pointers_has_the_same_result_as_appending_entries() {
     let mut engine = Harness::new(settings());

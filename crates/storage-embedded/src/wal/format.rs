@@ -101,7 +101,7 @@ impl SegmentHeader {
     }
 
     /// Returns the second header of a header block if it is valid, and otherwise the first.
-    pub(super) fn of_block(block: &[u8]) -> Result<Self, BadHeader> {
+    pub(super) fn from_block(block: &[u8]) -> Result<Self, BadHeader> {
         let first = Self::decode(block)?;
         let second = block.get(SECOND_HEADER as usize..).map(Self::decode);
         // A reused file may contain the second header of an older segment.

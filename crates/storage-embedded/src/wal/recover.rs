@@ -69,7 +69,7 @@ pub(super) fn recover(
         let next = valid.get(index + 1).map_or(&header, |next| &next.header);
         let end =
             if next.previous_end == 0 { segment.header.capacity_end() } else { next.previous_end };
-        segments.push_old(segment.header.base, end);
+        segments.push_recovered(segment.header.base, end);
     }
     // A checkpoint may cover unsynced (`Durability::Relaxed`) frames that were lost in a crash. The
     // end of the log must not decrease.
@@ -143,8 +143,8 @@ fn random() -> u64 {
     std::hash::RandomState::new().build_hasher().finish().max(1)
 }
 
-/// Separates the valid segments, each of which names its predecessor, from those that an earlier
-/// recovery has abandoned but not removed.
+/// Follows the `previous` links in the headers to separate the valid segments from those that an
+/// earlier recovery has abandoned but not removed.
 fn link_segments(
     disk: &dyn Disk,
     all: Vec<SegmentReader>,

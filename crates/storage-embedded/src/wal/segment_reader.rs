@@ -49,7 +49,7 @@ impl SegmentReader {
         disk: &Arc<dyn Disk>,
         base: u64,
     ) -> Result<(SegmentReader, Option<String>), StorageError> {
-        let unknown = SegmentHeader {
+        let placeholder = SegmentHeader {
             base,
             capacity: 0,
             incarnation: 0,
@@ -57,13 +57,13 @@ impl SegmentReader {
             previous_end: 0,
             synced: 0,
         };
-        let (header, disk) = (unknown, Arc::clone(disk));
+        let (header, disk) = (placeholder, Arc::clone(disk));
         let mut segment = SegmentReader { header, disk, file: OnceCell::new() };
         let mut bytes = [0; HEADER_BLOCK as usize];
         let file = segment.disk.open(&format::file_name(base));
         let got = file.and_then(|file| file.read_at(&mut bytes, 0));
         let got = got.map_err(|error| segment.unreadable(&error))?;
-        let problem = match SegmentHeader::of_block(&bytes[..got]) {
+        let problem = match SegmentHeader::from_block(&bytes[..got]) {
             Ok(header) if header.base == base => {
                 segment.header = header;
                 return Ok((segment, None));
@@ -97,7 +97,8 @@ impl SegmentReader {
         Ok(self.file.get_or_init(|| file))
     }
 
-    /// Syncs the segment if it was read. Its frames may exist only in the page cache.
+    /// Syncs the segment if recovery has read its frames. After a process crash, they may exist
+    /// only in the page cache.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         match self.file.get() {
             Some((file, _)) => file.sync().map_err(|error| self.unavailable("cannot sync", &error)),

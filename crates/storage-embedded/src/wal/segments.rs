@@ -16,7 +16,8 @@ use super::types::{FrameKind, SegmentInfo};
 
 /// How many files stay open for reading.
 const OPEN_FILES_MAX: usize = 16;
-/// How many files of removed segments are kept for reuse. They need not be filled with zeros again.
+/// How many files of removed segments are kept for reuse. Reuse saves the time that it takes to
+/// fill a new file with zeros.
 const SPARES_MAX: usize = 4;
 /// The size of the first read. Most frames need no second one.
 const FIRST_READ_BYTES: usize = 4096;
@@ -76,7 +77,7 @@ impl Segments {
     }
 
     /// Adds a segment that recovery has found.
-    pub(super) fn push_old(&self, base: u64, end: u64) {
+    pub(super) fn push_recovered(&self, base: u64, end: u64) {
         let segment = Segment { base, end, file: None, last_used: 0 };
         self.list.lock().segments.push_back(segment);
     }
@@ -226,6 +227,7 @@ impl Segments {
         Ok((base, end.min(log_end), file))
     }
 
+    /// Opens a segment for copying. Returns the file name, the file, and how many bytes to copy.
     pub(super) fn open_file(
         &self,
         segment: &SegmentInfo,
@@ -256,12 +258,13 @@ impl Segments {
 }
 
 impl List {
-    /// Closes files above the limit. The last segment stays open, because it is being written.
+    /// Closes the least recently used files until at most `OPEN_FILES_MAX` are open. The last
+    /// segment stays open, because it is being written.
     fn close_unused(&mut self) {
-        let old = self.segments.len().saturating_sub(1);
+        let finished = self.segments.len().saturating_sub(1);
         while self.segments.iter().filter(|segment| segment.file.is_some()).count() > OPEN_FILES_MAX
         {
-            let open = self.segments.iter_mut().take(old).filter(|one| one.file.is_some());
+            let open = self.segments.iter_mut().take(finished).filter(|old| old.file.is_some());
             match open.min_by_key(|segment| segment.last_used) {
                 Some(segment) => segment.file = None,
                 None => break,

@@ -15,22 +15,22 @@ use super::types::Frame;
 const COPY_MAX: usize = 4096;
 /// The kernel's limit for one call (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
-/// The maximum number of bytes per write system call. The kernel locks the file during a call, so
-/// calls must be short.
+/// The maximum number of bytes per write system call. The kernel locks the file during a call, so a
+/// long call would delay other access to it.
 const CALL_BYTES_MAX: usize = 4 << 20;
 /// The buffer keeps this capacity between writes.
 const KEEP_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Staging {
-    gathered: Vec<u8>,
+    buffer: Vec<u8>,
     parts: Vec<Part>,
     bytes: u64,
 }
 
 #[derive(Debug)]
 enum Part {
-    Gathered(Range<usize>),
+    Buffered(Range<usize>),
     Body(Bytes),
 }
 
@@ -43,8 +43,8 @@ pub(super) struct WriteFailed {
 
 impl Staging {
     pub(super) fn clear(&mut self) {
-        self.gathered.clear();
-        self.gathered.shrink_to(KEEP_BYTES);
+        self.buffer.clear();
+        self.buffer.shrink_to(KEEP_BYTES);
         self.parts.clear();
         self.bytes = 0;
     }
@@ -61,34 +61,34 @@ impl Staging {
         offset: u64,
         incarnation: u64,
     ) {
-        self.gather(&header.encode(offset, incarnation));
-        self.gather(&frame.metadata);
+        self.copy_to_buffer(&header.encode(offset, incarnation));
+        self.copy_to_buffer(&frame.metadata);
         if frame.body.len() <= COPY_MAX {
-            self.gather(&frame.body);
+            self.copy_to_buffer(&frame.body);
         } else {
             self.parts.push(Part::Body(frame.body.clone()));
         }
         let data_len = FRAME_HEADER + frame.metadata.len() + frame.body.len();
-        self.gather(&[0; 8][..padded(data_len) - data_len]);
+        self.copy_to_buffer(&[0; 8][..padded(data_len) - data_len]);
         self.bytes += header.frame_len();
     }
 
     /// Adds the frame that marks the end of a segment. It has neither metadata nor a body.
-    pub(super) fn push_mark(&mut self, header: &FrameHeader, offset: u64, incarnation: u64) {
-        self.gather(&header.encode(offset, incarnation));
+    pub(super) fn push_end_marker(&mut self, header: &FrameHeader, offset: u64, incarnation: u64) {
+        self.copy_to_buffer(&header.encode(offset, incarnation));
         self.bytes += header.frame_len();
     }
 
-    fn gather(&mut self, bytes: &[u8]) {
+    fn copy_to_buffer(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
-        let from = self.gathered.len();
-        self.gathered.extend_from_slice(bytes);
-        let to = self.gathered.len();
+        let from = self.buffer.len();
+        self.buffer.extend_from_slice(bytes);
+        let to = self.buffer.len();
         match self.parts.last_mut() {
-            Some(Part::Gathered(range)) => range.end = to,
-            Some(Part::Body(_)) | None => self.parts.push(Part::Gathered(from..to)),
+            Some(Part::Buffered(range)) => range.end = to,
+            Some(Part::Body(_)) | None => self.parts.push(Part::Buffered(from..to)),
         }
     }
 
@@ -105,7 +105,7 @@ impl Staging {
             while slices.len() < PARTS_MAX && bytes < CALL_BYTES_MAX {
                 if left.is_empty() {
                     left = match parts.next() {
-                        Some(Part::Gathered(range)) => &self.gathered[range.clone()],
+                        Some(Part::Buffered(range)) => &self.buffer[range.clone()],
                         Some(Part::Body(body)) => body,
                         None => break,
                     };

@@ -45,7 +45,7 @@ pub struct Frame {
     pub kind: FrameKind,
     /// A few bytes whose meaning depends on `kind`.
     pub metadata: Bytes,
-    /// The main contents, which can be large. They are written without being copied again.
+    /// The main contents, which can be large. A large body is written without being copied.
     pub body: Bytes,
     /// The decoded contents, if the frame was not read from disk.
     pub decoded: Option<Decoded>,
@@ -55,7 +55,7 @@ pub struct Frame {
 #[derive(Clone, Debug)]
 pub enum Decoded {
     Batch(Arc<Batch>),
-    /// The item for the consumer.
+    /// The item that the dispatcher reads from the log.
     Direct(LogItem),
     Rows(Arc<[Row]>),
 }

@@ -214,7 +214,7 @@ impl Writer {
             self.abandon_segment("write", &error);
             return Err(if touched { AppendOutcome::InDoubt } else { AppendOutcome::NotStored });
         }
-        let durable = frames.iter().any(|one| one.durability == Durability::Durable);
+        let durable = frames.iter().any(|frame| frame.durability == Durability::Durable);
         if durable
             && self.config.sync == SyncMode::Always
             && let Err(error) = self.sync_to(end)
@@ -248,19 +248,19 @@ impl Writer {
         if !fits_format(&submission.frame) {
             return false;
         }
-        let need = submission.header(0).frame_len() + SEAL_BYTES;
+        let needed = submission.header(0).frame_len() + SEAL_BYTES;
         let free_bytes = self.active.header.capacity_end() - self.active.at;
-        if self.active.valid_end.is_none() && need <= free_bytes {
+        if self.active.valid_end.is_none() && needed <= free_bytes {
             return true;
         }
         if self.retry_at.is_some_and(|at| Instant::now() < at) {
             return false;
         }
-        self.try_next_segment(need)
+        self.try_next_segment(needed)
     }
 
-    fn try_next_segment(&mut self, need: u64) -> bool {
-        match self.start_next_segment(need) {
+    fn try_next_segment(&mut self, needed: u64) -> bool {
+        match self.start_next_segment(needed) {
             Ok(()) => {
                 self.report_recovery();
                 true
@@ -283,15 +283,15 @@ impl Writer {
         }
     }
 
-    /// Switches to the next segment, with a capacity of at least `need` bytes.
-    fn start_next_segment(&mut self, need: u64) -> io::Result<()> {
+    /// Switches to the next segment, with a capacity of at least `needed` bytes.
+    fn start_next_segment(&mut self, needed: u64) -> io::Result<()> {
         let mut prepared = self.next.take(self.next_header())?;
         if self.active.valid_end.is_none()
             && let Err(error) = self.seal(format::KIND_SEAL)
         {
             self.abandon_segment("seal", &error);
         }
-        match self.update_header(&mut prepared, need) {
+        match self.update_header(&mut prepared, needed) {
             Ok(()) => {}
             // The next attempt can use the segment.
             Err((error, SegmentState::Unchanged)) => {
@@ -320,13 +320,13 @@ impl Writer {
     fn update_header(
         &self,
         prepared: &mut PreparedSegment,
-        need: u64,
+        needed: u64,
     ) -> Result<(), (io::Error, SegmentState)> {
         let previous_end = self.active.valid_end.unwrap_or(0);
-        if previous_end == 0 && need <= prepared.header.capacity {
+        if previous_end == 0 && needed <= prepared.header.capacity {
             return Ok(());
         }
-        let capacity = prepared.header.capacity.max(need);
+        let capacity = prepared.header.capacity.max(needed);
         prepared
             .file
             .grow(HEADER_BLOCK + capacity)
@@ -341,10 +341,10 @@ impl Writer {
 
     /// Writes the frame that ends the segment, and syncs it.
     fn seal(&mut self, kind: u8) -> io::Result<()> {
-        let mark =
+        let marker =
             FrameHeader { data_crc: 0, synced: self.synced, metadata_len: 0, body_len: 0, kind };
         self.staging.clear();
-        self.staging.push_mark(&mark, self.active.at, self.segments.incarnation());
+        self.staging.push_end_marker(&marker, self.active.at, self.segments.incarnation());
         self.write_staged().map_err(|failed| failed.error)?;
         if self.config.sync == SyncMode::Always {
             self.sync_to(self.active.at)?;

@@ -144,11 +144,11 @@ impl WriterLoop {
             return Step::Sleep(self.writer.needs_retry().then_some(self.retry_after));
         }
         let started = Instant::now();
-        let syncs =
+        let needs_sync =
             self.group.iter().any(|submission| submission.durability == Durability::Durable);
         self.writer.write_group(&mut self.group, &mut *self.applier);
         self.group.shrink_to(KEPT_CAPACITY);
-        if syncs && let Some(deadline) = self.group_commit.deadline(started, Instant::now()) {
+        if needs_sync && let Some(deadline) = self.group_commit.deadline(started, Instant::now()) {
             self.queue.collect_until(deadline, &mut self.group_commit);
         }
         Step::Continue
@@ -161,7 +161,7 @@ impl WriterLoop {
     }
 }
 
-/// Holds the loop's state between steps, so that `stop` can finish the remaining work.
+/// Holds the loop's state between steps, so that `Wal::stop` can finish the remaining work.
 pub(super) type SharedWriterLoop = Arc<Mutex<Option<WriterLoop>>>;
 
 /// Writes groups until the queue is closed and empty.

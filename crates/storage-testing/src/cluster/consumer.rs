@@ -15,10 +15,11 @@ use super::node::{INCARNATION, NodeLog, at};
 const BATCH_ITEMS: u64 = 64;
 
 enum Entry {
-    /// The retained rows take effect once the messages have been routed.
+    /// Messages, and the table rows of those that are retained. The rows take effect once the
+    /// messages have been routed.
     Messages(LogItem, Vec<Row>),
-    /// Retained rows without messages. They take effect once everything before them has been
-    /// routed.
+    /// Rows of `Table::Retained` that were written on their own. They take effect once everything
+    /// before them has been routed.
     Retained(Vec<Row>),
     /// A change that the dispatcher must apply before the records after it.
     Change(ClusterChange, NewBatch),
@@ -164,7 +165,7 @@ impl LogConsumer for NodeConsumer {
             loop {
                 let has_entries = self.node.unrouted.has_entries.notified();
                 // The size of batches varies, so that callers cannot rely on it.
-                let max_items = 1 + self.node.link().draw(BATCH_ITEMS) as usize;
+                let max_items = 1 + self.node.link().random_below(BATCH_ITEMS) as usize;
                 match self.node.unrouted.take(max_items) {
                     Next::Batch(batch, retained) => {
                         self.retained = retained;

@@ -30,7 +30,7 @@ impl Journal {
     }
 }
 
-/// The start of a payload identifies the message.
+/// Returns the start of a payload, which is enough to identify the message.
 fn payload(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(12)]).into_owned()
 }

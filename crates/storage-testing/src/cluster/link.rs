@@ -78,19 +78,20 @@ impl Link {
         let max_micros = u64::try_from(max.as_micros()).unwrap_or(u64::MAX);
         match max_micros {
             0 => Duration::ZERO,
-            _ => Duration::from_micros(self.draw(max_micros)),
+            _ => Duration::from_micros(self.random_below(max_micros)),
         }
     }
 
     /// Returns a random number below `bound`.
-    pub(super) fn draw(&self, bound: u64) -> u64 {
+    pub(super) fn random_below(&self, bound: u64) -> u64 {
         self.state.lock().rng.below(bound)
     }
 
     /// Decides at random whether the next append fails without a response. If so, returns
     /// `Some(is_stored)`.
-    pub(super) fn draw_in_doubt(&self) -> Option<bool> {
+    pub(super) fn random_in_doubt(&self) -> Option<bool> {
         let in_doubt_per_mille = u64::from(self.state.lock().faults.in_doubt_per_mille);
-        (in_doubt_per_mille > 0 && self.draw(1000) < in_doubt_per_mille).then(|| self.draw(2) == 0)
+        (in_doubt_per_mille > 0 && self.random_below(1000) < in_doubt_per_mille)
+            .then(|| self.random_below(2) == 0)
     }
 }

@@ -11,7 +11,7 @@
 //! ```text
 //! append, put ─▶ write ─▶ SharedLog ─▶ read ─┬─▶ Unrouted ─▶ dispatcher
 //!                                            └─▶ observers of the tables
-//! calls of DurableQueues ─▶ Pipeline ─▶ QueueServer
+//! DurableQueues calls ─▶ Pipeline ─▶ QueueServer
 //! ```
 //!
 //! Like the in-memory engine for a single node, this one is deterministic: it uses Tokio's clock

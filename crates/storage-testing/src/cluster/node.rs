@@ -24,7 +24,7 @@ use super::tables::Observers;
 use crate::memory::Rng;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// A node has failed after this time without a heartbeat.
+/// A node is declared dead after this time without a heartbeat.
 const FAILURE_TIMEOUT_MS: u64 = 6000;
 pub(super) const INCARNATION: u64 = 77;
 
@@ -138,7 +138,7 @@ impl NodeLog {
         self.messages.clear();
         self.rows.clear();
         let mut request = self.take_request();
-        let sent = self.link.draw(request.len() as u64 + 1);
+        let sent = self.link.random_below(request.len() as u64 + 1);
         request.truncate(sent as usize);
         request
     }
@@ -175,8 +175,9 @@ impl NodeLog {
         }
     }
 
-    /// Returns which shared group member was already chosen for each message after the commit. When
-    /// these messages are routed again, they must go to the same members.
+    /// Finds the messages after the commit that were already assigned to a member of a shared
+    /// group. Returns each decision with the position of the member's copy. When these messages are
+    /// routed again, they must not go to another member.
     fn decided(&self) -> Vec<(Position, GroupDecision)> {
         let from = self.committed.position;
         let mut decided = Vec::new();
@@ -206,6 +207,7 @@ impl NodeLog {
             complete(AppendOutcome::NotStored);
             return self.unrouted.skip(position);
         }
+        // The tables and the member list that the node loaded at startup include older records.
         let is_new = position >= self.end_at_start;
         match &logged.record {
             Record::Messages { item, retained } => {
@@ -248,7 +250,7 @@ pub(super) async fn write(node: Arc<NodeLog>) {
         node.has_unsent.notified().await;
         while !node.unsent.lock().records.is_empty() {
             node.link.transfer().await;
-            if let Some(is_stored) = node.link.draw_in_doubt() {
+            if let Some(is_stored) = node.link.random_in_doubt() {
                 let request = node.take_request();
                 if is_stored {
                     node.shared.append(node.peers.run(), node.peers.node(), request);
@@ -260,11 +262,11 @@ pub(super) async fn write(node: Arc<NodeLog>) {
             let request = node.take_request();
             let is_message =
                 |(_, record): &(u64, Record)| matches!(record, Record::Messages { .. });
-            let messages: Vec<_> =
-                request.iter().map(|one| is_message(one).then_some(one.0)).collect();
+            let message_numbers: Vec<_> =
+                request.iter().map(|append| is_message(append).then_some(append.0)).collect();
             let first = node.shared.append(node.peers.run(), node.peers.node(), request);
             node.link.transfer().await;
-            for (position, number) in (first..).zip(messages) {
+            for (position, number) in (first..).zip(message_numbers) {
                 if let Some(number) = number {
                     node.known_end.fetch_max(position + 1, Ordering::Relaxed);
                     node.messages.complete(number, AppendOutcome::Stored(at(position)));

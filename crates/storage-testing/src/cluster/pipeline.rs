@@ -1,7 +1,8 @@
 //! Sends one node's calls to the simulated queue server, in order.
 //!
 //! A call that acknowledges messages, records a PUBREC or removes a queue must not be lost, so it
-//! is repeated until it is answered. A call whose caller waits for a reply fails at its deadline.
+//! is repeated until it is answered. A call that has a deadline is repeated only until then, and
+//! fails afterwards.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

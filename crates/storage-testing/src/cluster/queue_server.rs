@@ -14,7 +14,7 @@ use crate::memory::MemoryQueue;
 
 const QUEUE_LIMIT: u64 = 10_000;
 
-/// A change to one queue. Repeating it has no effect.
+/// An idempotent change to one queue.
 #[derive(Clone, Debug)]
 pub(super) struct Write {
     pub(super) queue: QueueKey,
@@ -30,12 +30,14 @@ pub(super) enum Change {
     Append(Vec<QueueEntry>),
     Ack {
         seqs: Vec<u64>,
+        /// The connection has sent the messages below this sequence number.
         sent_below: u64,
         /// The master's term (the number of failovers), as the node knew it when it sent this
         /// acknowledgement.
         used_term: u64,
     },
     RemoveEntries(Vec<u64>),
+    /// The client has sent PUBREC for these entries.
     Received(Vec<u64>),
     Reserve(PacketIdRange),
     Remove,
@@ -166,7 +168,7 @@ impl QueueServer {
             state.queues = queues;
         }
         // The new master does not know which messages were sent after replication stopped.
-        state.queues.values_mut().for_each(|queue| Arc::make_mut(queue).recovered());
+        state.queues.values_mut().for_each(|queue| Arc::make_mut(queue).after_recovery());
         state.term += 1;
         drop(state);
         self.replicated.notify_waiters();

@@ -141,8 +141,9 @@ impl NodeQueues {
                 // The replayed write can be lost again.
                 *at = now;
             }
-            // After a take-over, a replayed append can restore entries that an earlier write had
-            // removed. Remove them again.
+            // After a take-over, this node may have appended duplicates of entries that it had
+            // already removed. The old master skipped them, but the new one may store them, so
+            // repeat the removals.
             for RecentWrite { write, .. } in &*recent {
                 if matches!(write.change, Change::RemoveEntries(_)) {
                     self.execute_write(write);
@@ -270,7 +271,7 @@ async fn monitor_master(node: Arc<NodeQueues>) {
 }
 
 impl DurableQueues for NodeQueues {
-    fn open_as(
+    fn open_with_epoch(
         &self,
         queue: &QueueKey,
         incarnation: u64,
@@ -330,7 +331,8 @@ impl DurableQueues for NodeQueues {
         incarnation: u64,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         // If the queue is not open here, another node may have it open. In that case, use the
-        // current time: it exceeds all earlier sequence numbers, so it is safe for every node.
+        // current time in milliseconds as the next sequence number. It exceeds all earlier ones, so
+        // it is safe for every node.
         let known = self.open.lock().get(queue).map(|open| open.next_seq);
         let restore =
             Change::Restore(ReplayStart { seq: known.unwrap_or_else(wall_ms), is_estimate: false });

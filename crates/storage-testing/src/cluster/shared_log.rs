@@ -44,8 +44,8 @@ pub(super) enum Record {
 }
 
 impl Record {
-    /// Whether the record takes effect only if a live node wrote it. Messages from clients always
-    /// take effect.
+    /// Whether the record takes effect only if a live node wrote it. Messages that clients have
+    /// published always take effect, but wills do not.
     fn needs_live_node(&self) -> bool {
         match self {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {

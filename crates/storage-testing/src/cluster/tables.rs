@@ -46,7 +46,8 @@ fn is_outdated(current: Option<&(u64, Bytes)>, value: &Bytes) -> bool {
 }
 
 impl NodeLog {
-    /// Applies the rows of a put. Returns the sessions that they have claimed.
+    /// Applies the rows of one `TableStore::put` call. Returns a `Claimed` change for each
+    /// successful claim among them.
     pub(super) fn apply_rows(
         &self,
         position: u64,

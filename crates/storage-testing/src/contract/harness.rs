@@ -175,9 +175,9 @@ pub struct Harness {
     pub stores: OpenStores,
     pub outcomes: Arc<AppendOutcomes>,
     pub committed: Committed,
-    tickets: u64,
+    last_ticket: u64,
     /// The position of the last published batch.
-    last: Position,
+    last_published: Position,
     /// The position that the consumer has reached.
     pub(super) read: Position,
 }
@@ -198,10 +198,10 @@ impl Harness {
         let stores = backend.stores();
         let (committed, consumer) = stores.log.consumer(0);
         let read = committed.position;
-        let (outcomes, last) = (Arc::default(), Position::default());
-        let tickets = 0;
+        let (outcomes, last_published) = (Arc::default(), Position::default());
+        let last_ticket = 0;
         let stores = OpenStores(Some((stores, consumer)));
-        Self { backend, stores, outcomes, committed, tickets, last, read }
+        Self { backend, stores, outcomes, committed, last_ticket, last_published, read }
     }
 
     fn reopen_stores(&mut self) {
@@ -225,8 +225,8 @@ impl Harness {
     }
 
     pub fn ticket(&mut self) -> u64 {
-        self.tickets += 1;
-        self.tickets
+        self.last_ticket += 1;
+        self.last_ticket
     }
 
     pub fn sink(&self) -> Arc<AppendOutcomes> {
@@ -244,8 +244,8 @@ impl Harness {
     /// Appends one durable batch, and waits for it.
     pub async fn publish(&mut self, texts: &[&str]) -> Position {
         let ticket = self.append(texts, Durability::Durable);
-        self.last = self.outcomes.stored(ticket).await;
-        self.last
+        self.last_published = self.outcomes.stored(ticket).await;
+        self.last_published
     }
 
     pub async fn put(&mut self, rows: Vec<Row>, durability: Durability) -> Position {
@@ -298,7 +298,7 @@ impl Harness {
     /// Reads all published messages that have not been read yet, and returns their texts.
     pub async fn drain(&mut self) -> Vec<String> {
         let mut texts = Vec::new();
-        while self.read <= self.last {
+        while self.read <= self.last_published {
             let batch = self.next().await;
             texts.extend(messages(&batch).iter().map(|(_, message)| text(message)));
         }
@@ -308,7 +308,7 @@ impl Harness {
     /// Appends all unread messages to the queue, as the dispatcher does.
     pub async fn route(&mut self, queue: &QueueKey, incarnation: u64) -> Vec<Appended> {
         let mut results = Vec::new();
-        while self.read <= self.last {
+        while self.read <= self.last_published {
             let batch = self.next().await;
             let unread = messages(&batch).into_iter();
             let entries = unread.map(|(source, message)| entry(source, message)).collect();
@@ -330,7 +330,7 @@ impl Harness {
 
     pub async fn open(&self, queue: &QueueKey, incarnation: u64) -> sluice_storage::QueueState {
         let opened =
-            within_timeout("an open queue", self.stores.queues.open(queue, incarnation)).await;
+            within_timeout("a queue to open", self.stores.queues.open(queue, incarnation)).await;
         opened.expect("the queue can be opened")
     }
 

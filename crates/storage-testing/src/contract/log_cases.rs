@@ -20,7 +20,7 @@ pub async fn appends_settle_and_are_consumed_in_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let texts: Vec<String> = (0..200).map(|n| n.to_string()).collect();
     let tickets: Vec<u64> =
-        texts.iter().map(|one| harness.append(&[one], Durability::Durable)).collect();
+        texts.iter().map(|text| harness.append(&[text], Durability::Durable)).collect();
     let mut last = None;
     for ticket in &tickets {
         let position = harness.outcomes.stored(*ticket).await;
@@ -43,7 +43,7 @@ pub async fn appends_settle_and_are_consumed_in_order(factory: &dyn Factory) {
     assert_eq!(got, texts);
 }
 
-/// Relaxed appends (QoS 0) are in the same order as durable ones.
+/// Relaxed appends (QoS 0) keep their order when they are mixed with durable ones.
 pub async fn relaxed_appends_keep_their_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut last = 0;
@@ -104,14 +104,14 @@ pub async fn a_consumer_continues_after_its_last_commit(factory: &dyn Factory) {
     assert_eq!(harness.drain().await, ["three"]);
 }
 
-/// After a crash, uncommitted messages are replayed with the same identity.
+/// After a crash, uncommitted messages are replayed with the same `SourceId`.
 pub async fn uncommitted_messages_are_replayed_with_the_same_identity(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     harness.publish(&["one", "two"]).await;
     let first = messages(&harness.next().await);
     harness.crash().await;
     let again = messages(&harness.next().await);
-    let sources = |all: &[(_, _)]| all.iter().map(|one| one.0).collect::<Vec<_>>();
+    let sources = |all: &[(_, _)]| all.iter().map(|pair| pair.0).collect::<Vec<_>>();
     assert_eq!(sources(&first), sources(&again));
     assert_eq!(text(&again[1].1), "two");
 }
@@ -125,7 +125,7 @@ pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
         subscription_ids: Arc::from(ids),
         origin: CopyOrigin::Retained,
     };
-    // A retained copy, and a moved one.
+    // One copy of a retained message, and one of a message that is moved from a group's queue.
     let from = SourceQueue {
         queue: QueueKey::DeviceGroup(Arc::from("g/+")),
         incarnation: 9,
@@ -199,9 +199,9 @@ pub async fn lag_includes_unprocessed_records(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     assert_eq!(harness.stores.log.lag().0, 0);
     harness.publish(&["one"]).await;
-    assert!(harness.stores.log.lag().0 > 0, "records count until they are consumed");
+    assert!(harness.stores.log.lag().0 > 0, "the lag includes unread records");
     harness.drain().await;
-    assert!(harness.stores.log.lag().0 > 0, "records count until they are committed");
+    assert!(harness.stores.log.lag().0 > 0, "the lag includes uncommitted records");
     harness.commit("");
     assert_eq!(harness.stores.log.lag().0, 0);
     assert_eq!(harness.stores.log.problem(), None);

@@ -1,4 +1,4 @@
-//! Test cases for every guarantee in `sluice_storage::traits`.
+//! Test cases for the guarantees in `sluice_storage::traits`.
 //!
 //! An engine implements [`Factory`], and `contract::suite!(factory)` generates a test for each
 //! case. An engine must pass all cases unchanged. The cases do not know how an engine works.

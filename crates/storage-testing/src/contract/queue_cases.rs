@@ -287,8 +287,8 @@ pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory)
     assert_eq!(harness.open(&queue, 1).await.sent_below, 3);
 }
 
-/// SHR-5: entries keep the ID of their shared group. Entries that were moved to another queue are
-/// removed from this one, and its `sent_below` does not change.
+/// SHR-5: entries keep the hash that identifies their shared group. Entries that were moved to
+/// another queue are removed from this one, and its `sent_below` does not change.
 pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");

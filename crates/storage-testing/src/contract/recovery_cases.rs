@@ -91,7 +91,7 @@ pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
     }
 }
 
-/// A clean restart keeps acknowledgements, the send position and the commit.
+/// A clean restart keeps acknowledgements, `sent_below` and the commit.
 pub async fn acknowledgements_survive_a_clean_restart(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -124,8 +124,8 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
     harness.stores.queues.ack(&queue, 1, &[], 1);
     harness.restart().await;
     assert_eq!(harness.open(&queue, 1).await.sent_below, 1, "nothing was sent yet");
-    // Assume that all three messages are sent now, and that the node crashes before it reports the
-    // send position.
+    // Assume that all three messages are sent now, and that the node crashes before it reports a
+    // new `sent_below`.
     harness.crash().await;
     harness.restart().await;
     assert!(harness.open(&queue, 1).await.sent_below >= 4);

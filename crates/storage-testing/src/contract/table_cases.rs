@@ -42,11 +42,11 @@ pub async fn rows_of_one_put_are_applied_together(factory: &dyn Factory) {
         row(Table::Sessions, "a", Some("4")),
     ];
     let at = harness.put(rows.clone(), Durability::Durable).await;
-    let of = |indexes: &[usize]| -> Vec<(Position, Row)> {
+    let rows_at = |indexes: &[usize]| -> Vec<(Position, Row)> {
         indexes.iter().map(|index| (at, rows[*index].clone())).collect()
     };
-    assert_eq!(sessions.rows(), of(&[0, 2, 3]));
-    assert_eq!(settings.rows(), of(&[1]));
+    assert_eq!(sessions.rows(), rows_at(&[0, 2, 3]));
+    assert_eq!(settings.rows(), rows_at(&[1]));
     harness.crash().await;
     assert_eq!(harness.load(Table::Sessions)["a"], (at, "4".to_owned()));
     assert_eq!(harness.load(Table::Settings)["s"], (at, "2".to_owned()));

@@ -1,5 +1,5 @@
-//! The state of the engine: a log, the state that results from it, and snapshots that a crash can
-//! restore.
+//! The state of the engine: a log, the tables and queues that are built from it, and snapshots that
+//! a crash can restore.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -112,7 +112,7 @@ impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("State")
             .field("end", &self.end)
-            .field("at", &self.next)
+            .field("next", &self.next)
             .finish_non_exhaustive()
     }
 }
@@ -325,8 +325,8 @@ impl State {
         for LoggedRecord { offset, record, .. } in self.log.range(first..) {
             if let Record::Rows { rows, relaxed: false } = record {
                 let routing_tables = [Table::Subscriptions, Table::Retained];
-                let ours = rows.iter().filter(|row| routing_tables.contains(&row.table));
-                found.extend(ours.map(|row| (*offset, row.clone())));
+                let routing_rows = rows.iter().filter(|row| routing_tables.contains(&row.table));
+                found.extend(routing_rows.map(|row| (*offset, row.clone())));
             }
         }
         found
@@ -364,11 +364,11 @@ impl State {
             self.store_some_pending();
             self.lose_tail();
         }
-        let back = match self.faults.rollback {
+        let snapshots_to_skip = match self.faults.rollback {
             true => self.rng.below(self.snapshots.len() as u64 + 1) as usize,
             false => 0,
         };
-        let chosen = self.snapshots.len().checked_sub(back + 1);
+        let chosen = self.snapshots.len().checked_sub(snapshots_to_skip + 1);
         let snapshot = chosen.and_then(|chosen| self.snapshots.get(chosen)).cloned();
         // If the log still has its first record, recovery can also start from the empty state.
         let is_complete = self.log.front().map_or(self.end, |first| first.offset) == 1;
@@ -443,7 +443,7 @@ impl State {
             }
         }
         if !is_clean {
-            next.queues.values_mut().for_each(|queue| Arc::make_mut(queue).recovered());
+            next.queues.values_mut().for_each(|queue| Arc::make_mut(queue).after_recovery());
         }
         next.snapshot();
         next

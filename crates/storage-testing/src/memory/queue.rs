@@ -29,7 +29,7 @@ pub(crate) struct MemoryQueue {
     /// After a crash, all entries below this sequence number count as sent.
     maybe_sent_below: u64,
     /// The queue's removal was requested, but is not stored yet.
-    pub(crate) closing: bool,
+    pub(crate) removal_pending: bool,
 }
 
 fn end(range: &PacketIdRange) -> u64 {
@@ -50,7 +50,7 @@ impl MemoryQueue {
             sent_below: 0,
             sent_below_exact: false,
             maybe_sent_below: 0,
-            closing: false,
+            removal_pending: false,
         }
     }
 
@@ -79,10 +79,10 @@ impl MemoryQueue {
     }
 
     /// Called after a crash or a failover: all entries with reserved packet ids now count as sent.
-    pub(crate) fn recovered(&mut self) {
+    pub(crate) fn after_recovery(&mut self) {
         self.sent_below_exact = false;
         self.maybe_sent_below = self.id_ranges.values().map(end).max().unwrap_or(0);
-        self.closing = false;
+        self.removal_pending = false;
     }
 
     pub(crate) fn append(&mut self, entries: Vec<QueueEntry>, limit: u64) -> Appended {
@@ -175,7 +175,8 @@ impl MemoryQueue {
     }
 
     pub(crate) fn page(&mut self, after: u64, max_messages: usize, max_bytes: usize) -> Page {
-        // Nothing above `after` was sent on this connection, so trimmed entries there are lost.
+        // This connection has sent nothing above `after`, so trimmed entries above it can no longer
+        // be acknowledged. Count them as dropped.
         let lost = self.trimmed.split_off(&after.saturating_add(1)).len();
         dropped(DropReason::QueueLimitExceeded, Direction::Outbound, lost as u64);
         let (mut messages, mut bytes) = (Vec::new(), 0);

@@ -21,7 +21,7 @@ fn unavailable(what: &str) -> StorageError {
 impl MemoryQueues {
     fn attach(&self, key: &QueueKey, incarnation: u64) -> Option<QueueState> {
         let mut state = self.engine.state.lock();
-        let queue = state.queue(key, incarnation).filter(|queue| !queue.closing)?;
+        let queue = state.queue(key, incarnation).filter(|queue| !queue.removal_pending)?;
         Some(queue.attach())
     }
 
@@ -53,7 +53,7 @@ impl MemoryQueues {
 }
 
 impl DurableQueues for MemoryQueues {
-    fn open_as(
+    fn open_with_epoch(
         &self,
         queue: &QueueKey,
         incarnation: u64,
@@ -153,7 +153,7 @@ impl DurableQueues for MemoryQueues {
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {
         if let Some(found) = self.engine.state.lock().queue(queue, incarnation) {
-            found.closing = true;
+            found.removal_pending = true;
         }
         let record = Record::Remove(queue.clone(), incarnation);
         let (sink, _) = pending_append();

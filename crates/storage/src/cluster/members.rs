@@ -249,7 +249,7 @@ mod tests {
         }
         members.apply(20, 100, &MembershipRecord::Failed { node: "b".into(), run: 101 });
         members.apply(30, 100, &heartbeat("a", 29));
-        assert_eq!(members.min_commit_except("a"), Some(14), "c has not committed as much");
+        assert_eq!(members.min_commit_except("a"), Some(14), "c's commit is still 14");
         members.apply(31, 100, &MembershipRecord::Failed { node: "c".into(), run: 102 });
         assert!(
             members.contains("b") && members.contains("c"),

@@ -20,7 +20,7 @@ pub struct Authentications {
 }
 
 impl Authentications {
-    /// The counters of a provider. The first call adds them to the metrics page.
+    /// The counters of a provider. The first call registers them for export.
     pub fn of(provider: &'static str) -> &'static Self {
         let mut providers = PROVIDERS.lock();
         if let Some(known) = providers.iter().find(|known| known.provider == provider) {

@@ -1,9 +1,9 @@
 //! All metrics, as static variables that every crate can update.
 //!
 //! Call `metrics::NAME.inc()` to count an event; [`render`] returns the text for
-//! `/actuator/prometheus`. Where TBMQ has the same metric, it has the same name here. No label has
-//! values that come from clients, so the number of series depends only on the number of
-//! integrations (MEM-5).
+//! `/actuator/prometheus`. Metrics that TBMQ (ThingsBoard's MQTT broker) also has use TBMQ's names.
+//! No label has values that come from clients, so the number of series depends only on the number
+//! of integrations (MEM-5).
 
 mod authentications;
 mod export;

@@ -61,7 +61,7 @@ fn max_fds() -> Option<f64> {
     getrlimit(Resource::Nofile).current.map(|limit| limit as f64)
 }
 
-/// Precise to about a hundredth of a second, because the kernel counts in ticks since boot.
+/// Accurate to about a hundredth of a second, because the kernel counts in ticks since boot.
 fn start_time_seconds() -> Option<f64> {
     static START: OnceLock<Option<f64>> = OnceLock::new();
     *START.get_or_init(|| {

@@ -19,7 +19,7 @@ fn value(page: &str, series: &str) -> f64 {
 
 /// MET-1.
 #[test]
-fn changes_are_on_the_metrics_page() {
+fn an_incremented_counter_is_exported() {
     let before = value(&page(), "connectionRefused_total");
     CONNECTION_REFUSED.add(3);
     assert!(value(&page(), "connectionRefused_total") >= before + 3.0);
@@ -150,7 +150,7 @@ const SECTIONS: [(&str, &[&str]); 9] = [
         ],
     ),
     (
-        "Message log and routing",
+        "Publish log and routing",
         &[
             "incomingPublishMsg_published_total",
             "inboundBudgetUsedBytes",
@@ -271,8 +271,8 @@ fn meaning(reason: DropReason) -> &'static str {
         DropReason::MessageExpired => "The message expired before it was delivered.",
         DropReason::SessionEnded => "The session ended while the message waited for its client.",
         DropReason::DeliveryFailed => {
-            "The topic is reserved or has too many levels, Kafka rejected the message, or it was \
-             removed from an integration's full list of rejected messages."
+            "The topic is reserved or has too many levels, Kafka rejected the message, or an \
+             integration deleted its oldest dead letter to make room for a new one."
         }
         DropReason::InvalidBridgeTopic => "An MQTT bridge's incoming message has no valid topic.",
         DropReason::InternalError => "A QoS 0 message could not be stored.",

@@ -1,7 +1,7 @@
 //! Packets that only a client sends: CONNECT, SUBSCRIBE and UNSUBSCRIBE.
 
 use super::Result;
-use crate::codec::frame::{MAX_REMAINING, PacketType};
+use crate::codec::frame::{MAX_VARINT, PacketType};
 use crate::codec::properties::id;
 use crate::codec::writer::{
     put_binary, put_binary_property, put_packet, put_property_list, put_text, put_text_property,
@@ -116,7 +116,7 @@ fn subscribe(subscribe: &Subscribe, version: ProtocolVersion, out: &mut Vec<u8>)
 fn subscription_id(subscribe: &Subscribe) -> Result<Option<u32>> {
     let mut ids = subscribe.filters.iter().map(|filter| filter.options.subscription_id);
     let first = ids.next().flatten();
-    let in_range = first.is_none_or(|id| (1..=MAX_REMAINING).contains(&id));
+    let in_range = first.is_none_or(|id| (1..=MAX_VARINT).contains(&id));
     if in_range && ids.all(|id| id == first) { Ok(first) } else { Err(EncodeError::SubscriptionId) }
 }
 

@@ -71,9 +71,9 @@ pub fn encode(packet: &Packet<'_>, version: ProtocolVersion, out: &mut Vec<u8>) 
 }
 
 /// Like [`encode`], but respects the receiver's limits. If a response is too large, User Properties
-/// and then the Reason String are left out (PRP-3). If the client has not requested problem
-/// information, only CONNACK and DISCONNECT include them (PRP-10). Fails if the packet is still too
-/// large. The caller must then close the connection (MQTT-3.1.2-24), or drop a PUBLISH
+/// and then the Reason String are left out (PRP-3). If the client has set Request Problem
+/// Information to 0, only CONNACK and DISCONNECT include them (PRP-10). Fails if the packet is
+/// still too large. The caller must then close the connection (MQTT-3.1.2-24), or drop a PUBLISH
 /// (MQTT-3.1.2-25).
 pub fn encode_within(
     packet: &Packet<'_>,

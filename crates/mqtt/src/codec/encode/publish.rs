@@ -1,7 +1,7 @@
-//! Encodes PUBLISH for delivery. The header is encoded once for each combination of version, QoS
-//! and options, and then copied for each subscriber, with a different packet id.
+//! Encodes PUBLISH for delivery. The header is encoded separately from the payload, so that
+//! subscribers can share a large payload instead of copying it.
 
-use crate::codec::frame::{MAX_PACKET_SIZE, MAX_REMAINING};
+use crate::codec::frame::{MAX_PACKET_SIZE, MAX_VARINT};
 use crate::codec::properties::id;
 use crate::codec::writer::{put_u16, put_u16_property, put_u32_property, put_varint, varint_len};
 use crate::codec::{EncodeError, Publish};
@@ -81,7 +81,7 @@ impl<'a> PublishHeader<'a> {
     #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<EncodedHeader, EncodeError> {
         let topic_len = u16::try_from(self.topic.len()).map_err(|_| EncodeError::FieldTooLong)?;
-        if self.subscription_ids.iter().any(|id| *id == 0 || *id > MAX_REMAINING) {
+        if self.subscription_ids.iter().any(|id| *id == 0 || *id > MAX_VARINT) {
             return Err(EncodeError::SubscriptionId);
         }
         let lengths = self.lengths();
@@ -89,7 +89,7 @@ impl<'a> PublishHeader<'a> {
         let remaining = u32::try_from(lengths.remaining).map_err(|_| too_large)?;
         // The properties are a part of the packet, so their length fits whenever the packet's does.
         let properties = u32::try_from(lengths.properties).map_err(|_| too_large)?;
-        if remaining > MAX_REMAINING {
+        if remaining > MAX_VARINT {
             return Err(too_large);
         }
         let start = out.len();

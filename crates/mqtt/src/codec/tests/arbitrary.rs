@@ -177,12 +177,12 @@ fn codes(bytes: &'static [u8]) -> BoxedStrategy<ReasonCode> {
 
 pub(super) fn publish(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sample> {
     let v5 = version.is_v5();
-    let ids = if v5 && from == Peer::Server { 0..4 } else { 0..1 };
+    let id_count = if v5 && from == Peer::Server { 0..4 } else { 0..1 };
     let flags = (any::<bool>(), qos(), any::<bool>(), packet_id());
     let properties = (
         option::of(1..=u16::MAX),
         option::of(any::<u32>()),
-        vec(1..=268_435_455u32, ids),
+        vec(1..=268_435_455u32, id_count),
         forwarded(),
         any::<bool>(),
     );

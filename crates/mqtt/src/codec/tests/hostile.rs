@@ -15,7 +15,7 @@ use crate::codec::{
 use crate::{ProtocolVersion, ReasonCode, TopicFilter};
 
 const V31: Option<ProtocolVersion> = Some(ProtocolVersion::V31);
-const V4: Option<ProtocolVersion> = Some(ProtocolVersion::V311);
+const V311: Option<ProtocolVersion> = Some(ProtocolVersion::V311);
 const V5: Option<ProtocolVersion> = Some(ProtocolVersion::V5);
 
 // === heap memory of decoded packets, by capacity ===
@@ -171,7 +171,8 @@ proptest! {
         check_frame(&frame, Some(version), from);
     }
 
-    /// PRP-4: the result depends only on the fixed header, and more bytes never change an error.
+    /// PRP-4: the result of `frame_length` depends only on the fixed header. Once it returns an
+    /// error, it also does so for any longer input.
     #[test]
     fn only_the_fixed_header_is_needed_to_check_a_packet(
         bytes in vec(any::<u8>().prop_map(|byte| byte | 0x80), 0..6),
@@ -220,13 +221,13 @@ fn invalid_packets_are_rejected_before_their_body_arrives() {
     }
     assert_eq!(frame_error(&[0x10], V5, MAX), protocol, "repeated CONNECT");
     for first in [0x20, 0x90, 0xb0, 0xd0] {
-        assert_eq!(frame_error(&[first], V4, MAX), protocol, "{first:#04x} is for servers");
+        assert_eq!(frame_error(&[first], V311, MAX), protocol, "{first:#04x} is server-only");
     }
     for first in [0x36, 0x3e, 0x38, 0x39, 0x41, 0x60, 0x80, 0xa0, 0xc1, 0xe2, 0x00, 0xf1] {
         assert_eq!(frame_error(&[first], V5, MAX), malformed, "{first:#04x}");
     }
-    assert_eq!(frame_error(&[0xf0], V4, MAX), malformed);
-    assert_eq!(frame_error(&[0x6a], V4, MAX), malformed);
+    assert_eq!(frame_error(&[0xf0], V311, MAX), malformed);
+    assert_eq!(frame_error(&[0x6a], V311, MAX), malformed);
     assert_eq!(frame_error(&[0x30, 0x80, 0x00], V5, MAX), malformed);
     assert_eq!(frame_error(&[0x30, 0xff, 0xff, 0xff, 0x80], V5, MAX), malformed);
 
@@ -242,9 +243,9 @@ fn invalid_packets_are_rejected_before_their_body_arrives() {
     assert_eq!(largest.total, MAX_PACKET_SIZE as usize);
 }
 
-/// The protocol level and the size can be read even if only the start of the packet is available.
+/// Only the start of a packet may be available when it is rejected.
 #[test]
-fn the_level_and_size_of_rejected_packets_are_known() {
+fn protocol_level_and_size_can_be_read_from_an_incomplete_packet() {
     let v5 = b"\x10\x0f\x00\x04MQTT\x05\x02";
     assert_eq!(peek_protocol_level(v5), Some(5));
     assert_eq!(peek_protocol_level(&v5[..8]), None);
@@ -322,11 +323,11 @@ fn the_same_rules_apply_to_all_strings() {
         [&[0x30, block_len + 4, 0, 1, b't', block_len], &block[..]].concat()
     };
     for text in good {
-        assert!(decode(&publish(text), V4, Peer::Client).is_ok(), "{text:02x?}");
+        assert!(decode(&publish(text), V311, Peer::Client).is_ok(), "{text:02x?}");
         assert!(decode(&user_property(text), V5, Peer::Client).is_ok(), "{text:02x?}");
     }
     for text in bad {
-        for (frame, version) in [(publish(text), V4), (user_property(text), V5)] {
+        for (frame, version) in [(publish(text), V311), (user_property(text), V5)] {
             let error = decode(&frame, version, Peer::Client).unwrap_err();
             assert_eq!(error.kind, DecodeErrorKind::Malformed, "{text:02x?}");
         }
@@ -384,7 +385,7 @@ fn an_invalid_wildcard_in_v5_rejects_only_one_filter() {
     assert!(subscribe.filters[0].filter.is_err());
     assert!(subscribe.filters[1].filter.is_ok());
     let frame = b"\x82\x08\0\x0a\0\x03a#x\x01";
-    for version in [V31, V4] {
+    for version in [V31, V311] {
         let error = decode(frame, version, Peer::Client).unwrap_err();
         assert_eq!(error.reason, ReasonCode::MalformedPacket);
     }
@@ -400,11 +401,11 @@ fn large_packets_with_many_small_fields_need_limited_memory() {
         [frame, body].concat()
     };
     let publish = frame(0x30, b"\0\x01t", b"payload", 9_000);
-    let packet = decode(&publish, V4, Peer::Client).unwrap();
+    let packet = decode(&publish, V311, Peer::Client).unwrap();
     assert_eq!(heap_size(&packet), 0);
     for count in [1, 4_097, 16_385] {
-        check_frame(&frame(0x82, b"\0\x01", b"\0\x01a\0", count), V4, Peer::Client);
-        check_frame(&frame(0xa2, b"\0\x01", b"\0\x01a", count), V4, Peer::Client);
+        check_frame(&frame(0x82, b"\0\x01", b"\0\x01a\0", count), V311, Peer::Client);
+        check_frame(&frame(0xa2, b"\0\x01", b"\0\x01a", count), V311, Peer::Client);
         check_frame(&frame(0x82, b"\0\x01\0", b"\0\x03a#b\0", count), V5, Peer::Client);
         let mut block = Vec::new();
         let length = u32::try_from(count * 5).unwrap();

@@ -255,26 +255,26 @@ fn small_packets_are_encoded_as_the_expected_bytes() {
         encode_ack(kind, PacketId::MAX, reason, version, &mut out);
         out
     };
-    let (v5, v4) = (ProtocolVersion::V5, ProtocolVersion::V311);
+    let (v5, v311) = (ProtocolVersion::V5, ProtocolVersion::V311);
     let (ok, not_found) = (ReasonCode::Success, ReasonCode::PacketIdentifierNotFound);
     assert_eq!(ack(AckKind::Puback, ok, v5), [0x40, 2, 0xff, 0xff]);
-    assert_eq!(ack(AckKind::Pubrec, ok, v4), [0x50, 2, 0xff, 0xff]);
+    assert_eq!(ack(AckKind::Pubrec, ok, v311), [0x50, 2, 0xff, 0xff]);
     assert_eq!(ack(AckKind::Pubrel, not_found, v5), [0x62, 3, 0xff, 0xff, 0x92]);
-    assert_eq!(ack(AckKind::Pubcomp, not_found, v4), [0x70, 2, 0xff, 0xff]);
+    assert_eq!(ack(AckKind::Pubcomp, not_found, v311), [0x70, 2, 0xff, 0xff]);
     let taken_over = Packet::Disconnect(Disconnect::new(ReasonCode::SessionTakenOver));
     assert_eq!(encoded(&taken_over, v5), [0xe0, 2, 0x8e, 0]);
     let normal = Packet::Disconnect(Disconnect::new(ok));
     assert_eq!(encoded(&normal, v5), [0xe0, 2, 0, 0]);
-    assert_eq!(encoded(&normal, v4), [0xe0, 0]);
+    assert_eq!(encoded(&normal, v311), [0xe0, 0]);
     let connack = |code| {
         let properties = ConnackProperties::default();
         Packet::Connack(Box::new(Connack { session_present: false, code, properties }))
     };
     assert_eq!(encoded(&connack(0), v5), [0x20, 3, 0, 0, 0]);
-    assert_eq!(encoded(&connack(0), v4), [0x20, 2, 0, 0]);
-    assert_eq!(encoded(&connack(0x84), v4), [0x20, 2, 0, 1]);
-    assert_eq!(encoded(&connack(0x87), v4), [0x20, 2, 0, 5]);
-    assert_eq!(encoded(&connack(0x97), v4), [0x20, 2, 0, 3]);
+    assert_eq!(encoded(&connack(0), v311), [0x20, 2, 0, 0]);
+    assert_eq!(encoded(&connack(0x84), v311), [0x20, 2, 0, 1]);
+    assert_eq!(encoded(&connack(0x87), v311), [0x20, 2, 0, 5]);
+    assert_eq!(encoded(&connack(0x97), v311), [0x20, 2, 0, 3]);
 }
 
 /// Forwarded properties are copied only if other properties are between them.
@@ -297,9 +297,9 @@ fn forwarded_properties_are_borrowed_if_they_are_contiguous() {
     };
     assert_eq!(read.properties, [&user(b'a')[..], &[1, 1], &user(b'b'), &user(b'c')].concat());
     assert_eq!((read.expiry_s, read.topic_alias), (Some(9), Some(1)));
-    let users: Vec<_> = forwarded_properties(&read.properties).collect();
-    assert_eq!(users[1], ForwardedProperty::PayloadIsText(true));
-    assert_eq!(users[3], ForwardedProperty::User("c", "c"));
+    let forwarded: Vec<_> = forwarded_properties(&read.properties).collect();
+    assert_eq!(forwarded[1], ForwardedProperty::PayloadIsText(true));
+    assert_eq!(forwarded[3], ForwardedProperty::User("c", "c"));
 
     let together = [&expiry[..], &user(b'a'), &[1, 0], &user(b'b'), &alias].concat();
     let frame = publish(&together);

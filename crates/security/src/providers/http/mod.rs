@@ -49,7 +49,7 @@ struct HttpConfig {
     service: HttpClientConfig,
     /// Whether to send a POST request with a body rather than a GET request.
     is_post: bool,
-    /// The body with placeholders. `None`: a JSON object with all values.
+    /// The body with placeholders. `None`: a JSON object with one field per placeholder name.
     body: Option<String>,
     content_type: String,
     /// Maximum number of simultaneous requests. Others wait.

@@ -17,7 +17,7 @@ pub(super) struct RequestTemplate {
     path: Template,
     /// Begins with `?`, or is empty.
     query: Template,
-    /// `None`: a JSON object with all values.
+    /// `None`: a JSON object with one field for each of [`PLACEHOLDERS`].
     body: Option<Template>,
     content_type: HeaderValue,
     encoding: Encoding,
@@ -98,8 +98,8 @@ impl RequestTemplate {
         let body =
             (self.method == Method::POST).then(|| (self.content_type.clone(), body().into_bytes()));
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
-            // Even if they are escaped, these values would change the path to that of another
-            // resource. If that answered 200, the client would be accepted.
+            // Even when escaped, these values would make the URL point to another resource. A 200
+            // response from that resource would accept the client.
             "" | "." | ".." => Err(format!("{name} is not a valid segment of a URL path")),
             text => Ok(percent_encode(text)),
         })?;

@@ -64,7 +64,7 @@ struct JwtConfig {
     key_set_interval: Duration,
     issuer: Option<Arc<str>>,
     audience: Option<Arc<str>>,
-    /// Claims that must contain the client id and the user name.
+    /// The names of the claims that must equal the client id and the user name of the CONNECT.
     client_id_claim: Option<Arc<str>>,
     username_claim: Option<Arc<str>>,
     client_type_claim: Option<Arc<str>>,

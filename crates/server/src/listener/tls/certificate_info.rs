@@ -1,4 +1,4 @@
-//! Names and validity of the certificates in use, for administrators.
+//! Reads the name and validity period from each configured certificate file, for administrators.
 
 use std::path::{Path, PathBuf};
 

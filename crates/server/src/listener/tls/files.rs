@@ -150,7 +150,7 @@ fn client_verifier(
     let anchors = TrustAnchors::new(&roots, &crls, provider);
     let builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
         .with_crls(crls)
-        // Accept certificates of authorities for which the file contains no revocation list.
+        // Accept a certificate if the file contains no revocation list from its issuer.
         .allow_unknown_revocation_status();
     let built = match config.client_auth {
         ClientAuth::Requested => builder.allow_unauthenticated().build(),

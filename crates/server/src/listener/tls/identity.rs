@@ -48,7 +48,8 @@ fn is_valid_for(identity: &CertifiedKey, name: &ServerName<'_>) -> bool {
     parsed.is_ok_and(|certificate| verify_server_name(&certificate, name).is_ok())
 }
 
-/// Reads a certificate chain and its key. Adds all errors to `errors`.
+/// Reads a certificate chain and its key. Adds all errors to `errors`. `is_first` selects the
+/// setting that errors name: all certificates but the first are configured in `more_certs`.
 pub(super) fn load(
     identity: &Identity,
     is_first: bool,
@@ -80,8 +81,8 @@ fn certified_key(
     key: PrivateKeyDer<'static>,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, String> {
-    let completed = chain.first().and_then(|certificate| add_public_key(&key, certificate));
-    let key = provider.key_provider.load_private_key(completed.unwrap_or(key));
+    let full_key = chain.first().and_then(|certificate| add_public_key(&key, certificate));
+    let key = provider.key_provider.load_private_key(full_key.unwrap_or(key));
     let key = key.map_err(|error| format!("unsupported private key: {error}"))?;
     let certified = CertifiedKey::new(chain, key);
     certified.keys_match().map_err(|error| match error {

@@ -64,10 +64,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         mut io: S,
         config: &WsConfig,
         trusted: &Networks,
-        socket: Option<SocketAddr>,
+        socket_address: Option<SocketAddr>,
         max_packet_bytes: usize,
     ) -> io::Result<(Self, Option<SocketAddr>, bool)> {
-        let upgraded = upgrade::upgrade(&mut io, config, trusted, socket).await?;
+        let upgraded = upgrade::upgrade(&mut io, config, trusted, socket_address).await?;
         let Upgraded { address, may_be_remote, early } = upgraded;
         let max_frame = WS_FRAME_BYTES.max(max_packet_bytes) as u64;
         let ws = Self {
@@ -127,7 +127,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         }
     }
 
-    /// Also sends a pong that had to wait for the end of a data frame.
+    /// Flushes the socket, after sending any pong that had to wait for the end of a data frame.
     fn poll_flush_frames(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.frame.is_complete() {
             ready!(self.poll_control(cx))?;
@@ -135,7 +135,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
-    fn poll_frame(
+    /// Writes bytes from `bufs` as the payload of a data frame. Returns how many it has written.
+    fn poll_write_frame(
         &mut self,
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
@@ -264,7 +265,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Ws<S> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = this.poll_frame(cx, bufs);
+        let written = this.poll_write_frame(cx, bufs);
         this.writer_waits = written.is_pending();
         written
     }

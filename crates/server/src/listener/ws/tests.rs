@@ -1,4 +1,4 @@
-//! Tests with the WebSocket client of another library.
+//! Tests with `tungstenite` as the WebSocket client.
 
 use std::io::{Read, Write};
 
@@ -20,7 +20,8 @@ fn config() -> WsConfig {
     }
 }
 
-/// Connects `client`, which runs on its own thread.
+/// Opens a WebSocket connection, and runs `client` with the client's end on another thread.
+/// Returns the broker's end and the handle of that thread.
 async fn pair<T: Send + 'static>(
     client: impl FnOnce(Client) -> T + Send + 'static,
 ) -> (Ws<TcpStream>, tokio::task::JoinHandle<T>) {

@@ -66,9 +66,9 @@ struct Request {
 pub(super) struct Upgraded {
     /// The client's address: from a trusted proxy, or otherwise from the socket.
     pub(super) address: Option<SocketAddr>,
-    /// Set if the client may be remote even if `address` is local: a web page from another machine
-    /// has opened the connection, or a proxy that is untrusted or on another machine has forwarded
-    /// it.
+    /// Whether the client may be remote even though `address` is local. This is the case if a web
+    /// page from another machine has opened the connection, or if it was forwarded by an untrusted
+    /// proxy or by a proxy on another machine.
     pub(super) may_be_remote: bool,
     /// Bytes after the end of the request that were read together with it.
     pub(super) early: Vec<u8>,
@@ -214,8 +214,9 @@ fn is_local(origin: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || address(host).is_some_and(|ip| ip.is_loopback())
 }
 
-/// Returns the last address that is not a trusted proxy. The client may have forged those before
-/// it. `None` if there is no valid address.
+/// Returns the last address that is not a trusted proxy; the client may have forged those before
+/// it. If the search reaches the start of the list or an invalid address, returns the last trusted
+/// proxy that it has passed, if any.
 fn client_address(forwarded: &[String], trusted: &Networks) -> Option<IpAddr> {
     let mut client = None;
     for text in forwarded.iter().rev() {

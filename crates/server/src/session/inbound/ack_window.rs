@@ -157,7 +157,7 @@ impl AckWindow {
             inner.pending = VecDeque::new();
         }
         if !out.is_empty() && !self.conn.is_ended() {
-            self.conn.outbox.acks(&out);
+            self.conn.outbox.send_acks(&out);
         }
         self.conn.set_oldest_append(inner.pending.front().map(|pending| pending.since));
         self.progress.notify_one();

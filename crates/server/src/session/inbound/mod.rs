@@ -41,10 +41,10 @@ const DENIED_V3: DecodeError =
 const INVALID_TOPIC_V3: DecodeError =
     DecodeError::protocol("PUBLISH rejected; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::TopicNameInvalid);
-const RETAINED_V3: DecodeError =
+const RETAINED_LIMIT_V3: DecodeError =
     DecodeError::protocol("mqtt.retain-msg limit reached; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::QuotaExceeded);
-const LIMITED_V3: DecodeError =
+const RATE_LIMIT_V3: DecodeError =
     DecodeError::protocol("rate limit exceeded; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::QuotaExceeded);
 
@@ -56,7 +56,7 @@ pub(super) struct Inbound {
     window: Arc<AckWindow>,
     /// Topic aliases that the client has defined on this connection (PRP-5).
     aliases: Vec<Option<Box<str>>>,
-    /// `None` while the connection is idle, to save memory.
+    /// `None` while there is nothing to append or acknowledge, to save memory.
     current: Option<Box<CurrentRead>>,
     /// Cached totals of the messages awaiting storage. They are an upper bound: some of these
     /// messages may have been stored since.
@@ -90,7 +90,8 @@ struct CurrentRead {
     /// States of QoS 2 exchanges after this batch, the newest last. They take effect when the batch
     /// is passed to the log. A batch that never gets there therefore changes nothing.
     staged: Vec<(PacketId, ExchangeState)>,
-    /// Number of QoS 0 messages. If the batch is lost, clients do not send them again.
+    /// Number of QoS 0 messages. They are counted as dropped if the batch is not stored, because
+    /// the client does not resend them.
     qos0_messages: u64,
     /// Number of QoS 1 and 2 messages, which count towards the broker's Receive Maximum.
     exchanges: usize,
@@ -143,8 +144,8 @@ impl Inbound {
         if let Some(id) = publish.packet_id {
             let is_stored =
                 matches!(exchange, Some(ExchangeState::Received | ExchangeState::Releasing));
-            // Store a resent retained message again, because a QoS 1 message resent just before it
-            // may have overwritten it with an older value.
+            // A duplicate is not stored again, unless it has the RETAIN flag: a QoS 1 message
+            // resent just before it may have replaced the retained message with an older value.
             if is_stored && !publish.retain {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
@@ -265,7 +266,7 @@ impl Inbound {
     ) -> Result<PublishResult, DecodeError> {
         self.count_dropped(DropReason::RateLimits, topic, 1);
         if !self.conn.version.is_v5() {
-            return Err(LIMITED_V3);
+            return Err(RATE_LIMIT_V3);
         }
         if let Some(id) = publish.packet_id {
             let (kind, reason) = (ack_of(publish.qos), ReasonCode::QuotaExceeded);
@@ -281,7 +282,7 @@ impl Inbound {
         reason: ReasonCode,
     ) -> Result<PublishResult, DecodeError> {
         let (why, v3_error) = match reason {
-            ReasonCode::QuotaExceeded => (DropReason::QuotaExceeded, RETAINED_V3),
+            ReasonCode::QuotaExceeded => (DropReason::QuotaExceeded, RETAINED_LIMIT_V3),
             ReasonCode::NotAuthorized => (DropReason::NotAuthorized, DENIED_V3),
             _ => (DropReason::DeliveryFailed, INVALID_TOPIC_V3),
         };
@@ -427,8 +428,8 @@ impl Inbound {
 
     fn update_qos2_exchanges(&self, staged: &[(PacketId, ExchangeState)]) {
         if !staged.is_empty() {
-            let mut open = self.conn.inbound_state.exchanges();
-            staged.iter().for_each(|(id, state)| open.set(*id, *state));
+            let mut exchanges = self.conn.inbound_state.exchanges();
+            staged.iter().for_each(|(id, state)| exchanges.set(*id, *state));
         }
     }
 
@@ -440,14 +441,15 @@ impl Inbound {
         retained: &[usize],
         bytes: usize,
     ) -> u64 {
-        let puts_rows = !retained.is_empty() && !self.context.log.supports_append_retaining();
+        let has_separate_rows =
+            !retained.is_empty() && !self.context.log.supports_append_retaining();
         let ticket = self.window.push(Append {
             acks: current.acks,
             messages: batch.len(),
             qos0_messages: current.qos0_messages,
             bytes,
             exchanges: current.exchanges,
-            pending_results: if puts_rows { 2 } else { 1 },
+            pending_results: if has_separate_rows { 2 } else { 1 },
             retained: messages_at(batch, retained).collect(),
             charge: current.charge,
         });
@@ -456,7 +458,7 @@ impl Inbound {
         ticket
     }
 
-    /// Appends a batch, and stores its messages with the indexes in `retained` as retained messages.
+    /// Appends a batch, and stores its retained messages. `retained` contains their indexes.
     fn append_with_retained(
         &self,
         batch: Arc<Batch>,
@@ -469,7 +471,8 @@ impl Inbound {
             let indexes: Vec<u32> = retained.iter().map(|index| *index as u32).collect();
             return context.log.append_retaining(batch, &indexes, sink, ticket);
         }
-        let rows: Vec<Row> = messages_at(&batch, retained).map(|one| retained_row(&one)).collect();
+        let rows: Vec<Row> =
+            messages_at(&batch, retained).map(|message| retained_row(&message)).collect();
         context.retained.append_message(|| {
             context.log.append(batch, Durability::Durable, Arc::clone(&sink), ticket);
             context.tables.put(rows, Durability::Durable, sink, ticket);

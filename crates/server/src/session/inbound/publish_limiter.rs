@@ -132,7 +132,8 @@ impl PublishLimiter {
         publisher: &ClientId,
     ) -> u64 {
         // Load the version before the lookup. If a subscription changes in between, the cached
-        // number is treated as outdated.
+        // number is treated as outdated. Add 1, so that an unused cache entry (version 0) never
+        // matches.
         let version = subscriptions.version() + 1;
         let hash = hasher().hash_one((topic, qos.is_acknowledged()));
         let cache = self.fan_outs.get_or_insert_default();

@@ -42,8 +42,8 @@ impl Inner {
         let stored = self.context.states.read(&session).await?;
         let Some(log) = self.get_or_register_log(queue, incarnation) else { return Ok(None) };
         log.extend_to(bounds.end);
-        // Unless a connection has opened the log here meanwhile, use the stored state to determine
-        // the log's depth.
+        // Unless a connection has opened the log here meanwhile, load the stored delivery state. It
+        // is needed to count the unacknowledged messages.
         if let Some(stored) = stored
             && log.epoch.load(Ordering::Acquire) == 0
         {
@@ -128,8 +128,9 @@ impl Inner {
 
 /// An integration can be rewound to a point in time. A rewind searches by Kafka timestamp, so the
 /// records of an integration are stamped with the time at which the message was received.
-/// Otherwise, a rewind could begin at a duplicate that another node has appended later, and send it
-/// with a new ID.
+/// Otherwise, a rewind could begin at a duplicate that another node has appended later. The
+/// integration would not recognize the duplicate, and would send it with a different message ID
+/// than the original.
 fn log_record(log: &ApplicationLog, entry: &QueueEntry) -> LogRecord {
     let received_ms = i64::try_from(entry.message.batch().received_at_ms()).ok();
     let time_ms = received_ms.filter(|_| log.queue.is_integration());

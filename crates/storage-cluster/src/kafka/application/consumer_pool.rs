@@ -1,8 +1,8 @@
 //! Reads application logs: the Kafka topics of APPLICATION clients and of their shared groups.
 //!
-//! All logs of a node share a few consumers. Each log that is read has its own queue in its
-//! consumer. librdkafka fetches records into that queue until it is full, so nothing is fetched for
-//! a client that does not read.
+//! All logs of a node share a few consumers. Each log that is read has its own partition queue in
+//! one of them. librdkafka fetches records into that queue until it is full, so nothing is fetched
+//! for a client that does not read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -74,17 +74,17 @@ impl ConsumerPool {
 
     /// Handles the events of the consumer with this index. The last index is `control`. Runs on its
     /// own thread. Records bypass this loop and go to their log's queue.
-    pub(super) fn serve(&self, client: usize, health: &KafkaHealth, stopped: &dyn Fn() -> bool) {
-        let client = self.consumers.get(client).unwrap_or(&self.control);
+    pub(super) fn serve(&self, index: usize, health: &KafkaHealth, stopped: &dyn Fn() -> bool) {
+        let consumer = self.consumers.get(index).unwrap_or(&self.control);
         while !stopped() {
-            if let Some(Err(error)) = client.poll(POLL_TIMEOUT) {
+            if let Some(Err(error)) = consumer.poll(POLL_TIMEOUT) {
                 health.client_error(&error, "");
             }
         }
     }
 
     /// The number of consumers, including `control`.
-    pub(super) fn client_count(&self) -> usize {
+    pub(super) fn consumer_count(&self) -> usize {
         self.consumers.len() + 1
     }
 

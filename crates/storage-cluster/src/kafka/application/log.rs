@@ -72,7 +72,7 @@ pub(super) struct ApplicationLog {
     /// Reads the topic for the client's current connection.
     stream: Mutex<Option<Arc<LogStream>>>,
     read_ahead: tokio::sync::Mutex<ReadAhead>,
-    /// Messages that retention has removed before they were delivered.
+    /// The number of messages that retention has removed before they were delivered.
     pub(super) removed: AtomicU64,
     /// The number and the size of all messages that were read, to estimate the size of unread ones.
     read_messages: AtomicU64,
@@ -127,7 +127,7 @@ impl ApplicationLog {
         self.end.load(Ordering::Acquire)
     }
 
-    /// Records that the log now ends before the sequence number `end`.
+    /// Advances the known end of the log to `end`, which is one past its last sequence number.
     pub(super) fn extend_to(&self, end: u64) {
         self.end.fetch_max(end, Ordering::AcqRel);
     }
@@ -464,7 +464,7 @@ mod tests {
         let pool = Arc::new(pool);
         let queue = QueueKey::of(&ClientId::new("a"), true);
         let log = Arc::new(ApplicationLog::new(queue, 1, "log".into()));
-        for others in 0..pool.client_count() {
+        for others in 0..pool.consumer_count() {
             let stream = pool.open_stream("log", 1).expect("opens a stream");
             log.set_stream(Some(Arc::clone(&stream)));
             for _ in 0..others {

@@ -104,12 +104,12 @@ impl ApplicationLogs {
         let mut threads = vec![spawn_thread("app writer", move || {
             writer.producer.serve_reports(&|| writer.is_stopped.load(Ordering::Acquire));
         })?];
-        for client in 0..consumers.client_count() {
+        for index in 0..consumers.consumer_count() {
             let consumers = Arc::clone(&consumers);
             let health = Arc::clone(&health);
             let is_stopped = Arc::clone(&inner.is_stopped);
-            threads.push(spawn_thread(&format!("app reader {client}"), move || {
-                consumers.serve(client, &health, &|| is_stopped.load(Ordering::Acquire));
+            threads.push(spawn_thread(&format!("app reader {index}"), move || {
+                consumers.serve(index, &health, &|| is_stopped.load(Ordering::Acquire));
             })?);
         }
         Ok(Self { inner, threads: Mutex::new(threads) })
@@ -217,7 +217,7 @@ impl Inner {
     }
 
     /// Opens the log for the connection with this `epoch`.
-    async fn open_as(
+    async fn open_with_epoch(
         self: &Arc<Self>,
         queue: QueueKey,
         incarnation: u64,
@@ -309,7 +309,7 @@ impl Inner {
     }
 
     fn forget(&self, queue: &QueueKey, incarnation: u64) -> Option<Arc<ApplicationLog>> {
-        // Use one lock, or this could remove the log of a newer session.
+        // Check and remove under the same lock, or this could remove the log of a newer session.
         let mut logs = self.logs.lock();
         logs.get(queue).filter(|log| log.incarnation == incarnation)?;
         logs.remove(queue)
@@ -378,16 +378,16 @@ fn refuse(sink: &Arc<dyn AppendSink>, ticket: u64) {
 }
 
 impl DurableQueues for ApplicationQueues {
-    fn open_as(
+    fn open_with_epoch(
         &self,
         queue: &QueueKey,
         incarnation: u64,
         epoch: u64,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
         if !queue.is_application() {
-            return self.0.other_queues.open_as(queue, incarnation, epoch);
+            return self.0.other_queues.open_with_epoch(queue, incarnation, epoch);
         }
-        Box::pin(self.0.open_as(queue.clone(), incarnation, epoch))
+        Box::pin(self.0.open_with_epoch(queue.clone(), incarnation, epoch))
     }
 
     fn append(

@@ -1,8 +1,8 @@
 //! Finds and deletes Kafka topics whose session or shared group no longer exists.
 //!
 //! A topic is left over if Kafka was unavailable when its session ended, or if the node died at
-//! that moment. The caller knows the existing sessions. This module recognizes Sluice's topics by
-//! name, so it never deletes another program's topic.
+//! that moment. The caller supplies the list of existing sessions and groups. This module
+//! recognizes Sluice's topics by name, so it never deletes another program's topic.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ struct TopicPrefixes {
     groups: String,
 }
 
-/// A topic's name: the part that identifies the client or group, and the incarnation.
+/// A parsed topic name: the part that identifies the client or group, and the incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum TopicName<'a> {
     Client(&'a str, u64),
@@ -41,8 +41,9 @@ impl TopicPrefixes {
             return Some(TopicName::Group(owner, incarnation));
         }
         let (owner, incarnation) = split_name(topic, &self.clients)?;
-        // TBMQ names the topic of a shared group `<prefix>.shared.<filter>`. If the filter is a
-        // number, this looks like Sluice's topic for a client with the id "shared".
+        // TBMQ, another MQTT broker with the same topic prefixes, names the topic of a shared group
+        // `<prefix>.shared.<filter>`. If the filter is a number, this looks like Sluice's topic for
+        // a client with the id "shared".
         let is_client = owner != "shared" && owner.bytes().all(|byte| byte.is_ascii_alphanumeric());
         is_client.then_some(TopicName::Client(owner, incarnation))
     }
@@ -62,7 +63,7 @@ impl TopicPrefixes {
                 }
             }
         }
-        let is_owned = |topic: &str| {
+        let should_keep = |topic: &str| {
             let (owners, owner, incarnation) = match self.parse(topic) {
                 Some(TopicName::Client(owner, incarnation)) => (&clients, owner, incarnation),
                 Some(TopicName::Group(owner, incarnation)) => (&groups, owner, incarnation),
@@ -71,7 +72,7 @@ impl TopicPrefixes {
             owners.contains(&(owner.to_owned(), Some(incarnation)))
                 || owners.contains(&(owner.to_owned(), None))
         };
-        topics.into_iter().filter(|topic| !is_owned(topic)).collect()
+        topics.into_iter().filter(|topic| !should_keep(topic)).collect()
     }
 }
 

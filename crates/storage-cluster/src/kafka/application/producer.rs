@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use crate::kafka::health::{KafkaHealth, log_line, unavailable};
 
 /// How often the thread checks whether it must stop, and whether the producer has had a fatal
-/// error. The timeout is just over a whole number of milliseconds, because librdkafka sleeps only
-/// in whole milliseconds and busy-polls for the remainder.
+/// error. `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls
+/// for the rest. Without the extra 0.1 ms, it would busy-poll for almost a millisecond.
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 /// How long a replaced producer may take to report its last deliveries.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);

@@ -41,7 +41,7 @@ pub(super) fn encode(entry: &QueueEntry) -> Vec<u8> {
     record
 }
 
-/// Returns the message and its source.
+/// Returns the [`SourceId`], by which readers detect duplicates, and the message.
 pub(super) fn decode(seq: u64, payload: &[u8]) -> Result<(SourceId, QueuedMessage), StorageError> {
     let stored: StoredMessage<'_> = decode_state(payload)?;
     let group = match (stored.qos & HAS_GROUP, payload.last_chunk::<8>()) {

@@ -3,7 +3,7 @@
 -- Otherwise, returns in this order:
 --   1, how many entries of an earlier session were deleted, how many trimmed entries are lost;
 --   next, the sequence number below which entries may have been sent, depth;
---   whether the last connection reported its cursor in this term;
+--   whether the last connection reported its final send position in this term;
 --   the reserved packet ids, and the send position that was last reported.
 local m = load(true)
 local epoch, term, deleted = ARGV[3], ARGV[4], 0

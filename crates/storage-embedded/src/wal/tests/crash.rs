@@ -10,9 +10,10 @@ use crate::simulation::Random;
 struct Model {
     /// Durable frames by offset, with their tickets.
     durable: BTreeMap<u64, u64>,
-    /// Tickets that must not be found.
-    not_stored: BTreeSet<u64>,
-    /// The length of each submitted frame, by ticket.
+    /// Tickets that must not be replayed: their frames were rejected or lost, or are below the
+    /// checkpoint.
+    absent: BTreeSet<u64>,
+    /// The body length of each submitted frame, by ticket.
     lens: BTreeMap<u64, usize>,
     /// The highest offset so far. New frames must be above it.
     used_up_to: u64,
@@ -22,7 +23,7 @@ struct Model {
 }
 
 impl Model {
-    /// Records the outcomes before the power failure.
+    /// Records the outcomes that the log reported before the power failed.
     fn record_outcomes(&mut self, outcomes: &Outcomes, relaxed: &BTreeSet<u64>) {
         let mut last = self.used_up_to;
         for (&ticket, &outcome) in outcomes.by_ticket.lock().iter() {
@@ -38,7 +39,7 @@ impl Model {
                     }
                 }
                 AppendOutcome::NotStored => {
-                    self.not_stored.insert(ticket);
+                    self.absent.insert(ticket);
                 }
                 AppendOutcome::InDoubt => {}
             }
@@ -50,7 +51,7 @@ impl Model {
     fn forget_below(&mut self, offset: u64) {
         self.checkpoint = offset;
         let kept = self.durable.split_off(&offset);
-        self.not_stored.extend(std::mem::replace(&mut self.durable, kept).into_values());
+        self.absent.extend(std::mem::replace(&mut self.durable, kept).into_values());
     }
 
     /// Checks the replayed frames. From now on, they must not disappear, and missing ones must not
@@ -63,7 +64,7 @@ impl Model {
             assert!(entry.0 > last.0, "offsets increase");
             assert!(Some(ticket) > last.1, "ticket {ticket} after {:?}", last.1);
             last = (entry.0, Some(ticket));
-            assert!(!self.not_stored.contains(&ticket), "ticket {ticket} must not be in the log");
+            assert!(!self.absent.contains(&ticket), "ticket {ticket} must not be in the log");
             let len = *self.lens.get(&ticket).expect("the frame was submitted");
             assert_same(entry, ticket, entry.0, len);
             found.insert(entry.0, ticket);
@@ -72,8 +73,7 @@ impl Model {
             assert_eq!(found.get(offset), Some(ticket), "the durable frame at {offset} is lost");
         }
         let found_tickets: BTreeSet<u64> = found.values().copied().collect();
-        self.not_stored
-            .extend((0..self.next_ticket).filter(|ticket| !found_tickets.contains(ticket)));
+        self.absent.extend((0..self.next_ticket).filter(|ticket| !found_tickets.contains(ticket)));
         self.used_up_to = self.used_up_to.max(last.0);
         self.durable = found;
     }
@@ -113,7 +113,7 @@ impl Scenario {
         let (wal, replayed) = opened.expect("opens");
         self.model.check(&replayed);
         let offsets: Vec<u64> = self.model.durable.keys().copied().collect();
-        let outcomes = Outcomes::on(disk);
+        let outcomes = Outcomes::traced(disk);
         let mut relaxed = BTreeSet::new();
         wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
         let image = loop {

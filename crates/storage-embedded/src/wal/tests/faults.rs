@@ -9,7 +9,7 @@ async fn started(disk: &SimDisk) -> (Wal, Arc<Outcomes>) {
     let (wal, _) = open(disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     run_until_idle().await;
-    (wal, Outcomes::on(disk))
+    (wal, Outcomes::traced(disk))
 }
 
 fn tickets(replayed: &Replayed) -> Vec<u64> {
@@ -24,8 +24,8 @@ async fn the_log_recovers_from_a_failed_write() {
     store(&wal, &sink, 0..2, 100).await;
     disk.fail_writes(1);
     store(&wal, &sink, 2..4, 100).await;
-    assert_eq!(sink.of(2), Some(AppendOutcome::NotStored));
-    assert_eq!(sink.of(3), Some(AppendOutcome::NotStored));
+    assert_eq!(sink.get(2), Some(AppendOutcome::NotStored));
+    assert_eq!(sink.get(3), Some(AppendOutcome::NotStored));
     store(&wal, &sink, 4..5, 100).await;
     assert!(sink.offset(4) >= wal.segments()[1].base, "written to another segment");
     assert_eq!(wal.problem(), None);
@@ -42,7 +42,7 @@ async fn a_partial_write_is_in_doubt_and_then_removed() {
     store(&wal, &sink, 0..1, 100).await;
     disk.fail_write_after(200);
     store(&wal, &sink, 1..4, 100).await;
-    assert!((1..4).all(|ticket| sink.of(ticket) == Some(AppendOutcome::InDoubt)));
+    assert!((1..4).all(|ticket| sink.get(ticket) == Some(AppendOutcome::InDoubt)));
     store(&wal, &sink, 4..5, 100).await;
     assert_eq!(tickets(&open(&disk).1), [0, 4], "the next write removes the frames in doubt");
 }
@@ -55,12 +55,12 @@ async fn after_a_failed_sync_the_segment_is_abandoned() {
     store(&wal, &sink, 0..2, 100).await;
     disk.fail_syncs(1);
     store(&wal, &sink, 2..4, 100).await;
-    assert_eq!(sink.of(2), Some(AppendOutcome::InDoubt));
+    assert_eq!(sink.get(2), Some(AppendOutcome::InDoubt));
     assert_eq!(wal.problem(), None, "the first write to a new segment succeeded");
     store(&wal, &sink, 4..6, 100).await;
     assert!(sink.offset(4) >= wal.segments()[1].base);
-    for seed in 0..20 {
-        assert_eq!(tickets(&open(&disk.crash()).1), [0, 1, 4, 5], "crash {seed}");
+    for round in 0..20 {
+        assert_eq!(tickets(&open(&disk.crash()).1), [0, 1, 4, 5], "crash {round}");
     }
 }
 
@@ -71,7 +71,7 @@ async fn the_log_recovers_from_failed_syncs_without_traffic() {
     disk.fail_syncs(5);
     store(&wal, &sink, 0..1, 100).await;
     store(&wal, &sink, 1..2, 100).await;
-    assert_eq!(sink.of(1), Some(AppendOutcome::NotStored), "the new segment cannot be used yet");
+    assert_eq!(sink.get(1), Some(AppendOutcome::NotStored), "the new segment cannot be used yet");
     assert!(wal.problem().is_some_and(|text| text.contains("simulated sync error")));
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(wal.problem(), None);
@@ -87,15 +87,15 @@ async fn the_log_recovers_from_a_full_disk() {
     store(&wal, &sink, 0..5, 1000).await;
     disk.limit(Some(4096 * 5));
     store(&wal, &sink, 5..20, 1000).await;
-    assert_eq!(sink.of(19), Some(AppendOutcome::NotStored));
+    assert_eq!(sink.get(19), Some(AppendOutcome::NotStored));
     let problem = wal.problem().expect("a problem");
     assert!(problem.contains("the disk is full") && problem.contains("simulated disk"));
-    let stored = wal.end();
+    let previous_end = wal.end();
     disk.limit(None);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(wal.problem(), None, "it recovers without new frames");
     store(&wal, &sink, 20..21, 1000).await;
-    assert!(sink.offset(20) >= stored);
+    assert!(sink.offset(20) >= previous_end);
 }
 
 /// A damaged frame is an error if a later frame shows that it was durable.
@@ -111,7 +111,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
     // Damage the headers and bodies of frames, in the first and in the last segment.
     for (ticket, byte) in [(0, 0), (3, 50), (5, 9), (28, 100)] {
         let offset = sink.offset(ticket);
-        let segment = segments.iter().rfind(|one| one.base <= offset).expect("a segment");
+        let segment = segments.iter().rfind(|segment| segment.base <= offset).expect("a segment");
         let (name, at) = (format::file_name(segment.base), offset - segment.base + 4096);
         let image = disk.crash();
         image.damage(&name, at as usize + byte);
@@ -121,6 +121,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
             }
             other => panic!("ticket {ticket}: {:?}", other.map(|opened| tickets(&opened.1))),
         }
+        // A replay that starts after the damage fails only if it starts in the damaged segment.
         let after_damage = sink.offset(29);
         let opened = open_at(&image.disk(), small(), after_damage);
         assert_eq!(opened.is_ok(), segment.base < segments[segments.len() - 1].base);
@@ -144,15 +145,15 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
     store(&wal, &sink, 0..40, 300).await;
     let segments = wal.segments();
     assert!(segments.len() > 3);
-    let damaged = |image: &SimDisk, from: u64| match open_at(&image.disk(), small(), from) {
+    let assert_missing = |image: &SimDisk, from: u64| match open_at(&image.disk(), small(), from) {
         Err(StorageError::Damaged(text)) => assert!(text.contains("missing"), "{text}"),
         other => panic!("{:?}", other.map(|opened| opened.1.len())),
     };
     for missing in 0..segments.len() {
         let image = disk.crash();
         image.disk().remove(&format::file_name(segments[missing].base)).expect("removes");
-        let needed = open_at(&image.disk(), small(), 0);
-        assert!(matches!(needed, Err(StorageError::Damaged(_))), "segment {missing}");
+        let opened = open_at(&image.disk(), small(), 0);
+        assert!(matches!(opened, Err(StorageError::Damaged(_))), "segment {missing}");
         if let Some(next) = segments.get(missing + 1) {
             open_at(&image.disk(), small(), next.base).expect("the missing segment is not needed");
         }
@@ -161,8 +162,8 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
     for segment in &segments {
         image.disk().remove(&format::file_name(segment.base)).expect("removes");
     }
-    damaged(&image, sink.offset(39));
-    damaged(&SimDisk::new(2), 4096);
+    assert_missing(&image, sink.offset(39));
+    assert_missing(&SimDisk::new(2), 4096);
 }
 
 /// Files of newer versions are rejected.
@@ -176,27 +177,27 @@ async fn unsupported_versions_and_kinds_are_rejected() {
         let file = disk.disk().open(&name).expect("opens");
         file.write_at(&[IoSlice::new(bytes)], at).expect("writes");
     };
-    let refusal = |disk: &SimDisk| match open_at(&disk.disk(), small(), 0) {
+    let open_error = |disk: &SimDisk| match open_at(&disk.disk(), small(), 0) {
         Err(StorageError::Damaged(text)) => text,
         other => panic!("{:?}", other.map(|opened| tickets(&opened.1))),
     };
     let image = disk.crash();
     write(&image, &9_u32.to_le_bytes(), 8);
-    let text = refusal(&image);
+    let text = open_error(&image);
     assert!(text.contains("version 9") && text.contains(&name), "{text}");
     let image = disk.crash();
     let (metadata_len, body_len) = (0, 0);
     let header = FrameHeader { data_crc: 0, synced: 0, metadata_len, body_len, kind: 77 };
     let end = wal.end();
     write(&image, &header.encode(end, 7), end - wal.first() + 4096);
-    let text = refusal(&image);
+    let text = open_error(&image);
     assert!(text.contains("unknown frame kind 77") && text.contains(&name), "{text}");
     let image = disk.crash();
     image.damage(&name, 30);
-    assert!(refusal(&image).contains("header is damaged"));
+    assert!(open_error(&image).contains("header is damaged"));
 }
 
-/// A valid frame that was copied from elsewhere or from another log is not accepted.
+/// A valid frame that was copied from another offset or from another log is not accepted.
 #[test]
 fn frames_are_valid_only_at_their_offset_in_their_log() {
     let header = FrameHeader { data_crc: 5, synced: 8, metadata_len: 3, body_len: 4, kind: 2 };

@@ -30,16 +30,16 @@ struct Outcomes {
 }
 
 impl Outcomes {
-    fn on(disk: &SimDisk) -> Arc<Self> {
+    fn traced(disk: &SimDisk) -> Arc<Self> {
         Arc::new(Self { by_ticket: Mutex::default(), disk: Some(disk.clone()) })
     }
 
-    fn of(&self, ticket: u64) -> Option<AppendOutcome> {
+    fn get(&self, ticket: u64) -> Option<AppendOutcome> {
         self.by_ticket.lock().get(&ticket).copied()
     }
 
     fn offset(&self, ticket: u64) -> u64 {
-        match self.of(ticket) {
+        match self.get(ticket) {
             Some(AppendOutcome::Stored(Position { offset, .. })) => offset,
             other => panic!("the outcome of ticket {ticket} is {other:?}"),
         }

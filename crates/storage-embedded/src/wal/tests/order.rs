@@ -14,7 +14,7 @@ async fn a_durable_frame_settles_after_its_sync() {
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     run_until_idle().await;
     let before = disk.trace().len();
-    let sink = Outcomes::on(&disk);
+    let sink = Outcomes::traced(&disk);
     submit(&wal, &sink, 1, 100, Durability::Durable);
     submit(&wal, &sink, 2, 100, Durability::Relaxed);
     run_until_idle().await;
@@ -29,7 +29,7 @@ async fn a_group_of_relaxed_frames_is_not_synced() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    let (before, sink) = (disk.syncs(), Outcomes::on(&disk));
+    let (before, sink) = (disk.syncs(), Outcomes::traced(&disk));
     submit(&wal, &sink, 1, 100, Durability::Relaxed);
     run_until_idle().await;
     assert_eq!((sink.len(), disk.syncs()), (1, before));
@@ -43,7 +43,7 @@ async fn without_syncs_a_process_restart_loses_nothing() {
     let config = WalConfig { sync: SyncMode::Never, ..small() };
     let (wal, _) = open_at(&disk.disk(), config.clone(), 0).expect("opens");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    let (before, sink) = (disk.syncs(), Outcomes::on(&disk));
+    let (before, sink) = (disk.syncs(), Outcomes::traced(&disk));
     store(&wal, &sink, 0..20, 100).await;
     assert_eq!((sink.len(), disk.syncs()), (20, before), "no sync within the first segment");
     store(&wal, &sink, 20..60, 100).await;
@@ -57,7 +57,7 @@ async fn frames_are_read_and_replayed_from_any_offset() {
     let (wal, _) = open(&disk);
     let applied = Applied::default();
     wal.start(Box::new(applied.clone()), Driver::Task).expect("starts");
-    let sink = Outcomes::on(&disk);
+    let sink = Outcomes::traced(&disk);
     // Includes frames that are empty, larger than one read, and larger than a segment.
     let lens = [10, 9000, 0, 300, 3900, 4100, 1000];
     for ticket in 0..50 {
@@ -87,7 +87,7 @@ async fn frames_are_read_and_replayed_from_any_offset() {
             Ok(true)
         });
         assert!(end.is_ok_and(|end| end >= wal.end()));
-        assert!(found.iter().map(|one| one.1).eq(offsets.iter().copied()), "{found:?}");
+        assert!(found.iter().map(|frame| frame.1).eq(offsets.iter().copied()), "{found:?}");
     };
     scan_all(&wal);
     assert!(wal.read(wal.end()).is_err() && wal.read(0).is_err());
@@ -109,7 +109,7 @@ async fn only_unneeded_segments_are_removed() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    let sink = Outcomes::on(&disk);
+    let sink = Outcomes::traced(&disk);
     store(&wal, &sink, 0..60, 400).await;
     assert_eq!(sink.len(), 60);
     let before = wal.segments();
@@ -135,7 +135,7 @@ async fn restarts_without_traffic_add_no_files() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    let sink = Outcomes::on(&disk);
+    let sink = Outcomes::traced(&disk);
     store(&wal, &sink, 0..3, 100).await;
     drop(wal);
     let mut bases = Vec::new();
@@ -150,14 +150,14 @@ async fn restarts_without_traffic_add_no_files() {
         drop(wal);
     }
     assert_eq!(disk.disk().list().expect("lists").len(), 2);
-    assert!(bases.is_sorted_by(|one, next| one < next), "an offset was used twice: {bases:?}");
+    assert!(bases.is_sorted_by(|base, next| base < next), "an offset was used twice: {bases:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn stop_settles_submitted_frames_and_rejects_later_ones() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
-    let sink = Outcomes::on(&disk);
+    let sink = Outcomes::traced(&disk);
     submit(&wal, &sink, 1, 10, Durability::Durable);
     assert_eq!(sink.len(), 0, "nothing is written before the log is started");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
@@ -165,12 +165,12 @@ async fn stop_settles_submitted_frames_and_rejects_later_ones() {
     wal.stop();
     submit(&wal, &sink, 3, 10, Durability::Durable);
     assert!(sink.offset(1) < sink.offset(2));
-    assert_eq!(sink.of(3), Some(AppendOutcome::NotStored));
+    assert_eq!(sink.get(3), Some(AppendOutcome::NotStored));
     let (wal, replayed) = open(&disk);
     assert_eq!(replayed.len(), 2);
     submit(&wal, &sink, 4, 10, Durability::Durable);
     drop(wal);
-    assert_eq!(sink.of(4), Some(AppendOutcome::NotStored), "the log was never started");
+    assert_eq!(sink.get(4), Some(AppendOutcome::NotStored), "the log was never started");
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,15 +178,15 @@ async fn an_error_during_the_replay_is_returned() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    store(&wal, &Outcomes::on(&disk), 0..3, 10).await;
+    store(&wal, &Outcomes::traced(&disk), 0..3, 10).await;
     drop(wal);
-    let refused = Wal::open(disk.disk(), small(), 0, &mut |_, _, _, _| Err(StorageError::Fenced));
-    assert!(matches!(refused, Err(StorageError::Fenced)));
+    let opened = Wal::open(disk.disk(), small(), 0, &mut |_, _, _, _| Err(StorageError::Fenced));
+    assert!(matches!(opened, Err(StorageError::Fenced)));
 }
 
-struct Panics(Arc<AtomicBool>);
+struct PanickingApplier(Arc<AtomicBool>);
 
-impl Applier for Panics {
+impl Applier for PanickingApplier {
     fn apply(&mut self, _offset: u64, _frame: &Frame) {
         assert!(!self.0.load(Ordering::Relaxed), "this panic is part of the test");
     }
@@ -202,19 +202,19 @@ fn a_task_that_ends_early_settles_all_frames() {
         let runtime = builder.enable_time().build().expect("a runtime");
         let disk = SimDisk::new(1);
         let (wal, _) = open(&disk);
-        let sink = Outcomes::on(&disk);
+        let sink = Outcomes::traced(&disk);
         runtime.block_on(async {
             let panics = Arc::new(AtomicBool::new(panic));
-            wal.start(Box::new(Panics(panics)), Driver::Task).expect("starts");
+            wal.start(Box::new(PanickingApplier(panics)), Driver::Task).expect("starts");
             submit(&wal, &sink, 0, 10, Durability::Durable);
             submit(&wal, &sink, 1, 10, Durability::Relaxed);
             run_until_idle().await;
         });
-        let outcome = sink.of(1).expect("settled");
+        let outcome = sink.get(1).expect("settled");
         assert_eq!(outcome == AppendOutcome::InDoubt, panic);
         submit(&wal, &sink, 2, 10, Durability::Durable);
         drop(runtime);
-        assert_eq!(sink.of(2), Some(AppendOutcome::NotStored));
+        assert_eq!(sink.get(2), Some(AppendOutcome::NotStored));
         wal.stop();
         assert_eq!(open(&disk).1.len(), 2, "the first two frames were written");
     }
@@ -226,8 +226,9 @@ fn a_panic_in_the_applier_settles_all_frames() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     let panics = Arc::new(AtomicBool::new(false));
-    wal.start(Box::new(Panics(Arc::clone(&panics))), Driver::Thread).expect("starts");
-    let sink = Outcomes::on(&disk);
+    let applier = Box::new(PanickingApplier(Arc::clone(&panics)));
+    wal.start(applier, Driver::Thread).expect("starts");
+    let sink = Outcomes::traced(&disk);
     submit(&wal, &sink, 0, 10, Durability::Durable);
     sink.wait(1);
     panics.store(true, Ordering::Relaxed);
@@ -235,7 +236,7 @@ fn a_panic_in_the_applier_settles_all_frames() {
         submit(&wal, &sink, ticket, 10, Durability::Durable);
     }
     sink.wait(100);
-    assert_eq!(sink.of(1), Some(AppendOutcome::InDoubt));
+    assert_eq!(sink.get(1), Some(AppendOutcome::InDoubt));
     wal.stop();
     assert!(wal.problem().is_some());
 }

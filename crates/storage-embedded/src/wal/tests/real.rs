@@ -41,9 +41,9 @@ fn frames_from_many_threads_are_totally_ordered() {
     let mut last = [None; 4];
     for entry in &replayed {
         let ticket = ticket_of(&entry.2);
-        let of_thread = &mut last[ticket as usize / 1000];
-        assert!(Some(ticket) > *of_thread, "the frames of each thread are in order");
-        *of_thread = Some(ticket);
+        let previous = &mut last[ticket as usize / 1000];
+        assert!(Some(ticket) > *previous, "the frames of each thread are in order");
+        *previous = Some(ticket);
         assert_same(entry, ticket, sink.offset(ticket), (ticket * 37 % 6000) as usize);
         let (kind, metadata, body) = wal.read(entry.0).expect("reads");
         assert_same(
@@ -121,7 +121,7 @@ fn smaller_frames_are_written_when_a_large_one_does_not_fit() {
     submit(&wal, &sink, 1, 200_000, Durability::Durable);
     submit(&wal, &sink, 2, 1000, Durability::Durable);
     sink.wait(3);
-    assert_eq!(sink.of(1), Some(AppendOutcome::NotStored));
+    assert_eq!(sink.get(1), Some(AppendOutcome::NotStored));
     assert!(sink.offset(0) < sink.offset(2));
     while wal.problem().is_some() {
         std::thread::sleep(Duration::from_millis(1));

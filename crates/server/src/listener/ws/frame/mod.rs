@@ -164,7 +164,9 @@ impl Decoder {
     fn end_frame(&mut self, decoded: &mut Decoded) -> ControlFlow<End> {
         let is_final = self.head[0] & 0x80 != 0;
         match self.opcode() {
-            opcode::CLOSE => return ControlFlow::Break(closed(std::mem::take(&mut self.control))),
+            opcode::CLOSE => {
+                return ControlFlow::Break(parse_close(std::mem::take(&mut self.control)));
+            }
             opcode::PING => decoded.ping = Some(std::mem::take(&mut self.control)),
             opcode::PONG => self.control = Vec::new(),
             _ => self.in_message = !is_final,
@@ -194,7 +196,7 @@ fn check_first_bytes(first: u8, second: u8, in_message: bool) -> ControlFlow<End
 }
 
 /// Validates the payload of a close frame. The response echoes its close code.
-fn closed(payload: Vec<u8>) -> End {
+fn parse_close(payload: Vec<u8>) -> End {
     match payload.as_slice() {
         [] => End::Closed(Vec::new()),
         [high, low, ..] => {
@@ -244,7 +246,7 @@ pub(super) fn binary_head(length: usize) -> ([u8; 10], usize) {
     (head, used)
 }
 
-/// Encodes a control frame. `payload` comes from a control frame of the client, so it is short.
+/// Encodes a control frame. `payload` always fits: it is a close code or the payload of a ping.
 fn control(opcode: u8, payload: &[u8]) -> Vec<u8> {
     let payload = &payload[..payload.len().min(CONTROL_BYTES)];
     [&[0x80 | opcode, payload.len() as u8], payload].concat()

@@ -91,7 +91,7 @@ fn each_protocol_violation_has_its_close_code() {
         ("continuation without a message", of(0x80, b"x"), protocol),
         ("message inside a message", [of(0x02, b"x"), of(0x82, b"y")].concat(), protocol),
         ("fragmented ping", of(0x09, b"x"), protocol),
-        ("too long ping", of(0x89, &[0; 126]), protocol),
+        ("oversized ping", of(0x89, &[0; 126]), protocol),
         ("unknown opcode", of(0x83, b"x"), protocol),
         ("unknown control frame", of(0x8B, b"x"), protocol),
         ("overlong 16-bit length", vec![0x82, 0xFE, 0, 5], protocol),

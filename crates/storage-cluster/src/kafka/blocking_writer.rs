@@ -47,7 +47,7 @@ impl ProducerContext for DeliveryReports {
         match result {
             Ok(_) => self.health.clear_problem(),
             Err((error, _)) => {
-                tracing::debug!(%error, "a row or a commit was not delivered");
+                tracing::debug!(%error, "a record was not delivered to Kafka");
                 self.failed.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -64,7 +64,7 @@ pub(super) struct OutgoingRecord {
 }
 
 /// A producer for one thread. It uses transactions if its configuration has a `transactional.id`.
-pub(super) struct TransactionalWriter {
+pub(super) struct BlockingWriter {
     config: ClientConfig,
     health: Arc<KafkaHealth>,
     failed: Arc<AtomicU64>,
@@ -72,7 +72,7 @@ pub(super) struct TransactionalWriter {
     producer: Option<BaseProducer<DeliveryReports>>,
 }
 
-impl TransactionalWriter {
+impl BlockingWriter {
     pub(super) fn new(config: ClientConfig, health: Arc<KafkaHealth>) -> Self {
         Self { config, health, failed: Arc::default(), producer: None }
     }
@@ -88,8 +88,8 @@ impl TransactionalWriter {
         self.producer.as_ref().ok_or_else(|| StorageError::Unavailable("no producer".into()))
     }
 
-    /// Fences all earlier writers with the same `transactional.id`. Returns `false` if this writer
-    /// has done so before and is still open.
+    /// Fences all earlier writers with the same `transactional.id`. Does nothing and returns
+    /// `false` if this writer has already done so and has had no error since.
     pub(super) fn fence_others(&mut self) -> Result<bool, StorageError> {
         if self.producer.is_some() {
             return Ok(false);

@@ -134,14 +134,15 @@ mod tests {
     #[test]
     fn tables_are_read_as_they_were_written() {
         let mut file = Vec::new();
-        let mut backup = ClusterBackupWriter::start(&mut file).expect("memory can be written");
+        let mut backup =
+            ClusterBackupWriter::start(&mut file).expect("writing to a Vec cannot fail");
         let value = vec![7; BATCH_BYTES];
         let written = [Table::Credentials, Table::Settings].into_iter().try_for_each(|table| {
             backup.table(table)?;
             backup.row(b"a", &value)?;
             backup.row(b"b", b"")
         });
-        backup.finish(written).expect("memory can be written");
+        backup.finish(written).expect("writing to a Vec cannot fail");
         let mut rows = Vec::new();
         let mut visit = |item: ClusterItem<'_>| {
             if let ClusterItem::Row { table, key, value } = item {
@@ -164,10 +165,10 @@ mod tests {
     #[test]
     fn a_failed_backup_contains_the_reason() {
         let mut file = Vec::new();
-        let backup = ClusterBackupWriter::start(&mut file).expect("memory can be written");
+        let backup = ClusterBackupWriter::start(&mut file).expect("writing to a Vec cannot fail");
         let unavailable = StorageError::Unavailable("no Kafka".into());
         assert!(backup.finish(Err(unavailable.into())).is_err());
-        let read = BackupReader::open(&*file).expect("the start is valid").verify(&mut |_| {});
+        let read = BackupReader::open(&*file).expect("the header is valid").verify(&mut |_| {});
         assert!(read.is_err_and(|error| error.to_string().contains("no Kafka")));
     }
 }
