@@ -17,3 +17,14 @@ pub struct Config {
     /// Whether `/actuator/health` shows the status of each component.
     pub health_details: bool,
 }
+
+impl Config {
+    /// The URL of the web console in a browser on this machine, if the server listens on `address`.
+    pub fn console_url(&self, address: SocketAddr) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        if address.ip().is_unspecified() {
+            return format!("{scheme}://localhost:{}/", address.port());
+        }
+        format!("{scheme}://{address}/")
+    }
+}

@@ -217,7 +217,8 @@ impl Broker {
             let listener = listener.text();
             tracing::info!(listener, %address, "listening for MQTT connections");
         }
-        tracing::info!(address = %http.local_addr(), "listening for HTTP requests");
+        let (address, console) = (http.local_addr(), config.admin.console_url(http.local_addr()));
+        tracing::info!(%address, %console, "listening for HTTP requests");
         if let Some(interval) = systemd::watchdog_interval() {
             let run = systemd::run_watchdog(interval);
             background.push(task::spawn("systemd watchdog", run));

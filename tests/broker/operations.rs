@@ -104,7 +104,8 @@ fn the_log_can_be_json() {
     assert!(events.iter().any(|event| event["message"] == "ready to accept connections"), "{log}");
 }
 
-/// The log shows the version, the data folder, the addresses, and when startup is complete.
+/// The log shows the version, the data folder, the addresses, the URL of the console, and when
+/// startup is complete.
 #[test]
 fn startup_is_logged() {
     let broker = Broker::start();
@@ -117,6 +118,7 @@ fn startup_is_logged() {
         format!("data={}", broker.data().display()),
         format!("address={}", broker.address()),
         format!("address={}", broker.http_address()),
+        format!("console=http://{}/", broker.http_address()),
     ] {
         assert!(log.contains(&part), "{part} is not in:\n{log}");
     }
