@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use sluice_telemetry::clock::wall_ms;
 
-use super::{BUILT_IN_KEY, Plan, PlanError, PrivateKey, PublicKey, read_file, sign};
+use super::{Plan, PlanError, PrivateKey, PublicKey, built_in_key, read_file, sign};
 
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_PLAN: u8 = 2;
@@ -80,7 +80,7 @@ type Output = (String, String);
 pub(super) fn inspect(file: &Path, key: Option<&Path>, now_s: u64) -> Result<Output, PlanError> {
     let key = match key {
         Some(path) => PublicKey::parse(&read_file(path)?)?,
-        None => PublicKey::parse(BUILT_IN_KEY.ok_or(PlanError::NoPublicKey)?)?,
+        None => built_in_key()?,
     };
     let plan = Plan::verify(file, &key)?;
     plan.check_expiry(now_s)?;

@@ -47,15 +47,16 @@ pub enum PlanError {
     Expired { name: String, since_s: u64 },
 }
 
-/// Set at build time, in any format that [`PublicKey::parse`] accepts.
-const BUILT_IN_KEY: Option<&str> = option_env!("SLUICE_PLAN_PUBLIC_KEY");
+/// The key that was set at build time, in any format that [`PublicKey::parse`] accepts.
+fn built_in_key() -> Result<PublicKey, PlanError> {
+    let key = option_env!("SLUICE_PLAN_PUBLIC_KEY").filter(|key| !key.trim().is_empty());
+    PublicKey::parse(key.ok_or(PlanError::NoPublicKey)?)
+}
 
 impl Plan {
     /// Reads and verifies the plan in a file. Fails if it has expired.
     pub fn load(path: &Path, now_s: u64) -> Result<Plan, PlanError> {
-        let key = BUILT_IN_KEY.filter(|key| !key.trim().is_empty());
-        let key = PublicKey::parse(key.ok_or(PlanError::NoPublicKey)?)?;
-        let plan = Plan::verify(path, &key)?;
+        let plan = Plan::verify(path, &built_in_key()?)?;
         plan.check_expiry(now_s)?;
         Ok(plan)
     }
