@@ -82,6 +82,11 @@ impl Churn {
         Some((client, schedule.due_ns(number)))
     }
 
+    /// Whether a client can connect without waiting.
+    pub(super) fn is_ready(&self, now_ns: u64) -> bool {
+        now_ns < self.end_ns && !self.free.is_empty() && (self.schedule.is_none() || self.due > 0)
+    }
+
     /// When the next connection is due.
     pub(super) fn next_due_ns(&self) -> Option<u64> {
         self.schedule.as_ref().and_then(|(_, pacer)| pacer.next_due_ns())
@@ -93,5 +98,20 @@ impl Churn {
 
     pub(super) fn failed(&mut self, client: u32, now_ns: u64) {
         self.failed.push((now_ns + RETRY_DELAY_NS, client));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_a_rate_a_disconnected_client_is_ready_at_once() {
+        let mut churn = Churn { end_ns: 100, ..Churn::new(1) };
+        assert_eq!(churn.next(1), Some((0, 1)));
+        assert!(!churn.is_ready(2));
+        churn.disconnected(0);
+        assert!(churn.is_ready(3));
+        assert!(!churn.is_ready(100), "the measurement has ended");
     }
 }

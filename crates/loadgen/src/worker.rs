@@ -118,7 +118,8 @@ impl<'a> Worker<'a> {
     fn turn(&mut self) -> io::Result<()> {
         let before_ns = self.run.now_ns();
         let may_open = self.next_open < self.conns.len() && self.opening < self.opening_max;
-        let busy = may_open || !self.queue.is_empty();
+        let may_reconnect = self.churn.as_ref().is_some_and(|churn| churn.is_ready(before_ns));
+        let busy = may_open || may_reconnect || !self.queue.is_empty();
         self.poller.wait(busy, self.wake_ns(), before_ns)?;
         let now_ns = self.run.now_ns();
         self.collect_events();
