@@ -176,7 +176,7 @@ fn denied_publishes_are_rejected_and_not_stored() {
     }
     assert_eq!(subscriber.take().topic(), "ok");
     subscriber.expect_silence(QUIET);
-    assert_eq!(broker.dropped("Not authorized"), 6);
+    broker.await_dropped("Not authorized", 6);
 }
 
 /// ACL-7: an empty list of rules allows nothing, and a missing list allows everything. Invalid
@@ -256,7 +256,7 @@ fn rules_apply_to_wills() {
     client.reset();
     broker.await_metric("lastWillClients", 0.0);
     subscriber.expect_silence(QUIET);
-    assert_eq!(broker.dropped("Not authorized"), 1);
+    broker.await_dropped("Not authorized", 1);
 }
 
 /// As in TBMQ, there is one list of expressions for publishing and one for subscribing. An
@@ -370,5 +370,5 @@ fn changed_rules_apply_to_messages_of_shared_groups() {
     operator.change(&id, "u", &json!({ "userName": "u" }));
     let mut got = Received::default();
     got.collect(&mut [restricted], 5);
-    assert_eq!(broker.dropped("Not authorized"), 5);
+    broker.await_dropped("Not authorized", 5);
 }

@@ -367,7 +367,7 @@ fn a_full_queue_drops_its_oldest_messages() {
         assert_eq!(client.take().payload(), expected.to_string());
     }
     client.expect_silence(QUIET);
-    assert_eq!(broker.dropped("Queue limit exceeded"), 8);
+    broker.await_dropped("Queue limit exceeded", 8);
     client.disconnect();
     assert_eq!(broker.metric("droppedMsgs_total"), Some(8.0));
     let refused = Start::new().env(name, 100_000_001).try_start();

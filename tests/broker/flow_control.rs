@@ -461,7 +461,7 @@ fn the_number_of_messages_waiting_for_credit_is_limited() {
             && broker.metric("flowControl_delayedQueueSize") == Some(0.0)
             && broker.dropped("Session ended") == 3
     });
-    assert_eq!(broker.dropped(WINDOW_EXCEEDED), 8);
+    broker.await_dropped(WINDOW_EXCEEDED, 8);
 }
 
 /// RM-2: messages wait in memory no longer than the configured time.

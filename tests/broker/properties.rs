@@ -47,14 +47,14 @@ fn messages_above_the_clients_packet_size_are_dropped() {
     publish_round(&mut publisher);
     assert_eq!(large.drain_at_least(12, QUIET).len(), 12);
     clients.iter_mut().for_each(|client| assert_eq!(sizes(client, 6), fits));
-    assert_eq!(broker.dropped("Packet too large"), 12);
+    broker.await_dropped("Packet too large", 12);
     let [client, persistent_client] = clients;
     persistent_client.disconnect();
     client.disconnect();
     publish_round(&mut publisher);
     let mut persistent_client = Client::connect(&broker, &queued);
     assert_eq!(sizes(&mut persistent_client, 4), fits[2..], "QoS 0 is not queued");
-    assert_eq!(broker.dropped("Packet too large"), 12 + 4);
+    broker.await_dropped("Packet too large", 12 + 4);
     for (total, topic) in [(90, "r/fits"), (200, "r/large"), (90, "r/last")] {
         publisher.retain(topic, "x".repeat(total - 20));
     }
@@ -84,7 +84,7 @@ fn the_packet_size_includes_topic_and_properties() {
     // With an alias, the packet has no topic, and 13 bytes besides the payload.
     assert!((50..60).contains(&largest), "{largest}");
     assert!(got.iter().all(|one| one.properties.subscription_ids() == [300]));
-    assert_eq!(got.len() + broker.dropped("Packet too large"), 61);
+    broker.await_dropped("Packet too large", 61 - got.len());
 }
 
 /// PRP-3, MQTT-3.2.2-19, -20, MQTT-3.4.2-2, MQTT-3.9.2-1: no response exceeds the client's Maximum
@@ -305,7 +305,7 @@ fn expired_messages_are_counted() {
     let got = client.take();
     assert_eq!((got.payload().as_str(), got.properties.number(2)), ("without expiry", None));
     client.expect_silence(QUIET);
-    assert_eq!(broker.dropped("Message expired"), 5);
+    broker.await_dropped("Message expired", 5);
 }
 
 /// DEV-6: queued messages expire after the configured time, unless they have their own expiry time,
@@ -325,7 +325,7 @@ fn queued_messages_expire_after_the_configured_time() {
     let mut client = Client::connect(&broker, &session);
     assert_eq!(client.take().payload(), "by the publisher");
     client.expect_silence(QUIET);
-    assert_eq!(broker.dropped("Message expired"), 1);
+    broker.await_dropped("Message expired", 1);
 }
 
 /// Every property that PUBLISH can have, with repeated User Properties.

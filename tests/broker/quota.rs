@@ -80,7 +80,7 @@ fn a_publish_is_charged_for_its_whole_fan_out() {
     assert_eq!(members.iter_mut().map(sent_so_far).sum::<usize>(), 5);
     let mut back = Client::connect(&broker, &offline.resume());
     assert_eq!(take(&mut back, 5).iter().map(payload).collect::<Vec<_>>(), all);
-    assert_eq!(broker.dropped("Rate limits"), 3);
+    broker.await_dropped("Rate limits", 3);
     let mut old = Client::connect(&broker, &Connect::v311("old"));
     old.send(&wire::publish(Level::V311, 0, "t/x", 0, &[], "m"));
     old.expect_refusal(&[]);
@@ -105,7 +105,7 @@ fn copies_for_non_persistent_subscribers_are_charged_when_sent() {
     let sent: usize = subscribers.iter_mut().map(sent_so_far).sum();
     assert_eq!(admitted + sent, 30, "{codes:02x?}");
     let dropped = (40 - admitted) + (2 * admitted - sent);
-    assert_eq!(broker.dropped("Rate limits"), dropped);
+    broker.await_dropped("Rate limits", dropped);
 }
 
 /// QUO-4, QUO-5: SUBSCRIBE succeeds, but retained messages above the quota are not sent. They do

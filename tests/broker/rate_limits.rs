@@ -71,7 +71,7 @@ fn v5_clients_are_told_of_each_publish_over_the_limit() {
     let got = take_until_end(&broker, &mut subscriber);
     let count = |topic: &str| got.iter().filter(|one| one.topic() == topic).count();
     assert_eq!((count("t/1"), count("t/2"), count("t/0")), (10, 10, 10));
-    assert_eq!(broker.dropped("Rate limits"), 270);
+    broker.await_dropped("Rate limits", 270);
     assert_eq!(broker.metric("rateLimited_total"), Some(270.0));
 }
 
@@ -94,7 +94,7 @@ fn v3_clients_over_the_limit_are_disconnected() {
             for n in 1..=10 {
                 assert_eq!(subscriber.take().payload, n.to_string().as_bytes());
             }
-            assert_eq!(broker.dropped("Rate limits"), 1, "{level:?} QoS {qos}");
+            broker.await_dropped("Rate limits", 1);
         }
     }
 }
@@ -189,7 +189,7 @@ fn outgoing_qos_0_messages_are_limited_per_subscriber() {
         let count = |topic: &str| got.iter().filter(|one| one.topic() == topic).count();
         assert_eq!((count("t/0"), count("t/1")), (5, 20));
     }
-    assert_eq!(broker.dropped("Rate limits"), 30);
+    broker.await_dropped("Rate limits", 30);
 }
 
 /// Above the limit for its address, a connection is closed before the broker reads from it, and

@@ -32,7 +32,7 @@ fn the_number_of_retained_messages_is_limited() {
     broker.eventually("the reason is logged", |broker| {
         broker.log().contains("mqtt.retain-msg limit reached")
     });
-    assert_eq!(broker.dropped("Quota exceeded"), 5);
+    broker.await_dropped("Quota exceeded", 5);
     let mut subscriber = Client::connect(&broker, &Connect::v5("subscriber"));
     subscriber.subscribe("#", 1);
     let got = subscriber.drain_at_least(3, Duration::from_millis(150));
@@ -144,7 +144,7 @@ fn the_number_of_packets_before_connack_is_limited() {
     let mut rejected = Client::open(&broker, Level::V5);
     rejected.send(&connect_and_ping(4));
     rejected.expect_connect_refused(&[0x97]);
-    assert_eq!(broker.dropped("Quota exceeded"), 4);
+    broker.await_dropped("Quota exceeded", 4);
     let mut accepted = Client::open(&broker, Level::V5);
     accepted.send(&connect_and_ping(3));
     assert!(matches!(accepted.recv(), Packet::Connack { code: 0, .. }));

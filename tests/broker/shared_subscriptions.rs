@@ -124,7 +124,7 @@ fn a_blocked_member_misses_only_its_own_messages() {
         broker.dropped("No subscribers") == before + 10
     });
     assert_eq!(slow.drain(QUIET).len() + dropped, MESSAGES / 2, "delivered or counted as dropped");
-    assert_eq!(broker.dropped("Channel not writable"), dropped);
+    broker.await_dropped("Channel not writable", dropped);
 }
 
 /// SHR-3: while all members of a persistent group are offline, messages are queued and survive a

@@ -13,6 +13,7 @@ fn the_health_check_reports_an_unavailable_redis() {
     }
     let mut redis = RedisServer::start();
     let start = Start::new()
+        .default_timeouts()
         .env("REDIS_HOST", "127.0.0.1")
         .env("REDIS_PORT", redis.port())
         .allow_log("Redis");

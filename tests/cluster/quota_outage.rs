@@ -15,6 +15,7 @@ const GRACE: Duration = Duration::from_secs(30);
 /// Disables token leasing, so each PUBLISH takes one token from Redis.
 fn start(windows: &str) -> Start {
     Start::new()
+        .default_timeouts()
         .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
         .env("MQTT_TOTAL_RATE_LIMITS_CONFIG", windows)
         .env("MQTT_TOTAL_RATE_LIMITS_BLOCK_SIZE", 1)

@@ -31,9 +31,12 @@ fn a_node_waits_for_redis_and_kafka() {
     services.control("kill", "redis1");
     services.control("kill", "kafka1");
     let http = free_port();
-    let start = services.settings().into_iter().fold(Start::new(), |start, (name, value)| {
-        if name.starts_with("SERVICES") { start } else { start.env(&name, value) }
-    });
+    let start = services.settings().into_iter().fold(
+        Start::new().default_timeouts(),
+        |start, (name, value)| {
+            if name.starts_with("SERVICES") { start } else { start.env(&name, value) }
+        },
+    );
     let start = start.env("HTTP_BIND_PORT", http).allow_log("waiting for");
     let node = std::thread::spawn(move || start.start());
     let await_health = |text: &str| {
@@ -62,6 +65,7 @@ fn a_wrong_redis_password_aborts_startup() {
     redis.command(&["CONFIG", "SET", "requirepass", "right"]);
     for password in ["", "wrong"] {
         let start = Start::new()
+            .default_timeouts()
             .env("REDIS_HOST", "127.0.0.1")
             .env("REDIS_PORT", redis.port())
             .env("REDIS_PASSWORD", password);

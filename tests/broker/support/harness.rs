@@ -19,10 +19,14 @@ use super::transport::Transport;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A node may have to wait for a starting Kafka, which takes minutes on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// On a loaded machine, a healthy Kafka can need longer than the broker's default limits of five
-/// seconds. The broker would then refuse a CONNECT, or warn that routing lags.
-const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 2] =
-    [("MQTT_CONNECT_CLAIM_TIMEOUT_MS", "25000"), ("QUEUE_DISPATCH_LAG_MAX_SECONDS", "30")];
+/// On a loaded machine, a healthy Kafka or Redis can need longer than the broker's default limits of
+/// a few seconds. The broker would then refuse a CONNECT, or log a warning.
+const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
+    ("MQTT_CONNECT_CLAIM_TIMEOUT_MS", "25000"),
+    ("QUEUE_DISPATCH_LAG_MAX_SECONDS", "30"),
+    ("REDIS_USE_DEFAULT_CLIENT_CONFIG", "false"),
+    ("REDIS_CLIENT_READ_TIMEOUT", "25000"),
+];
 
 /// Options of a broker process. It inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
@@ -377,6 +381,14 @@ impl Broker {
             |line: &&str| line.starts_with("droppedMsgs_by_reason_total{") && line.contains(&label);
         let value = |line: &str| line.rsplit(' ').next().and_then(|text| text.parse::<f64>().ok());
         page.lines().filter(is_series).filter_map(value).sum::<f64>() as usize
+    }
+
+    /// Waits until this many messages were dropped for this reason, and fails if there are more.
+    #[track_caller]
+    pub(crate) fn await_dropped(&self, reason: &str, count: usize) {
+        let what = format!("{count} messages are dropped as {reason:?}");
+        self.eventually(&what, |broker| broker.dropped(reason) >= count);
+        assert_eq!(self.dropped(reason), count, "{reason}");
     }
 
     /// Waits until a condition is true. Metrics can change a moment after the event.
