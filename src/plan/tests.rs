@@ -117,7 +117,7 @@ fn the_commands_sign_and_inspect_a_plan() {
 
 #[test]
 fn a_program_without_a_public_key_accepts_no_plan() {
-    if BUILT_IN_KEY.is_none() {
+    if built_in_key().is_err() {
         let error = Plan::load(Path::new("/nowhere"), NOW_S).unwrap_err();
         assert_eq!(error, PlanError::NoPublicKey);
     }

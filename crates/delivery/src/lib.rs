@@ -72,8 +72,8 @@ pub struct Settings {
     pub topic_alias_maximum: u16,
     /// Whether acknowledgements may carry Reason Strings and User Properties (MQTT-3.1.2-29).
     pub problem_information: bool,
-    /// The topics that the client may receive. `None` allows all topics, except that
-    /// [`Outbox::may_receive`] denies the client events under `$SYS`.
+    /// The topics that the client may receive. `None` allows all topics, except those of the
+    /// connect and disconnect events under `$SYS` (see [`Outbox::may_receive`]).
     pub permissions: Option<ReceivePermissions>,
 }
 

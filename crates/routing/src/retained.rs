@@ -209,7 +209,7 @@ impl<V> Value<V> {
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Match,
-    /// No match. The next key that can match is this one or a later one.
+    /// No match. The search continues at the given key, because no key before it can match.
     Seek(String),
     /// No match. No later key can match either.
     End,

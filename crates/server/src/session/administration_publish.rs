@@ -33,7 +33,8 @@ pub struct ServerMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     #[error(
-        "topic is not a valid topic name: it must not be empty, contain + or #, or begin with $"
+        "topic is not a valid topic name: it must not be empty, contain + or #, begin with $, or \
+         have too many levels"
     )]
     InvalidTopic,
     #[error("the limit for retained messages or the throughput quota is reached")]

@@ -198,7 +198,7 @@ async fn lock<'a>(
     request: &ConnectRequest,
     deadlines: Deadlines,
 ) -> Result<Locked<'a>, ReasonCode> {
-    let locked = context.registry.lock_caught_up(&request.client_id, request.owner(), deadlines);
+    let locked = context.registry.lock_after_read(&request.client_id, request.owner(), deadlines);
     let locked = timeout_at(deadlines.claim, locked).await;
     let mut locked = locked.map_err(|_| ReasonCode::ServerUnavailable)?;
     let session = locked.session().as_ref();

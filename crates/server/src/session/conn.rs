@@ -130,12 +130,12 @@ pub(super) struct Conn {
     oldest_append_ms: AtomicU64,
     /// How many times newer connections from the same client have asked this one to process the
     /// packets that it has received.
-    catch_up_requests: AtomicU32,
+    read_requests: AtomicU32,
     /// The newest of these requests that is complete.
-    catch_ups_completed: AtomicU32,
+    completed_read_requests: AtomicU32,
     /// Why another task ended the connection. Only the first reason is kept.
     end_reason: Mutex<Option<Box<EndReason>>>,
-    /// Notified when `catch_ups_completed` or `end_reason` changes.
+    /// Notified when `completed_read_requests` or `end_reason` changes.
     changed: Notify,
     /// Wakes the session task while it waits for the socket. Waiting for `changed` instead would
     /// make every idle connection larger.
@@ -199,8 +199,8 @@ impl Conn {
             read_paused: AtomicBool::new(false),
             is_active: AtomicBool::new(false),
             oldest_append_ms: AtomicU64::new(0),
-            catch_up_requests: AtomicU32::new(0),
-            catch_ups_completed: AtomicU32::new(0),
+            read_requests: AtomicU32::new(0),
+            completed_read_requests: AtomicU32::new(0),
             end_reason: Mutex::new(None),
             changed: Notify::new(),
             reader_waker: Mutex::new(None),
@@ -257,29 +257,29 @@ impl Conn {
     }
 
     /// Asks the session task to process all packets that its socket has already received, because
-    /// they may include a DISCONNECT. Returns the number of the request, for `caught_up`. The
+    /// they may include a DISCONNECT. Returns the number of the request, for `wait_for_read`. The
     /// caller must hold the session's lock. Otherwise, the connection could end and call
-    /// [`Self::complete_all_catch_ups`] just before this request, which would then never complete.
-    pub(super) fn request_catch_up(&self) -> u32 {
-        let request = self.catch_up_requests.fetch_add(1, Ordering::SeqCst) + 1;
+    /// [`Self::complete_all_read_requests`] just before this request, which would then never complete.
+    pub(super) fn request_read(&self) -> u32 {
+        let request = self.read_requests.fetch_add(1, Ordering::SeqCst) + 1;
         self.wake_reader();
         request
     }
 
     /// Waits until the request is complete. Cancel safe: yes.
-    pub(super) async fn caught_up(&self, request: u32) {
-        let is_completed = || self.catch_ups_completed.load(Ordering::SeqCst) >= request;
+    pub(super) async fn wait_for_read(&self, request: u32) {
+        let is_completed = || self.completed_read_requests.load(Ordering::SeqCst) >= request;
         self.wait_for(|| is_completed().then_some(())).await;
     }
 
-    /// Completes all catch-up requests. Call this after the end of the connection has been applied
+    /// Completes all read requests. Call this after the end of the connection has been applied
     /// to the session.
-    pub(super) fn complete_all_catch_ups(&self) {
-        self.complete_catch_ups(self.catch_up_requests.load(Ordering::SeqCst));
+    pub(super) fn complete_all_read_requests(&self) {
+        self.complete_read_requests(self.read_requests.load(Ordering::SeqCst));
     }
 
-    fn complete_catch_ups(&self, up_to: u32) {
-        if self.catch_ups_completed.fetch_max(up_to, Ordering::SeqCst) < up_to {
+    fn complete_read_requests(&self, up_to: u32) {
+        if self.completed_read_requests.fetch_max(up_to, Ordering::SeqCst) < up_to {
             self.changed.notify_waiters();
         }
     }
@@ -298,13 +298,13 @@ impl Conn {
         if let Some(end) = self.end_reason() {
             return Poll::Ready(Err(end));
         }
-        // Load this before reading: this read cannot complete catch-up requests made after it.
-        let catch_up_requests = self.catch_up_requests.load(Ordering::SeqCst);
+        // Load this before reading: this read cannot complete read requests made after it.
+        let read_requests = self.read_requests.load(Ordering::SeqCst);
         let filled = buffer.poll_fill(cx, read, frame);
         // `Pending` means that all received data has been read, unless the task has exhausted its
         // Tokio budget: then the socket was not read at all.
         if filled.is_pending() && has_budget_remaining() {
-            self.complete_catch_ups(catch_up_requests);
+            self.complete_read_requests(read_requests);
         }
         let Ok(bytes @ 1..) = ready!(filled) else { return Poll::Ready(Err(EndReason::Closed)) };
         metrics::RECEIVED_BYTES.add(bytes as u64);
@@ -338,8 +338,8 @@ impl Conn {
     pub(super) fn is_idle(&self) -> bool {
         !self.is_active.load(Ordering::Relaxed)
             && !self.is_ended()
-            && self.catch_ups_completed.load(Ordering::SeqCst)
-                >= self.catch_up_requests.load(Ordering::SeqCst)
+            && self.completed_read_requests.load(Ordering::SeqCst)
+                >= self.read_requests.load(Ordering::SeqCst)
     }
 
     pub(super) fn set_read_paused(&self, paused: bool) {

@@ -2,7 +2,10 @@
 //! groups, and ends the sessions when they expire.
 //!
 //! ```text
-//! connected ──disconnected──▶ offline ──Will due──▶ offline, Will pending ──expired──▶ ended
+//! connected ──disconnected──▶ offline ──expired──▶ ended
+//!                              │   ▲
+//!                     Will due ▼   │ Will stored
+//!                          Will pending
 //! ```
 
 use std::sync::Arc;
@@ -29,7 +32,7 @@ pub(super) async fn disconnected(context: &Arc<Context>, conn: &Arc<Conn>, end: 
     // This has to happen while the client is still a member of its groups.
     let returned = groups::close_and_collect_unacknowledged(context, conn);
     go_offline(context, conn, end).await;
-    conn.complete_all_catch_ups();
+    conn.complete_all_read_requests();
     if let Some(returned) = returned {
         context.groups.store_returned(returned).await;
         conn.outbox.forget_group_messages();

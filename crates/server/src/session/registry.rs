@@ -34,17 +34,17 @@ pub(super) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
 
 /// The maximum time that a CONNECT waits for this node to process what the client sent on its
 /// previous connection. Only a client that keeps sending, or an overloaded node, needs that long.
-const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
+const READ_WAIT: Duration = Duration::from_secs(1);
 
 /// The previous connection gets at least this long, even if the CONNECT has already used up
-/// [`CATCH_UP_WAIT`] in the queue behind earlier CONNECTs.
-const MIN_CATCH_UP_WAIT: Duration = Duration::from_millis(250);
+/// [`READ_WAIT`] in the queue behind earlier CONNECTs.
+const MIN_READ_WAIT: Duration = Duration::from_millis(250);
 
 /// The deadlines for a CONNECT that takes over a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deadlines {
     /// For processing the packets that the client sent on its previous connection to this node.
-    catch_up: Instant,
+    read: Instant,
     /// For the end of a previous connection to another node.
     pub(super) disconnect: Instant,
     /// For the claim as a whole.
@@ -54,17 +54,17 @@ pub(super) struct Deadlines {
 impl Deadlines {
     pub(super) fn from_now(config: &Config) -> Self {
         let (now, claim_timeout) = (Instant::now(), config.claim_timeout);
-        let catch_up = now + CATCH_UP_WAIT.min(claim_timeout / 2);
+        let read = now + READ_WAIT.min(claim_timeout / 2);
         let disconnect = now + config.disconnect_wait.min(claim_timeout / 2);
-        Self { catch_up, disconnect, claim: now + claim_timeout }
+        Self { read, disconnect, claim: now + claim_timeout }
     }
 
-    /// The catch-up deadline, extended if necessary so that the previous connection gets
-    /// [`MIN_CATCH_UP_WAIT`] from now, but at most half of the time that is left for the claim.
-    fn catch_up_from_now(self) -> Instant {
+    /// The deadline for the read, extended if necessary so that the previous connection gets
+    /// [`MIN_READ_WAIT`] from now, but at most half of the time that is left for the claim.
+    fn read_from_now(self) -> Instant {
         let now = Instant::now();
         let remaining = self.claim.saturating_duration_since(now);
-        self.catch_up.max(now + MIN_CATCH_UP_WAIT.min(remaining / 2))
+        self.read.max(now + MIN_READ_WAIT.min(remaining / 2))
     }
 }
 
@@ -271,7 +271,7 @@ impl Registry {
     /// has handled all received packets, or until the deadline. These packets may include a
     /// DISCONNECT, which determines what happens to the Will and the session (MQTT-3.14.4-3).
     /// Cancel safe: yes.
-    pub(super) async fn lock_caught_up(
+    pub(super) async fn lock_after_read(
         &self,
         client_id: &ClientId,
         identity: Option<&Arc<str>>,
@@ -283,13 +283,13 @@ impl Registry {
         // Do not extend the deadline for another user. That user's CONNECTs are refused and do not
         // end the connection, so each of them would wait again and delay the session's owner.
         let deadline = match session.belongs_to_another_user(identity) {
-            true => deadlines.catch_up,
-            false => deadlines.catch_up_from_now(),
+            true => deadlines.read,
+            false => deadlines.read_from_now(),
         };
-        let request = conn.request_catch_up();
+        let request = conn.request_read();
         // The connection itself needs the lock to handle a SUBSCRIBE, and to end.
         drop(locked);
-        drop(timeout_at(deadline, conn.caught_up(request)).await);
+        drop(timeout_at(deadline, conn.wait_for_read(request)).await);
         self.lock(client_id).await
     }
 

@@ -261,7 +261,7 @@ fn meaning(reason: DropReason) -> &'static str {
         DropReason::RateLimits => "A rate limit or the throughput quota was exceeded.",
         DropReason::PacketTooLarge => "The subscriber does not accept packets of this size.",
         DropReason::QuotaExceeded => {
-            "The retained message limit was reached, or too many packets came before CONNACK."
+            "The retained message limit was reached, or a client sent too much before CONNACK."
         }
         DropReason::InflightWindowExceeded => {
             "Too many messages waited in memory for a client without a persistent session."
