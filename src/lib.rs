@@ -1,4 +1,4 @@
-//! Sluice, a clustered MQTT broker: no acknowledged message is ever lost, and a slow or greedy
+//! Sluice, a clustered MQTT broker: acknowledged messages survive a crash, and a slow or greedy
 //! client never affects the others.
 //!
 //! The crate `sluice_server` accepts connections, reads the packets of each client and writes their

@@ -20,7 +20,7 @@ use sluice_loadgen::BenchArgs;
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_CONFIG: u8 = 2;
 
-/// A clustered MQTT broker that never loses an acknowledged message.
+/// A clustered MQTT broker that stores messages durably before it acknowledges them.
 #[derive(Parser)]
 #[command(name = "sluice", version)]
 struct Cli {

@@ -117,7 +117,7 @@ fn show(integration: &Value, output: &Output) -> Result<()> {
         ("error", &status["error"]),
         ("sent", &status["sent"]),
         ("waiting", &status["lagMessages"]),
-        ("waiting for (ms)", &status["lagMs"]),
+        ("oldest waiting (ms)", &status["lagMs"]),
         ("limit used (%)", &status["limitUsedPercent"]),
         ("lost", &status["lost"]),
         ("rejected", &integration["deadLetters"]),

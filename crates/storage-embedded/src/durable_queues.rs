@@ -348,13 +348,13 @@ impl DurableQueues for EmbeddedQueues {
     ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
         let queue = queue.clone();
         Box::pin(async move {
-            self.queues.limit_history(&queue, incarnation, limits.max_bytes);
+            self.queues.set_retention_bytes(&queue, incarnation, limits.max_bytes);
             let max_age_ms = u64::try_from(limits.max_age.as_millis()).unwrap_or(u64::MAX);
             let since_ms = expiry_ms().saturating_sub(max_age_ms);
             let oldest_ms = self.received_ms(&queue, incarnation, 0).await?;
             if oldest_ms.is_some_and(|oldest_ms| oldest_ms < since_ms) {
                 let end = self.first_received_since(&queue, incarnation, since_ms).await?;
-                self.queues.remove_history(&queue, incarnation, end);
+                self.queues.remove_below(&queue, incarnation, end);
             }
             self.queues.progress(&queue, incarnation)
         })

@@ -61,7 +61,7 @@ pub(super) struct Queue {
     /// The size limit, if this queue belongs to an integration. Such a queue keeps entries after
     /// they were sent, so that the integration can rewind. Sent and unsent entries together are its
     /// *history*. `meta.sent_below` is the integration's position.
-    max_history_bytes: Option<u64>,
+    retention_bytes: Option<u64>,
     /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
 }
@@ -115,15 +115,15 @@ impl Queue {
             acked: 0,
             dirty: false,
             closing: false,
-            max_history_bytes: None,
+            retention_bytes: None,
             lost: 0,
         }
     }
 
-    /// Makes this the queue of an integration. Until [`Self::limit_history`] sets the real size
+    /// Makes this the queue of an integration. Until [`Self::set_retention_bytes`] sets the real size
     /// limit, the limit is `u64::MAX`, and nothing is removed.
     pub(super) fn with_history(self) -> Self {
-        Self { max_history_bytes: Some(u64::MAX), ..self }
+        Self { retention_bytes: Some(u64::MAX), ..self }
     }
 
     /// Called after a crash. It is unknown which of the reserved packet ids were used, so all of
@@ -195,15 +195,15 @@ impl Queue {
             }
             QueueLimit::Bytes(max_bytes) => {
                 let sizes = self.hot.range((first_seq - self.hot_first) as usize..).map(size);
-                let max_bytes = self.max_history_bytes.unwrap_or(max_bytes);
-                match self.max_history_bytes {
+                let max_bytes = self.retention_bytes.unwrap_or(max_bytes);
+                match self.retention_bytes {
                     // The integration has not started yet, for example during recovery.
                     Some(u64::MAX) => self.meta.extents.add_without_limit(first_seq, sizes),
                     Some(_) | None => self.meta.extents.add(first_seq, sizes, max_bytes),
                 }
                 while let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) {
-                    match self.max_history_bytes {
-                        Some(_) => self.remove_history(end, &mut delta),
+                    match self.retention_bytes {
+                        Some(_) => self.remove_below(end, &mut delta),
                         None => while self.trim(end, &mut delta) {},
                     }
                 }
@@ -335,7 +335,7 @@ impl Queue {
     // === the queue of an integration ===
 
     fn is_lagging_integration(&self) -> bool {
-        self.max_history_bytes.is_some()
+        self.retention_bytes.is_some()
             && self.meta.next_seq.saturating_sub(self.meta.sent_below) > HOT_INTEGRATION_LAG
     }
 
@@ -349,7 +349,7 @@ impl Queue {
         ttl_ms: Option<u64>,
         log_range: &LogRange,
     ) -> Option<CounterDelta> {
-        let max_bytes = self.max_history_bytes.filter(|bytes| *bytes != u64::MAX)?;
+        let max_bytes = self.retention_bytes.filter(|bytes| *bytes != u64::MAX)?;
         let item = |pointer: &QueuePointer| &batch.items[pointer.item as usize];
         let source = |pointer: &QueuePointer| SourceId {
             incarnation: batch.incarnation,
@@ -390,7 +390,7 @@ impl Queue {
             item(pointer).1.batch().message_bytes(pointer.index as usize) as u64 + OVERHEAD_BYTES
         });
         self.meta.extents.add(first_seq, sizes, max_bytes);
-        let mut delta = self.limit_history(max_bytes);
+        let mut delta = self.set_retention_bytes(max_bytes);
         delta.unstored_chunk_bytes += added_bytes;
         Some(delta)
     }
@@ -404,18 +404,18 @@ impl Queue {
         IntegrationProgress { first_seq, position, next_seq, unsent_bytes, lost: self.lost }
     }
 
-    pub(super) fn limit_history(&mut self, max_bytes: u64) -> CounterDelta {
+    pub(super) fn set_retention_bytes(&mut self, max_bytes: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
-        self.max_history_bytes = Some(max_bytes);
+        self.retention_bytes = Some(max_bytes);
         while let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) {
-            self.remove_history(end, &mut delta);
+            self.remove_below(end, &mut delta);
         }
         self.prune_metadata(&mut delta);
         delta
     }
 
     /// Removes all entries below `end`. Those that were not sent are counted as dropped.
-    pub(super) fn remove_history(&mut self, end: u64, delta: &mut CounterDelta) {
+    pub(super) fn remove_below(&mut self, end: u64, delta: &mut CounterDelta) {
         self.meta.unacked.remove_below(end.min(self.meta.sent_below));
         let unsent = self.meta.unacked.remove_below(end);
         delta.dropped += unsent;
@@ -542,7 +542,7 @@ impl Queue {
 
     /// The number of messages that are lost when the queue is removed.
     pub(super) fn lost_on_removal(&self) -> u64 {
-        if self.max_history_bytes.is_some() {
+        if self.retention_bytes.is_some() {
             let IntegrationProgress { position, next_seq, .. } = self.progress();
             return next_seq - position;
         }

@@ -438,15 +438,15 @@ impl Queues {
         shard.find(key, incarnation).map(|queue| queue.progress()).ok_or(StorageError::Fenced)
     }
 
-    pub(super) fn limit_history(&self, key: &QueueKey, incarnation: u64, max_bytes: u64) {
+    pub(super) fn set_retention_bytes(&self, key: &QueueKey, incarnation: u64, max_bytes: u64) {
         let mut delta = CounterDelta::default();
-        self.modify(key, incarnation, |queue| delta = queue.limit_history(max_bytes));
+        self.modify(key, incarnation, |queue| delta = queue.set_retention_bytes(max_bytes));
         self.apply_delta(key, delta);
     }
 
-    pub(super) fn remove_history(&self, key: &QueueKey, incarnation: u64, end: u64) {
+    pub(super) fn remove_below(&self, key: &QueueKey, incarnation: u64, end: u64) {
         let mut delta = CounterDelta::default();
-        self.modify(key, incarnation, |queue| queue.remove_history(end, &mut delta));
+        self.modify(key, incarnation, |queue| queue.remove_below(end, &mut delta));
         self.apply_delta(key, delta);
     }
 

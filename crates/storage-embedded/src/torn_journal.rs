@@ -1,10 +1,11 @@
 //! Truncates the incomplete end of fjall's journal after a power failure, before fjall reads it.
 //!
-//! fjall syncs its journal only when a checkpoint asks for it. After a power failure, any subset of
-//! the later writes may be on disk, for example the last sector of a batch but not the first. fjall
-//! handles a tail that is merely cut short. In all other cases it refuses to open the database
-//! (`ChecksumMismatch`, `InsufficientLength`), or it allocates as much memory as a damaged length
-//! field says. As of fjall 3.1.13, there is no option to ignore such a tail.
+//! fjall syncs its current journal file only when a checkpoint asks for it, or when it starts a new
+//! file. After a power failure, any subset of the later writes may be on disk, for example the last
+//! sector of a batch but not the first. fjall handles a tail that is merely cut short. In all other
+//! cases it refuses to open the database (`ChecksumMismatch`, `InsufficientLength`), or it
+//! allocates as much memory as a damaged length field says. As of fjall 3.1.13, there is no option
+//! to ignore such a tail.
 //!
 //! Truncating loses no data: Sluice's write-ahead log keeps everything since fjall was last synced,
 //! and recovery replays it. If the damage reaches further back, so that the remaining checkpoint is

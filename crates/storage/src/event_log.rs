@@ -28,14 +28,14 @@ pub trait NodeReports: Send + Sync {
 
     /// Takes a node out of service, or puts it back (`None`). The setting applies only to the given
     /// `run` of the node, so a restart also returns the node to service.
-    fn set_drained<'a>(
+    fn set_drain_request<'a>(
         &'a self,
         node: &'a str,
         run: Option<u64>,
     ) -> BoxFuture<'a, Result<(), StorageError>>;
 
     /// Returns the nodes that are out of service, and their runs.
-    fn drained(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, StorageError>>;
+    fn drain_requests(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, StorageError>>;
 
     /// Returns the memory usage of the servers that store the reports and the queues.
     fn memory(&self) -> BoxFuture<'_, Result<StorageUse, StorageError>>;

@@ -78,14 +78,14 @@ impl Monitoring {
             self.draining.send_replace(draining);
             return Ok(());
         };
-        store.set_drained(&node.node_id, draining.then_some(node.started_at)).await
+        store.set_drain_request(&node.node_id, draining.then_some(node.started_at)).await
     }
 
     /// Returns the id and start time of each node that an administrator has asked to drain. Always
     /// empty on a single node.
     pub async fn drain_requests(&self) -> Result<Vec<(String, u64)>, StorageError> {
         match &self.store {
-            Some(store) => store.drained().await,
+            Some(store) => store.drain_requests().await,
             None => Ok(Vec::new()),
         }
     }
@@ -105,7 +105,7 @@ impl Monitoring {
             let found = tokio::task::spawn_blocking(move || check()).await.unwrap_or_default();
             // If the store is not available, the node keeps its current drain state.
             if let Some(store) = &self.store
-                && let Ok(drained) = store.drained().await
+                && let Ok(drained) = store.drain_requests().await
             {
                 let run = (self.node.to_string(), reporter.started_at);
                 let wanted = drained.contains(&run);

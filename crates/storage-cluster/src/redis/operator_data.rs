@@ -129,7 +129,7 @@ impl NodeReports for ClusterNodeReports {
         Box::pin(self.remove_report(node))
     }
 
-    fn set_drained<'a>(
+    fn set_drain_request<'a>(
         &'a self,
         node: &'a str,
         run: Option<u64>,
@@ -137,7 +137,7 @@ impl NodeReports for ClusterNodeReports {
         Box::pin(self.store_drained(node, run))
     }
 
-    fn drained(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, StorageError>> {
+    fn drain_requests(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, StorageError>> {
         Box::pin(self.drained_nodes())
     }
 

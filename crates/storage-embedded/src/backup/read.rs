@@ -146,7 +146,8 @@ fn unexpected<R: Read>(blocks: &BlockReader<R>) -> BackupError {
 }
 
 fn text(data: &[u8]) -> Result<&str, BackupError> {
-    std::str::from_utf8(data).map_err(|_| BackupError::new("the backup has an invalid file name"))
+    std::str::from_utf8(data)
+        .map_err(|_| BackupError::new("the backup has a name that is not UTF-8"))
 }
 
 /// Validates a path. A backup may come from an untrusted source, so only files in `log/` and
