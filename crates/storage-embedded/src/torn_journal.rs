@@ -11,7 +11,7 @@
 //! and recovery replays it. If the damage reaches further back, so that the remaining checkpoint is
 //! older than the log's first segment, the log refuses to open.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
@@ -59,60 +59,70 @@ fn newest(folder: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest.map(|(_, path)| path))
 }
 
-/// The length of the journal up to the first missing or incomplete batch.
-fn valid_len(file: &File) -> io::Result<u64> {
+/// The length of the journal up to the first missing or incomplete batch. Fails if the disk cannot
+/// be read, because valid batches may follow.
+fn valid_len(file: impl Read + Seek) -> io::Result<u64> {
     let mut journal = BufReader::with_capacity(1 << 20, file);
     let mut valid = 0;
-    while read_batch(&mut journal).is_some() {
-        valid = journal.stream_position()?;
+    loop {
+        match read_batch(&mut journal) {
+            Ok(true) => valid = journal.stream_position()?,
+            Ok(false) => return Ok(valid),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(valid),
+            Err(error) => return Err(error),
+        }
     }
-    Ok(valid)
 }
 
-fn read<const N: usize>(journal: &mut impl Read) -> Option<[u8; N]> {
+fn read<const N: usize>(journal: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    journal.read_exact(&mut bytes).ok()?;
-    Some(bytes)
+    journal.read_exact(&mut bytes)?;
+    Ok(bytes)
 }
 
-fn read_batch(journal: &mut impl Read) -> Option<()> {
+/// Returns whether the next batch is valid.
+fn read_batch(journal: &mut impl Read) -> io::Result<bool> {
     if read(journal)? != [START] {
-        return None;
+        return Ok(false);
     }
     let items = u32::from_le_bytes(read(journal)?);
     let _sequence: [u8; 8] = read(journal)?;
     let mut hash = Xxh3::new();
     for _ in 0..items {
-        read_item(journal, &mut hash)?;
+        if !read_item(journal, &mut hash)? {
+            return Ok(false);
+        }
     }
     let has_end_tag = read(journal)? == [END];
     let checksum = u64::from_le_bytes(read(journal)?);
     let trailer: [u8; 4] = read(journal)?;
-    (has_end_tag && checksum == hash.digest() && trailer == TRAILER).then_some(())
+    Ok(has_end_tag && checksum == hash.digest() && trailer == TRAILER)
 }
 
-fn read_item(journal: &mut impl Read, hash: &mut Xxh3) -> Option<()> {
+/// Adds the next item to the hash. Returns whether it is complete, and of a known type.
+fn read_item(journal: &mut impl Read, hash: &mut Xxh3) -> io::Result<bool> {
     let tag: [u8; 1] = read(journal)?;
     hash.update(&tag);
     match tag[0] {
-        CLEAR => hash.update(&read::<8>(journal)?),
+        CLEAR => {
+            hash.update(&read::<8>(journal)?);
+            Ok(true)
+        }
         ITEM => {
             let header: [u8; ITEM_HEADER_BYTES] = read(journal)?;
             hash.update(&header);
             let key = u16::from_le_bytes([header[10], header[11]]);
             let stored = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
             let length = u64::from(key) + u64::from(stored);
-            if io::copy(&mut journal.take(length), hash).ok()? < length {
-                return None;
-            }
+            Ok(io::copy(&mut journal.take(length), hash)? == length)
         }
-        _ => return None,
+        _ => Ok(false),
     }
-    Some(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::os::unix::fs::FileExt;
 
     use fjall::{Database, KeyspaceCreateOptions, PersistMode};
@@ -154,7 +164,7 @@ mod tests {
     }
 
     fn valid_len(path: &Path) -> u64 {
-        super::valid_len(&File::open(path).expect("opens")).expect("reads")
+        super::valid_len(File::open(path).expect("opens")).expect("reads")
     }
 
     /// STO-3: whichever sector is lost, the database opens with exactly the batches before it.
@@ -186,6 +196,14 @@ mod tests {
             previous_found = found;
         }
         assert_eq!(previous_found, 0, "without its first sector, the journal has no batches");
+    }
+
+    #[test]
+    fn a_read_error_is_not_mistaken_for_the_end_of_the_journal() {
+        // A folder can be opened, but reading it fails.
+        let folder = tempfile::tempdir().expect("a folder");
+        let unreadable = File::open(folder.path()).expect("opens");
+        assert!(super::valid_len(unreadable).is_err());
     }
 
     #[test]
