@@ -20,7 +20,7 @@ service:
 
 # A plan limits the throughput and the number of sessions of a cluster (docs/limits.md).
 license:
-  # [text, default empty] File with a licence plan: a signed token that limits the throughput and
+  # [text, default empty] License file with a plan: a signed token that limits the throughput and
   # the number of sessions until an expiry date. No other setting can raise or disable these limits.
   # An invalid or expired plan aborts startup. If empty, there is no plan, and
   # `mqtt.rate-limits.total` applies.
@@ -746,8 +746,8 @@ mqtt:
     device:
       persisted-messages:
         # [messages, 1 to 100000000, default 10000] Maximum number of messages in the queue of one
-        # persistent session. When the queue is full, the oldest messages are dropped and counted as
-        # `Queue limit exceeded`.
+        # persistent DEVICE client. When the queue is full, the oldest messages are dropped and
+        # counted as `Queue limit exceeded`.
         limit: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT:10000}"
         # [s, 1 to 4294967295, default 604800] How long a message stays in the queue. If the
         # publisher sets a Message Expiry Interval, it overrides this value.
@@ -775,7 +775,7 @@ mqtt:
       client-config: "${MQTT_OUTGOING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     device-persisted-messages:
       # [true or false, default false] Limit the total rate at which messages are added to the
-      # queues of persistent sessions. Above the limit, they are dropped and counted.
+      # queues of persistent DEVICE clients. Above the limit, they are dropped and counted.
       enabled: "${MQTT_DEVICE_PERSISTED_MSGS_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,messages:seconds,…, default 100:1,1000:60] Limits for the messages that
       # are added to these queues. All listed limits apply.

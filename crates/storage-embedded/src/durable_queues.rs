@@ -360,8 +360,8 @@ impl DurableQueues for EmbeddedQueues {
         })
     }
 
-    fn set_position(&self, queue: &QueueKey, incarnation: u64, next_seq: u64) {
-        if self.queues.set_position(queue, incarnation, next_seq, &log_range(&self.wal)) {
+    fn set_position(&self, queue: &QueueKey, incarnation: u64, position: u64) {
+        if self.queues.set_position(queue, incarnation, position, &log_range(&self.wal)) {
             self.checkpoint_trigger.soon();
         }
     }

@@ -59,8 +59,8 @@ pub(super) struct Queue {
     /// The log contains a request to remove this queue, which is not applied yet.
     pub(super) closing: bool,
     /// The size limit, if this queue belongs to an integration. Such a queue keeps entries after
-    /// they were sent, so that the integration can rewind. Sent and unsent entries together are its
-    /// *history*. `meta.sent_below` is the integration's position.
+    /// they were sent, so that the integration can rewind. The limit covers both sent and unsent
+    /// entries. `meta.sent_below` is the integration's position.
     retention_bytes: Option<u64>,
     /// The number of unsent entries that an integration's retention limits have removed.
     lost: u64,
@@ -122,7 +122,7 @@ impl Queue {
 
     /// Makes this the queue of an integration. Until [`Self::set_retention_bytes`] sets the real size
     /// limit, the limit is `u64::MAX`, and nothing is removed.
-    pub(super) fn with_history(self) -> Self {
+    pub(super) fn for_integration(self) -> Self {
         Self { retention_bytes: Some(u64::MAX), ..self }
     }
 
@@ -424,14 +424,14 @@ impl Queue {
         self.drop_chunks_below_floor(delta);
     }
 
-    /// Marks everything below `next_seq` as sent and evicts it from memory.
-    pub(super) fn set_position(&mut self, next_seq: u64, log_range: &LogRange) -> CounterDelta {
+    /// Marks everything below `position` as sent and evicts it from memory.
+    pub(super) fn set_position(&mut self, position: u64, log_range: &LogRange) -> CounterDelta {
         let mut delta = CounterDelta::default();
-        self.acked += next_seq.saturating_sub(self.meta.sent_below);
-        self.meta.sent_below = next_seq;
+        self.acked += position.saturating_sub(self.meta.sent_below);
+        self.meta.sent_below = position;
         self.meta.sent_below_exact = true;
         self.pack(log_range, &mut delta);
-        self.drop_hot_below(next_seq.min(self.meta.next_seq), &mut delta);
+        self.drop_hot_below(position.min(self.meta.next_seq), &mut delta);
         delta
     }
 
@@ -476,7 +476,8 @@ impl Queue {
         delta
     }
 
-    /// Removes the chunks, size extents, packet id ranges and PUBREC marks below the floor.
+    /// Removes the chunks, recorded message sizes, packet id ranges and PUBREC marks below the
+    /// floor.
     fn prune_metadata(&mut self, delta: &mut CounterDelta) {
         self.drop_chunks_below_floor(delta);
         let floor = self.floor();

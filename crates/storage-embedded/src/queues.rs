@@ -418,7 +418,7 @@ impl Queues {
             return queue;
         }
         self.integrations.lock().insert(key.clone());
-        queue.with_history()
+        queue.for_integration()
     }
 
     /// The size of the largest integration queue, including its history: the messages that it keeps
@@ -450,19 +450,19 @@ impl Queues {
         self.apply_delta(key, delta);
     }
 
-    /// Marks all messages below `next_seq` as sent. Returns whether the next checkpoint must start
+    /// Marks all messages below `position` as sent. Returns whether the next checkpoint must start
     /// early, as in [`Self::ack`].
     pub(super) fn set_position(
         &self,
         key: &QueueKey,
         incarnation: u64,
-        next_seq: u64,
+        position: u64,
         log_range: &LogRange,
     ) -> bool {
         let (mut delta, mut is_due) = (CounterDelta::default(), false);
         self.modify(key, incarnation, |queue| {
             let before = queue.acked;
-            delta = queue.set_position(next_seq, log_range);
+            delta = queue.set_position(position, log_range);
             is_due = before <= ACKED_MAX && queue.acked > ACKED_MAX;
         });
         self.apply_delta(key, delta);

@@ -498,7 +498,7 @@ pub struct IntegrationProgress {
     pub first_seq: u64,
     /// All messages below this sequence number have been sent.
     pub position: u64,
-    /// The sequence number of the next message.
+    /// The sequence number that the next appended message will get.
     pub next_seq: u64,
     /// The approximate size of the unsent messages.
     pub unsent_bytes: u64,
@@ -669,9 +669,9 @@ pub trait DurableQueues: Send + Sync {
         Box::pin(async { Err(unsupported()) })
     }
 
-    /// Sets the position of an integration: all messages below `next_seq` were sent. The position
+    /// Sets the position of an integration: all messages below `position` were sent. The position
     /// can also move back. A crash may undo the last changes.
-    fn set_position(&self, _queue: &QueueKey, _incarnation: u64, _next_seq: u64) {}
+    fn set_position(&self, _queue: &QueueKey, _incarnation: u64, _position: u64) {}
 
     /// Waits until a crash can no longer undo the last [`Self::set_position`]. This can force a
     /// checkpoint, so do not call it for every batch.

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-/// Networks as prefix and prefix length. IPv4-mapped IPv6 addresses are treated as IPv4.
+/// Networks as prefix and prefix length. A client's IPv4-mapped IPv6 address counts as IPv4.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(Vec<(IpAddr, u8)>);
 

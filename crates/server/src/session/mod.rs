@@ -5,14 +5,14 @@
 //! does not write to the socket itself, and does not match messages with subscriptions. The broker
 //! starts and stops this module.
 //!
-//! To follow a client through the code, begin with `connection` and read ARCHITECTURE.md, "Life of
+//! To follow a client through the code, read ARCHITECTURE.md, starting at "Life of
 //! a CONNECT". This table lists only the main modules. Each imports only modules on the same or a
 //! lower line, and never in a cycle:
 //!
 //! ```text
 //! sessions, drain, overview, shares, orphan_topics,  the interface for other modules
 //! integrations
-//! connection, handshake, claim                       one connection, from its CONNECT to its end
+//! session_task, handshake, claim                     one connection, from its CONNECT to its end
 //! inbound, subscribe, authentication                 how packets of a client are handled
 //! lifecycle, wills, groups, cluster                  the life of a session beyond its connections
 //! context, registry, directory                       state that all sessions share
@@ -37,7 +37,6 @@ mod cluster;
 mod cluster_claim;
 mod config;
 mod conn;
-mod connection;
 mod context;
 mod delivery_state;
 mod directory;
@@ -65,6 +64,7 @@ mod retained_replay;
 mod rows;
 mod session_counter;
 mod session_index;
+mod session_task;
 mod sessions;
 mod shares;
 mod subscribe;
@@ -76,7 +76,6 @@ mod wills;
 
 pub use administration_publish::{PublishError, ServerMessage};
 pub use config::{Config, TotalRate};
-pub(crate) use connection::AcceptedClient;
 pub use context::Handles;
 pub use delivery_state::{ConnectionState, DeliveryState};
 #[doc(hidden)]
@@ -87,6 +86,7 @@ pub use integrations::integration_client;
 pub use offline_session::OfflineSession;
 pub use overview::{SessionError, SessionView, SubscriptionView};
 pub(crate) use read_buffer::{return_to_pool, take_from_pool};
+pub(crate) use session_task::AcceptedClient;
 pub use sessions::Sessions;
 pub use shares::{GroupView, MemberView, ShareDraft, ShareError};
 

@@ -10,11 +10,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 
 use super::conn::EndReason;
-use super::connection::AcceptedClient;
 use super::context::{Context, Handles};
 use super::inbound_state::ExchangeState;
 use super::incoming::IncomingConnection;
-use super::{background, connection, loading, readiness};
+use super::session_task::AcceptedClient;
+use super::{background, loading, readiness, session_task};
 use crate::history::{self, ClientEvent, History};
 use crate::system_topics::SystemTopics;
 
@@ -99,7 +99,7 @@ impl Sessions {
         R: AsyncRead + Unpin + Send + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        connection::open(Arc::clone(&self.context), read, write, incoming).await
+        session_task::open(Arc::clone(&self.context), read, write, incoming).await
     }
 
     /// Returns the reason if this node is not ready for clients.

@@ -562,9 +562,9 @@ impl DurableQueues for ApplicationQueues {
         Box::pin(self.0.apply_retention(queue.clone(), incarnation, limits))
     }
 
-    fn set_position(&self, queue: &QueueKey, incarnation: u64, next_seq: u64) {
+    fn set_position(&self, queue: &QueueKey, incarnation: u64, position: u64) {
         if let Some(log) = self.0.log(queue, incarnation) {
-            log.move_to(&self.0.context, next_seq);
+            log.move_to(&self.0.context, position);
         }
     }
 
