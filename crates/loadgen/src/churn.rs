@@ -16,8 +16,9 @@ pub(super) struct Churn {
     end_ns: u64,
     /// `None`: clients connect again immediately.
     schedule: Option<(Schedule, Pacer)>,
-    /// Number of connections that are due.
+    /// Number of connections that are due, but not started yet.
     due: u64,
+    /// Number of scheduled connections that this thread has started.
     started: u64,
     thread: u32,
     threads: u32,
@@ -46,7 +47,8 @@ impl Churn {
     ) {
         self.end_ns = timeline.window_to_ns;
         (self.thread, self.threads) = (thread, threads);
-        // The pacer treats each thread as one publisher, so the threads take turns to connect.
+        // `Pacer` normally schedules messages. Here, each thread acts as one publisher and each
+        // connection as one message, so the threads take turns to connect.
         self.schedule =
             schedule.map(|schedule| (schedule, Pacer::new(schedule, vec![thread], threads)));
     }
@@ -80,6 +82,11 @@ impl Churn {
         Some((client, schedule.due_ns(number)))
     }
 
+    /// Whether a client can connect without waiting.
+    pub(super) fn is_ready(&self, now_ns: u64) -> bool {
+        now_ns < self.end_ns && !self.free.is_empty() && (self.schedule.is_none() || self.due > 0)
+    }
+
     /// When the next connection is due.
     pub(super) fn next_due_ns(&self) -> Option<u64> {
         self.schedule.as_ref().and_then(|(_, pacer)| pacer.next_due_ns())
@@ -91,5 +98,20 @@ impl Churn {
 
     pub(super) fn failed(&mut self, client: u32, now_ns: u64) {
         self.failed.push((now_ns + RETRY_DELAY_NS, client));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_a_rate_a_disconnected_client_is_ready_at_once() {
+        let mut churn = Churn { end_ns: 100, ..Churn::new(1) };
+        assert_eq!(churn.next(1), Some((0, 1)));
+        assert!(!churn.is_ready(2));
+        churn.disconnected(0);
+        assert!(churn.is_ready(3));
+        assert!(!churn.is_ready(100), "the measurement has ended");
     }
 }

@@ -16,7 +16,7 @@ use super::checkpoint::{CheckpointKind, CheckpointTrigger, Checkpointer};
 use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
 use super::damage::Damage;
 use super::driver::Driver;
-use super::format::{id_range_frame, queue_frame, received_frame};
+use super::format::{id_range_frame, pubrec_frame, queue_frame};
 use super::projection::Projection;
 use super::queue_meta::LogRange;
 use super::queues::{PagePlan, Queues};
@@ -217,7 +217,7 @@ fn unacknowledged(
 }
 
 impl DurableQueues for EmbeddedQueues {
-    fn open_as(
+    fn open_with_epoch(
         &self,
         queue: &QueueKey,
         incarnation: u64,
@@ -294,7 +294,7 @@ impl DurableQueues for EmbeddedQueues {
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        let metadata = received_frame(queue, incarnation, seqs);
+        let metadata = pubrec_frame(queue, incarnation, seqs);
         self.submit(FrameKind::Pubrec, metadata, sink, ticket);
     }
 
@@ -348,20 +348,20 @@ impl DurableQueues for EmbeddedQueues {
     ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
         let queue = queue.clone();
         Box::pin(async move {
-            self.queues.limit_history(&queue, incarnation, limits.max_bytes);
+            self.queues.set_retention_bytes(&queue, incarnation, limits.max_bytes);
             let max_age_ms = u64::try_from(limits.max_age.as_millis()).unwrap_or(u64::MAX);
             let since_ms = expiry_ms().saturating_sub(max_age_ms);
             let oldest_ms = self.received_ms(&queue, incarnation, 0).await?;
             if oldest_ms.is_some_and(|oldest_ms| oldest_ms < since_ms) {
                 let end = self.first_received_since(&queue, incarnation, since_ms).await?;
-                self.queues.remove_history(&queue, incarnation, end);
+                self.queues.remove_below(&queue, incarnation, end);
             }
             self.queues.progress(&queue, incarnation)
         })
     }
 
-    fn set_position(&self, queue: &QueueKey, incarnation: u64, next_seq: u64) {
-        if self.queues.set_position(queue, incarnation, next_seq, &log_range(&self.wal)) {
+    fn set_position(&self, queue: &QueueKey, incarnation: u64, position: u64) {
+        if self.queues.set_position(queue, incarnation, position, &log_range(&self.wal)) {
             self.checkpoint_trigger.soon();
         }
     }

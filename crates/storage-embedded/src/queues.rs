@@ -17,7 +17,7 @@ use sluice_storage::{
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
 use super::chunks::{Chunk, PageSources};
-use super::format::{read_id_range_frame, read_queue_frame, read_received_frame};
+use super::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
 use super::queue::Queue;
 use super::queue_limits::QueueLimit;
 use super::queue_meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
@@ -150,11 +150,12 @@ impl Queues {
 
     /// Applies `delta` to the memory counters and to the metrics of dropped messages.
     pub(super) fn apply_delta(&self, key: &QueueKey, delta: CounterDelta) {
-        if delta.hot != 0 {
-            self.hot.fetch_add(delta.hot as i64, Ordering::Relaxed);
+        if delta.hot_bytes != 0 {
+            self.hot.fetch_add(delta.hot_bytes as i64, Ordering::Relaxed);
         }
-        if delta.packed != 0 {
-            self.unstored_chunk_bytes.fetch_add(delta.packed as i64, Ordering::Relaxed);
+        if delta.unstored_chunk_bytes != 0 {
+            self.unstored_chunk_bytes
+                .fetch_add(delta.unstored_chunk_bytes as i64, Ordering::Relaxed);
         }
         for (reason, lost) in [
             (DropReason::QueueLimitExceeded, delta.dropped),
@@ -175,7 +176,7 @@ impl Queues {
         self.shard(&key).queues.insert(key, queue);
     }
 
-    /// Called after the log has been replayed, unless the last shutdown was clean.
+    /// Calls [`Queue::recover`] on every queue. Used after a crash, once the log has been replayed.
     pub(super) fn recovered(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
@@ -213,7 +214,7 @@ impl Queues {
                 self.apply_remove(offset, &key, incarnation);
             }
             FrameKind::Pubrec => {
-                let (key, incarnation, seqs) = read_received_frame(metadata)?;
+                let (key, incarnation, seqs) = read_pubrec_frame(metadata)?;
                 self.modify(&key, incarnation, |queue| queue.mark_received(&seqs));
             }
             FrameKind::PacketIdRange => {
@@ -313,10 +314,10 @@ impl Queues {
             delta.dropped = 0;
             queue.forget_trimmed();
         }
-        let (search_due, queue_number) = (queue.take_search_due(), queue.meta.number);
+        let (scan_due, queue_number) = (queue.take_scan_due(), queue.meta.number);
         drop(shard);
         self.apply_delta(&key, delta);
-        if search_due {
+        if scan_due {
             self.expiry_scans.lock().push((key, queue_number));
         }
         appended
@@ -417,7 +418,7 @@ impl Queues {
             return queue;
         }
         self.integrations.lock().insert(key.clone());
-        queue.with_history()
+        queue.for_integration()
     }
 
     /// The size of the largest integration queue, including its history: the messages that it keeps
@@ -437,31 +438,31 @@ impl Queues {
         shard.find(key, incarnation).map(|queue| queue.progress()).ok_or(StorageError::Fenced)
     }
 
-    pub(super) fn limit_history(&self, key: &QueueKey, incarnation: u64, max_bytes: u64) {
+    pub(super) fn set_retention_bytes(&self, key: &QueueKey, incarnation: u64, max_bytes: u64) {
         let mut delta = CounterDelta::default();
-        self.modify(key, incarnation, |queue| delta = queue.limit_history(max_bytes));
+        self.modify(key, incarnation, |queue| delta = queue.set_retention_bytes(max_bytes));
         self.apply_delta(key, delta);
     }
 
-    pub(super) fn remove_history(&self, key: &QueueKey, incarnation: u64, end: u64) {
+    pub(super) fn remove_below(&self, key: &QueueKey, incarnation: u64, end: u64) {
         let mut delta = CounterDelta::default();
-        self.modify(key, incarnation, |queue| queue.remove_history(end, &mut delta));
+        self.modify(key, incarnation, |queue| queue.remove_below(end, &mut delta));
         self.apply_delta(key, delta);
     }
 
-    /// Marks all messages below `next_seq` as sent. Returns whether the next checkpoint must start
+    /// Marks all messages below `position` as sent. Returns whether the next checkpoint must start
     /// early, as in [`Self::ack`].
     pub(super) fn set_position(
         &self,
         key: &QueueKey,
         incarnation: u64,
-        next_seq: u64,
+        position: u64,
         log_range: &LogRange,
     ) -> bool {
         let (mut delta, mut is_due) = (CounterDelta::default(), false);
         self.modify(key, incarnation, |queue| {
             let before = queue.acked;
-            delta = queue.set_position(next_seq, log_range);
+            delta = queue.set_position(position, log_range);
             is_due = before <= ACKED_MAX && queue.acked > ACKED_MAX;
         });
         self.apply_delta(key, delta);
@@ -479,8 +480,8 @@ impl Queues {
         self.apply_delta(key, delta);
     }
 
-    /// Called when a removal is written to the log. From now on, `open` must go through the log,
-    /// too, so that the two stay in order.
+    /// Called when a removal is written to the log. From now on, [`Self::attach`] fails, so a
+    /// request to open the queue is also written to the log, and is applied after the removal.
     pub(super) fn mark_closing(&self, key: &QueueKey, incarnation: u64) {
         if let Some(queue) = self.shard(key).find(key, incarnation) {
             queue.closing = true;

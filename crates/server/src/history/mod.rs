@@ -81,17 +81,17 @@ impl std::fmt::Debug for Stores {
     }
 }
 
-/// Stores and loads events until `stop` is cancelled. Calls `on_clients` with the client events
-/// from all nodes, each with its position in the event log: first with all stored ones, then with
-/// new ones.
+/// Stores and loads events until `stop` is cancelled. Calls `on_client_events` with the client
+/// events from all nodes, each with its position in the event log: first with all stored ones, then
+/// with new ones.
 pub async fn run(
     history: Arc<History>,
     stores: Stores,
     config: Config,
-    on_clients: impl Fn(&[(u64, ClientEvent)]),
+    on_client_events: impl Fn(&[(u64, ClientEvent)]),
     stop: CancellationToken,
 ) {
-    let clients = history.clients.run(&*stores.clients, config, on_clients, &stop);
+    let clients = history.clients.run(&*stores.clients, config, on_client_events, &stop);
     let changes = history.changes.run(&*stores.changes, config, |_| {}, &stop);
     tokio::join!(clients, changes);
 }

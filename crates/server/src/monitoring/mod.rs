@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has not reported for this long is considered down.
 const DOWN_AFTER_MS: u64 = 20_000;
 /// After this time, a node that is down is not shown any more.
-const FORGOTTEN_AFTER_MS: u64 = 24 * 3600 * 1000;
+const REMOVE_AFTER_MS: u64 = 24 * 3600 * 1000;
 
 /// The reports of all nodes, and time series of the whole cluster.
 pub struct Monitoring {
@@ -78,14 +78,14 @@ impl Monitoring {
             self.draining.send_replace(draining);
             return Ok(());
         };
-        store.set_drained(&node.node_id, draining.then_some(node.started_at)).await
+        store.set_drain_request(&node.node_id, draining.then_some(node.started_at)).await
     }
 
     /// Returns the id and start time of each node that an administrator has asked to drain. Always
     /// empty on a single node.
     pub async fn drain_requests(&self) -> Result<Vec<(String, u64)>, StorageError> {
         match &self.store {
-            Some(store) => store.drained().await,
+            Some(store) => store.drain_requests().await,
             None => Ok(Vec::new()),
         }
     }
@@ -105,7 +105,7 @@ impl Monitoring {
             let found = tokio::task::spawn_blocking(move || check()).await.unwrap_or_default();
             // If the store is not available, the node keeps its current drain state.
             if let Some(store) = &self.store
-                && let Ok(drained) = store.drained().await
+                && let Ok(drained) = store.drain_requests().await
             {
                 let run = (self.node.to_string(), reporter.started_at);
                 let wanted = drained.contains(&run);
@@ -139,7 +139,7 @@ impl Monitoring {
         let now_ms = clock::wall_ms();
         let reports = texts.iter().filter_map(|text| serde_json::from_str(text).ok());
         let mut others: Vec<NodeReport> = reports.filter(is_other).collect();
-        for gone in others.extract_if(.., |one| one.updated_at + FORGOTTEN_AFTER_MS < now_ms) {
+        for gone in others.extract_if(.., |one| one.updated_at + REMOVE_AFTER_MS < now_ms) {
             if let Err(error) = store.remove(&gone.node_id).await {
                 tracing::debug!(%error, node = gone.node_id, "cannot remove a stale node report");
             }

@@ -11,11 +11,11 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::conn::EndReason;
-use super::connection::AcceptedClient;
 use super::context::{Context, Handles};
 use super::inbound_state::ExchangeState;
 use super::incoming::IncomingConnection;
-use super::{background, connection, loading, readiness};
+use super::session_task::AcceptedClient;
+use super::{background, loading, readiness, session_task};
 use crate::history::{self, ClientEvent, History};
 use crate::system_topics::SystemTopics;
 
@@ -65,8 +65,8 @@ impl Sessions {
         background::start(&self.context)
     }
 
-    /// Starts a task that stores and loads the history, and publishes new client events under
-    /// `$SYS`.
+    /// Starts a task that stores and loads the client history and the audit log, and publishes new
+    /// client events under `$SYS`.
     pub fn start_history(
         &self,
         stores: history::Stores,
@@ -101,7 +101,7 @@ impl Sessions {
         R: AsyncRead + Unpin + Send + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        connection::open(Arc::clone(&self.context), read, write, incoming).await
+        session_task::open(Arc::clone(&self.context), read, write, incoming).await
     }
 
     /// Returns the reason if this node is not ready for clients.
@@ -123,7 +123,7 @@ impl Sessions {
     /// The number of sessions on all nodes, connected or not.
     pub fn total(&self) -> u64 {
         match &self.context.directory {
-            Some(all) => all.count(),
+            Some(directory) => directory.count(),
             None => self.context.session_counter.count(),
         }
     }
@@ -132,8 +132,8 @@ impl Sessions {
         self.context.registry.connected()
     }
 
-    /// Rejects new clients, disconnects all others with 0x8B (v3.x: closes the connection), and
-    /// waits until all connections have ended, up to `timeout`.
+    /// Rejects new clients, disconnects all others with 0x8B (Server shutting down; v3.x
+    /// connections are just closed), and waits until all connections have ended, up to `timeout`.
     pub async fn stop(&self, timeout: Duration) {
         let connections = &self.context.connections;
         connections.close();
