@@ -21,7 +21,7 @@ use report::Report;
 
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_CONFIG: u8 = 2;
-/// The configuration file without `--config`, in the current folder.
+/// The configuration file that is used if `--config` is not given, relative to the current folder.
 const DEFAULT_CONFIG_FILE: &str = "sluice.yml";
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -125,7 +125,7 @@ pub fn run(config_file: Option<PathBuf>, args: &ImportArgs) -> ExitCode {
 /// The configuration would be invalid with the imported settings.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "nothing was imported, because the settings would have {errors}\n\
+    "nothing was imported, because the combined settings contain {errors}\n\
      Correct this, and repeat the command. To replace an imported value, set its key in {}.{}",
     file.display(),
     port_advice(errors)
@@ -177,15 +177,16 @@ fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
     print(&(report.result(others) + &steps))
 }
 
-/// Stores the data on another thread, because that thread gives up root's permissions, which are
-/// still needed for the configuration file.
+/// Stores the data on a separate thread. With embedded storage, that thread drops root privileges
+/// to write as the owner of the data folder. This thread must keep them, so that it can restore the
+/// configuration file after an error.
 fn store(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
     let thread = std::thread::spawn(move || broker::import(config, import, overwrite));
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Fails if the folder belongs to another program: Mosquitto's folder is often named `data`, too.
-/// The import would mix its files with Sluice's, and change their owner.
+/// The import would mix that program's files with Sluice's, and change their owner.
 fn check_data_folder(folder: &Path, config_file: &Path) -> Result<(), BoxError> {
     let folder = std::path::absolute(folder)?;
     let is_own = ["FORMAT", "LOCK"].iter().any(|name| folder.join(name).exists());

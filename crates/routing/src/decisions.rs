@@ -149,9 +149,9 @@ impl Decisions {
         !self.possible_duplicates.is_empty()
     }
 
-    /// Remembers a move, and returns whether it is the first one of this entry out of its queue. If
-    /// Redis loses a queue, its sequence numbers start again; `received_at_ms` then tells old and
-    /// new entries apart.
+    /// Records that an entry was moved out of its queue, and returns `false` if that was already
+    /// recorded. If Redis loses a queue, its sequence numbers start again; `received_at_ms` then
+    /// tells old and new entries apart.
     pub(super) fn is_first_move(&mut self, moved_from: &MovedFrom, received_at_ms: u64) -> bool {
         let SourceQueue { queue, incarnation, .. } = &*moved_from.from;
         let kind = match queue {

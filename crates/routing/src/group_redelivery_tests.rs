@@ -30,7 +30,7 @@ async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
         group: Some(group),
     };
     let queues = &dispatcher.queues;
-    let first_seq = queues.open_as(queue, 1, 1).await.expect("the queue opens").next_seq;
+    let first_seq = queues.open_with_epoch(queue, 1, 1).await.expect("the queue opens").next_seq;
     let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] };
     queues.append(vec![append]).await.expect("the message is stored");
     let (sink, mut reserved) = pending_append();

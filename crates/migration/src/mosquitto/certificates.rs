@@ -1,7 +1,8 @@
 //! Creates credentials for the clients that log in with a certificate.
 //!
-//! Mosquitto accepts every certificate of its CA, and uses the common name as the user name. So
-//! each user in the ACL file gets a credential, and one more credential matches all other names.
+//! Mosquitto accepts every certificate that its CA has signed, and uses the common name as the user
+//! name. So each user in the ACL file gets a credential, and one more credential matches all other
+//! names.
 
 use sluice_security::{AuthRules, Certificate, ClientType, CredentialDraft, CredentialValue};
 
