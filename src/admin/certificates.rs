@@ -40,10 +40,7 @@ struct CertificateBody {
 /// Returns the certificates of the TLS listeners of the node that handles the request.
 #[utoipa::path(get, path = "/api/certificates", tag = "certificates",
     responses((status = 200, body = CertificatesBody)))]
-async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<CertificatesBody>, ApiError> {
-    let certificates = api.certificates.clone();
-    let found = tokio::task::spawn_blocking(move || certificates.list()).await;
-    let found = found.map_err(|_| ApiError::storage())?;
+async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<CertificatesBody> {
     let body = |one: CertificateInfo| CertificateBody {
         listener: one.section,
         file: one.file.display().to_string(),
@@ -51,7 +48,7 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Certificate
         not_before: one.not_before * 1000,
         not_after: one.not_after * 1000,
     };
-    Ok(Json(CertificatesBody { data: found.into_iter().map(body).collect() }))
+    Json(CertificatesBody { data: api.certificates.list().into_iter().map(body).collect() })
 }
 
 /// Reloads the certificate files of all TLS listeners. Existing connections continue. If a file is

@@ -1,14 +1,10 @@
-//! Reads the name and validity period from each configured certificate file, for administrators.
+//! Reads the name and validity period of a certificate, for administrators.
 
 use std::path::{Path, PathBuf};
 
 use pkcs8::der::asn1::{AnyRef, GeneralizedTime, UtcTime};
 use pkcs8::der::{self, Decode, Tag, Tagged};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 use sluice_security::ClientCertificate;
-
-use super::reload::Certificates;
 
 /// The certificate of a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,21 +19,14 @@ pub struct CertificateInfo {
     pub not_after: u64,
 }
 
-impl Certificates {
-    /// Reads the certificates of all listeners. Files that cannot be read are left out.
-    /// Performs blocking I/O.
-    pub fn list(&self) -> Vec<CertificateInfo> {
-        let files = self.files().into_iter();
-        files.filter_map(|(section, file)| read(section, &file)).collect()
+impl CertificateInfo {
+    /// Returns `None` if the validity period of the certificate, in DER, cannot be read.
+    pub(super) fn new(section: &'static str, file: &Path, certificate: &[u8]) -> Option<Self> {
+        let names = ClientCertificate::of_chain(&[certificate.to_vec()]);
+        let subject = names.map(|names| names.common_names.join(", ")).unwrap_or_default();
+        let (not_before, not_after) = validity(certificate).ok()?;
+        Some(Self { section, file: file.to_owned(), subject, not_before, not_after })
     }
-}
-
-fn read(section: &'static str, file: &Path) -> Option<CertificateInfo> {
-    let certificate = CertificateDer::from_pem_file(file).ok()?;
-    let names = ClientCertificate::of_chain(&[certificate.to_vec()]);
-    let subject = names.map(|names| names.common_names.join(", ")).unwrap_or_default();
-    let (not_before, not_after) = validity(&certificate).ok()?;
-    Some(CertificateInfo { section, file: file.to_owned(), subject, not_before, not_after })
 }
 
 /// Reads the validity period of a certificate (RFC 5280 section 4.1).
@@ -68,15 +57,12 @@ mod tests {
 
     #[test]
     fn names_and_validity_are_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("server.pem");
         let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, "broker");
         params.not_before = rcgen::date_time_ymd(2026, 1, 1);
         params.not_after = rcgen::date_time_ymd(2060, 1, 1);
         let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
-        std::fs::write(&file, certificate.pem()).unwrap();
-        let info = read("listener.ssl.config", &file).unwrap();
+        let info = CertificateInfo::new("test", Path::new("a.pem"), certificate.der()).unwrap();
         assert_eq!(info.subject, "broker");
         assert_eq!((info.not_before, info.not_after), (1_767_225_600, 2_840_140_800));
     }

@@ -39,6 +39,8 @@ pub struct TlsConfigError {
 pub(in crate::listener) struct LoadedTls {
     pub(super) config: Arc<ServerConfig>,
     pub(super) anchors: TrustAnchors,
+    /// The certificates that `config` presents, in the order of [`TlsConfig::identities`].
+    pub(super) resolver: Arc<CertificateResolver>,
 }
 
 /// Reads all files. Returns all errors, not only the first. Performs blocking I/O.
@@ -68,12 +70,13 @@ pub(in crate::listener) fn load(config: &TlsConfig) -> Result<LoadedTls, Vec<Tls
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
-    let mut server = builder.with_cert_resolver(Arc::new(CertificateResolver { identities }));
+    let resolver = Arc::new(CertificateResolver { identities });
+    let mut server = builder.with_cert_resolver(Arc::<CertificateResolver>::clone(&resolver));
     // Sessions are resumed with tickets, which need no memory on the server. Each configuration has
     // its own ticket key. After a reload, revoked clients therefore cannot resume a session.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.ticketer = ring::Ticketer::new().map_err(suites_error)?;
-    Ok(LoadedTls { config: Arc::new(server), anchors: anchors.unwrap_or_default() })
+    Ok(LoadedTls { config: Arc::new(server), anchors: anchors.unwrap_or_default(), resolver })
 }
 
 /// The standard name, such as `TLS_AES_128_GCM_SHA256`, which TBMQ also uses.

@@ -2,12 +2,13 @@
 //! new files, open connections continue, and invalid files are ignored.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
+use super::certificate_info::CertificateInfo;
 use super::files::{LoadedTls, TlsConfigError, load};
 use crate::listener::TlsConfig;
 
@@ -40,6 +41,15 @@ impl ReloadableTls {
 
     pub(in crate::listener) fn current(&self) -> LoadedTls {
         self.current.read().clone()
+    }
+
+    fn list(&self) -> Vec<CertificateInfo> {
+        let resolver = self.current().resolver;
+        let identities = self.config.identities.iter().zip(&resolver.identities);
+        let found = identities.filter_map(|(identity, loaded)| {
+            CertificateInfo::new(self.section, &identity.cert_file, loaded.cert.first()?)
+        });
+        found.collect()
     }
 
     /// Reads the files again if they have changed, or if `force` is set. If there are errors, the
@@ -112,13 +122,9 @@ impl Certificates {
         self.0.lock().is_empty()
     }
 
-    /// The certificate files of all listeners, with their configuration sections.
-    pub(super) fn files(&self) -> Vec<(&'static str, PathBuf)> {
-        let all = self.all();
-        let files = all.iter().flat_map(|tls| {
-            tls.config.identities.iter().map(|identity| (tls.section, identity.cert_file.clone()))
-        });
-        files.collect()
+    /// Describes the certificates in use. After a failed reload, they differ from the files.
+    pub fn list(&self) -> Vec<CertificateInfo> {
+        self.all().iter().flat_map(|tls| tls.list()).collect()
     }
 
     fn all(&self) -> Vec<Arc<ReloadableTls>> {

@@ -299,6 +299,24 @@ async fn changed_files_are_reloaded_if_they_are_valid() {
     assert!(Arc::ptr_eq(&before.config, &tls.current().config));
 }
 
+#[test]
+fn the_list_shows_the_certificates_that_are_in_use() {
+    let authority = TestAuthority::new();
+    let identity = authority.identity("server", &authority.sign("localhost", 1));
+    let tls = Arc::new(ReloadableTls::load("test", &authority.config(vec![identity])).unwrap());
+    let certificates = certificates(&tls);
+    let before = certificates.list();
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, "renewed");
+    let key = KeyPair::generate().unwrap();
+    authority.write("server.pem", &params.self_signed(&key).unwrap().pem());
+    certificates.reload().expect_err("the key is still the old one");
+    assert_eq!(certificates.list(), before);
+    authority.write("server_key.pem", &key.serialize_pem());
+    certificates.reload().unwrap();
+    assert_eq!(certificates.list()[0].subject, "renewed");
+}
+
 #[tokio::test]
 async fn disabled_versions_and_cipher_suites_are_rejected() {
     let authority = TestAuthority::new();
