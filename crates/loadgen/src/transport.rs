@@ -7,7 +7,7 @@ use clap::Args;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
@@ -109,8 +109,8 @@ impl TransportArgs {
         };
         let mut config = match (&self.cert_file, &self.key_file) {
             (Some(cert), Some(key)) => {
-                let key = PrivateKeyDer::from_pem_file(key)
-                    .map_err(|error| format!("{}: {error}", key.display()))?;
+                let key =
+                    PrivateKeyDer::from_pem_file(key).map_err(|error| pem_error(key, error))?;
                 builder
                     .with_client_auth_cert(certificates(cert)?, key)
                     .map_err(|error| format!("{}: {error}", cert.display()))?
@@ -151,10 +151,22 @@ impl TransportArgs {
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let error = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let found = CertificateDer::pem_file_iter(path).map_err(|e| error(&e))?;
-    let found: Vec<_> = found.collect::<Result<_, _>>().map_err(|e| error(&e))?;
-    if found.is_empty() { Err(error(&"no certificate in PEM format")) } else { Ok(found) }
+    let found = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    let found: Vec<_> = found.map_err(|error| pem_error(path, error))?;
+    if found.is_empty() {
+        return Err(format!("{}: no certificate in PEM format", path.display()));
+    }
+    Ok(found)
+}
+
+/// The parser's syntax errors quote a line, which is the whole key if it has no line breaks.
+fn pem_error(path: &Path, error: pem::Error) -> String {
+    let reason = match error {
+        pem::Error::Io(error) => error.to_string(),
+        pem::Error::NoItemsFound => "no private key in PEM format".to_owned(),
+        _ => "invalid PEM: check the line breaks and the END line".to_owned(),
+    };
+    format!("{}: {reason}", path.display())
 }
 
 /// Builds the WebSocket upgrade request. `Sec-WebSocket-Key` is constant, because a unique key
@@ -203,5 +215,17 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_do_not_quote_a_key_without_line_breaks() {
+        let key = b"-----BEGIN PRIVATE KEY----- AAAA -----END PRIVATE KEY-----";
+        let error = pem_error(Path::new("key"), PrivateKeyDer::from_pem_slice(key).unwrap_err());
+        assert_eq!(error, "key: invalid PEM: check the line breaks and the END line");
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
@@ -28,12 +28,12 @@ pub struct TlsConfig {
 impl Pem {
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let found: Result<Vec<_>, _> = match self {
-            Pem::File(path) => {
-                CertificateDer::pem_file_iter(path).map_err(|error| self.error(&error))?.collect()
-            }
+            Pem::File(path) => CertificateDer::pem_file_iter(path)
+                .map_err(|error| self.read_error(error))?
+                .collect(),
             Pem::Text(text) => CertificateDer::pem_slice_iter(text.as_bytes()).collect(),
         };
-        let found = found.map_err(|error| self.error(&error))?;
+        let found = found.map_err(|error| self.read_error(error))?;
         if found.is_empty() { Err(self.error(&"found no PEM certificate")) } else { Ok(found) }
     }
 
@@ -42,7 +42,16 @@ impl Pem {
             Pem::File(path) => PrivateKeyDer::from_pem_file(path),
             Pem::Text(text) => PrivateKeyDer::from_pem_slice(text.as_bytes()),
         };
-        key.map_err(|error| self.error(&error))
+        key.map_err(|error| self.read_error(error))
+    }
+
+    /// The parser's syntax errors quote a line, which is the whole key if it has no line breaks.
+    fn read_error(&self, error: pem::Error) -> String {
+        match error {
+            pem::Error::Io(error) => self.error(&error),
+            pem::Error::NoItemsFound => self.error(&"found no PEM private key"),
+            _ => self.error(&"invalid PEM: check the line breaks and the END line"),
+        }
     }
 
     /// Formats an error message, prefixed with the path if this is a file. Errors never contain the
@@ -92,4 +101,19 @@ fn roots(ca: Option<&Pem>) -> Result<RootCertStore, String> {
         }
     }
     Ok(roots)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_do_not_quote_a_key_without_line_breaks() {
+        for end in ["-----END PRIVATE KEY-----", ""] {
+            let pem = Pem::Text(format!("-----BEGIN PRIVATE KEY----- AAAA {end}"));
+            for error in [pem.private_key().unwrap_err(), pem.certificates().unwrap_err()] {
+                assert_eq!(error, "invalid PEM: check the line breaks and the END line");
+            }
+        }
+    }
 }

@@ -118,7 +118,10 @@ fn client(
     let info: ConnectionInfo = address.into_connection_info()?.set_redis_settings(redis);
     match certificates {
         None => Client::open(info),
-        Some(certificates) => Client::build_with_tls(info, certificates),
+        // The original error quotes a line, which is the whole key if it has no line breaks.
+        Some(certificates) => Client::build_with_tls(info, certificates).map_err(|_| {
+            (ErrorKind::InvalidClientConfig, "invalid PEM in a certificate or key file").into()
+        }),
     }
 }
 
@@ -274,5 +277,16 @@ mod tests {
         assert_ne!(role.term, parse_role(&info("c", "b")).term);
         assert!(!parse_role("role:slave\r\n").is_master);
         assert_ne!(role.term, Term::default());
+    }
+
+    #[test]
+    fn errors_do_not_quote_a_key_without_line_breaks() {
+        let client_key = b"-----BEGIN PRIVATE KEY----- AAAA -----END PRIVATE KEY-----".to_vec();
+        let client_tls = Some(ClientTlsConfig { client_cert: Vec::new(), client_key });
+        let certificates = Some(TlsCertificates { client_tls, root_cert: None });
+        let address = RedisAddress { host: "localhost".into(), port: 6379 };
+        let client = client(&RedisSettings::default(), &address, None, None, certificates);
+        let error = client.expect_err("the key is invalid").to_string();
+        assert!(error.contains("invalid PEM") && !error.contains("65, 65"), "{error}");
     }
 }

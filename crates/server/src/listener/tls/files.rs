@@ -202,6 +202,9 @@ pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(format!("{}: no certificate in PEM format", path.display())),
-        Err(error) => Err(format!("{}: invalid PEM: {error}", path.display())),
+        // The parser's error quotes a line, which may contain the private key.
+        Err(_) => {
+            Err(format!("{}: invalid PEM: check the line breaks and the END line", path.display()))
+        }
     }
 }

@@ -317,6 +317,18 @@ fn the_list_shows_the_certificates_that_are_in_use() {
     assert_eq!(certificates.list()[0].subject, "renewed");
 }
 
+/// One file may contain both the certificate and its key.
+#[test]
+fn errors_do_not_quote_a_key_without_line_breaks() {
+    let authority = TestAuthority::new();
+    let signed = authority.sign("localhost", 1);
+    let key = signed.key.serialize_pem().replace(['\r', '\n'], " ");
+    let file = authority.write("both.pem", &format!("{}{key}", signed.cert));
+    let expected =
+        format!("{}: invalid PEM: check the line breaks and the END line", file.display());
+    assert_eq!(files::read_certificates(&file).unwrap_err(), expected);
+}
+
 #[tokio::test]
 async fn disabled_versions_and_cipher_suites_are_rejected() {
     let authority = TestAuthority::new();
