@@ -187,8 +187,13 @@ impl KafkaTarget {
                 config.set(name, value);
             }
         }
-        if let Err(error) = config.create_native_config() {
-            settings.error(OTHER, error.to_string());
+        match config.create_native_config() {
+            Ok(_) => {}
+            // The text of this error ends with the value, which may be a password or a key.
+            Err(KafkaError::ClientConfig(_, reason, name, _)) => {
+                settings.error(OTHER, format!("{name}: {reason}"));
+            }
+            Err(error) => settings.error(OTHER, error.to_string()),
         }
         Some(Self { config, producer: Mutex::default(), topic, key, headers, format })
     }
@@ -274,6 +279,13 @@ impl KafkaTarget {
 }
 
 impl Record {
+    fn headers_without_secrets(&self) -> Value {
+        let headers = self.headers.iter().map(|(name, value)| {
+            (name.as_str(), if is_secret(name) { "…" } else { value.as_str() })
+        });
+        headers.collect()
+    }
+
     fn owned_headers(&self) -> OwnedHeaders {
         let headers = OwnedHeaders::new_with_capacity(self.headers.len());
         self.headers.iter().fold(headers, |headers, (name, value)| {
@@ -441,7 +453,7 @@ impl Target for KafkaTarget {
             Ok(Some(record)) => json!({
                 "topic": record.topic,
                 "key": record.key,
-                "headers": record.headers.into_iter().collect::<Value>(),
+                "headers": record.headers_without_secrets(),
                 "value": String::from_utf8_lossy(&record.payload),
             }),
             Ok(None) => json!({ "skipped": true }),
@@ -498,5 +510,25 @@ mod tests {
             let outcomes = target.deliver(&[Message { topic, ..Message::default() }]).await;
             assert!(matches!(outcomes.as_deref(), Ok([Outcome::Rejected(_)])), "{outcomes:?}");
         }
+    }
+
+    #[test]
+    fn the_preview_hides_secret_headers() {
+        let mut client = json!({"bootstrapServers": "localhost:9092", "topic": "t"});
+        client["kafkaHeaders"] = json!({ "api-key": "s3cret", "site": "north" });
+        let configuration = json!({ "clientConfiguration": client });
+        let target = crate::open("KAFKA", &configuration, &Permissions::default());
+        let preview = target.expect("valid settings").preview(&Message::default());
+        assert_eq!(preview["headers"], json!({ "api-key": "…", "site": "north" }));
+    }
+
+    #[test]
+    fn errors_do_not_quote_the_value_of_a_refused_property() {
+        let mut client = json!({"bootstrapServers": "localhost:9092", "topic": "t"});
+        client["otherProperties"] = json!({ "unknown.password": "s3cret" });
+        let configuration = json!({ "clientConfiguration": client });
+        let errors = crate::open("KAFKA", &configuration, &Permissions::default()).err();
+        let reason = &errors.expect("the property is unknown")[0].reason;
+        assert!(reason.contains("unknown.password") && !reason.contains("s3cret"), "{reason}");
     }
 }
