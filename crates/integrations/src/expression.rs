@@ -318,8 +318,9 @@ fn to_cel(value: &Value) -> cel::Value {
     match value {
         Value::Null => cel::Value::Null,
         Value::Bool(value) => (*value).into(),
-        Value::Number(number) => match number.as_i64() {
-            Some(integer) if integer.unsigned_abs() > MAX_EXACT => integer.into(),
+        Value::Number(number) => match (number.as_i64(), number.as_u64()) {
+            (Some(integer), _) if integer.unsigned_abs() > MAX_EXACT => integer.into(),
+            (None, Some(unsigned)) => unsigned.into(),
             _ => number.as_f64().unwrap_or_default().into(),
         },
         Value::String(text) => text.as_str().into(),
@@ -409,6 +410,15 @@ mod tests {
             "'a' in ['a'] && !has({'a': 1}.b)",
         ] {
             assert!(is_true(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn large_integers_stay_exact() {
+        let expression = Expression::parse("[payload]").expect("it is valid");
+        for number in [Value::from(i64::MIN), i64::MAX.into(), u64::MAX.into()] {
+            let message = Message { payload: number.to_string().into(), ..Message::default() };
+            assert_eq!(expression.value(&View::new(&message)), Ok(Value::Array(vec![number])));
         }
     }
 }
