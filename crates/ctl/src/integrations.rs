@@ -140,12 +140,21 @@ fn create(client: &mut Client, args: CreateIntegrationArgs, output: &Output) -> 
     };
     configuration["topicFilters"] = json!(args.topics);
     if let Some(url) = args.target_url {
-        configuration["clientConfiguration"]["restEndpointUrl"] = json!(url);
+        set_target_url(&mut configuration, &url)?;
     }
     let body = json!({ "name": args.name, "type": args.r#type, "configuration": configuration });
     let path = format!("/api/integration?check={}", !args.no_check);
     let created = client.post(&path, &body)?;
     output.value(&created, |output| output.line("created"))
+}
+
+fn set_target_url(configuration: &mut Value, url: &str) -> Result<()> {
+    let settings = &mut configuration["clientConfiguration"];
+    if !settings.is_object() && !settings.is_null() {
+        return Err(CtlError::Other("clientConfiguration: expected a JSON object".to_owned()));
+    }
+    settings["restEndpointUrl"] = json!(url);
+    Ok(())
 }
 
 fn read_json(file: &Path) -> Result<Value> {
@@ -194,5 +203,13 @@ mod tests {
         assert_eq!(sent_since(&integration("b", 130), &earlier), Some(30));
         assert_eq!(sent_since(&integration("b", 7), &earlier), None);
         assert_eq!(sent_since(&integration("c", 7), &earlier), None);
+    }
+
+    #[test]
+    fn the_target_url_needs_an_object_for_its_settings() {
+        assert!(set_target_url(&mut json!({ "clientConfiguration": [] }), "http://a").is_err());
+        let mut configuration = json!({});
+        set_target_url(&mut configuration, "http://a").expect("the object is created");
+        assert_eq!(configuration["clientConfiguration"]["restEndpointUrl"], "http://a");
     }
 }
