@@ -21,7 +21,7 @@ use super::{Outbox, Owner};
 /// How long a closing connection may take to accept the buffered bytes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Delay before reading an unavailable queue again.
+/// Delay before reading a queue again after an error.
 const READ_RETRY: Duration = Duration::from_millis(200);
 
 /// Why the loop of a writer task has ended.
@@ -75,9 +75,8 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                     let started = Instant::now();
                     let page = read_queue(&*queues, &queue, incarnation, after, messages).await;
                     metrics::PERSISTENT_PROCESSING.observe(started.elapsed());
-                    if let Err(StorageError::Unavailable(error)) = &page {
-                        tracing::debug!(%queue, error, "queue cannot be read yet");
-                        tokio::time::sleep(READ_RETRY).await;
+                    if let Err(error) = &page {
+                        delay_retry(&queue, error).await;
                     }
                     page
                 }));
@@ -140,6 +139,17 @@ async fn read_queue(
         }
     }
     Ok(page)
+}
+
+/// Waits after the errors for which [`Outbox::page_read`] reads the page again.
+async fn delay_retry(queue: &QueueKey, error: &StorageError) {
+    match error {
+        StorageError::Unavailable(_) | StorageError::Rejected(_) => {
+            tracing::debug!(%queue, %error, "queue cannot be read yet");
+            tokio::time::sleep(READ_RETRY).await;
+        }
+        StorageError::Damaged(_) | StorageError::Fenced => {}
+    }
 }
 
 /// Waits until the task is woken or the deadline `until` has passed.
@@ -213,5 +223,14 @@ mod tests {
         let write = read_during(std::future::pending(), &mut reading, |_| is_read = true);
         assert!(timeout(CLOSE_TIMEOUT, write).await.is_err());
         assert!(is_read && DISK.available_permits() == 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_read_is_not_repeated_at_once() {
+        let queue = QueueKey::Device(sluice_mqtt::ClientId::new("c"));
+        for error in [StorageError::Unavailable("down".into()), StorageError::Rejected("no".into())]
+        {
+            assert!(timeout(READ_RETRY / 2, delay_retry(&queue, &error)).await.is_err(), "{error}");
+        }
     }
 }
