@@ -182,6 +182,12 @@ enum Decision {
     Skipped(String),
 }
 
+impl Decision {
+    fn has_expired(&self) -> bool {
+        matches!(self, Self::Success { expires_at_ms: Some(end), .. } if *end <= clock::wall_ms())
+    }
+}
+
 impl Authenticator for HttpAuthenticator {
     fn authenticate<'a>(
         &'a self,
@@ -322,7 +328,7 @@ impl HttpAuthenticator {
     fn cached(&self, key: &[u8; 32]) -> Option<Decision> {
         let cache = self.cache.lock();
         let (since, decision) = cache.get(key)?;
-        (since.elapsed() < self.cache_ttl).then(|| decision.clone())
+        (since.elapsed() < self.cache_ttl && !decision.has_expired()).then(|| decision.clone())
     }
 
     fn store(&self, key: [u8; 32], decision: &Decision) {
@@ -376,13 +382,13 @@ impl ResponseBody {
 }
 
 fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
+    if decision.has_expired() {
+        return AuthOutcome::Failure("the service's decision has expired".into());
+    }
     match decision {
         Decision::Failure(why) => AuthOutcome::Failure(why),
         Decision::Skipped(why) => AuthOutcome::Skipped(why),
         Decision::Success { client_type, rules, expires_at_ms } => {
-            if expires_at_ms.is_some_and(|end_ms| end_ms <= clock::wall_ms()) {
-                return AuthOutcome::Failure("the service's decision has expired".into());
-            }
             let user = attempt.username.map(owner_of_user);
             let owner = user.or_else(|| attempt.cn().map(owner_of_certificate));
             let identity = Identity {
@@ -460,5 +466,21 @@ mod tests {
         assert!(wait("2001:db8:0:1::1").is_some());
         drop(waiting);
         assert!(wait("2001:db8::2").is_some());
+    }
+
+    #[test]
+    fn an_expired_decision_is_not_taken_from_the_cache() {
+        let config = HttpConfig {
+            service: HttpClientConfig { url: "http://localhost/".into(), ..Default::default() },
+            content_type: "application/json".into(),
+            cache_ttl: Duration::from_secs(3600),
+            ..HttpConfig::default()
+        };
+        let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
+        for (expires_at_ms, is_cached) in [(None, true), (Some(u64::MAX), true), (Some(1), false)] {
+            let (client_type, rules) = (ClientType::Device, AuthRules::default());
+            provider.store([0; 32], &Decision::Success { client_type, rules, expires_at_ms });
+            assert_eq!(provider.cached(&[0; 32]).is_some(), is_cached, "{expires_at_ms:?}");
+        }
     }
 }
