@@ -80,6 +80,21 @@ pub async fn application_queues_survive_restarts(factory: &dyn Factory) {
     }
 }
 
+/// SHR-5: removing entries does not change `sent_below`, so unsent messages are not sent with DUP.
+pub async fn application_queues_keep_their_send_position(factory: &dyn Factory) {
+    let mut harness = Harness::new(factory).await;
+    let [key, _] = queue_keys();
+    harness.open(&key, 3).await;
+    harness.publish(&["a", "b", "c", "d"]).await;
+    harness.route(&key, 3).await;
+    assert_eq!(texts(&harness.queue(&key, 3).await), ["a", "b", "c", "d"]);
+    harness.reserve(&key, 3, id_range(1, 1, 4)).await;
+    harness.stores.queues.ack(&key, 3, &[], 2);
+    harness.stores.queues.remove_entries(&key, 3, &[3]).await.expect("the entry can be removed");
+    assert_eq!(harness.open(&key, 3).await.sent_below, 2);
+    assert_eq!(texts(&harness.queue(&key, 3).await), ["a", "b", "d"]);
+}
+
 /// DEV-8: a queue ends with its session or group. The next one with the same name starts empty.
 pub async fn application_queues_end_with_their_session(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;

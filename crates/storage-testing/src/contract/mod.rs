@@ -15,7 +15,7 @@ use sluice_storage::{BoxFuture, Stores};
 
 pub use application_cases::{
     application_queues_are_read_in_order, application_queues_end_with_their_session,
-    application_queues_survive_restarts,
+    application_queues_keep_their_send_position, application_queues_survive_restarts,
 };
 pub use harness::{AppendOutcomes, Harness, RecordedRows, batch_of, client, text};
 pub use log_cases::{
@@ -125,6 +125,7 @@ macro_rules! storage_contract {
             lag_includes_unprocessed_records
             load_returns_the_newest_row_of_each_key
             application_queues_end_with_their_session
+            application_queues_keep_their_send_position
             application_queues_survive_restarts
             application_queues_are_read_in_order
             pubrecs_and_packet_ids_survive_a_crash

@@ -122,10 +122,15 @@ impl DeliveryState {
     /// Acknowledges messages, and records that the connection has sent those below `sent_below`. An
     /// empty `seqs` marks the final report of a connection that has ended.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) {
-        let acked_below = self.acked_below;
-        self.acked.extend(seqs.iter().filter(|seq| **seq >= acked_below));
         self.sent_below = self.sent_below.max(sent_below);
         self.sent_below_exact = seqs.is_empty();
+        self.remove_entries(seqs);
+    }
+
+    /// Removes messages without changing what counts as sent.
+    pub(super) fn remove_entries(&mut self, seqs: &[u64]) {
+        let acked_below = self.acked_below;
+        self.acked.extend(seqs.iter().filter(|seq| **seq >= acked_below));
         self.advance();
     }
 

@@ -326,6 +326,11 @@ impl ApplicationLog {
         self.save(context, None);
     }
 
+    pub(super) fn remove_entries(self: &Arc<Self>, context: &LogContext, seqs: &[u64]) {
+        self.state.lock().remove_entries(seqs);
+        self.save(context, None);
+    }
+
     pub(super) fn mark_received(
         self: &Arc<Self>,
         context: &LogContext,

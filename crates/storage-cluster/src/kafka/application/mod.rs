@@ -483,7 +483,7 @@ impl DurableQueues for ApplicationQueues {
             return self.0.other_queues.remove_entries(queue, incarnation, seqs);
         }
         if let Some(log) = self.0.log(queue, incarnation) {
-            log.ack(&self.0.context, seqs, 0);
+            log.remove_entries(&self.0.context, seqs);
         }
         Box::pin(async { Ok(()) })
     }
