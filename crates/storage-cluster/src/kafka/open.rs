@@ -29,7 +29,7 @@ use super::format::{
 use super::health::KafkaHealth;
 use super::heartbeat::{Heartbeat, announce};
 use super::log::KafkaLog;
-use super::reader::{LogReader, kafka_offset};
+use super::reader::{LogReader, is_will, kafka_offset};
 use super::scan::{StoredRecord, open_consumer, scan_topic};
 use super::tables::Tables;
 use super::writer::LogWriter;
@@ -432,7 +432,10 @@ impl Startup {
                 }
                 RecordKind::Retaining if is_unwritten => {
                     let item = decode_messages(kind, payload)?;
-                    tables.add_recovered(at.offset, retained_rows(payload, item.batch())?);
+                    // As in `LogReader::is_void`, a dead node's messages count, but not its Wills.
+                    if is_valid || !is_will(item.batch()) {
+                        tables.add_recovered(at.offset, retained_rows(payload, item.batch())?);
+                    }
                 }
                 RecordKind::Direct | RecordKind::Moved if is_after_commit && is_valid => {
                     if let LogItem::Direct { deliveries, .. } = decode_messages(kind, payload)? {

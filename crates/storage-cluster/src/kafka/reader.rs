@@ -203,7 +203,7 @@ impl LogReader {
     }
 }
 
-fn is_will(batch: &Batch) -> bool {
+pub(super) fn is_will(batch: &Batch) -> bool {
     batch.views().all(|view| view.kind == Kind::Will)
 }
 

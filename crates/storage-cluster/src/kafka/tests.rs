@@ -4,14 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sluice_storage::{
-    AppendOutcome, Durability, LogConsumer, LogItem, MessageRef, PublishLog, Table,
+    AppendOutcome, BatchBuilder, Durability, Kind, LogConsumer, LogItem, MessageRef, MessageView,
+    PublishLog, Table,
 };
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, text};
 
+use super::blocking_writer::{BlockingWriter, OutgoingRecord};
+use super::format::{RecordHeader, RecordKind, encode_retaining};
 use super::{Kafka, KafkaSettings};
 use crate::KafkaConfig;
 
@@ -27,6 +31,11 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
+        Self::with_log(Vec::new()).await
+    }
+
+    /// Starts a node whose log already contains these records.
+    async fn with_log(records: Vec<(RecordHeader, Vec<u8>)>) -> Self {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         let mut config =
             KafkaConfig { servers: mock.bootstrap_servers(), ..KafkaConfig::default() };
@@ -38,7 +47,17 @@ impl Fixture {
         for topic in tables.into_iter().chain([&topics.log, &topics.state]) {
             mock.create_topic(&settings.topic_name(topic), 1, 1).expect("creates a topic");
         }
-        let opened = tokio::task::spawn_blocking(move || Kafka::open(settings)).await;
+        let open = move || {
+            for (header, payload) in records {
+                let topic = settings.topic_name(&settings.config.topics.log);
+                let (key, payload) = (Bytes::new(), Some(payload));
+                let record = OutgoingRecord { topic, partition: 0, key, payload, header };
+                let mut writer = BlockingWriter::new(settings.state_producer(), Arc::default());
+                writer.write(&[record], &|| false)?;
+            }
+            Kafka::open(settings)
+        };
+        let opened = tokio::task::spawn_blocking(open).await;
         let kafka = opened.expect("no panic").expect("opens");
         let log = kafka.log();
         Self { mock, kafka, log, outcomes: Arc::default(), last_ticket: 0 }
@@ -170,5 +189,24 @@ async fn only_the_record_that_is_too_large_is_rejected() {
     fixture.outcomes.stored(before).await;
     assert_eq!(fixture.outcomes.outcome(large).await, AppendOutcome::NotStored);
     fixture.outcomes.stored(after).await;
+    fixture.stop().await;
+}
+
+/// A starting node must come to the same retained messages as the nodes that are running.
+#[tokio::test]
+async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
+    let example = batch_of("p", &["text"], None);
+    let record = |kind| {
+        let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), 1);
+        batch.push(&MessageView { kind, retain: true, ..example.view(0) });
+        // No member of the cluster has this run.
+        let header = RecordHeader { kind: RecordKind::Retaining, writer: 7, number: 0 };
+        (header, encode_retaining(&[0], &batch.finish()))
+    };
+    let fixture = Fixture::with_log(vec![record(Kind::Publish), record(Kind::Will)]).await;
+    // After its next commit, the node would copy these rows to the topic of retained messages.
+    let rows = fixture.kafka.log.tables.unwritten.lock().after_commit.clone();
+    let positions: Vec<u64> = rows.iter().map(|(position, _)| *position).collect();
+    assert_eq!(positions, [1], "the Will at position 2 has no effect");
     fixture.stop().await;
 }
