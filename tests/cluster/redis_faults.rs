@@ -125,6 +125,29 @@ async fn an_acknowledgement_waits_until_the_scripts_can_be_loaded() {
     wait_until("the second acknowledgement", async || texts(&*queues, &queue).await == ["2"]).await;
 }
 
+#[tokio::test]
+async fn a_removal_returns_only_after_redis_has_executed_it() {
+    let server = RedisServer::start();
+    let settings = RedisSettings { read_timeout: Duration::from_secs(60), ..server.settings() };
+    let redis = Redis::connect(settings).await.unwrap();
+    let (queue, queues) = (client("c"), redis.queues());
+    fill(&redis, &queue, 3).await;
+    // This opens the connection for removals.
+    queues.remove_entries(&queue, 1, &[1]).await.unwrap();
+    server.command(&["SCRIPT", "FLUSH"]);
+    server.command(&["ACL", "SETUSER", "default", "-script"]);
+    let mut removal = queues.remove_entries(&queue, 1, &[2]);
+    let is_refused = async || server.command(&["INFO", "errorstats"]).contains("NOPERM");
+    tokio::select! {
+        biased;
+        result = &mut removal => panic!("the removal has returned too early: {result:?}"),
+        () = wait_until("a refused script", is_refused) => {}
+    }
+    server.command(&["ACL", "SETUSER", "default", "+script"]);
+    removal.await.unwrap();
+    assert_eq!(texts(&*queues, &queue).await, ["2"]);
+}
+
 /// STO-6, TOP-11: each client id has its own queue, and leaves no key in Redis after its
 /// session has ended.
 #[tokio::test]

@@ -494,7 +494,10 @@ async fn handle_replies(
     let mut needs_scripts = false;
     let mut error = None;
     for (call, value) in answered {
+        let is_barrier = matches!(call.operation, Operation::Barrier);
         match Reply::new(value) {
+            // A barrier must not overtake an earlier call that has to be sent again.
+            Reply::Value(_) if is_barrier && !to_retry.is_empty() => to_retry.push(call),
             Reply::Value(value) => call.complete(value, &shards.open_queues),
             Reply::Failed(error) => call.fail(error),
             Reply::NoScript => {
