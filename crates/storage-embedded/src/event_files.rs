@@ -125,7 +125,11 @@ impl Files {
     }
 
     fn read_file(&self, number: u64, start: u64) -> io::Result<Vec<StoredEvent>> {
-        let mut file = File::open(self.path(number))?;
+        let mut file = match File::open(self.path(number)) {
+            // `append` may have deleted the file since it was listed.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            file => file?,
+        };
         file.seek(SeekFrom::Start(start))?;
         let mut reader = BufReader::new(file);
         let (mut events, mut offset, mut line) = (Vec::new(), start, Vec::new());
@@ -195,5 +199,15 @@ mod tests {
         }
         assert_eq!(found.last().unwrap(), "event 39");
         assert!((8..=16).contains(&found.len()), "{found:?}");
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_deleted_during_a_read_is_skipped() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = EventFiles::new(folder.path(), "clients", 1 << 20);
+        log.append(vec!["a".into()]).await.unwrap();
+        // A broken link is listed, but cannot be opened.
+        std::os::unix::fs::symlink("deleted", log.0.path(0)).unwrap();
+        assert_eq!(texts(&log.read(0).await.unwrap()), ["a"]);
     }
 }
