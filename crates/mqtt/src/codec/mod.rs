@@ -21,9 +21,7 @@ mod reader;
 mod writer;
 
 pub use decode::decode;
-pub use encode::{
-    EncodeLimits, EncodedHeader, PublishHeader, connack_v3_code, encode, encode_ack, encode_within,
-};
+pub use encode::{EncodeLimits, PublishHeader, connack_v3_code, encode, encode_ack, encode_within};
 pub use error::{DecodeError, DecodeErrorKind, EncodeError};
 pub use forwarded::{ForwardedProperty, forwarded_properties, put_forwarded_property};
 pub use frame::{

@@ -9,7 +9,7 @@ mod publish;
 
 pub use ack::encode_ack;
 pub use connack::connack_v3_code;
-pub use publish::{EncodedHeader, PublishHeader};
+pub use publish::PublishHeader;
 
 use super::frame::{MAX_PACKET_SIZE, PacketType};
 use super::writer::{put_packet, put_text_property, put_user_properties};

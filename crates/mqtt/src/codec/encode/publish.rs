@@ -33,14 +33,6 @@ pub struct PublishHeader<'a> {
     pub payload_len: usize,
 }
 
-/// The layout of an encoded header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EncodedHeader {
-    pub len: usize,
-    /// Offset of the packet id. `None` at QoS 0.
-    pub packet_id_at: Option<usize>,
-}
-
 struct Lengths {
     properties: usize,
     /// The value of Remaining Length.
@@ -79,7 +71,7 @@ impl<'a> PublishHeader<'a> {
     ///
     /// If it fails, `out` is not changed. For a packet from a decoder, it never fails.
     #[inline]
-    pub fn encode(&self, out: &mut Vec<u8>) -> Result<EncodedHeader, EncodeError> {
+    pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let topic_len = u16::try_from(self.topic.len()).map_err(|_| EncodeError::FieldTooLong)?;
         if self.subscription_ids.iter().any(|id| *id == 0 || *id > MAX_VARINT) {
             return Err(EncodeError::SubscriptionId);
@@ -92,15 +84,12 @@ impl<'a> PublishHeader<'a> {
         if remaining > MAX_VARINT {
             return Err(too_large);
         }
-        let start = out.len();
         out.reserve(lengths.fixed_header + lengths.remaining - self.payload_len);
         out.push(self.first_byte());
         put_varint(out, remaining);
         put_u16(out, topic_len);
         out.extend_from_slice(self.topic.as_bytes());
-        let mut packet_id_at = None;
         if self.qos.is_acknowledged() {
-            packet_id_at = Some(out.len() - start);
             put_u16(out, self.packet_id.map_or(0, PacketId::get));
         }
         if self.version.is_v5() {
@@ -113,7 +102,7 @@ impl<'a> PublishHeader<'a> {
             }
             out.extend_from_slice(self.properties);
         }
-        Ok(EncodedHeader { len: out.len() - start, packet_id_at })
+        Ok(())
     }
 
     fn first_byte(&self) -> u8 {

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use proptest::collection::vec;
-use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, proptest};
+use proptest::prelude::{ProptestConfig, any, prop_assert, prop_assert_eq, prop_oneof, proptest};
 use proptest::sample::Index;
 
 use super::arbitrary::{any_packet, peer, version};
@@ -175,7 +175,8 @@ proptest! {
     /// error, it also does so for any longer input.
     #[test]
     fn only_the_fixed_header_is_needed_to_check_a_packet(
-        bytes in vec(any::<u8>().prop_map(|byte| byte | 0x80), 0..6),
+        // A byte with the highest bit continues the Remaining Length, and any other byte ends it.
+        bytes in vec(prop_oneof![1 => 0..0x80_u8, 2 => 0x80..=0xff_u8], 0..6),
         more in vec(any::<u8>(), 1..20),
         version in proptest::option::of(version()),
         from in peer(),

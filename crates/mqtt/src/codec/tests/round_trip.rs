@@ -113,12 +113,10 @@ proptest! {
         let Packet::Publish(publish) = &packet else { return Ok(()) };
         let header = PublishHeader::of(publish, version);
         let mut frame = vec![0xAA; 3];
-        let encoded = header.encode(&mut frame).unwrap();
-        prop_assert_eq!(encoded.len, frame.len() - 3);
+        header.encode(&mut frame).unwrap();
         frame.drain(..3);
         frame.extend_from_slice(publish.payload);
         prop_assert_eq!(frame.len(), header.wire_len());
-        prop_assert_eq!(encoded.packet_id_at.is_some(), publish.qos.is_acknowledged());
         let read = decode(&frame, Some(version), Peer::Server).unwrap();
         prop_assert_eq!(read, Packet::Publish(publish.clone()));
     }
@@ -343,8 +341,8 @@ fn a_failed_encoding_does_not_change_the_buffer() {
     assert_eq!(header.encode(&mut out), Err(EncodeError::SubscriptionId));
     header.subscription_ids = &[];
     header.payload_len = 268_435_455 - 4;
-    let largest = header.encode(&mut out).unwrap();
-    assert_eq!(largest.len + header.payload_len, MAX_PACKET_SIZE as usize);
+    header.encode(&mut out).unwrap();
+    assert_eq!(out.len() - 3 + header.payload_len, MAX_PACKET_SIZE as usize);
     out.truncate(3);
     header.payload_len += 1;
     assert_eq!(header.encode(&mut out), Err(EncodeError::TooLarge { limit: MAX_PACKET_SIZE }));
