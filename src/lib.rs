@@ -3,7 +3,8 @@
 //!
 //! The crate `sluice_server` accepts connections, reads the packets of each client and writes their
 //! messages to the log. Then `sluice_routing` finds the recipients of each message, and
-//! `sluice_delivery` sends it to them. The modules of this crate combine them into a program:
+//! `sluice_delivery` sends it to them. The modules of this crate combine those crates into a
+//! program:
 //!
 //! * [`plan`] verifies the signed license that limits the throughput and the sessions of a cluster
 //! * [`admin`] serves health, metrics and the REST API over HTTP

@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_receiver_that_keeps_failing_is_a_problem() {
+    fn an_integration_that_keeps_failing_to_receive_is_a_problem() {
         let problem = |failure: Value| {
             let status = json!({
                 "state": "running", "receiveFailure": failure, "sent": 0, "skipped": 0,

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn page_sizes_are_limited() {
+    fn invalid_page_parameters_are_rejected() {
         for bad in [
             paging(0, 0, "ASC"),
             paging(1001, 0, "ASC"),

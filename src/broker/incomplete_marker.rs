@@ -1,5 +1,6 @@
-//! A row that exists while an import or the restore of a cluster is incomplete. Nodes refuse to
-//! start if they find it, because clients would find their sessions without their messages.
+//! A marker row in the settings table, which exists while an import or a cluster restore is
+//! incomplete. Nodes refuse to start if they find it, because clients would find their sessions
+//! without their messages.
 
 use std::sync::Arc;
 

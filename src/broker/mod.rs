@@ -199,9 +199,9 @@ impl Broker {
         health.set_listening(true);
         // Start monitoring only after the listeners. Otherwise, the first report would say that the
         // node is down.
-        let check = health.clone();
-        let running = Arc::clone(node.integrations());
-        let run = Arc::clone(&monitoring).run(move || check.problems(), move || running.statuses());
+        let (check, integrations) = (health.clone(), Arc::clone(node.integrations()));
+        let statuses = move || integrations.statuses();
+        let run = Arc::clone(&monitoring).run(move || check.problems(), statuses);
         background.push(task::spawn("monitoring", run));
         if let Some(interval) = config.system_topics_interval {
             let sessions = node.sessions();
@@ -243,8 +243,8 @@ impl Broker {
         })
     }
 
-    /// Stops everything immediately, because other nodes have taken over the sessions of this one.
-    /// After a restart, it joins the cluster as a new node.
+    /// Stops everything immediately, because other nodes have taken over this node's sessions.
+    /// After a restart, this node joins the cluster as a new member.
     fn abort(&self, reason: &str) -> BoxError {
         self.listeners.iter().chain(&self.background).for_each(JoinHandle::abort);
         self.node.abort();

@@ -23,8 +23,8 @@ use crate::config::{Config, EngineKind};
 /// The typical size of a history or audit log event on disk.
 const EVENT_BYTES: u64 = 250;
 
-// Besides those for the database and for HTTP connections, 180 of the reserved file descriptors are
-// needed for the log, listeners, the runtime and connections to an authentication service.
+// The reserved file descriptors must cover the database, HTTP connections, and another 180 for the
+// log, the listeners, the runtime and connections to an authentication service.
 const _: () = assert!(STATE_FILES + ADMIN_CONNECTIONS + 180 <= RESERVED_FILES);
 
 /// A function that describes the current problem of a component, or returns `None` if it is

@@ -30,9 +30,10 @@ fn send(path: &[u8], state: &str) -> io::Result<()> {
 /// How often systemd has to be notified. `None`: it does not monitor this process.
 pub(super) fn watchdog_interval() -> Option<Duration> {
     let number = |name| env::var(name).ok()?.parse::<u64>().ok();
-    let is_other = number("WATCHDOG_PID").is_some_and(|pid| pid != u64::from(std::process::id()));
+    let is_for_other_pid =
+        number("WATCHDOG_PID").is_some_and(|pid| pid != u64::from(std::process::id()));
     // systemd recommends half the watchdog timeout.
-    number("WATCHDOG_USEC").filter(|_| !is_other).map(|us| Duration::from_micros(us / 2))
+    number("WATCHDOG_USEC").filter(|_| !is_for_other_pid).map(|us| Duration::from_micros(us / 2))
 }
 
 /// Notifies systemd as long as the runtime that serves clients is responsive.
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_are_sent_to_paths_and_abstract_names() {
+    fn notifications_reach_pathname_and_abstract_sockets() {
         let folder = tempfile::tempdir().expect("a folder is created");
         let path = folder.path().join("notify").to_string_lossy().into_owned();
         let name = format!("sluice-test-{}", std::process::id());

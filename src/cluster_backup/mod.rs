@@ -94,6 +94,8 @@ impl ClusterBackups {
             self.write_queues(out, chunk)?;
             write_returned(out, returned, &groups)?;
         }
+        // This node must read to the end of the log to see all messages that members have returned
+        // to their groups.
         let end = self.export.log_end()?;
         self.wait_for(|| (self.export.read_to() < end).then(|| self.peers.node().to_string()))?;
         write_returned(out, returned, &groups)
@@ -108,8 +110,9 @@ impl ClusterBackups {
         Err(StorageError::Unavailable(text.into()).into())
     }
 
-    /// Waits until all nodes have committed the current end of the log, and returns that offset.
-    /// This includes failed nodes, until other nodes have taken over their work.
+    /// Waits until all nodes have committed the current end of the log, which means that the
+    /// messages before it are in their queues. Returns that offset. Also waits for failed nodes,
+    /// until other nodes have taken over their work.
     fn wait_until_queued(&self) -> Result<u64, StorageError> {
         let end = self.export.log_end()?;
         self.wait_for(|| {
@@ -126,7 +129,7 @@ impl ClusterBackups {
         let deadline = Instant::now() + PROCESSING_TIMEOUT + self.replica_lag;
         while let Some(node) = node_behind() {
             if Instant::now() > deadline {
-                let text = format!("node {node} has not queued its messages; try again later");
+                let text = format!("node {node} is still processing the log; try again later");
                 return Err(StorageError::Unavailable(text));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -164,8 +167,9 @@ impl ClusterBackups {
         let mut sessions = SessionQueues::new();
         self.write_table(out, Table::Sessions, |key, value| {
             let session = OfflineSession::from_row(value)?;
-            // The range has an upper end because an earlier release of `sluice import` assigned
-            // incarnations beyond the end of the log. Such sessions are not new.
+            // A session's incarnation is normally the log offset at which it began. But earlier
+            // versions of `sluice import` assigned incarnations beyond the end of the log. Such
+            // sessions are not new, so the range has an upper bound.
             let is_new = (below..self.export.read_to()).contains(&session.incarnation);
             if is_new || session.expiry_s == Some(0) {
                 return Ok(false);
@@ -189,11 +193,11 @@ impl ClusterBackups {
             let Some((queue, incarnation)) = sessions.get(&client_id) else { return Ok(false) };
             let is_current = SubscriptionRow::decode(value)?.incarnation == *incarnation;
             if is_current && filter.is_shared() {
-                let (number, name) = (group_hash(filter.as_str()), filter.as_str().into());
+                let (hash, name) = (group_hash(filter.as_str()), filter.as_str().into());
                 if queue.is_application() {
-                    groups.insert(number, QueueKey::ApplicationGroup(name));
+                    groups.insert(hash, QueueKey::ApplicationGroup(name));
                 } else {
-                    groups.entry(number).or_insert(QueueKey::DeviceGroup(name));
+                    groups.entry(hash).or_insert(QueueKey::DeviceGroup(name));
                 }
             }
             Ok(is_current)

@@ -85,7 +85,7 @@ const GROUPS: [(&str, &[Section]); 6] = [
         "Operation",
         &[
             ("HTTP server", &["server", "management"]),
-            ("Log and history", &["logging", "stats", "history"]),
+            ("Logging and history", &["logging", "stats", "history"]),
             ("Integrations", &["integrations"]),
             ("Process and shutdown", &["service", "actors"]),
         ],
@@ -123,7 +123,7 @@ fn every_comment_contains_the_actual_format_and_default() {
     assert_eq!((reader.errors, reader.warnings), (vec![], vec![]), "the defaults must be valid");
     let entries = schema().comments();
     for SettingComment { key, format, default, .. } in &entries {
-        assert_eq!(Some(format), reader.formats.get(key), "{key}: None if nothing reads it");
+        assert_eq!(Some(format), reader.formats.get(key), "{key} (None: no code reads it)");
         assert_eq!(default, &settings[key].text, "{key}");
     }
     assert_eq!(entries.len(), settings.len());
@@ -162,7 +162,7 @@ fn the_documentation_is_current() {
     let written = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         written == text,
-        "docs/configuration.md is not current: UPDATE_DOCS=1 cargo test documentation"
+        "docs/configuration.md is out of date; run `UPDATE_DOCS=1 cargo test documentation`"
     );
 }
 

@@ -1,8 +1,8 @@
 //! Builds one [`Config`], which contains the `Config` of each module, from the settings.
 //!
-//! `config/sluice.yml` documents each setting and contains its default. To follow a setting, search
-//! for its key in this module: it is read into a field of the `Config` of the module that uses it.
-//! The crate `sluice_settings` looks up the value in the file and the environment.
+//! `config/sluice.yml` documents each setting and contains its default. To find out where a setting
+//! is used, search for its key in `src/config`. Each setting is read into a field of one module's
+//! `Config`. The crate `sluice_settings` looks up the value in the file and the environment.
 
 mod kafka;
 mod listeners;
@@ -45,7 +45,7 @@ pub struct Config {
     pub system_topics_interval: Option<Duration>,
     /// The file with the signed plan, if there is one.
     pub plan_file: Option<PathBuf>,
-    /// The values of all settings, for operators.
+    /// The value and origin of every setting, with secrets redacted, for display to operators.
     pub settings: Arc<[EffectiveSetting]>,
 }
 

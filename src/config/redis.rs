@@ -6,7 +6,8 @@ use std::sync::Arc;
 use sluice_settings::{Reader, host_and_port, items};
 use sluice_storage_cluster::{RedisAddress, RedisKind, RedisSettings, RedisTls, Secret};
 
-/// The caller adds the queue limits, which come from other sections.
+/// Does not set the queue limits and the rate limits, which come from other sections. The broker
+/// adds them when it connects to Redis.
 pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
     let defaults = RedisSettings::default();
     let client_name = r.text("redis.standalone.clientName").map(str::to_owned);

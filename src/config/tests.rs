@@ -432,7 +432,7 @@ fn kafka_settings_of_tbmq_are_supported() {
 
 /// PAR-7, QTA-3: the error contains the key and the range.
 #[test]
-fn every_number_is_accepted_or_rejected_with_its_range() {
+fn an_invalid_number_is_rejected_with_the_allowed_range() {
     let loaded = load(None, &Env::new()).unwrap();
     let mut numbers = 0;
     for (key, setting) in schema().load(None, &Env::new()).unwrap().by_key {

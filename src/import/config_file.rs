@@ -56,7 +56,7 @@ impl ConfigFile {
         let text = file.as_ref().map(io::read_to_string).transpose().map_err(failed)?;
         let mut env = process_env();
         if path == Path::new(SERVICE_CONFIG_FILE) {
-            // The file is optional, and only root can read it.
+            // Ignore errors: the environment file is optional, and only root can read it.
             env.extend(variables(&fs::read_to_string(SERVICE_ENV_FILE).unwrap_or_default()));
         }
         let current = config::schema()
@@ -66,6 +66,7 @@ impl ConfigFile {
         Ok(Self { path, text, file, write_error, env, current, added, conflicts, access_conflicts })
     }
 
+    /// Whether this is the configuration file of the systemd service in the Debian package.
     pub(super) fn is_for_service(&self) -> bool {
         self.path == Path::new(SERVICE_CONFIG_FILE)
     }
@@ -74,7 +75,8 @@ impl ConfigFile {
     pub(super) fn merge(&mut self, imported: &[(String, String)]) {
         let mut imported: BTreeMap<String, String> = imported.iter().cloned().collect();
         let is_new = self.text.is_none();
-        // The default is a relative path, but Sluice must find the data from any working directory.
+        // The default data folder is a relative path. Make it absolute in a new file, so that
+        // Sluice finds the data from any working directory.
         if is_new
             && let Some(setting) = self.current.get_mut(DATA_FOLDER)
             && let Ok(folder) = std::path::absolute(&setting.text)
@@ -82,7 +84,8 @@ impl ConfigFile {
             setting.text = folder.display().to_string();
             imported.insert(DATA_FOLDER.into(), setting.text.clone());
         }
-        // A listener's own setting would override the imported one.
+        // A listener's own `allow_anonymous` would override the imported value, so it must be
+        // empty.
         if imported.get("security.allow-anonymous").is_some_and(|value| value == "false") {
             for key in self.current.keys().filter(|key| key.ends_with(".allow_anonymous")) {
                 imported.entry(key.clone()).or_default();
@@ -92,7 +95,8 @@ impl ConfigFile {
             let line = format!("{key}: {}", to_yaml(&value));
             match self.current.get(&key) {
                 Some(Setting { text, default, .. }) if *text == value => {
-                    // A new file must also work without the environment of this command.
+                    // Write the value to a new file even if an environment variable already sets
+                    // it. The variable is then no longer needed.
                     if is_new && (text != default || key == DATA_FOLDER) {
                         self.current.remove(&key);
                         self.added.push(line);
@@ -111,7 +115,8 @@ impl ConfigFile {
         }
     }
 
-    /// The environment variables with settings that the file does not contain.
+    /// The environment variables that must stay set, because the file does not contain their
+    /// values.
     pub(super) fn needed_variables(&self) -> Vec<String> {
         let names = self.current.values().filter_map(|setting| match &setting.origin {
             Origin::Env(names) => Some(names.clone()),
@@ -188,7 +193,7 @@ impl ConfigFile {
         })
     }
 
-    /// A new file belongs to the user who runs the broker.
+    /// Appends the settings. If the file is new, makes the user who runs the broker its owner.
     fn append(&self, mut file: &File, config: &Config) -> io::Result<()> {
         if self.text.is_none()
             && let Some(owner) = Owner::to_switch_to(&config.storage.embedded.path)
@@ -200,14 +205,14 @@ impl ConfigFile {
     }
 }
 
-/// Opens an existing file. Root follows only its own links, because another user could otherwise
-/// make it append to any file.
+/// Opens an existing file. When running as root, rejects a path with a symbolic link that another
+/// user owns. That user could otherwise make the import append to any file.
 fn open(path: &Path, append: bool) -> io::Result<File> {
     let link_owner =
         |path: &Path| path.symlink_metadata().ok().filter(|it| it.is_symlink()).map(|it| it.uid());
     let flags = if link_owner(path).is_some() { OFlags::empty() } else { OFlags::NOFOLLOW };
     if geteuid().is_root() && path.ancestors().filter_map(link_owner).any(|user| user != 0) {
-        return Err(io::Error::other("the path contains another user's link; give the real path"));
+        return Err(io::Error::other("the path contains another user's link; use the real path"));
     }
     OpenOptions::new().read(true).append(append).custom_flags(flags.bits().cast_signed()).open(path)
 }
@@ -221,7 +226,7 @@ fn changes_access(key: &str, own: &str, imported: &str) -> bool {
         "enabled" if key.starts_with("listener.") => imported == "false",
         "allow-anonymous" | "allow_anonymous" => imported != "true" && own != "false",
         "client_auth" => imported == "required",
-        // The operator may have copied the file to a folder that Sluice can read.
+        // Compare contents: the operator may have copied the file to a folder that Sluice can read.
         "ca_file" | "crl_file" => fs::read(own).ok() != fs::read(imported).ok(),
         "bind_address" => {
             !address(imported).is_some_and(|it| it.is_unspecified())
@@ -253,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_survive_being_written() {
+    fn values_round_trip_through_yaml() {
         for value in ["/a/b.pem", "a,b", "::", "a: b # c", "", "-", "${HOME}"] {
             let text = format!("listener.unix.path: {}", to_yaml(value));
             let settings =
@@ -263,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_variables_of_the_service_are_read() {
+    fn a_systemd_environment_file_is_parsed() {
         let found: Vec<_> = variables("# A=1\n\nB=x=y\n C = \"two words\"\n").collect();
         assert_eq!(found, [("B".into(), "x=y".into()), ("C".into(), "two words".into())]);
     }

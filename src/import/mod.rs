@@ -21,7 +21,7 @@ use report::Report;
 
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_CONFIG: u8 = 2;
-/// The configuration file without `--config`, in the current folder.
+/// The configuration file that is used if `--config` is not given, relative to the current folder.
 const DEFAULT_CONFIG_FILE: &str = "sluice.yml";
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -161,7 +161,7 @@ fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
     let config = match file.validate() {
         Ok(config) => config,
         Err(errors) => {
-            // The notes often explain the errors.
+            // The notes in the report often explain the errors.
             print(&report.preview())?;
             return Err(InvalidSettings { file: file.path.clone(), errors }.into());
         }
@@ -177,8 +177,9 @@ fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
     print(&(report.result(others) + &steps))
 }
 
-/// Stores the data on another thread, because that thread gives up root's permissions, which are
-/// still needed for the configuration file.
+/// Stores the data, and returns the names of the existing credentials that are not in the import.
+/// Uses a separate thread, because `broker::import` drops the root privileges of its thread. The
+/// calling thread still needs them to restore the configuration file after an error.
 fn store(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
     let thread = std::thread::spawn(move || broker::import(config, import, overwrite));
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

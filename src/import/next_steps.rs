@@ -23,7 +23,7 @@ const SERVICE_STATE_FOLDER: &str = "/var/lib/sluice";
 
 /// Permission bits for users who are neither the owner of a file nor in its group.
 const OTHERS_READ: u32 = 0o004;
-const OTHERS_ENTER: u32 = 0o001;
+const OTHERS_EXECUTE: u32 = 0o001;
 
 /// Returns what the operator has to do before Sluice can start. This is usually nothing.
 pub(super) fn preparation(file: &ConfigFile, config: &Config) -> String {
@@ -53,15 +53,15 @@ pub(super) fn preparation(file: &ConfigFile, config: &Config) -> String {
         let commands: BTreeSet<_> =
             files.iter().flat_map(|path| user.commands_to_allow(path)).collect();
         let heading = format!(
-            "Sluice runs as user {}, who cannot read all its files. Allow it (setfacl is in the \
-             package acl)",
+            "Sluice runs as user {}, who cannot read some of the files that it needs. Grant \
+             access with these commands (setfacl is in the acl package)",
             user.name
         );
         text += &section(&heading, &Vec::from_iter(commands));
         let links = files.iter().filter(|path| path.is_symlink());
         text += &section(
-            "After a renewal, these links point to new files. Repeat the commands for them in a \
-             deploy hook (certbot: a script in /etc/letsencrypt/renewal-hooks/deploy)",
+            "After a certificate renewal, these links point to new files. Run setfacl on the new \
+             files in a deploy hook (certbot: a script in /etc/letsencrypt/renewal-hooks/deploy)",
             &links.map(|path| path.display().to_string()).collect::<Vec<_>>(),
         );
     }
@@ -105,7 +105,7 @@ fn tls_files(config: &Config) -> Vec<PathBuf> {
 /// The user who runs the broker.
 struct User {
     owner: Owner,
-    /// The user ID, if `/etc/passwd` has no name for it.
+    /// The user name, or the numeric user ID if `/etc/passwd` has no entry for it.
     name: String,
     /// Supplementary groups, such as `ssl-cert`.
     groups: Vec<Gid>,
@@ -140,7 +140,7 @@ impl User {
         // Certificates are often links into another folder.
         let target = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
         let folders = file.ancestors().skip(1).chain(target.ancestors().skip(1));
-        let needed = folders.map(|folder| (folder, OTHERS_ENTER, 'x'));
+        let needed = folders.map(|folder| (folder, OTHERS_EXECUTE, 'x'));
         let lacks = |path: &Path, bit: u32| {
             fs::metadata(path).is_ok_and(|it| it.mode() & bit == 0 && it.uid() != self.owner.user)
         };

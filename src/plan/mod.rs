@@ -23,7 +23,7 @@ pub struct Plan {
     pub throughput: u32,
     /// Maximum number of sessions in the whole cluster. `None`: no limit.
     pub sessions: Option<u32>,
-    /// In seconds since the epoch.
+    /// In seconds since the Unix epoch.
     pub expires_at_s: u64,
 }
 

@@ -16,7 +16,7 @@ struct Header {
     alg: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     typ: Option<String>,
-    /// Extensions that a reader must support (RFC 7515 section 4.1.11). Sluice supports none.
+    /// Extensions that the verifier must support (RFC 7515 section 4.1.11). Sluice supports none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     crit: Option<Vec<String>>,
 }
@@ -43,7 +43,7 @@ pub(super) fn verify(token: &str, key: &PublicKey) -> Result<Plan, PlanError> {
     // Other algorithms are never tried. An attacker could otherwise use `none`, or HMAC with the
     // public key as its secret.
     if header.alg != "EdDSA" || header.crit.is_some() {
-        return Err(malformed("its header requires something other than EdDSA"));
+        return Err(malformed("it is not signed with EdDSA, or it requires an extension"));
     }
     let verified =
         UnparsedPublicKey::new(&ED25519, key.0).verify(signed.as_bytes(), &decode(signature)?);
