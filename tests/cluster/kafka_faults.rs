@@ -1,4 +1,4 @@
-//! Kafka hangs, or rejects a message.
+//! Kafka hangs, rejects a message, or loses a broker.
 
 use std::time::Duration;
 
@@ -215,4 +215,62 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
     broker.eventually("the dropped messages are counted", |broker| {
         broker.dropped("Delivery failed") == 3
     });
+}
+
+/// A topic that is created and configured while one of three Kafka brokers is down is as
+/// durable as the others.
+#[test]
+fn a_new_topic_gets_all_replicas_while_a_kafka_broker_is_down() {
+    const PREFIX: &str = "replicas.";
+    const MAX_BYTES: &str = "123456789";
+    if services().is_none() {
+        return;
+    }
+    let services = Services::start(&["--kafka", "3"]).unwrap();
+    let settings = services.settings().into_iter();
+    let broker = settings
+        .fold(Start::new(), |start, (name, value)| start.env(&name, value))
+        .env("TB_KAFKA_PREFIX", PREFIX)
+        .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
+        .allow_log("WARN")
+        .allow_log("Kafka")
+        .start();
+    let admin: AdminClient<DefaultClientContext> =
+        ClientConfig::new().set("bootstrap.servers", services.kafka()).create().unwrap();
+    let metadata = || admin.inner().fetch_metadata(None, Duration::from_secs(5)).ok();
+    services.control("kill", "kafka2");
+    broker.eventually("Kafka has noticed the failure", |_| {
+        metadata().is_some_and(|metadata| metadata.brokers().len() == 2)
+    });
+
+    let configuration = json!({
+        "topicFilters": ["t"],
+        "retention": { "maxBytes": MAX_BYTES.parse::<u64>().unwrap() },
+        "clientConfiguration": { "restEndpointUrl": "http://127.0.0.1:1/" },
+    });
+    let body = json!({ "name": "archive", "type": "HTTP", "configuration": configuration });
+    let operator = Operator::login(&broker);
+    broker.eventually("the integration is stored", |_| {
+        // After an attempt that was in doubt, the name may be taken.
+        operator.post("/api/integration?check=false", &body).status < 500
+    });
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let replication = || {
+        let metadata = metadata()?;
+        let is_queue = |name: &str| name.starts_with(&format!("{PREFIX}tbmq.msg.app."));
+        let topic = metadata.topics().iter().find(|topic| is_queue(topic.name()))?;
+        let resource = [ResourceSpecifier::Topic(topic.name())];
+        let found = runtime.block_on(admin.describe_configs(&resource, &AdminOptions::new()));
+        let found = found.ok()?.pop()?.ok()?;
+        let value = |name| found.get(name)?.value.clone();
+        let replicas = topic.partitions().first()?.replicas().len();
+        (value("retention.bytes")? == MAX_BYTES).then(|| (replicas, value("min.insync.replicas")))
+    };
+    let mut found = None;
+    broker.eventually("the topic has its retention", |_| {
+        found = replication();
+        found.is_some()
+    });
+    assert_eq!(found, Some((3, Some("2".to_owned()))));
 }
