@@ -11,11 +11,11 @@ use parking_lot::RwLock;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
-/// When [`follow_tokio`] was last called. This is only read if `FOLLOWS_TOKIO` is set, so that
+/// When `follow_tokio` was last called. This is only read if `FOLLOWS_TOKIO` is set, so that
 /// production code needs only one relaxed load.
 static START: RwLock<Option<Instant>> = RwLock::new(None);
 static FOLLOWS_TOKIO: AtomicBool = AtomicBool::new(false);
-/// The time that [`wall_ms`] returns right after a call of [`follow_tokio`].
+/// The time that [`wall_ms`] returns right after a call of `follow_tokio`.
 const START_MS: u64 = 1_700_000_000_000;
 /// How far [`expiry_ms`] may be ahead of [`steady_ms`]. Set by [`accept_forward_jump`].
 static EXPIRY_FORWARD_MS: AtomicI64 = AtomicI64::new(0);
@@ -76,6 +76,7 @@ pub fn accept_forward_jump(forward_ms: i64) {
 
 /// From now on, the wall clock follows Tokio's clock, starting at a fixed time. Each call starts
 /// again at this time, so that repeated simulations see the same times.
+#[cfg(feature = "test-util")]
 pub fn follow_tokio() {
     *START.write() = Some(Instant::now());
     FOLLOWS_TOKIO.store(true, Ordering::Relaxed);

@@ -94,6 +94,7 @@ impl DropCounters {
     }
 
     /// For tests: calls `call` while the lock is held.
+    #[cfg(feature = "test-util")]
     pub(super) fn while_locked<T>(&self, call: impl FnOnce() -> T) -> T {
         let _locked = self.0.lock();
         call()

@@ -301,7 +301,7 @@ pub(super) fn counters() -> &'static DropCounters {
 }
 
 /// For tests: enables the statistics, and calls `call` while all their locks are held.
-#[doc(hidden)]
+#[cfg(feature = "test-util")]
 pub fn while_locked<T>(call: impl FnOnce() -> T) -> T {
     ENABLED.store(true, Ordering::Relaxed);
     let _table = STATS.table.lock();

@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -64,7 +63,6 @@ struct Faults {
     /// The number of upcoming syncs that fail.
     syncs: u64,
     bytes_max: Option<u64>,
-    sync_delay: Duration,
     /// The power fails after this many more modifying operations, including syncs.
     crash_in: Option<u64>,
 }
@@ -290,11 +288,6 @@ impl SimDisk {
         self.state.lock().faults.bytes_max = bytes_max;
     }
 
-    /// Makes each sync block its thread for this long. Do not use it while Tokio's clock is paused.
-    pub fn slow_syncs(&self, delay: Duration) {
-        self.state.lock().faults.sync_delay = delay;
-    }
-
     /// The number of file syncs so far.
     pub fn syncs(&self) -> u64 {
         self.state.lock().syncs
@@ -423,10 +416,6 @@ impl DiskFile for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let delay = self.disk.state.lock().faults.sync_delay;
-        if !delay.is_zero() {
-            std::thread::sleep(delay);
-        }
         let mut state = self.disk.state.lock();
         state.tick();
         if state.faults.syncs > 0 {
