@@ -43,8 +43,29 @@ fn every_file_is_part_of_the_program() {
 }
 
 #[test]
-fn session_modules_have_no_import_cycles() {
-    assert_none(modules::import_cycles(&rust_files(&CODE), "crates/server/src/session"));
+fn modules_have_no_import_cycles() {
+    let files = rust_files(&CODE);
+    for folder in ["src", "crates/server/src", "crates/server/src/session"] {
+        assert_none(modules::import_cycles(&files, folder));
+    }
+}
+
+/// INV-8, for the modules whose crates depend on Tokio.
+#[test]
+fn pure_modules_use_neither_tokio_nor_a_clock() {
+    let pure = [
+        "crates/delivery/src/credit.rs",
+        "crates/delivery/src/packet_ids.rs",
+        "crates/delivery/src/watermark.rs",
+        "crates/routing/src/trie.rs",
+    ];
+    let mut files = rust_files(&CODE);
+    files.retain(|file| pure.contains(&file.path.as_str()));
+    assert_eq!(files.len(), pure.len());
+    for word in ["tokio", "clock", "Instant", "SystemTime"] {
+        let uses = |file: &Source| Some(file.error(file.code.find(word)?, word));
+        assert_none(files.iter().filter_map(uses).collect());
+    }
 }
 
 #[test]

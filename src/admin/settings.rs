@@ -5,14 +5,13 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
-use sluice_settings::{Origin, redact};
+use sluice_settings::{Origin, Schema, redact};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Api;
 use super::access::Viewer;
-use crate::config::schema;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(list))
@@ -59,5 +58,6 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<SettingsBody> {
             key: comment.key,
         })
     };
-    Json(SettingsBody { data: schema().comments().into_iter().filter_map(setting).collect() })
+    let comments = Schema::with(sluice_security::provider_settings()).comments();
+    Json(SettingsBody { data: comments.into_iter().filter_map(setting).collect() })
 }

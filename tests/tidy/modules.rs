@@ -75,8 +75,10 @@ fn path_attribute(before: &str) -> Option<&str> {
 /// Imports in tests do not count.
 pub(crate) fn import_cycles(files: &[Source], folder: &str) -> Vec<String> {
     let mut imports: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    let (_, in_crate) = folder.split_once("src/").unwrap_or(("", folder));
-    let absolute = format!("crate::{}::", in_crate.replace('/', "::"));
+    let absolute = match folder.split_once("src/") {
+        Some((_, module)) => format!("crate::{}::", module.replace('/', "::")),
+        None => "crate::".to_owned(),
+    };
     for file in files {
         let inner = file.path.strip_prefix(folder).and_then(|path| path.strip_prefix('/'));
         let Some(inner) = inner.filter(|inner| *inner != "mod.rs" && !inner.contains("test"))
