@@ -272,13 +272,7 @@ fn check(r: &mut Reader<'_>, config: &Config) {
             "the limit of the node must not be lower than that of one connection",
         );
     }
-    if config.storage.engine == EngineKind::Cluster && !cfg!(feature = "cluster") {
-        r.errors.push(
-            "storage.type is cluster, but this program was built without the cluster backend: \
-             build it with `cargo build --release --features cluster`, or use the Docker image"
-                .to_owned(),
-        );
-    }
+    r.errors.extend(check_engine(config.storage.engine, cfg!(feature = "cluster")).err());
     if config.storage.engine == EngineKind::Cluster
         && let Some((name, value)) = config.storage.kafka.setting_needing_openssl()
     {
@@ -288,4 +282,15 @@ fn check(r: &mut Reader<'_>, config: &Config) {
         ));
     }
     listeners::check(r, &config.listener, config.admin.bind);
+}
+
+pub(super) fn check_engine(engine: EngineKind, has_cluster_feature: bool) -> Result<(), String> {
+    if engine == EngineKind::Cluster && !has_cluster_feature {
+        return Err(
+            "storage.type is cluster, but this program was built without the cluster backend: \
+             build it with `cargo build --release --features cluster`, or use the Docker image"
+                .to_owned(),
+        );
+    }
+    Ok(())
 }

@@ -392,10 +392,11 @@ fn contradictory_settings_are_rejected() {
     );
 }
 
-#[cfg(not(feature = "cluster"))]
 #[test]
 fn a_cluster_requires_the_cargo_feature() {
-    assert_error("", &[("STORAGE_TYPE", "cluster")], &["storage.type", "--features cluster"]);
+    let error = modules::check_engine(EngineKind::Cluster, false).unwrap_err();
+    assert!(error.contains("storage.type") && error.contains("--features cluster"), "{error}");
+    assert_eq!(modules::check_engine(EngineKind::Embedded, false), Ok(()));
 }
 
 /// Values can contain escaped semicolons.

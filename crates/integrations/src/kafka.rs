@@ -188,6 +188,11 @@ impl KafkaTarget {
             }
         }
         match config.create_native_config() {
+            _ if !cfg!(feature = "kafka-tls") && needs_openssl(&config) => settings.error(
+                "clientConfiguration",
+                "TLS, SCRAM and OAUTHBEARER need OpenSSL, which this program was built without: \
+                 build it with `--features kafka-tls`, or use the Docker image",
+            ),
             Ok(_) => {}
             // The text of this error ends with the value, which may be a password or a key.
             Err(KafkaError::ClientConfig(_, reason, name, _)) => {
@@ -372,6 +377,13 @@ fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
     }
 }
 
+fn needs_openssl(config: &ClientConfig) -> bool {
+    let value = |name| config.get(name).unwrap_or_default().to_ascii_uppercase();
+    let mechanisms = [value("sasl.mechanism"), value("sasl.mechanisms")];
+    value("security.protocol").ends_with("SSL")
+        || mechanisms.iter().any(|name| name.starts_with("SCRAM-") || name == "OAUTHBEARER")
+}
+
 fn security_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
     let credentials = Credentials::read(settings);
     let has_ssl = settings.flag("clientConfiguration.ssl", false);
@@ -465,6 +477,24 @@ impl Target for KafkaTarget {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(not(feature = "kafka-tls"))]
+    #[test]
+    fn settings_that_need_openssl_name_the_cargo_feature() {
+        let credentials = json!({ "type": "basic", "username": "u", "password": "p" });
+        for mut client in [
+            json!({ "ssl": true }),
+            json!({ "saslMechanism": "SCRAM-SHA-256", "credentials": credentials }),
+            json!({ "otherProperties": { "sasl.mechanisms": "OAUTHBEARER" } }),
+        ] {
+            client["bootstrapServers"] = "localhost:9092".into();
+            client["topic"] = "t".into();
+            let configuration = json!({ "clientConfiguration": client });
+            let errors = crate::open("KAFKA", &configuration, &Permissions::default()).err();
+            let errors = errors.expect("it is refused");
+            assert!(errors[0].reason.contains("--features kafka-tls"), "{errors:?}");
+        }
+    }
 
     #[test]
     fn kafka_is_disabled_if_only_public_addresses_are_allowed() {
