@@ -198,7 +198,8 @@ fn open_seekable(path: &Path) -> Result<File> {
     if path != Path::new(STDIO) && path.is_file() {
         return File::open(path).map_err(file_error(path));
     }
-    let (mut source, folder) = (open(path)?, std::env::temp_dir());
+    let mut source = open(path)?;
+    let folder = std::env::temp_dir();
     let mut copy = tempfile::tempfile_in(&folder).map_err(file_error(&folder))?;
     io::copy(&mut source, &mut copy).and_then(|_| copy.rewind()).map_err(file_error(&folder))?;
     Ok(copy)

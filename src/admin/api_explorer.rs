@@ -50,7 +50,8 @@ fn extract(archive: &[u8], suffix: &str) -> Option<bytes::Bytes> {
             let header = u32_at(entry + 42)?;
             let start = header + 30 + u16_at(header + 26)? + u16_at(header + 28)?;
             let deflated = archive.get(start..start + u32_at(entry + 20)?)?;
-            let (crc, size) = (&crc_and_sizes[..4], &crc_and_sizes[8..]);
+            let crc = &crc_and_sizes[..4];
+            let size = &crc_and_sizes[8..];
             return Some([&GZIP_HEADER, deflated, crc, size].concat().into());
         }
         entry += 46 + name_length + u16_at(entry + 30)? + u16_at(entry + 32)?;

@@ -136,7 +136,8 @@ async fn change_password(
     let changed =
         security.change_own_password(address, &account.username, &current_password, &new_password);
     let tokens = changed.await?;
-    let (name, address) = (&account.username, address.map(|address| address.to_string()));
+    let name = &account.username;
+    let address = address.map(|address| address.to_string());
     api.sessions.history().record_change(name, address, "password changed", name);
     Ok(Json(tokens.into()))
 }

@@ -308,7 +308,8 @@ async fn session_page(
     responses((status = 200, body = SessionTotals)))]
 async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<SessionTotals>, ApiError> {
     let counted = blocking(api, move |api| {
-        let (mut connected, mut total) = (0, 0);
+        let mut connected = 0;
+        let mut total = 0;
         api.sessions.each_summary(&mut |view| {
             connected += usize::from(view.connected);
             total += 1;

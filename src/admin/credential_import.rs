@@ -109,7 +109,9 @@ async fn import(
     let columns = body.mapping.columns.iter().map(Column::kind);
     let columns = columns.collect::<Result<Vec<ColumnType>, ApiError>>()?;
     let lines = body.file.lines().enumerate().skip(usize::from(body.mapping.header));
-    let (mut numbers, mut credentials, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut credentials = Vec::new();
+    let mut errors = Vec::new();
     for (index, line) in lines.filter(|(_, line)| !line.trim().is_empty()) {
         let number = body.first_line.saturating_add(index);
         match body.mapping.credential(&columns, line) {
@@ -134,7 +136,9 @@ async fn import(
         let errors = errors_list.len();
         return Ok(Json(ImportResult { errors, errors_list, ..ImportResult::default() }));
     }
-    let (created, updated, unchanged) = (report.created, report.updated, report.unchanged);
+    let created = report.created;
+    let updated = report.updated;
+    let unchanged = report.unchanged;
     if !check_only && created + updated > 0 {
         by.log_change("credentials imported", &format!("{created} new, {updated} changed"));
     }

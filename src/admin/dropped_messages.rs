@@ -120,7 +120,8 @@ impl DroppedSearch {
         for row in rows {
             if self.matches(&row) {
                 counts[row.reason as usize] += row.count;
-                let (reason, direction) = (row.reason.text(), name_of(row.direction));
+                let reason = row.reason.text();
+                let direction = name_of(row.direction);
                 self.pager.push(entry_name(&[&row.client, &row.topic, reason, direction]), row);
             }
         }

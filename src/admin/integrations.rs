@@ -453,7 +453,8 @@ async fn list_dead_letters(
 }
 
 fn dead_letter_view(by: &Viewer, letter: &DeadLetter) -> DeadLetterView {
-    let (batch, message) = (letter.message.batch(), letter.message.view());
+    let batch = letter.message.batch();
+    let message = letter.message.view();
     let shown = &message.payload[..message.payload.len().min(SHOWN_PAYLOAD_BYTES)];
     DeadLetterView {
         number: letter.seq,

@@ -262,7 +262,8 @@ fn event(name: &str, data: &Value) -> Event {
 fn describe(message: &MessageRef) -> Value {
     let view = message.view();
     let shown = &view.payload[..view.payload.len().min(LIVE_PAYLOAD_BYTES)];
-    let (mut content_type, mut user) = (None, Vec::new());
+    let mut content_type = None;
+    let mut user = Vec::new();
     for property in forwarded_properties(view.properties) {
         match property {
             ForwardedProperty::ContentType(text) => content_type = Some(text),

@@ -31,7 +31,8 @@ pub(super) async fn prepare(
 }
 
 fn log_anonymous_access(config: &Config, authenticates: bool) {
-    let (listener, security) = (&config.listener, &config.security);
+    let listener = &config.listener;
+    let security = &config.security;
     let enabled = [
         (ListenerKind::Tcp, listener.tcp.is_some()),
         (ListenerKind::Ssl, listener.ssl.is_some()),

@@ -52,7 +52,8 @@ impl Cluster {
             blocking(move || Kafka::open(settings))
         };
         let kafka = waiting_for.when_available("Kafka", open_kafka).await?;
-        let (states, queues) = (redis.delivery_states(), redis.queues());
+        let states = redis.delivery_states();
+        let queues = redis.queues();
         let runtime = tokio::runtime::Handle::current();
         let applications =
             blocking(move || ApplicationLogs::open(kafka_settings, states, queues, runtime));

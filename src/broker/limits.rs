@@ -19,7 +19,8 @@ const DEVICE_LEASE_RETURN: Duration = Duration::from_secs(1);
 pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
     let total = &config.session.total_rate;
     let throughput = total.windows.as_ref().map(|windows| {
-        let (block_size, lease_return) = (total.block_size, total.lease_return);
+        let block_size = total.block_size;
+        let lease_return = total.lease_return;
         let settings = QuotaSettings::new(Purpose::Throughput, windows, block_size, lease_return);
         Quota::new(settings, Arc::clone(&stores.bucket))
     });

@@ -79,7 +79,8 @@ fn log_startup(config: &Config) {
         EngineKind::Embedded => std::path::absolute(folder).unwrap_or_else(|_| folder.clone()),
         EngineKind::Cluster => "Kafka and Redis".into(),
     };
-    let (version, node) = (env!("CARGO_PKG_VERSION"), &config.service.id);
+    let version = env!("CARGO_PKG_VERSION");
+    let node = &config.service.id;
     tracing::info!(version, %node, data = %data.display(), "starting sluice");
     tracing::info!(
         memory_bytes = config.service.memory_bytes,
@@ -125,7 +126,8 @@ impl Broker {
         };
         let startup = Startup::begin(&http, &config.admin, info.clone())?;
         let (engine, stores) = StorageEngine::open(&config, startup.waiting_for()).await?;
-        let (log, peers) = (Arc::clone(&stores.log), stores.peers.clone());
+        let log = Arc::clone(&stores.log);
+        let peers = stores.peers.clone();
         let node_config = config.clone();
         let loaded =
             tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
@@ -203,7 +205,8 @@ impl Broker {
         health.set_listening(true);
         // Start monitoring only after the listeners. Otherwise, the first report would say that the
         // node is down.
-        let (check, integrations) = (health.clone(), Arc::clone(node.integrations()));
+        let check = health.clone();
+        let integrations = Arc::clone(node.integrations());
         let statuses = move || integrations.statuses();
         let run = Arc::clone(&monitoring).run(move || check.problems(), statuses);
         background.push(task::spawn("monitoring", run));
@@ -221,7 +224,8 @@ impl Broker {
             let listener = listener.text();
             tracing::info!(listener, %address, "listening for MQTT connections");
         }
-        let (address, console) = (http.local_addr(), config.admin.console_url(http.local_addr()));
+        let address = http.local_addr();
+        let console = config.admin.console_url(http.local_addr());
         tracing::info!(%address, %console, "listening for HTTP requests");
         if let Some(interval) = systemd::watchdog_interval() {
             let run = systemd::run_watchdog(interval);

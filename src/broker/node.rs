@@ -139,7 +139,8 @@ impl LoadedNode {
             consumer,
             ..
         } = self;
-        let (slots, progress) = (Arc::clone(&dispatcher.slots), Arc::clone(&dispatcher.progress));
+        let slots = Arc::clone(&dispatcher.slots);
+        let progress = Arc::clone(&dispatcher.progress);
         let backlogs = Arc::clone(&dispatcher.backlogs);
         let limits = Arc::clone(&dispatcher.limits);
         GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;

@@ -193,7 +193,8 @@ impl ClusterBackups {
             let Some((queue, incarnation)) = sessions.get(&client_id) else { return Ok(false) };
             let is_current = SubscriptionRow::decode(value)?.incarnation == *incarnation;
             if is_current && filter.is_shared() {
-                let (hash, name) = (group_hash(filter.as_str()), filter.as_str().into());
+                let hash = group_hash(filter.as_str());
+                let name = filter.as_str().into();
                 if queue.is_application() {
                     groups.insert(hash, QueueKey::ApplicationGroup(name));
                 } else {

@@ -97,7 +97,8 @@ fn mqtt_tls(r: &mut Reader<'_>, section: &str, is_enabled: bool) -> TlsConfig {
         |text| {
             let identity = |item: &str| {
                 let (cert, key) = item.split_once(':')?;
-                let (cert_file, key_file) = (cert.trim().into(), key.trim().into());
+                let cert_file = cert.trim().into();
+                let key_file = key.trim().into();
                 Some(Identity { cert_file, key_file, key_password: key_password.clone() })
             };
             items(text).map(identity).collect::<Option<Vec<Identity>>>()

@@ -108,7 +108,8 @@ fn from_settings(settings: settings::Settings) -> Result<Loaded, ConfigErrors> {
     }
     let warnings = [settings.warnings, reader.warnings].concat();
     let effective = settings.by_key.into_iter().map(|(key, Setting { text, origin, default })| {
-        let (value, is_default) = (redact(&key, &text).to_owned(), text == default);
+        let value = redact(&key, &text).to_owned();
+        let is_default = text == default;
         EffectiveSetting { key, value, origin, is_default }
     });
     config.settings = effective.collect();

@@ -147,7 +147,8 @@ fn nodes(client: &mut Client, command: NodesCommand, output: &Output) -> Result<
 
 /// Shows how many clients are left, until there are none.
 fn wait_until_drained(client: &mut Client, name: &str, output: &Output) -> Result<()> {
-    let (mut shown, mut polls) = (None, 0);
+    let mut shown = None;
+    let mut polls = 0;
     while polls < MAX_POLLS_WITHOUT_DRAINING {
         let overview = client.get("/api/overview", &[])?;
         let mut nodes = overview["nodes"].as_array().into_iter().flatten();
@@ -226,7 +227,8 @@ fn list_all(
     columns: &[Column<'_>],
     output: &Output,
 ) -> Result<()> {
-    let (mut cursor, mut has_printed_header) = (None::<String>, false);
+    let mut cursor = None::<String>;
+    let mut has_printed_header = false;
     loop {
         let cursor_parameter = cursor.iter().map(|cursor| ("cursor", cursor.as_str()));
         let query: Vec<_> = query.iter().copied().chain(cursor_parameter).collect();

@@ -91,7 +91,8 @@ impl Outbox {
         // A retained replay may have been waiting for credit.
         let wake_waiters = state.watermark.is_writable() && std::mem::take(&mut state.has_waiters);
         let client = &state.settings().client_id;
-        let (acks, done) = (acks.len(), finished.len());
+        let acks = acks.len();
+        let done = finished.len();
         tracing::trace!(step = 12, %client, acks, done, "acknowledged");
         self.flush(state);
         self.store_reservation(reservation);

@@ -142,7 +142,8 @@ fn dispatch(outbox: &Outbox, dispatcher: usize) {
 
 /// Reads and acknowledges until all QoS 1 messages have arrived. QoS 0 messages may be dropped.
 fn session(outbox: &Outbox, socket: &TestSocket) {
-    let (mut unread, mut acknowledged) = (Vec::new(), 0);
+    let mut unread = Vec::new();
+    let mut acknowledged = 0;
     let mut next: BTreeMap<(bool, bool), u32> = BTreeMap::new();
     while acknowledged < DISPATCHERS * MESSAGES / 2 {
         socket.read(&mut unread);

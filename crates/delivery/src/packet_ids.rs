@@ -135,7 +135,8 @@ impl PacketIds {
         while self.get(first).is_some() {
             first = first.next();
         }
-        let (mut end, mut count) = (first.next(), 1);
+        let mut end = first.next();
+        let mut count = 1;
         while count < max_count && end != first && self.get(end).is_none() {
             end = end.next();
             count += 1;

@@ -58,7 +58,8 @@ impl WriteState {
                 direct.socket.try_write(&slices[..count])
             };
             let Ok(written @ 1..) = written else { break };
-            let (client, bytes) = (&self.settings().client_id, written);
+            let client = &self.settings().client_id;
+            let bytes = written;
             tracing::trace!(step = 11, %client, bytes, "writing at once");
             let released = out.advance(written);
             metrics::SENT_BYTES.add(released.sent as u64);

@@ -44,7 +44,8 @@ impl<'a, T> Batch<'a, T> {
         max_part: usize,
         prepare: impl Fn(&View<'a>) -> Result<Option<T>, String>,
     ) -> Self {
-        let (mut outcomes, mut items) = (Vec::with_capacity(messages.len()), Vec::new());
+        let mut outcomes = Vec::with_capacity(messages.len());
+        let mut items = Vec::new();
         for (index, message) in messages.iter().enumerate() {
             outcomes.push(match prepare(&View::new(message)) {
                 Ok(Some(content)) => {
@@ -111,7 +112,8 @@ impl<'a, T> Batch<'a, T> {
     /// with the same client and topic is unsent. Otherwise, the retry would deliver the older
     /// message last.
     fn with_known_outcomes(&self, error: TemporaryError) -> TemporaryError {
-        let (mut outcomes, mut unfinished) = (self.outcomes.clone(), HashSet::new());
+        let mut outcomes = self.outcomes.clone();
+        let mut unfinished = HashSet::new();
         for Item { message, index, .. } in &self.items {
             let key = (&message.client_id, &message.topic);
             match &outcomes[*index] {

@@ -89,7 +89,8 @@ impl FileTarget {
 
     /// Completes the file when it reaches its maximum age, unless it is complete by then.
     fn complete_later(&self, path: PathBuf) {
-        let (writer, max_file_age) = (Arc::downgrade(&self.writer), self.max_file_age);
+        let writer = Arc::downgrade(&self.writer);
+        let max_file_age = self.max_file_age;
         task::spawn("complete a file", async move {
             tokio::time::sleep(max_file_age).await;
             let Some(writer) = writer.upgrade() else { return };
@@ -214,7 +215,8 @@ fn complete(path: &Path) -> io::Result<()> {
 
 fn remove_unfinished_line(path: &Path) -> io::Result<()> {
     let mut reader = BufReader::new(OpenOptions::new().read(true).write(true).open(path)?);
-    let (mut complete_bytes, mut line) = (0, Vec::new());
+    let mut complete_bytes = 0;
+    let mut line = Vec::new();
     loop {
         line.clear();
         complete_bytes += match reader.read_until(b'\n', &mut line)? {

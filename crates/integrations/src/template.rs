@@ -23,7 +23,8 @@ pub(crate) enum Escape {
 
 impl Template {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let (mut parts, mut rest) = (Vec::new(), text);
+        let mut parts = Vec::new();
+        let mut rest = text;
         while let Some((before, after)) = rest.split_once("${") {
             let (expression, after) =
                 after.split_once('}').ok_or("an expression has no closing brace")?;

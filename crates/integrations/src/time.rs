@@ -6,7 +6,9 @@ const DAY_MS: u64 = 86_400_000;
 pub(crate) fn rfc3339(unix_ms: u64) -> String {
     let (year, month, day) = date(unix_ms / DAY_MS);
     let ms = unix_ms % DAY_MS;
-    let (hours, minutes, seconds) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
+    let hours = ms / 3_600_000;
+    let minutes = ms / 60_000 % 60;
+    let seconds = ms / 1000 % 60;
     format!("{year:04}-{month:02}-{day:02}T{hours:02}:{minutes:02}:{seconds:02}.{:03}Z", ms % 1000)
 }
 
@@ -16,7 +18,8 @@ fn date(days: u64) -> (u64, u64, u64) {
     const DAYS_IN_400_YEARS: u64 = 146_097;
     // Days since 0000-03-01.
     let days = days + 719_468;
-    let (era, day_of_era) = (days / DAYS_IN_400_YEARS, days % DAYS_IN_400_YEARS);
+    let era = days / DAYS_IN_400_YEARS;
+    let day_of_era = days % DAYS_IN_400_YEARS;
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524
         - day_of_era / (DAYS_IN_400_YEARS - 1))
         / 365;

@@ -49,7 +49,8 @@ impl RateWindows {
     /// One window for messages. Both numbers are raised to at least 1, and `seconds` is limited to
     /// a year.
     pub fn of_messages(limit: u64, seconds: u64) -> RateWindows {
-        let (limit, seconds) = (limit.max(1), seconds.clamp(1, SECONDS_MAX));
+        let limit = limit.max(1);
+        let seconds = seconds.clamp(1, SECONDS_MAX);
         RateWindows(Arc::from([RateWindow { limit, seconds, unit: Unit::Messages }]))
     }
 
@@ -72,7 +73,8 @@ fn window(text: &str) -> Option<RateWindow> {
         None => (Unit::Messages, text),
     };
     let (limit, seconds) = pair.split_once(':')?;
-    let (limit, seconds) = (number(limit)?, number(seconds)?);
+    let limit = number(limit)?;
+    let seconds = number(seconds)?;
     (seconds <= SECONDS_MAX).then_some(RateWindow { limit, seconds, unit })
 }
 

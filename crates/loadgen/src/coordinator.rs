@@ -123,7 +123,8 @@ impl Drop for StatusLine {
 fn wait_for_connections(run: &RunState, status: &mut StatusLine) -> Result<u64, String> {
     let total = run.plan.connections();
     let start_ns = run.now_ns();
-    let (mut last_done, mut last_progress_ns) = (0, start_ns);
+    let mut last_done = 0;
+    let mut last_progress_ns = start_ns;
     loop {
         let now_ns = run.now_ns();
         let sum = run.sum();
@@ -160,7 +161,8 @@ fn monitor_until(
     until_ns: u64,
     phase: &'static str,
 ) {
-    let (mut before, mut before_ns) = (run.sum(), run.now_ns());
+    let mut before = run.sum();
+    let mut before_ns = run.now_ns();
     loop {
         let now_ns = run.now_ns();
         if now_ns >= until_ns {
@@ -171,7 +173,8 @@ fn monitor_until(
         for process in &mut *processes {
             process.sample();
         }
-        let (sum, now_ns) = (run.sum(), run.now_ns());
+        let sum = run.sum();
+        let now_ns = run.now_ns();
         let span = (now_ns - before_ns) as f64 / 1e9;
         if span > 0.09 {
             let rate = |now: u64, then: u64| ((now - then) as f64 / span).round();
@@ -198,7 +201,8 @@ fn drain(run: &RunState, status: &mut StatusLine, window_to_ns: u64) -> u64 {
     // so do not finish at once.
     let earliest_ns = window_to_ns + 2 * START_DELAY_NS;
     loop {
-        let (now_ns, sum) = (run.now_ns(), run.sum());
+        let now_ns = run.now_ns();
+        let sum = run.sum();
         let messages = expected(run, &sum).saturating_sub(sum.received);
         let acks = if run.plan.args.qos > 0 {
             sum.sent.saturating_sub(sum.acked + sum.refused)

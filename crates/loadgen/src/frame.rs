@@ -172,7 +172,8 @@ impl ReceivedPublish<'_> {
         let word =
             |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         let long = |at: usize| (u64::from(word(at)) << 32) | u64::from(word(at + 4));
-        let (run_tag, publisher) = (word(0), word(4));
+        let run_tag = word(0);
+        let publisher = word(4);
         Some(Stamp { run_tag, publisher, sequence: long(8), sent_ns: long(16) })
     }
 }

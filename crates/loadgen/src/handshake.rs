@@ -87,7 +87,8 @@ pub(super) fn subscribe(plan: &Plan, filter: &str) -> Vec<u8> {
 pub(super) fn template(plan: &Plan, publisher: u32) -> Template {
     let topic = plan.topic(publisher);
     let payload = Bytes::from(random_bytes(plan.args.payload as usize));
-    let (topic_bytes, payload_bytes) = (topic.len(), payload.len());
+    let topic_bytes = topic.len();
+    let payload_bytes = payload.len();
     let level = qos(plan.args.qos);
     let pkid = u16::from(plan.args.qos > 0);
     let bytes = match plan.version {

@@ -57,7 +57,8 @@ pub fn run(args: BenchArgs) -> ExitCode {
 }
 
 fn run_and_print(args: BenchArgs) -> Result<ExitCode, String> {
-    let (json, strict) = (args.json, args.strict);
+    let json = args.json;
+    let strict = args.strict;
     let report = run_once(args)?;
     let text = if json {
         serde_json::to_string(&report).map_err(|error| error.to_string())? + "\n"

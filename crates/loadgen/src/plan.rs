@@ -98,7 +98,8 @@ impl Plan {
     }
 
     pub(super) fn topic(&self, publisher: u32) -> String {
-        let (prefix, tag) = (&self.args.topic_prefix, self.run_tag);
+        let prefix = &self.args.topic_prefix;
+        let tag = self.run_tag;
         match self.args.pattern {
             Pattern::FanOut => format!("{prefix}/{tag:08x}/all"),
             Pattern::P2p | Pattern::FanIn | Pattern::Idle | Pattern::Churn => {
@@ -126,7 +127,8 @@ impl Plan {
     }
 
     pub(super) fn client_id(&self, role: Role) -> String {
-        let (prefix, tag) = (&self.args.topic_prefix, self.run_tag);
+        let prefix = &self.args.topic_prefix;
+        let tag = self.run_tag;
         match role {
             Role::Publisher(n) => format!("{prefix}-{tag:08x}-p{n}"),
             Role::Subscriber(n) => format!("{prefix}-{tag:08x}-s{n}"),

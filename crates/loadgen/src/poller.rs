@@ -88,7 +88,8 @@ impl Poller {
     /// The events of the last [`Self::wait`].
     pub(super) fn events(&self) -> impl Iterator<Item = SocketEvents> {
         let convert = |event: &epoll::Event| {
-            let (flags, token) = (event.flags, event.data.u64());
+            let flags = event.flags;
+            let token = event.data.u64();
             let ends = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
             let ended = flags.intersects(ends);
             (token != TIMER).then_some(SocketEvents {

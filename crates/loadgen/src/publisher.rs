@@ -59,7 +59,8 @@ pub(super) struct Publisher {
 
 impl Publisher {
     pub(super) fn new(number: u32, run_tag: u32, template: Template) -> Publisher {
-        let (id_states, free) = (Vec::new(), VecDeque::new());
+        let id_states = Vec::new();
+        let free = VecDeque::new();
         Publisher { number, run_tag, template, sent: 0, due: 0, id_states, free }
     }
 
@@ -104,7 +105,8 @@ impl Publisher {
                 self.id_states[usize::from(id)] = IdState::Published(sent_ns);
                 Some(id)
             };
-            let (run_tag, publisher) = (self.run_tag, self.number);
+            let run_tag = self.run_tag;
+            let publisher = self.number;
             let stamp = Stamp { run_tag, publisher, sequence: self.sent, sent_ns };
             self.template.append(out, packet_id, stamp);
             self.sent += 1;

@@ -88,7 +88,9 @@ fn latency(histogram: &Histogram<u64>) -> Option<Latency> {
 
 impl Report {
     pub(super) fn new(run: &RunState, outcome: &Outcome) -> Report {
-        let (plan, args, totals) = (&run.plan, &run.plan.args, outcome.total);
+        let plan = &run.plan;
+        let args = &run.plan.args;
+        let totals = outcome.total;
         let per_second = |count: u64| count as f64 / args.secs as f64;
         let expected = expected(run, &totals);
         let lost = expected.saturating_sub(totals.received);
@@ -193,7 +195,8 @@ impl Report {
             totals.closed,
         )?;
         if totals.tls_full + totals.tls_resumed > 0 {
-            let (full, resumed) = (totals.tls_full, totals.tls_resumed);
+            let full = totals.tls_full;
+            let resumed = totals.tls_resumed;
             writeln!(out, "TLS handshakes   {full} full, {resumed} resumed")?;
         }
         if totals.downgrade > 0 {

@@ -213,7 +213,8 @@ impl<'a> Worker<'a> {
     }
 
     fn open(&mut self, id: u32, now_ns: u64) -> io::Result<()> {
-        let (plan, conn) = (&self.run.plan, &mut self.conns[id as usize]);
+        let plan = &self.run.plan;
+        let conn = &mut self.conns[id as usize];
         match conn.open(plan.target(conn.role), &plan.transport, now_ns) {
             Ok(socket) => {
                 self.opening += 1;
@@ -294,7 +295,8 @@ impl<'a> Worker<'a> {
 
     /// Sends CONNECT after the TLS and WebSocket handshakes. With `--no-mqtt`, disconnects instead.
     fn send_connect(&mut self, id: u32) -> io::Result<()> {
-        let (plan, conn) = (&self.run.plan, &mut self.conns[id as usize]);
+        let plan = &self.run.plan;
+        let conn = &mut self.conns[id as usize];
         self.state.tally.tls_resumed += u64::from(conn.resumed() == Some(true));
         self.state.tally.tls_full += u64::from(conn.resumed() == Some(false));
         if !plan.args.no_mqtt {

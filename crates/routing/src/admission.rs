@@ -74,7 +74,8 @@ impl QueueAdmission {
                     metrics::LIMITED_DEVICE.inc();
                     count_dropped(DropReason::RateLimits, slot, batch, copy);
                 }
-                let (copy, client_id) = (copy.clone(), slot.client_id().clone());
+                let copy = copy.clone();
+                let client_id = slot.client_id().clone();
                 self.refused.push(RefusedCopy { copy, decision, client_id });
             }
         }

@@ -117,7 +117,8 @@ impl ClusterRouting {
         let run = state.members.get(coordinator).map_or(0, |member| member.run);
         let coordinator = Arc::from(coordinator);
         if batch.view(decision.index as usize).qos.is_acknowledged() {
-            let (decision, batch) = (*decision, Arc::clone(batch));
+            let decision = *decision;
+            let batch = Arc::clone(batch);
             state.pending_picks.push_back(PendingPick {
                 decision,
                 batch,

@@ -158,7 +158,8 @@ impl Dispatcher {
         if entries.is_empty() {
             return Vec::new();
         }
-        let (queue, incarnation) = (queue_of(slot, view), view.incarnation);
+        let queue = queue_of(slot, view);
+        let incarnation = view.incarnation;
         let append = QueueAppend { queue, incarnation, entries };
         if self.is_remote(slot) {
             return self.keep_for_other_node(append);
@@ -234,8 +235,9 @@ impl Dispatcher {
         offers: Vec<Offer>,
     ) {
         let job = |offers: Vec<Offer>| {
-            let (dispatcher, batch, matches) =
-                (self.clone(), Arc::clone(batch), Arc::clone(matches));
+            let dispatcher = self.clone();
+            let batch = Arc::clone(batch);
+            let matches = Arc::clone(matches);
             move || {
                 let mut tokens = TokenReservation::UNLIMITED;
                 for Offer { recipient, slot, view } in offers {
@@ -255,7 +257,8 @@ impl Dispatcher {
             let group = copy.group?;
             let backlog = self.backlog_of(group)?;
             self.backlog_append_started(&backlog);
-            let (item, index) = (copy.item as usize, copy.index as usize);
+            let item = copy.item as usize;
+            let index = copy.index as usize;
             Some(BackloggedMessage { backlog, group, item, index })
         };
         copies.into_iter().filter_map(message).collect()
@@ -278,7 +281,8 @@ impl Dispatcher {
             return;
         }
         let write = |append: QueueAppend| {
-            let (slot, removals) = (self.slot_of(&append.queue), Removals::new());
+            let slot = self.slot_of(&append.queue);
+            let removals = Removals::new();
             QueueWrite { slot, append, live: true, removals }
         };
         let returned = self.enqueue(appends.into_iter().map(write).collect()).await;
@@ -361,7 +365,8 @@ impl Dispatcher {
             let QueueAppend { queue, incarnation, .. } = &writes[at].append;
             (at, self.queues.restore(queue, *incarnation))
         };
-        let (mut restored, mut appends) = (Vec::new(), Vec::new());
+        let mut restored = Vec::new();
+        let mut appends = Vec::new();
         for (at, restoring) in lost.into_iter().map(restore).collect::<Vec<_>>() {
             match restoring.await {
                 Ok(()) => {
@@ -471,7 +476,8 @@ impl Dispatcher {
             !is_returned && !self.is_replay(entry.source.position)
         });
         for entry in dropped {
-            let (reason, topic) = (DropReason::SessionEnded, entry.message.view().topic);
+            let reason = DropReason::SessionEnded;
+            let topic = entry.message.view().topic;
             let client = append.queue.name();
             sluice_telemetry::record_dropped(reason, Direction::Outbound, client, topic, 1);
         }
@@ -523,7 +529,8 @@ impl Dispatcher {
                 let indices: Vec<usize> = messages.iter().map(|message| message.index).collect();
                 let copies = messages.iter().map(|message| {
                     let source = MessageRef::new(Arc::clone(publishes), message.index);
-                    let (group, index) = (message.group, message.index as u32);
+                    let group = message.group;
+                    let index = message.index as u32;
                     let decision = GroupDecision { position, index, group };
                     self.backlog_copy(&source, CopyOrigin::Decided(decision))
                 });

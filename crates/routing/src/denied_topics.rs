@@ -53,7 +53,8 @@ impl DeniedTopics {
             return false;
         }
         let mut entries = self.entries.lock();
-        let (key, now) = (key(client_id, topic), Instant::now());
+        let key = key(client_id, topic);
+        let now = Instant::now();
         let is_denied = entries.get(&key).is_some_and(|expires| *expires > now);
         if !is_denied {
             entries.remove(&key);

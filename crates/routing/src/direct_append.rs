@@ -97,7 +97,8 @@ impl DirectAppend {
 
     fn start(&self, log: &dyn PublishLog) -> PendingAppend {
         let (sink, pending) = pending_append();
-        let (batch, copies) = (Arc::clone(&self.batch), Arc::clone(&self.copies));
+        let batch = Arc::clone(&self.batch);
+        let copies = Arc::clone(&self.copies);
         let Destination { queue, incarnation } = self.to.clone();
         log.append_direct(queue, incarnation, batch, copies, sink, 0);
         pending

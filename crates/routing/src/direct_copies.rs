@@ -290,7 +290,8 @@ impl Dispatcher {
             };
             let Some(backlog) = self.backlog_of(group) else {
                 // The group has no members any more.
-                let (reason, topic) = (DropReason::SessionEnded, entry.message.view().topic);
+                let reason = DropReason::SessionEnded;
+                let topic = entry.message.view().topic;
                 let client = queue.name();
                 sluice_telemetry::record_dropped(reason, Direction::Outbound, client, topic, 1);
                 continue;

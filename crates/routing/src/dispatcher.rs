@@ -134,7 +134,8 @@ impl Dispatcher {
             }
             for range in ranges_by_kind(&batch) {
                 let match_started = Instant::now();
-                let (items, found) = (range.clone(), Arc::make_mut(&mut matches));
+                let items = range.clone();
+                let found = Arc::make_mut(&mut matches);
                 messages += self.match_batch(&batch, items, found, &decisions, &mut matching).await;
                 metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
                 self.deliver(&batch, range, &matches, &mut decisions).await;
@@ -211,7 +212,8 @@ impl Dispatcher {
 
     /// Whether this record is a message to deliver: neither a PUBREL nor a duplicate.
     pub(super) fn is_new_message(&self, batch: &Batch, index: usize) -> bool {
-        let (view, publisher) = (batch.view(index), batch.publisher());
+        let view = batch.view(index);
+        let publisher = batch.publisher();
         // In a cluster, a record from an earlier connection may follow those from a later one.
         let slot = || {
             self.cluster.as_ref()?;

@@ -16,7 +16,8 @@ impl Subscriptions {
     /// Returns up to `limit` sessions with a subscription that matches the topic, and the number of
     /// all matching subscriptions.
     pub fn matching(&self, topic: &str, limit: usize) -> (Vec<SlotId>, usize) {
-        let (mut slots, mut members) = (Vec::new(), Vec::new());
+        let mut slots = Vec::new();
+        let mut members = Vec::new();
         self.read().index.matches(
             topic,
             &mut |subscriber| slots.push(subscriber.key),

@@ -91,7 +91,8 @@ impl GroupRedelivery {
         let mut plan = MovePlan::default();
         for (number, (message, group)) in messages.iter().enumerate() {
             let Some(backlog) = self.dispatcher.backlog_of(*group) else {
-                let (client, topic) = (client_id.as_str(), message.view().topic);
+                let client = client_id.as_str();
+                let topic = message.view().topic;
                 let reason = DropReason::SessionEnded;
                 sluice_telemetry::record_dropped(reason, Direction::Outbound, client, topic, 1);
                 continue;
@@ -287,7 +288,8 @@ impl GroupRedelivery {
                 }
             }
         }
-        let (queue, incarnation) = (&member.queue, member.incarnation);
+        let queue = &member.queue;
+        let incarnation = member.incarnation;
         let queues = &self.dispatcher.queues;
         let state = queues.open_with_epoch(queue, incarnation, member.epoch).await?;
         let _opened = OpenedQueue { queues: &**queues, member, sent_below: state.sent_below };
@@ -518,7 +520,8 @@ impl Dispatcher {
         message: &QueuedMessage,
         moved_from: MovedFrom,
     ) -> DirectCopy {
-        let (view, options) = (message.message.view(), &member.entry.options);
+        let view = message.message.view();
+        let options = &member.entry.options;
         let subscription_ids = match options.subscription_id {
             Some(id) => Arc::from([id]),
             None => Arc::clone(&self.no_subscription_ids),

@@ -96,7 +96,8 @@ impl Dispatcher {
             "matched");
         // If no member of a group can take the message, `pick_recipient` counts the drop.
         if copies == 0 && !has_group && self.counts_unmatched() && !self.is_replay(position) {
-            let (reason, client) = (DropReason::NoSubscribers, client.as_str());
+            let reason = DropReason::NoSubscribers;
+            let client = client.as_str();
             sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
         }
     }
@@ -195,7 +196,8 @@ impl Dispatcher {
             if decisions.is_decided(&decision) {
                 continue;
             }
-            let (item, index) = (items.len(), decision.index as usize);
+            let item = items.len();
+            let index = decision.index as usize;
             let view = batch.view(index);
             let mut recipient = GroupRecipient::Nobody;
             subscriptions.index.matches(view.topic, &mut |_| {}, &mut |group| {

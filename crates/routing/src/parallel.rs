@@ -29,7 +29,9 @@ pub(super) fn is_large_fan_out(recipients: usize, copies: usize) -> bool {
 
 /// Splits recipients into lists, one per job.
 pub(super) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
-    let (mut lists, mut list, mut cost) = (Vec::new(), Vec::new(), 0);
+    let mut lists = Vec::new();
+    let mut list = Vec::new();
+    let mut cost = 0;
     for recipient in recipients {
         cost += WRITE_COST + copies(&recipient);
         list.push(recipient);

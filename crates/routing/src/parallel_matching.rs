@@ -50,7 +50,8 @@ impl Dispatcher {
         matches.clear(self.slots.id_end());
         let parts = range.clone().step_by(part_len).map(|at| at..range.end.min(at + part_len));
         let start_job = |part| {
-            let (dispatcher, batch) = (self.clone(), Arc::clone(batch));
+            let dispatcher = self.clone();
+            let batch = Arc::clone(batch);
             let mut buffer = state.buffers.pop().unwrap_or_default();
             // Matching a part can be slow, and the worker threads must keep serving their
             // connections.
@@ -95,7 +96,8 @@ impl Dispatcher {
             }
         }
         matches.clear(0);
-        let (no_decisions, mut messages) = (Decisions::default(), 0);
+        let no_decisions = Decisions::default();
+        let mut messages = 0;
         for item in part {
             let (position, publishes) = publishes_at(batch, item);
             for index in 0..publishes.len() {

@@ -34,7 +34,8 @@ impl Fence {
     /// In the log, a fence is a batch without messages. The batch's `Publisher` holds the epoch,
     /// and its `incarnation` field holds `is_closed`.
     pub(super) fn encode(self) -> Arc<Batch> {
-        let (incarnation, epoch) = (u64::from(self.is_closed), self.epoch);
+        let incarnation = u64::from(self.is_closed);
+        let epoch = self.epoch;
         let fields = Publisher { client_id: ClientId::new(""), incarnation, epoch };
         BatchBuilder::new(Arc::new(fields), clock::wall_ms()).finish()
     }

@@ -121,8 +121,9 @@ impl QueueWriter {
         let bytes = memory_used(writes.iter().flat_map(|write| &write.append.entries));
         let mut state = self.state.lock();
         let number = state.first + state.batches.len() as u64;
-        let (log_offset, since, unstored_writes) =
-            (dispatcher.progress.routed_offset(), Instant::now(), writes.len());
+        let log_offset = dispatcher.progress.routed_offset();
+        let since = Instant::now();
+        let unstored_writes = writes.len();
         state.batches.push_back(PendingBatch { log_offset, since, unstored_writes, bytes });
         state.add_bytes(bytes as isize);
         for write in writes {
@@ -134,7 +135,8 @@ impl QueueWriter {
             if is_first {
                 let shard = dispatcher.queues.shard(&queue);
                 if state.schedule(shard, queue) {
-                    let (writer, dispatcher) = (Arc::clone(self), dispatcher.clone());
+                    let writer = Arc::clone(self);
+                    let dispatcher = dispatcher.clone();
                     task::spawn("queue writer", async move {
                         writer.write(&dispatcher, shard).await;
                     });
@@ -327,7 +329,8 @@ impl Pending {
 /// it.
 fn memory_used<'a>(copies: impl Iterator<Item = &'a QueueEntry>) -> usize {
     let mut batches: HashSet<*const Batch, ahash::RandomState> = HashSet::default();
-    let (mut last, mut bytes) = (std::ptr::null(), 0);
+    let mut last = std::ptr::null();
+    let mut bytes = 0;
     for copy in copies {
         let batch = Arc::as_ptr(copy.message.batch());
         if batch != last && batches.insert(batch) {

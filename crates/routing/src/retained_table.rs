@@ -318,7 +318,8 @@ impl TableObserver for RetainedTable {
             self.apply(position, row);
             return true;
         };
-        let (topic, publisher) = (message.view().topic, message.batch().publisher());
+        let topic = message.view().topic;
+        let publisher = message.batch().publisher();
         let is_later = |known: &Encoded| {
             decode(known).is_ok_and(|known| publisher.is_before(known.batch().publisher()))
         };

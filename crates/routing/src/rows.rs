@@ -30,7 +30,8 @@ struct SubscriptionFields {
 
 impl SubscriptionRow {
     pub fn key(client_id: &ClientId, filter: &TopicFilter) -> Bytes {
-        let (client, filter) = (client_id.as_str().as_bytes(), filter.as_str().as_bytes());
+        let client = client_id.as_str().as_bytes();
+        let filter = filter.as_str().as_bytes();
         let mut key = Vec::with_capacity(2 + client.len() + filter.len());
         key.extend_from_slice(&(client.len() as u16).to_be_bytes());
         key.extend_from_slice(client);

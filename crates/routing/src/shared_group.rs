@@ -219,7 +219,8 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
         let start = self.next.load(Ordering::Relaxed).min(self.members.len());
         for index in (start..self.members.len()).chain(0..start) {
             let Some(member) = &self.members[index] else { continue };
-            let (state, score) = (state(member), score(member));
+            let state = state(member);
+            let score = score(member);
             match state {
                 MemberState::Available => {
                     available.consider(score, index, member);
@@ -375,7 +376,8 @@ impl<K: Copy + Eq + Hash, E> Groups<K, E> {
         let group = self.find(filter)?;
         let members = &mut self.groups[group.0];
         let entry = members.leave(key)?;
-        let (removed, number) = (members.len() == 0, members.number);
+        let removed = members.len() == 0;
+        let number = members.number;
         if removed {
             self.by_number.remove(self.hasher.hash_one(number) as u32, group.0);
             self.by_filter.remove(self.hasher.hash_one(filter) as u32, group.0);

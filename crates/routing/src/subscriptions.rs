@@ -301,7 +301,8 @@ impl Default for Filters {
 impl Filters {
     /// Returns the number of bytes added.
     fn add(&mut self, filter: TopicFilter) -> u64 {
-        let (shared, bytes) = (filter.is_shared(), subscription_bytes(&filter));
+        let shared = filter.is_shared();
+        let bytes = subscription_bytes(&filter);
         if self.all.insert(filter, ()).is_some() {
             return 0;
         }
@@ -382,7 +383,8 @@ impl SubscriptionState {
             let (count, newest) = changes.by_filter.entry(filter.clone()).or_default();
             *count += 1;
             *newest = entry;
-            let (offset, generation) = (position.offset, changes.generation);
+            let offset = position.offset;
+            let generation = changes.generation;
             self.pending.push_back(PendingChange { offset, slot, generation, filter, entry });
         }
         self.update_metrics();

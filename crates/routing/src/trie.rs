@@ -239,7 +239,8 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
     }
 
     fn find_node(&self, filter: &[u8]) -> Option<u32> {
-        let (mut id, mut at) = (ROOT, 0);
+        let mut id = ROOT;
+        let mut at = 0;
         while at <= filter.len() {
             id = self.child(id, level_at(filter, at))?;
             let label = &self.nodes[id].label;
@@ -253,7 +254,8 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
 
     /// Returns the node for a wildcard filter, and creates it if necessary.
     fn ensure_node(&mut self, filter: &[u8]) -> u32 {
-        let (mut id, mut at) = (ROOT, 0);
+        let mut id = ROOT;
+        let mut at = 0;
         while at <= filter.len() {
             let rest = &filter[at..];
             let Some(child) = self.child(id, level_at(rest, 0)) else {

@@ -164,7 +164,8 @@ impl Security {
         if self.config.record_unauthorized {
             self.unauthorized.record(attempt, &error.detail, clock::wall_ms());
         }
-        let (client, detail) = (attempt.client_id, &error.detail);
+        let client = attempt.client_id;
+        let detail = &error.detail;
         if let Some(suppressed) = REJECTION_LOG.ready() {
             tracing::info!(client, detail, suppressed, "client rejected");
         } else {

@@ -94,7 +94,8 @@ pub struct Certificate {
 
 impl std::fmt::Debug for Basic {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (client_id, username) = (&self.client_id, &self.username);
+        let client_id = &self.client_id;
+        let username = &self.username;
         write!(f, "Basic({client_id:?}, {username:?})")
     }
 }

@@ -49,7 +49,8 @@ impl ImportedCredential {
         {
             return Some(error);
         }
-        let (publish, subscribe) = (self.publish.clone(), self.subscribe.clone());
+        let publish = self.publish.clone();
+        let subscribe = self.subscribe.clone();
         AuthRules { publish, subscribe, rules: self.rules.clone() }.invalid_reason()
     }
 }
@@ -88,7 +89,8 @@ impl Security {
         let _guard = self.writes.lock().await;
         let mut report = ImportReport::default();
         let mut changes: Vec<Change> = Vec::new();
-        let (mut positions, mut keys) = (HashMap::new(), HashSet::new());
+        let mut positions = HashMap::new();
+        let mut keys = HashSet::new();
         for (index, imported) in credentials.into_iter().enumerate() {
             match self.check_imported(imported).await {
                 Ok(change) => {
@@ -184,7 +186,8 @@ impl Security {
         source: Option<IpAddr>,
         changes: &mut [Change],
     ) -> Result<(), ManageError> {
-        let (mut passwords, mut hashes) = (Vec::new(), Vec::new());
+        let mut passwords = Vec::new();
+        let mut hashes = Vec::new();
         for change in changes {
             if let CredentialValue::Basic(basic) = &mut change.new.value
                 && let Some(password) = change.password.take()

@@ -78,7 +78,8 @@ impl Inner {
     fn insert(&mut self, credential: Arc<Credential>) {
         let key = credential.key();
         if let CredentialKey::CnExpression(pattern) = &key {
-            let (credential, pattern) = (Arc::clone(&credential), pattern.clone());
+            let credential = Arc::clone(&credential);
+            let pattern = pattern.clone();
             let compiled = OnceLock::new();
             self.expressions.push(Arc::new(RegexCredential { credential, pattern, compiled }));
         }

@@ -89,7 +89,8 @@ impl Security {
             (CredentialValue::Scram(new), CredentialValue::Scram(scram))
                 if new.rules == scram.rules =>
             {
-                let (scram, password) = (scram.clone(), password.to_owned());
+                let scram = scram.clone();
+                let password = password.to_owned();
                 let check = move || scram.matches_password(&password);
                 self.pool.run(None, check).await.unwrap_or(false)
             }

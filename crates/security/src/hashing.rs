@@ -159,7 +159,8 @@ impl Pool {
     }
 
     pub(super) async fn hash(&self, source: Source, password: &[u8]) -> Result<String, Busy> {
-        let (argon2, password) = (self.argon2.clone(), password.to_vec());
+        let argon2 = self.argon2.clone();
+        let password = password.to_vec();
         let hashed = self.run(source, move || hash_blocking(&argon2, &password)).await?;
         hashed.ok_or(Busy)
     }
@@ -207,7 +208,9 @@ impl Pool {
         if self.is_cached(&key) {
             return Ok(true);
         }
-        let (argon2, hash, password) = (self.argon2.clone(), hash.to_owned(), password.to_vec());
+        let argon2 = self.argon2.clone();
+        let hash = hash.to_owned();
+        let password = password.to_vec();
         let check = move || {
             let is_correct = verify_blocking(&hash, &password);
             if !is_correct && OtherHash::parse(&hash).is_some() {
@@ -341,7 +344,8 @@ pub(super) fn hash_error(hash: &str) -> Option<String> {
                 .into(),
         );
     };
-    let (memory, passes) = (params.m_cost(), params.t_cost());
+    let memory = params.m_cost();
+    let passes = params.t_cost();
     let cost = u64::from(memory) * u64::from(passes);
     let limit = limits::IMPORTED_HASH_KIB;
     (cost > limit).then(|| {

@@ -157,7 +157,8 @@ impl Security {
             collect(self.credentials.load(value));
         })?;
         self.tables.load(Table::Blocked, &mut |_, _, value| collect(self.blocked.load(value)))?;
-        let (accounts, providers) = (Arc::clone(&self.accounts), Arc::clone(&self.providers));
+        let accounts = Arc::clone(&self.accounts);
+        let providers = Arc::clone(&self.providers);
         let settings = SettingsObserver { accounts, providers, others };
         self.tables.load(Table::Settings, &mut |position, key, value| {
             collect(settings.set(key, Some(value)));

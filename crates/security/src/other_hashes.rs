@@ -51,7 +51,8 @@ impl OtherHash {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.strip_prefix('$')?.split('$').collect();
         let positive = |text: &str| text.parse().ok().filter(|number: &u32| *number > 0);
-        let (sha256, sha512) = (ScramHash::Sha256, ScramHash::Sha512);
+        let sha256 = ScramHash::Sha256;
+        let sha512 = ScramHash::Sha512;
         let digest = |function, position, salt, hash| {
             let salt_is_first = position == "prefix";
             Some(Self::Digest {

@@ -261,7 +261,8 @@ fn compile_client_events(
     if expressions.is_empty() && rules.is_empty() {
         return Ok(None);
     }
-    let (expressions, rules) = (Some(&*expressions), Some(&*rules));
+    let expressions = Some(&*expressions);
+    let rules = Some(&*rules);
     let compiled = DirectionRules::compile(expressions, rules, Operation::Subscribe, values)?;
     Ok(compiled.0.map(Box::new))
 }
@@ -282,7 +283,8 @@ impl DirectionRules {
                 ordered.push((rule.action, Levels::fill(&rule.filter, values)?));
             }
         }
-        let (mut filled, mut filters) = (Vec::new(), Vec::new());
+        let mut filled = Vec::new();
+        let mut filters = Vec::new();
         for text in expressions.unwrap_or_default() {
             filled.push(format!("^(?:{})$", values.fill(text, regex::escape)?));
             filters.extend(as_filter(text).map(|text| Levels::fill(&text, values)).transpose()?);

@@ -95,7 +95,8 @@ impl Verifier<Vec<u8>> for PublicKey {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> std::result::Result<(), Error> {
         let rsa = |parameters: &'static RsaParameters| match self.key.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => {
-                let (n, e) = (without_leading_zeros(n), without_leading_zeros(e));
+                let n = without_leading_zeros(n);
+                let e = without_leading_zeros(e);
                 RsaPublicKeyComponents { n, e }.verify(parameters, message, signature)
             }
             DecodingKeyKind::SecretOrDer(der) => {

@@ -13,7 +13,8 @@ enum Part {
 impl Template {
     /// Fails if a placeholder is not one of `names`. (`$` without a brace is plain text.)
     pub(super) fn parse(text: &str, names: &[&'static str]) -> Result<Self, String> {
-        let (mut parts, mut rest) = (Vec::new(), text);
+        let mut parts = Vec::new();
+        let mut rest = text;
         while let Some((before, after)) = rest.split_once("${") {
             let (name, after) =
                 after.split_once('}').ok_or("a placeholder has no closing brace")?;

@@ -174,7 +174,8 @@ fn ignored_variable(
     let name = variables(default).next()?;
     let value = env.get(name)?;
     (variables(text).next().is_none() && value != text).then(|| {
-        let (path, text) = (path.display(), redact(key, text));
+        let path = path.display();
+        let text = redact(key, text);
         format!("{name} has no effect, because {path} sets {key} to {text:?}")
     })
 }

@@ -273,7 +273,8 @@ impl Checkpointer {
     /// still valid.
     fn remove_expired(&self) -> Result<(), StorageError> {
         for (key, queue_number) in self.queues.take_pending_expiry_scans() {
-            let (mut cold, mut after) = (Vec::new(), 0);
+            let mut cold = Vec::new();
+            let mut after = 0;
             while cold.len() < MAX_SCAN_ENTRIES
                 && let Some((seqs, sources)) = self.queues.cold_after(&key, queue_number, after)
             {
@@ -281,7 +282,8 @@ impl Checkpointer {
                 let page =
                     PageRequest { queue_number, seqs: &seqs, sources, max_bytes: usize::MAX };
                 cold.extend(entries(&*self.projection, &page)?.into_iter().map(|(seq, entry)| {
-                    let (at_ms, qos) = (entry.expires_at_ms, entry.delivery.qos);
+                    let at_ms = entry.expires_at_ms;
+                    let qos = entry.delivery.qos;
                     Expiry { seq, at_ms, qos }
                 }));
             }
@@ -292,8 +294,10 @@ impl Checkpointer {
 
     /// Writes all changed queues. Returns whether anything was written.
     fn write_queues(&self, kind: CheckpointKind) -> Result<bool, StorageError> {
-        let (mut result, mut wrote) = (Ok(()), false);
-        let (mut changes, mut written) = (WriteBatch::default(), Vec::new());
+        let mut result = Ok(());
+        let mut wrote = false;
+        let mut changes = WriteBatch::default();
+        let mut written = Vec::new();
         let mut dirty = self.queues.take_dirty().into_iter().peekable();
         while let Some(key) = dirty.next() {
             self.add_queue(key, &mut changes, &mut written);
@@ -322,7 +326,8 @@ impl Checkpointer {
         let mut shard = self.queues.shard(&key);
         let Some(queue) = shard.queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
         queue.dirty = false;
-        let (number, below) = (queue.meta.number, queue.meta.next_seq);
+        let number = queue.meta.number;
+        let below = queue.meta.next_seq;
         let (ChunkChanges { chunks, list_changed, deleted }, delta) = queue.begin_batch(&log_range);
         let list = queue.chunks().list();
         // A short list of chunks is part of the queue record. A long one needs its own record.

@@ -180,8 +180,10 @@ pub(super) fn read_cold(
 ) -> Result<PageRead, StorageError> {
     let mut messages =
         MessageReader { shared_frames: Some(shared_frames), ..MessageReader::new(wal, projection) };
-    let (mut found, mut bytes) = (Vec::new(), 0);
-    let (mut end, mut damage) = (page.seqs.last().map_or(0, |last| last + 1), Vec::new());
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    let mut end = page.seqs.last().map_or(0, |last| last + 1);
+    let mut damage = Vec::new();
     for (seq, entry) in entries(projection, page)? {
         let Entry { location, delivery, subscription_ids, expires_at_ms, group } = entry;
         let message = match message(&mut messages, location) {

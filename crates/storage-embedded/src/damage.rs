@@ -25,7 +25,8 @@ impl Damage {
     /// Returns `None` if no damage has been found.
     pub(super) fn summary(&self) -> Option<String> {
         let records = self.records.lock();
-        let (first, count) = (records.first()?, records.len());
+        let first = records.first()?;
+        let count = records.len();
         Some(format!("{count} stored records cannot be read and were skipped; first: {first}"))
     }
 }

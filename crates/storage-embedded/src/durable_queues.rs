@@ -110,9 +110,10 @@ impl EmbeddedQueues {
             };
             // The semaphore is never closed.
             let _permit = self.reads.acquire().await;
-            let (wal, projection) = (self.wal.clone(), Arc::clone(&self.projection));
-            let (queues, shared_frames) =
-                (Arc::clone(&self.queues), Arc::clone(&self.shared_frames));
+            let wal = self.wal.clone();
+            let projection = Arc::clone(&self.projection);
+            let queues = Arc::clone(&self.queues);
+            let shared_frames = Arc::clone(&self.shared_frames);
             let owner = key.clone();
             let (messages, lost, damage) = self
                 .driver
@@ -205,7 +206,8 @@ fn unacknowledged(
 ) -> Result<(Vec<QueuedMessage>, Vec<u64>), StorageError> {
     let unacked = queues.unacknowledged(key, queue_number, seqs).ok_or(StorageError::Fenced)?;
     let mut found = found.into_iter().peekable();
-    let (mut page, mut lost) = (Vec::new(), Vec::new());
+    let mut page = Vec::new();
+    let mut lost = Vec::new();
     for (seq, received) in unacked.into_iter().take_while(|(seq, _)| *seq < end) {
         while found.next_if(|message| message.seq < seq).is_some() {}
         match found.next_if(|message| message.seq == seq) {

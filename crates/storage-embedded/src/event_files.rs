@@ -113,7 +113,8 @@ impl Files {
     }
 
     fn read(&self, after: u64) -> io::Result<Vec<StoredEvent>> {
-        let (after_number, after_offset) = (after >> OFFSET_BITS, after % (1 << OFFSET_BITS));
+        let after_number = after >> OFFSET_BITS;
+        let after_offset = after % (1 << OFFSET_BITS);
         for number in self.numbers()?.into_iter().filter(|number| *number >= after_number) {
             let start = if number == after_number { after_offset } else { 0 };
             let events = self.read_file(number, start)?;
@@ -132,7 +133,9 @@ impl Files {
         };
         file.seek(SeekFrom::Start(start))?;
         let mut reader = BufReader::new(file);
-        let (mut events, mut offset, mut line) = (Vec::new(), start, Vec::new());
+        let mut events = Vec::new();
+        let mut offset = start;
+        let mut line = Vec::new();
         while offset - start < PAGE_BYTES
             && reader.read_until(b'\n', &mut line)? > 0
             && line.ends_with(b"\n")

@@ -127,7 +127,9 @@ impl Feed {
         if state.next < state.front {
             return FeedRead::Lagging(state.next, state.front);
         }
-        let (mut items, mut bytes, mut messages) = (Vec::new(), 0, 0);
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        let mut messages = 0;
         while bytes < self.settings.batch_bytes && messages < self.settings.batch_messages {
             let retained =
                 matches!(state.ring.front(), Some(PendingItem { item: Item::Retained(_), .. }));

@@ -57,7 +57,8 @@ fn read_origin(
         0 => Ok(CopyOrigin::Retained),
         1 => {
             let position = Position { partition: 0, offset: reader.u64()? };
-            let (index, group) = (reader.u32()?, reader.u64()?);
+            let index = reader.u32()?;
+            let group = reader.u64()?;
             Ok(CopyOrigin::Decided(GroupDecision { position, index, group }))
         }
         tag @ (MOVED | MOVED_FROM_SAME_QUEUE) => {
@@ -68,7 +69,8 @@ fn read_origin(
             }
             let from =
                 previous.clone().ok_or_else(|| reader.damaged("a moved copy without a source"))?;
-            let (group, seq) = (reader.u64()?, reader.u64()?);
+            let group = reader.u64()?;
+            let seq = reader.u64()?;
             Ok(CopyOrigin::Moved(MovedFrom { from, seq, group }))
         }
         other => Err(reader.damaged(&format!("unknown origin {other}"))),
@@ -76,7 +78,9 @@ fn read_origin(
 }
 
 pub(super) fn read_id_range(reader: &mut FieldReader<'_>) -> Result<PacketIdRange, StorageError> {
-    let (first_seq, first_id, count) = (reader.u64()?, reader.u16()?, reader.u16()?);
+    let first_seq = reader.u64()?;
+    let first_id = reader.u16()?;
+    let count = reader.u16()?;
     let first_id = PacketId::new(first_id).ok_or_else(|| reader.damaged("packet id 0"))?;
     Ok(PacketIdRange { first_seq, first_id, count })
 }
@@ -251,9 +255,11 @@ pub(super) type DirectMetadata = (QueueKey, u64, Arc<[DirectCopy]>);
 pub(super) fn read_direct_frame(metadata: &[u8]) -> Result<DirectMetadata, StorageError> {
     let mut reader = open_record("direct frame", metadata)?;
     let (key, incarnation) = read_queue(&mut reader)?;
-    let (mut copies, mut previous) = (Vec::new(), None);
+    let mut copies = Vec::new();
+    let mut previous = None;
     while !reader.is_empty() {
-        let (delivery, subscription_ids) = (read_delivery(&mut reader)?, read_ids(&mut reader)?);
+        let delivery = read_delivery(&mut reader)?;
+        let subscription_ids = read_ids(&mut reader)?;
         let origin = read_origin(&mut reader, &mut previous)?;
         copies.push(DirectCopy { delivery, subscription_ids, origin });
     }

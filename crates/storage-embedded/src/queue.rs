@@ -362,7 +362,8 @@ impl Queue {
         if !(is_cold && are_new && is_in_log(&first, log_range)) {
             return None;
         }
-        let (first_seq, before) = (self.meta.next_seq, self.chunks.unstored_bytes());
+        let first_seq = self.meta.next_seq;
+        let before = self.chunks.unstored_bytes();
         // One entry is reused, to avoid changing a reference count for each message.
         let mut entry = Entry {
             location: MessageLocation::Pointer { offset: 0, index: 0 },
@@ -396,7 +397,8 @@ impl Queue {
     }
 
     pub(super) fn progress(&self) -> IntegrationProgress {
-        let (first_seq, next_seq) = (self.floor(), self.meta.next_seq);
+        let first_seq = self.floor();
+        let next_seq = self.meta.next_seq;
         let position = self.meta.sent_below.clamp(first_seq, next_seq);
         let unsent = self.meta.extents.iter().filter(|(end, _)| *end > position);
         let unsent_bytes =
@@ -576,7 +578,8 @@ impl Queue {
         max_messages: usize,
         max_bytes: usize,
     ) -> Vec<QueuedMessage> {
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         for seq in self.meta.unacked.above(after.max(self.hot_first - 1)).take(max_messages) {
             let Some(entry) = self.hot.get((seq - self.hot_first) as usize) else { break };
             bytes += entry.message.view().bytes();
@@ -606,13 +609,15 @@ impl Queue {
     /// Removes expired entries, and then the oldest ones above the limit. `cold` describes the
     /// entries that are not in memory.
     pub(super) fn expire(&mut self, cold: &[Expiry], now_ms: u64, limit: u64) -> CounterDelta {
-        let (mut delta, mut expired) = (CounterDelta::default(), Vec::new());
+        let mut delta = CounterDelta::default();
+        let mut expired = Vec::new();
         let hot = (self.hot_first..).zip(&self.hot).map(|(seq, entry)| Expiry {
             seq,
             at_ms: entry.expires_at_ms,
             qos: entry.delivery.qos,
         });
-        let (sent_below, mut seen) = (self.never_sent_from(), 0);
+        let sent_below = self.never_sent_from();
+        let mut seen = 0;
         self.expiries.restart();
         let cold = cold.iter().copied().filter(|entry| entry.seq < self.hot_first);
         for entry in cold.chain(hot).filter(|entry| self.meta.unacked.contains(entry.seq)) {
@@ -651,7 +656,8 @@ impl Queue {
     pub(super) fn begin_batch(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
         let mut delta = CounterDelta::default();
         self.pack(log_range, &mut delta);
-        let (before, mut chunks) = (self.chunks.unstored_bytes(), Vec::new());
+        let before = self.chunks.unstored_bytes();
+        let mut chunks = Vec::new();
         let mut put = |first, record| chunks.push((first, record));
         let deleted = self.chunks.write_unstored(&self.meta.unacked, &mut put);
         delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;

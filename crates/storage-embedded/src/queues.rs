@@ -314,7 +314,8 @@ impl Queues {
             delta.dropped = 0;
             queue.forget_trimmed();
         }
-        let (scan_due, queue_number) = (queue.take_scan_due(), queue.meta.number);
+        let scan_due = queue.take_scan_due();
+        let queue_number = queue.meta.number;
         drop(shard);
         self.apply_delta(&key, delta);
         if scan_due {
@@ -400,7 +401,8 @@ impl Queues {
             QueueLimit::Messages(limit) => limit / ACKED_DIVISOR,
             QueueLimit::Bytes(_) => ACKED_MAX,
         };
-        let (mut delta, mut is_due) = (CounterDelta::default(), false);
+        let mut delta = CounterDelta::default();
+        let mut is_due = false;
         self.modify(key, incarnation, |queue| {
             let before = queue.acked;
             delta = queue.ack(seqs, sent_below);
@@ -459,7 +461,8 @@ impl Queues {
         position: u64,
         log_range: &LogRange,
     ) -> bool {
-        let (mut delta, mut is_due) = (CounterDelta::default(), false);
+        let mut delta = CounterDelta::default();
+        let mut is_due = false;
         self.modify(key, incarnation, |queue| {
             let before = queue.acked;
             delta = queue.set_position(position, log_range);

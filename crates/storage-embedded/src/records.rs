@@ -187,7 +187,8 @@ fn read_chunks(
     reader: &mut FieldReader<'_>,
     count: usize,
 ) -> Result<VecDeque<Chunk>, StorageError> {
-    let (mut chunks, mut last) = (VecDeque::new(), Chunk { first: 0, min_offset: 0 });
+    let mut chunks = VecDeque::new();
+    let mut last = Chunk { first: 0, min_offset: 0 };
     while chunks.len() < count && !reader.is_empty() {
         last.first = last.first.saturating_add(reader.varint()?);
         last.min_offset = read_difference(reader, last.min_offset)?;

@@ -212,7 +212,8 @@ impl Checkpointer {
     /// `max_bytes` bytes are copied. Returns the number of bytes.
     fn copy(&self, left: &mut Vec<(u64, u32)>, max_bytes: u64) -> Result<u64, StorageError> {
         let mut messages = MessageReader::new(&self.wal, &*self.projection);
-        let (mut copied, mut changes) = (0, WriteBatch::default());
+        let mut copied = 0;
+        let mut changes = WriteBatch::default();
         while let Some((offset, _)) = left.last().copied()
             && copied < max_bytes
         {
@@ -272,7 +273,8 @@ impl Checkpointer {
         if relocated.at.is_none() {
             (relocated.added, relocated.needed) = (0, 0);
         }
-        let (mut found, mut read) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut read = 0;
         self.projection.scan(Space::Relocated, &relocated_key(from), &[], &mut |key, record| {
             found.push((relocated_offset(key)?, record.len() as u64));
             read += record.len();

@@ -81,7 +81,8 @@ pub(super) fn build(
     let state = checkpoint.state.clone();
     queues.set_replay_end(end);
     let feed = Arc::new(Feed::new(config.clone(), wal.incarnation(), committed, state, end));
-    let (synced, synced_to) = (Instant::now(), checkpoint.applied);
+    let synced = Instant::now();
+    let synced_to = checkpoint.applied;
     let replay_from = checkpoint.applied.min(checkpoint.committed);
     let retention = Retention::new(replay_from, projection.bytes(Space::Relocated));
     let progress = Progress { last: checkpoint, synced, synced_to, unsynced: false, retention };

@@ -198,7 +198,9 @@ impl Batch {
         let mut reader = FieldReader::open("batch", &body, BATCH_VERSION)?;
         reader.u8()?;
         let id_len = reader.u16()?;
-        let (incarnation, epoch, received_at_ms) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        let incarnation = reader.u64()?;
+        let epoch = reader.u64()?;
+        let received_at_ms = reader.u64()?;
         let client_id = ClientId::new(read_text(&mut reader, id_len)?);
         let mut entries = Vec::new();
         while !reader.is_empty() {
@@ -332,7 +334,8 @@ impl BatchBuilder {
         };
         flags |= if message.expiry_s.is_some() { EXPIRES } else { 0 };
         let packet_id = message.packet_id.map_or(0, PacketId::get);
-        let (topic_len, properties_len) = (message.topic.len(), message.properties.len());
+        let topic_len = message.topic.len();
+        let properties_len = message.properties.len();
         self.body.push(flags);
         self.body.extend_from_slice(&packet_id.to_le_bytes());
         if let Some(expiry_s) = message.expiry_s {
@@ -402,8 +405,9 @@ impl Entry {
         }
         let packet_id = reader.u16()?;
         let expiry_s = if flags & EXPIRES != 0 { reader.u32()? } else { 0 };
-        let (topic_len, properties_len, payload_len) =
-            (reader.u16()?, reader.u32()?, reader.u32()?);
+        let topic_len = reader.u16()?;
+        let properties_len = reader.u32()?;
+        let payload_len = reader.u32()?;
         let topic_at = (batch_len - reader.len()) as u32;
         read_text(reader, topic_len)?;
         reader.take(properties_len as usize)?;

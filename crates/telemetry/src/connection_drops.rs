@@ -59,7 +59,8 @@ impl ConnectionDrops {
         if self.0.len() >= COUNTERS_PER_CONNECTION {
             return false;
         }
-        let (client, topic) = (client.into(), topic.into());
+        let client = client.into();
+        let topic = topic.into();
         let counter = Arc::new(DropCounter { client, topic, reason, count: AtomicU64::new(1) });
         let is_added = drop_stats::counters().add(&counter);
         if is_added {

@@ -81,10 +81,13 @@ impl DroppedRow {
             "out" => Direction::Outbound,
             _ => return None,
         };
-        let (client, topic) = (fields.next()?.into(), fields.next()?.into());
+        let client = fields.next()?.into();
+        let topic = fields.next()?.into();
         let value = std::str::from_utf8(value).ok()?;
         let mut numbers = value.split(' ').map_while(|number| number.parse().ok());
-        let (count, first_ms, last_ms) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        let count = numbers.next()?;
+        let first_ms = numbers.next()?;
+        let last_ms = numbers.next()?;
         Some(Self { client, topic, reason, direction, count, first_ms, last_ms })
     }
 }
@@ -127,7 +130,8 @@ impl RowTotals {
 
     fn row(&self, client: &str, topic: &str, (reason, direction): DropKind) -> DroppedRow {
         let RowTotals { count, first_ms, last_ms } = *self;
-        let (client, topic) = (client.into(), topic.into());
+        let client = client.into();
+        let topic = topic.into();
         DroppedRow { client, topic, reason, direction, count, first_ms, last_ms }
     }
 }
@@ -200,8 +204,10 @@ impl DropStats {
             }
         }
         self.counters.take(|counter, count| {
-            let (client, topic) = (counter.client.clone(), counter.topic.clone());
-            let (reason, direction) = (counter.reason, Direction::Outbound);
+            let client = counter.client.clone();
+            let topic = counter.topic.clone();
+            let reason = counter.reason;
+            let direction = Direction::Outbound;
             table.add(Key { client, topic, reason, direction }, count, now_ms);
         });
         let before = table.rows.len();

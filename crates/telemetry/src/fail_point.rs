@@ -27,7 +27,9 @@ mod enabled {
         let read = || {
             let text = std::env::var("SLUICE_FAIL_POINT").ok()?;
             let mut parts = text.splitn(3, ':');
-            let (name, min_hits, trigger) = (parts.next()?, parts.next()?, parts.next()?);
+            let name = parts.next()?;
+            let min_hits = parts.next()?;
+            let trigger = parts.next()?;
             Some(FailPoint {
                 name: name.to_owned(),
                 min_hits: min_hits.parse().ok()?,

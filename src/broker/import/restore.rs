@@ -173,7 +173,8 @@ async fn store_sessions(
         first = writer.next_incarnation();
     }
     let node = NodeId(NODE_NAME.into());
-    let (mut rows, mut queues) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut queues = Vec::new();
     for (incarnation, (id, session)) in (first..).zip(sessions) {
         queues.push((QueueKey::of(id, session.application), incarnation));
         rows.push(OfflineSession { incarnation, ..session.clone() }.row(id, &node));

@@ -130,7 +130,8 @@ impl RestoredQueues {
         for chunk in filled.chunks(PARALLEL_QUEUES) {
             let found = chunk.iter().map(|(key, queue)| self.store.backlog(key, queue.incarnation));
             for ((key, queue), found) in chunk.iter().zip(try_join_all(found).await?) {
-                let (stored, length) = (found.messages, queue.length);
+                let stored = found.messages;
+                let length = queue.length;
                 if stored < length {
                     return Err(format!("{key} has only {stored} of {length} messages").into());
                 }
@@ -143,7 +144,8 @@ impl RestoredQueues {
 /// Reads the backup and sends its messages to `pages`. This function blocks.
 fn read_pages(backup: File, pages: &mpsc::Sender<Page>) -> Result<(), BoxError> {
     let cancelled = |_| StorageError::Unavailable("the restore was cancelled".into());
-    let (mut page, mut bytes) = (Page::new(), 0);
+    let mut page = Page::new();
+    let mut bytes = 0;
     let mut add = |item: ClusterItem<'_>| {
         let ClusterItem::Message { queue, message } = item else { return Ok(()) };
         page.push((decode_queue(queue)?, decode_message(message)?));

@@ -122,7 +122,8 @@ impl Writer {
 
     /// Waits until Kafka and Redis can no longer lose anything that was written.
     pub(super) async fn wait_until_durable(&mut self) -> Result<(), BoxError> {
-        let (queues, written) = (Arc::clone(&self.stores.queues), Instant::now());
+        let queues = Arc::clone(&self.stores.queues);
+        let written = Instant::now();
         // Force a commit, so that the current dispatcher state is stored.
         self.advance_log().await?;
         self.discard_log().await?;
@@ -187,7 +188,8 @@ impl Writer {
     /// Stores rows and processes the log. The rows are split over several records if a single
     /// record would be too large.
     pub(super) async fn put(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
-        let (mut next, mut bytes) = (Vec::new(), 0);
+        let mut next = Vec::new();
+        let mut bytes = 0;
         for row in rows {
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             next.push(row);
@@ -344,7 +346,8 @@ pub(super) fn restore_packet_ids(
 ) {
     let mut first_seq = 1;
     for run in in_flight.chunk_by(|one, next| one.packet_id.next() == next.packet_id) {
-        let (first_id, count) = (run[0].packet_id, run.len() as u16);
+        let first_id = run[0].packet_id;
+        let count = run.len() as u16;
         let range = PacketIdRange { first_seq, first_id, count };
         let (sink, append) = pending_append();
         queues.reserve_ids(key, incarnation, range, sink, 0);
@@ -438,7 +441,8 @@ fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
         };
         let entry = |(index, copy): (usize, &DirectCopy)| {
             let message = MessageRef::new(Arc::clone(messages), index);
-            let (incarnation, position) = (batch.incarnation, *position);
+            let incarnation = batch.incarnation;
+            let position = *position;
             QueueEntry {
                 source: SourceId { incarnation, position, index: index as u32 },
                 expires_at_ms: message.expires_at_ms(),

@@ -83,7 +83,8 @@ impl HttpTarget {
             ],
         );
         let path = settings.checked(URL, parse_path(&path));
-        let (headers, body) = (headers(settings), body(settings));
+        let headers = headers(settings);
+        let body = body(settings);
         let credentials = Credentials::read(settings);
         let format = Format::read(settings);
         let timeout_ms = settings.number("clientConfiguration.readTimeoutMs", 0, 0..=600_000);

@@ -203,7 +203,8 @@ impl Receiver {
         }
         let topic = self.local_topic(publish);
         let Some(topic) = topic.filter(|topic| check_topic_name(topic).is_ok()) else {
-            let (reason, direction) = (DropReason::InvalidBridgeTopic, Direction::Inbound);
+            let reason = DropReason::InvalidBridgeTopic;
+            let direction = Direction::Inbound;
             record_dropped(reason, direction, client_id, publish.topic, 1);
             return None;
         };

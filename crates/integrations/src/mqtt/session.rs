@@ -159,9 +159,12 @@ impl Session {
         messages: &[&Publication],
         outcomes: &mut [Option<Outcome>],
     ) -> Result<(), SessionError> {
-        let (mut next, mut in_flight) = (0, HashMap::new());
-        let (mut packets, mut not_accepted) = (Vec::new(), None);
-        let (mut at_most_once, mut denied) = (Vec::new(), Vec::new());
+        let mut next = 0;
+        let mut in_flight = HashMap::new();
+        let mut packets = Vec::new();
+        let mut not_accepted = None;
+        let mut at_most_once = Vec::new();
+        let mut denied = Vec::new();
         loop {
             while next < messages.len() && in_flight.len() < self.max_in_flight {
                 if outcomes[next].is_none() {

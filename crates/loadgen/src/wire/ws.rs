@@ -79,7 +79,8 @@ impl WsLayer {
 
     /// Moves the payload of binary frames to the start of `bytes`, and returns its length.
     pub(super) fn decode(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let (mut at, mut filled) = (0, 0);
+        let mut at = 0;
+        let mut filled = 0;
         while at < bytes.len() {
             let rest = bytes.len() - at;
             match &mut self.stage {

@@ -213,7 +213,8 @@ impl<'a> Reader<'a> {
     }
 
     fn big_integer(&mut self) -> Result<Term, String> {
-        let (length, is_negative) = (self.u8()?.into(), self.u8()? != 0);
+        let length = self.u8()?.into();
+        let is_negative = self.u8()? != 0;
         let digits = self.take(length)?;
         if digits.len() > 15 {
             return Ok(Term::Opaque);
@@ -295,7 +296,8 @@ impl Parser<'_> {
 
     fn quoted(&mut self, quote: char) -> Result<String, String> {
         self.expect(quote)?;
-        let (mut text, mut characters) = (String::new(), self.0.char_indices());
+        let mut text = String::new();
+        let mut characters = self.0.char_indices();
         while let Some((at, character)) = characters.next() {
             match character {
                 '\\' => text.extend(characters.next().map(|(_, escaped)| escaped)),

@@ -128,7 +128,8 @@ impl Authenticator<'_> {
                 format!("$emqx-{name}${}${salt}${hash}", option("salt_position", "prefix"))
             }
             "pbkdf2" if ["sha256", "sha512"].contains(&option("mac_fun", "")) => {
-                let (function, iterations) = (option("mac_fun", ""), option("iterations", ""));
+                let function = option("mac_fun", "");
+                let iterations = option("iterations", "");
                 // Sluice computes one block of PBKDF2. A longer hash begins with this block.
                 let digits = if function == "sha256" { 64 } else { 128 };
                 let hash = hash.get(..digits).unwrap_or(&hash);

@@ -39,7 +39,8 @@ pub(super) struct Acl {
 
 impl Acl {
     pub(super) fn read(path: &Path) -> Result<Self, ImportError> {
-        let (mut acl, mut user) = (Self::default(), None);
+        let mut acl = Self::default();
+        let mut user = None;
         for (index, line) in read_text(path)?.lines().enumerate() {
             acl.add(line.trim_end(), &mut user).map_err(|problem| ImportError::Line {
                 path: path.into(),

@@ -61,6 +61,7 @@ fn any_name(rules: Vec<(String, AuthRules)>) -> Certificate {
 }
 
 fn credential(name: String, certificate: Certificate) -> CredentialDraft {
-    let (client_type, value) = (ClientType::Device, CredentialValue::Certificate(certificate));
+    let client_type = ClientType::Device;
+    let value = CredentialValue::Certificate(certificate);
     CredentialDraft { id: None, name, client_type, value, password: None }
 }

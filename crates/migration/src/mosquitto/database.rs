@@ -138,7 +138,8 @@ impl Database {
         }
         let mut database = Self::default();
         while !file.0.is_empty() {
-            let (kind, len) = (file.u32()?, file.u32()?);
+            let kind = file.u32()?;
+            let len = file.u32()?;
             let mut fields = Fields(file.take(len as usize)?);
             match kind {
                 chunk::CONFIGURATION => database.add_configuration(fields)?,
@@ -163,12 +164,16 @@ impl Database {
     }
 
     fn add_message(&mut self, mut fields: Fields<'_>, now_s: u64) -> Result<()> {
-        let (number, expires_at_s) = (fields.u64()?, fields.u64()?);
+        let number = fields.u64()?;
+        let expires_at_s = fields.u64()?;
         let payload_len = fields.u32()?;
         let _packet_id = fields.u16()?;
-        let (id_len, username_len, topic_len) = (fields.u16()?, fields.u16()?, fields.u16()?);
+        let id_len = fields.u16()?;
+        let username_len = fields.u16()?;
+        let topic_len = fields.u16()?;
         let _port = fields.u16()?;
-        let (qos, retain) = (qos(fields.u8()?)?, fields.u8()? != 0);
+        let qos = qos(fields.u8()?)?;
+        let retain = fields.u8()? != 0;
         let publisher = ClientId::new(fields.text(id_len)?);
         fields.text(username_len)?;
         let topic = fields.text(topic_len)?;
@@ -198,10 +203,12 @@ impl Database {
         now_s: u64,
         users: &Users,
     ) -> Result<()> {
-        let (expires_at_s, expiry_s) = (fields.u64()?, fields.u32()?);
+        let expires_at_s = fields.u64()?;
+        let expiry_s = fields.u32()?;
         let _last_packet_id = fields.u16()?;
         let id_len = fields.u16()?;
-        let (mut port, mut username_len) = (0, 0);
+        let mut port = 0;
+        let mut username_len = 0;
         if version >= 6 {
             port = fields.u16()?;
             username_len = fields.u16()?;
@@ -236,9 +243,13 @@ impl Database {
     }
 
     fn add_client_message(&mut self, mut fields: Fields<'_>) -> Result<()> {
-        let (number, packet_id, id_len) = (fields.u64()?, fields.u16()?, fields.u16()?);
-        let (qos, state) = (qos(fields.u8()?)?, fields.u8()?);
-        let (retain_and_dup, direction) = (fields.u8()?, fields.u8()?);
+        let number = fields.u64()?;
+        let packet_id = fields.u16()?;
+        let id_len = fields.u16()?;
+        let qos = qos(fields.u8()?)?;
+        let state = fields.u8()?;
+        let retain_and_dup = fields.u8()?;
+        let direction = fields.u8()?;
         let client_id = fields.text(id_len)?;
         // A message is missing if `add_message` skipped it because it had expired.
         let Some(message) = self.messages.get(&number).cloned() else { return Ok(()) };
@@ -271,11 +282,14 @@ impl Database {
     }
 
     fn add_subscription(&mut self, mut fields: Fields<'_>) -> Result<()> {
-        let (identifier, id_len, filter_len) = (fields.u32()?, fields.u16()?, fields.u16()?);
+        let identifier = fields.u32()?;
+        let id_len = fields.u16()?;
+        let filter_len = fields.u16()?;
         let options = fields.u8()? | fields.u8()?;
         // Padding of the structure.
         fields.take(2)?;
-        let (client_id, filter) = (fields.text(id_len)?, fields.text(filter_len)?);
+        let client_id = fields.text(id_len)?;
+        let filter = fields.text(filter_len)?;
         let identifier = Some(identifier).filter(|identifier| *identifier != 0);
         let options = SubscriptionOptions::from_byte(options, identifier)
             .ok_or_else(|| format!("the subscription to {filter:?} has invalid options"))?;

@@ -119,7 +119,8 @@ impl Listener {
         let value = setting.value.as_str();
         let (port, host) = value.split_once(char::is_whitespace).unwrap_or((value, ""));
         let host = host.split_whitespace().next().filter(|word| !word.starts_with('#'));
-        let (port, host) = (port.to_owned(), host.unwrap_or_default().to_owned());
+        let port = port.to_owned();
+        let host = host.unwrap_or_default().to_owned();
         let address =
             if port == "0" { Address::Unix(absolute(host)) } else { Address::Tcp { port, host } };
         Self::at(format!("{} {value}", setting.location()), address)

@@ -12,7 +12,8 @@ pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, ImportError> {
             continue;
         }
         let Some((name, hash)) = line.split_once(':') else { continue };
-        let (name, hash) = (name.trim(), hash.trim());
+        let name = name.trim();
+        let hash = hash.trim();
         let error = |problem: &str| {
             let problem = format!("user {name:?}: {problem}");
             ImportError::Line { path: path.into(), line: index + 1, problem }

@@ -194,7 +194,8 @@ impl Credential {
 
     fn certificate(self) -> Result<CredentialDraft, String> {
         let value: CommonName = self.value()?;
-        let (pattern, is_expression) = (value.cert_cn_pattern, value.cert_cn_is_regex);
+        let pattern = value.cert_cn_pattern;
+        let is_expression = value.cert_cn_is_regex;
         let certificate = Certificate {
             // In TBMQ, the expression can match any part of the name. In Sluice, it must match the
             // whole name.
@@ -227,7 +228,8 @@ fn rules_by_keyword(
     let entries = entries.collect::<Result<Vec<_>, String>>()?;
     let mut combined = BTreeMap::new();
     for (keyword, _) in &entries {
-        let (mut publish, mut subscribe) = (Vec::new(), Vec::new());
+        let mut publish = Vec::new();
+        let mut subscribe = Vec::new();
         for (_, rules) in entries.iter().filter(|(other, _)| keyword.contains(other)) {
             publish.extend(rules.publish.iter().flatten().cloned());
             subscribe.extend(rules.subscribe.iter().flatten().cloned());

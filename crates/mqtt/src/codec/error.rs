@@ -27,12 +27,14 @@ pub struct DecodeError {
 
 impl DecodeError {
     pub const fn malformed(detail: &'static str) -> Self {
-        let (kind, reason) = (DecodeErrorKind::Malformed, ReasonCode::MalformedPacket);
+        let kind = DecodeErrorKind::Malformed;
+        let reason = ReasonCode::MalformedPacket;
         Self { kind, reason, connack_v3: None, detail }
     }
 
     pub const fn protocol(detail: &'static str) -> Self {
-        let (kind, reason) = (DecodeErrorKind::ProtocolError, ReasonCode::ProtocolError);
+        let kind = DecodeErrorKind::ProtocolError;
+        let reason = ReasonCode::ProtocolError;
         Self { kind, reason, connack_v3: None, detail }
     }
 

@@ -128,7 +128,8 @@ impl<'a> Reader<'a> {
         let bytes = self.binary()?;
         let text = utf8(bytes)?;
         // One loop for all three forbidden bytes is faster than separate searches.
-        let (mut nul, mut wildcard) = (false, false);
+        let mut nul = false;
+        let mut wildcard = false;
         for byte in bytes {
             nul |= *byte == 0;
             wildcard |= (*byte == b'+') | (*byte == b'#');

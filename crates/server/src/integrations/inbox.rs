@@ -46,12 +46,14 @@ impl Inbox for SessionInbox {
         let ReceivedMessage { topic, payload, qos, retain, expiry_s, properties } = message;
         let message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
         let appended = self.sessions.append(Arc::clone(&self.publisher), &message);
-        let (sessions, publisher) = (self.sessions.clone(), Arc::clone(&self.publisher));
+        let sessions = self.sessions.clone();
+        let publisher = Arc::clone(&self.publisher);
         Box::pin(async move {
             match appended {
                 Ok(stored) => stored.await.map_err(|error| error.to_string())?,
                 Err(PublishError::InvalidTopic) => {
-                    let (reason, direction) = (DropReason::InvalidBridgeTopic, Direction::Inbound);
+                    let reason = DropReason::InvalidBridgeTopic;
+                    let direction = Direction::Inbound;
                     let client_id = publisher.client_id.as_str();
                     record_dropped(reason, direction, client_id, &message.topic, 1);
                 }

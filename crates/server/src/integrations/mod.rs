@@ -202,7 +202,8 @@ impl Integrations {
                 continue;
             }
             let previous = running.remove(&id);
-            let (revision, stop) = (stored.revision, CancellationToken::new());
+            let revision = stored.revision;
+            let stop = CancellationToken::new();
             let status = Arc::clone(self.statuses.lock().entry(id.clone()).or_default());
             let run = Arc::clone(self).run_one(stored, status, stop.clone(), previous);
             running.insert(id, Running { revision, stop, task: task::spawn("integration", run) });
@@ -222,7 +223,8 @@ impl Integrations {
         }
         while !stop.is_cancelled() {
             let Err(error) = self.try_run(&stored, &status, &stop).await else { return };
-            let (name, error) = (&stored.integration.name, error.to_string());
+            let name = &stored.integration.name;
+            let error = error.to_string();
             tracing::warn!(integration = name, error, "integration failed; will retry");
             status.set_state(State::Failed { error });
             tokio::select! {
@@ -309,7 +311,8 @@ impl Integrations {
         since_ms: u64,
     ) -> Result<(), IntegrationError> {
         let queues = self.sessions.queues();
-        let (key, incarnation) = (&queue.key, queue.incarnation);
+        let key = &queue.key;
+        let incarnation = queue.incarnation;
         let found = queues.find_by_time(key, incarnation, since_ms).await?;
         // Never move the position forward, which would skip unsent messages.
         queues.set_position(key, incarnation, found.min(queue.state.sent_below.max(1)));
@@ -349,7 +352,8 @@ impl Integrations {
         has_no_worker: bool,
     ) -> Result<IntegrationProgress, IntegrationError> {
         let queues = self.sessions.queues();
-        let (key, incarnation) = (&queue.key, queue.incarnation);
+        let key = &queue.key;
+        let incarnation = queue.incarnation;
         let progress = queues.apply_retention(key, incarnation, settings.retention).await?;
         status.set_progress(progress);
         if has_no_worker {
@@ -658,7 +662,8 @@ fn example(settings: &Settings) -> Message {
 fn new_id() -> String {
     use std::hash::{BuildHasher, RandomState};
     let bits = || RandomState::new().hash_one(clock::wall_ms());
-    let (high, low) = (bits(), bits());
+    let high = bits();
+    let low = bits();
     format!(
         "{:08x}-{:04x}-4{:03x}-{:04x}-{:012x}",
         high >> 32,

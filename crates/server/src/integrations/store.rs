@@ -250,7 +250,8 @@ impl Store {
         let mut all: Vec<&DeadLetter> = existing.iter().map(|letter| &**letter).collect();
         all.retain(|letter| new.iter().all(|new| new.seq != letter.seq));
         all.extend(new);
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let kept = all.iter().rev().take_while(|letter| {
             count += 1;
             bytes += letter.bytes();
@@ -272,7 +273,8 @@ impl Store {
         }));
         self.put(rows).await?;
         for letter in removed {
-            let (reason, direction) = (DropReason::DeliveryFailed, Direction::Outbound);
+            let reason = DropReason::DeliveryFailed;
+            let direction = Direction::Outbound;
             let client_id = crate::session::integration_client(id);
             let topic = letter.message.view().topic;
             record_dropped(reason, direction, client_id.as_str(), topic, 1);

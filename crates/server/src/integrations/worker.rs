@@ -160,7 +160,8 @@ impl Worker {
         let shards = (0..settings.parallel_requests).map(shard).collect();
         let read_to = position.max(1) - 1;
         let pending = PendingMessages { read_to, next_seq: 0, messages: VecDeque::new(), bytes: 0 };
-        let (hasher, requests) = (ahash::RandomState::new(), JoinSet::new());
+        let hasher = ahash::RandomState::new();
+        let requests = JoinSet::new();
         Self { sender, settings, queues, queue, shards, hasher, pending, requests }
     }
 
@@ -221,7 +222,8 @@ impl Worker {
         for queued in messages {
             self.pending.read_to = queued.seq;
             let message = convert(*incarnation, queued.seq, &queued.message);
-            let (seq, received_ms) = (queued.seq, message.received_ms);
+            let seq = queued.seq;
+            let received_ms = message.received_ms;
             self.pending.messages.push_back(PendingMessage { seq, received_ms, is_done: false });
             self.pending.bytes += size(&message);
             let hash = self.hasher.hash_one((&message.client_id, &message.topic));
@@ -251,7 +253,8 @@ impl Worker {
             if shard.is_sending || shard.waiting.is_empty() || !is_due {
                 continue;
             }
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while batch.len() < self.settings.batch_messages
                 && let Some(item) = shard.waiting.front()
                 && (batch.is_empty() || bytes + size(&item.message) <= self.settings.batch_bytes)
@@ -322,7 +325,9 @@ impl Sender {
         messages: &[(u64, MessageRef)],
         outcomes: &[Option<Outcome>],
     ) -> Option<()> {
-        let (mut sent, mut skipped, mut rejected) = (0, 0, Vec::new());
+        let mut sent = 0;
+        let mut skipped = 0;
+        let mut rejected = Vec::new();
         for ((seq, message), outcome) in messages.iter().zip(outcomes) {
             match outcome {
                 None => {}
@@ -374,7 +379,8 @@ impl Sender {
 
 /// Converts a stored message for a target.
 pub(super) fn convert(incarnation: u64, seq: u64, stored: &MessageRef) -> Message {
-    let (batch, view) = (stored.batch(), stored.view());
+    let batch = stored.batch();
+    let view = stored.view();
     let mut message = Message {
         id: MessageId { incarnation, seq },
         topic: view.topic.to_owned(),

@@ -264,7 +264,8 @@ impl PendingConnection {
     fn log_rejection(&self, Rejected { reason, error }: &Rejected) {
         metrics::CONNECTION_REFUSED.inc();
         self.context.kind.connection_rejected(*reason);
-        let (peer, error) = (&self.peer, error.as_ref().map(tracing::field::display));
+        let peer = &self.peer;
+        let error = error.as_ref().map(tracing::field::display);
         let text = reason.text();
         tracing::debug!(%peer, reason = text, error, "connection rejected before CONNECT");
         // These usually mean that the configuration of the broker, a proxy or a client is wrong.

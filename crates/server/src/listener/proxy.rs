@@ -56,7 +56,8 @@ fn parse_line(line: &str) -> Option<Option<SocketAddr>> {
         return Some(None);
     }
     let mut address = || words.next()?.parse::<IpAddr>().ok();
-    let (source, destination) = (address()?, address()?);
+    let source = address()?;
+    let destination = address()?;
     let mut port = || words.next()?.parse::<u16>().ok();
     let (source_port, _port) = (port()?, port()?);
     let is_valid = match family {

@@ -141,7 +141,8 @@ pub(super) struct Reporter {
 
 impl Reporter {
     pub(super) fn new(node: Arc<str>) -> Self {
-        let (started_at, last_at) = (clock::wall_ms(), Instant::now());
+        let started_at = clock::wall_ms();
+        let last_at = Instant::now();
         Self { node, started_at, last: Totals::now(), last_at }
     }
 

@@ -65,7 +65,8 @@ impl Sessions {
     /// Publishes an administrator's message and waits until it is stored. Returns whether it has
     /// subscribers.
     pub async fn publish(&self, message: ServerMessage) -> Result<bool, PublishError> {
-        let (topic, epoch) = (message.topic.clone(), self.context.next_epoch());
+        let topic = message.topic.clone();
+        let epoch = self.context.next_epoch();
         let client_id = ClientId::new(PUBLISHER);
         let publisher = Publisher { client_id, incarnation: epoch, epoch };
         self.append(Arc::new(publisher), &message)?.await?;

@@ -68,7 +68,8 @@ async fn store_again(context: Arc<Context>) {
 /// wall-clock times, so they are stored again. Otherwise, the sessions would end too early or too
 /// late after a restart.
 async fn check_clock(context: Arc<Context>) {
-    let (mut stored_offset_ms, mut last_jump) = (0, Instant::now());
+    let mut stored_offset_ms = 0;
+    let mut last_jump = Instant::now();
     loop {
         tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
         let offset_ms = clock::wall_offset_ms();

@@ -162,7 +162,9 @@ async fn start_delivery(
     NewOwner { conn, view, session_present }: NewOwner,
     mut connack: Connack,
 ) -> Result<Arc<Conn>, ReasonCode> {
-    let (client_id, incarnation, epoch) = (&request.client_id, conn.incarnation, conn.epoch);
+    let client_id = &request.client_id;
+    let incarnation = conn.incarnation;
+    let epoch = conn.epoch;
     let queue = view.persistent.then(|| QueueKey::of(client_id, view.application));
     let Ok(opened) = open_before_connack(context, queue.as_ref(), incarnation, epoch).await else {
         abandon_claim(context, client_id, locked);
@@ -378,7 +380,8 @@ async fn store_rows(
         Ok(AppendOutcome::InDoubt) | Err(_) => {
             // The failed claim may still be stored later. Once it has settled, overwrite it with
             // the session's current state (docs/decisions/018).
-            let (context, client_id) = (Arc::clone(context), client_id.clone());
+            let context = Arc::clone(context);
+            let client_id = client_id.clone();
             task::spawn("late claim", async move {
                 settled.outcome().await;
                 lifecycle::restore_row(&context, &client_id).await;

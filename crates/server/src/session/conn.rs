@@ -387,7 +387,8 @@ pub(super) fn start_writing<W>(conn: &Arc<Conn>, write: W, socket: Option<Arc<dy
 where
     W: AsyncWrite + Unpin + Send + 'static,
 {
-    let (outbox, owner) = (Arc::clone(&conn.outbox), Arc::downgrade(conn));
+    let outbox = Arc::clone(&conn.outbox);
+    let owner = Arc::downgrade(conn);
     match socket {
         Some(socket) => outbox.attach_socket(socket, owner),
         None => drop(task::spawn("writer", delivery::write(outbox, write, owner))),

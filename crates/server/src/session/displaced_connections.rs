@@ -29,7 +29,9 @@ pub(super) struct DisplacedConnections(Mutex<Vec<DisplacedConnection>>);
 impl DisplacedConnections {
     /// `before` was the session's row before the claim at position `claim_offset`.
     pub(super) fn add(&self, client_id: &ClientId, before: &SessionRow, claim_offset: u64) {
-        let (client_id, row, displaced_ms) = (client_id.clone(), before.clone(), clock::wall_ms());
+        let client_id = client_id.clone();
+        let row = before.clone();
+        let displaced_ms = clock::wall_ms();
         self.0.lock().push(DisplacedConnection { client_id, row, displaced_ms, claim_offset });
     }
 

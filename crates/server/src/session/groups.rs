@@ -146,7 +146,8 @@ async fn return_messages_of_offline_member(
 }
 
 fn member_queue(client_id: &ClientId, session: &Session, session_ended: bool) -> MemberQueue {
-    let (incarnation, epoch) = (session.incarnation, session.epoch);
+    let incarnation = session.incarnation;
+    let epoch = session.epoch;
     MemberQueue { queue: session.queue(client_id), incarnation, epoch, session_ended }
 }
 

@@ -74,7 +74,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
 /// Reads and discards what the peer still sends, up to a time and size limit. If a socket is closed
 /// with unread data, the peer may lose our last packet.
 pub(super) async fn linger(read: &mut (impl AsyncRead + Unpin)) {
-    let (mut buffer, mut left) = (ReadBuffer::default(), LINGER_BYTES);
+    let mut buffer = ReadBuffer::default();
+    let mut left = LINGER_BYTES;
     let drain = async {
         while left > 0 {
             match buffer.fill(read, 0).await {

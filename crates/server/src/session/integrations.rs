@@ -117,7 +117,8 @@ impl Sessions {
             }
         }
         let session = locked.session().as_ref().ok_or_else(unavailable)?;
-        let (incarnation, epoch) = (session.incarnation, session.epoch);
+        let incarnation = session.incarnation;
+        let epoch = session.epoch;
         let key = QueueKey::of(&client_id, true);
         let state = self.context.queues.open_with_epoch(&key, incarnation, epoch).await?;
         let publisher = Publisher { client_id, incarnation, epoch };
@@ -185,7 +186,8 @@ async fn create(
     if locked.session().is_some() {
         return Ok(());
     }
-    let (epoch, version) = (context.next_epoch(), ProtocolVersion::V5);
+    let epoch = context.next_epoch();
+    let version = ProtocolVersion::V5;
     let offline_since_ms = Some(clock::wall_ms());
     let row =
         SessionRow::new(epoch, epoch, &context.node.0, version, NEVER, offline_since_ms, None)

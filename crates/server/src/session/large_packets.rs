@@ -131,7 +131,8 @@ pub(super) fn log_too_large(conn: &Conn, unread: &[u8], limit: u32) {
         ListenerKind::Wss => "listener.wss.netty.max_payload_size",
         ListenerKind::Unix => "listener.unix.max_payload_size",
     };
-    let (client_id, peer) = (&conn.client_id, &conn.peer);
+    let client_id = &conn.client_id;
+    let peer = &conn.peer;
     tracing::info!(%client_id, %peer, topic, size, limit, setting, "packet exceeds the size limit");
 }
 

@@ -134,7 +134,8 @@ pub(super) fn publish_wills(context: &Arc<Context>, client_id: &ClientId, sessio
         }
         session.wills_in_progress.push(epoch);
         let stored = wills::publish(context, client_id, pending);
-        let (context, client_id) = (Arc::clone(context), client_id.clone());
+        let context = Arc::clone(context);
+        let client_id = client_id.clone();
         let tracker_token = context.connections.token();
         task::spawn("will", async move {
             if stored.await {
@@ -165,7 +166,8 @@ async fn will_stored(context: &Arc<Context>, client_id: &ClientId, epoch: u64) {
 
 /// Returns an expired session's messages to their shared groups, and then ends the session.
 fn return_messages_and_end(context: &Arc<Context>, client_id: &ClientId) {
-    let (context, client_id) = (Arc::clone(context), client_id.clone());
+    let context = Arc::clone(context);
+    let client_id = client_id.clone();
     task::spawn("session end", async move {
         let mut locked = context.registry.lock(&client_id).await;
         let Some(session) = locked.session() else { return };
@@ -269,7 +271,8 @@ fn close_exchanges(context: &Context, client_id: &ClientId, session: &Session) {
     if open.is_empty() {
         return;
     }
-    let (incarnation, epoch) = (session.incarnation, session.epoch);
+    let incarnation = session.incarnation;
+    let epoch = session.epoch;
     let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch };
     let mut batch = BatchBuilder::new(Arc::new(publisher), clock::wall_ms());
     open.into_iter().for_each(|id| batch.push_release(id));

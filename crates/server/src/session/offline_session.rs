@@ -41,7 +41,8 @@ impl OfflineSession {
         let Self { incarnation, expiry_s, offline_since_ms, owner, application } = self;
         // A placeholder: the next CONNECT stores the real protocol version.
         let version = ProtocolVersion::V311;
-        let (expiry_s, since_ms) = (expiry_s.unwrap_or(NEVER), Some(offline_since_ms));
+        let expiry_s = expiry_s.unwrap_or(NEVER);
+        let since_ms = Some(offline_since_ms);
         SessionRow::new(incarnation, incarnation, &node.0, version, expiry_s, since_ms, None)
             .owned_by(owner)
             .with_application(application)

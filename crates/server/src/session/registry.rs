@@ -54,7 +54,8 @@ pub(super) struct Deadlines {
 
 impl Deadlines {
     pub(super) fn from_now(config: &Config) -> Self {
-        let (now, claim_timeout) = (Instant::now(), config.claim_timeout);
+        let now = Instant::now();
+        let claim_timeout = config.claim_timeout;
         let read = now + READ_WAIT.min(claim_timeout / 2);
         let disconnect = now + config.disconnect_wait.min(claim_timeout / 2);
         Self { read, disconnect, claim: now + claim_timeout }
@@ -191,7 +192,8 @@ impl Session {
     /// When the Will is due: after its delay, or when the session expires, whichever is first
     /// (MQTT-3.1.2-8). `None` if the client is connected, or if there is no Will.
     pub(super) fn will_due_ms(&self) -> Option<u64> {
-        let (since_ms, will) = (self.offline_since_ms?, self.will.as_ref()?);
+        let since_ms = self.offline_since_ms?;
+        let will = self.will.as_ref()?;
         let due_ms = since_ms.saturating_add(u64::from(will.delay_s) * 1000);
         Some(self.expires_at_ms().map_or(due_ms, |end_ms| end_ms.min(due_ms)))
     }

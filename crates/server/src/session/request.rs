@@ -36,7 +36,8 @@ impl ConnectRequest {
 
     /// Returns the row of the session for a connection to this `node`.
     pub(super) fn row(&self, node: &str, incarnation: u64, epoch: u64) -> SessionRow {
-        let (version, will) = (self.settings.version, self.will.clone());
+        let version = self.settings.version;
+        let will = self.will.clone();
         SessionRow::new(incarnation, epoch, node, version, self.expiry_s, None, will)
             .owned_by(self.owner().cloned())
     }

@@ -120,7 +120,8 @@ impl SessionRow {
         offline_since_ms: Option<u64>,
         will: Option<Box<WillRow>>,
     ) -> Self {
-        let (node, version) = (node.to_owned(), version.level());
+        let node = node.to_owned();
+        let version = version.level();
         Self {
             incarnation,
             epoch,

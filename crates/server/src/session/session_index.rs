@@ -194,7 +194,8 @@ impl SessionIndex {
         (position, row): (u64, Bytes),
         is_counted: bool,
     ) {
-        let (epoch, application) = (session.epoch, session.is_application());
+        let epoch = session.epoch;
+        let application = session.is_application();
         let counted = u64::from(is_counted);
         self.sessions.current += counted;
         self.applications.current += if application { counted } else { 0 };

@@ -110,7 +110,8 @@ where
     W: AsyncWrite + Unpin + Send + 'static,
 {
     let socket = incoming.socket.take();
-    let (buffer, max_packet_bytes) = (ReadBuffer::default(), incoming.max_packet_bytes);
+    let buffer = ReadBuffer::default();
+    let max_packet_bytes = incoming.max_packet_bytes;
     let mut stream = HandshakeStream { read, write, buffer, max_packet_bytes };
     let (conn, tracker_token) = handshake::accept(&context, &mut stream, *incoming).await?;
     metrics::CONNECTION_ACCEPTED.inc();
@@ -226,7 +227,9 @@ impl SessionTask {
     }
 
     async fn read_large(&mut self, read: &mut (impl AsyncRead + Unpin)) -> Result<(), EndReason> {
-        let (conn, buffer, needed) = (&self.conn, &mut self.buffer, self.needed);
+        let conn = &self.conn;
+        let buffer = &mut self.buffer;
+        let needed = self.needed;
         self.packet_memory =
             Some(Box::new(self.context.large_packets.read(conn, buffer, read, needed).await?));
         Ok(())
@@ -313,7 +316,8 @@ impl SessionTask {
             }
             received = true;
             let packet = codec::decode(&unread[..self.needed], version, Peer::Client)?;
-            let (client, bytes) = (&self.conn.client_id, self.needed);
+            let client = &self.conn.client_id;
+            let bytes = self.needed;
             tracing::trace!(step = 3, %client, packet = packet.name(), bytes, "decoded");
             is_active |= match packet {
                 Packet::Publish(_) | Packet::Ack(..) => true,

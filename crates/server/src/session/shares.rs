@@ -185,7 +185,8 @@ impl Sessions {
         let view = |(filter, members): (TopicFilter, Vec<_>)| {
             let member = |(slot, entry): (_, sluice_routing::SubscriptionEntry)| {
                 let slot = context.slots.by_id(slot)?;
-                let (view, qos) = (slot.view(), entry.options.qos.bits());
+                let view = slot.view();
+                let qos = entry.options.qos.bits();
                 let client_type = match view.application {
                     true => ClientType::Application,
                     false => ClientType::Device,

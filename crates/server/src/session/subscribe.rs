@@ -235,7 +235,8 @@ impl Subscriber<'_> {
     /// Stores the rows. Returns `false` if they are not stored, if that is unknown, or if a newer
     /// connection has claimed the session meanwhile.
     async fn put(&self, mut rows: Vec<Row>) -> bool {
-        let (directory, epoch) = (self.context.directory.as_ref(), self.conn.epoch);
+        let directory = self.context.directory.as_ref();
+        let epoch = self.conn.epoch;
         if directory.is_some() {
             rows = rows.into_iter().map(|row| SubscriptionRow::with_epoch(row, epoch)).collect();
         }

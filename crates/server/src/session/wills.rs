@@ -33,7 +33,8 @@ pub(super) fn make_pending(session: &mut Session) {
     if !is_allowed(session, &will) {
         return count_denied();
     }
-    let (incarnation, epoch) = (session.incarnation, session.epoch);
+    let incarnation = session.incarnation;
+    let epoch = session.epoch;
     session.pending_wills.push(PendingWill { incarnation, epoch, will });
 }
 
@@ -77,7 +78,8 @@ pub(super) fn publish(
     pending: &PendingWill,
 ) -> impl Future<Output = bool> + Send + use<> {
     let PendingWill { incarnation, epoch, will } = pending;
-    let (incarnation, epoch) = (*incarnation, *epoch);
+    let incarnation = *incarnation;
+    let epoch = *epoch;
     let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch };
     let batch = will.batch(Arc::new(publisher));
     let mut appends = Vec::new();
@@ -106,12 +108,14 @@ pub(super) fn publish(
 /// `false`.
 pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
     let Some(quota) = &context.limits.throughput else { return true };
-    let (view, publisher) = (batch.view(0), &batch.publisher().client_id);
+    let view = batch.view(0);
+    let publisher = &batch.publisher().client_id;
     let cost = 1 + context.subscriptions.fan_out(view.topic, view.qos, publisher);
     let charged = quota.take_now(cost).is_some();
     if !charged {
         metrics::LIMITED_TOTAL.inc();
-        let (why, client) = (DropReason::RateLimits, publisher.as_str());
+        let why = DropReason::RateLimits;
+        let client = publisher.as_str();
         sluice_telemetry::record_dropped(why, Direction::Inbound, client, view.topic, 1);
     }
     charged

@@ -14,7 +14,8 @@ pub(super) fn topic(event: &ClientEvent) -> Option<String> {
         | ClientEventKind::SessionExpired
         | ClientEventKind::SessionRemoved => return None,
     };
-    let (node, client) = (level(&event.node_id), level(&event.client_id));
+    let node = level(&event.node_id);
+    let client = level(&event.client_id);
     let topic = format!("$SYS/brokers/{node}/clients/{client}/{kind}");
     // A very long client id would make the topic too long. This check is only a precaution, because
     // client ids are truncated when an event is recorded.

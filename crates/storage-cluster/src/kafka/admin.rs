@@ -138,7 +138,8 @@ impl TopicAdmin {
         required: &[RequiredTopic<'_>],
     ) -> Result<BTreeMap<String, u32>, StorageError> {
         let mut partitions = BTreeMap::new();
-        let (mut existing, mut missing) = (Vec::new(), Vec::new());
+        let mut existing = Vec::new();
+        let mut missing = Vec::new();
         for topic in required {
             let name = settings.topic_name(topic.config);
             if let Some(count) = self.partition_count(&name)? {

@@ -189,7 +189,8 @@ impl Startup {
         self.record_format(stored.format.as_ref())?;
         let end = self.check_log(&committed)?;
         let timeout_ms = self.settings.failure_timeout.as_millis() as u64;
-        let (node, members) = (&self.settings.node, committed.members.clone());
+        let node = &self.settings.node;
+        let members = committed.members.clone();
         let peers = Arc::new(Peers::new(node, self.run, members, own_position, timeout_ms));
         peers.record_commit(committed.position, committed.tables);
         self.join(&committed)?;
@@ -291,7 +292,8 @@ impl Startup {
             }
             stored.apply(&commit_prefix, &String::from_utf8_lossy(record.key), record.payload)
         };
-        let (topic, from) = (&self.state_topic, Offset::Beginning);
+        let topic = &self.state_topic;
+        let from = Offset::Beginning;
         scan_topic(&config, &self.health, topic, partitions, from, timeout, &mut visit)?;
         Ok(stored)
     }
@@ -371,7 +373,8 @@ impl Startup {
     /// Checks that the log still contains everything after the commit. Returns the end of the log.
     fn check_log(&self, committed: &Commit) -> Result<u64, StorageError> {
         let (low, high) = self.admin.watermarks(&self.log_topic)?;
-        let (low, end) = (position(low).offset, position(high).offset);
+        let low = position(low).offset;
+        let end = position(high).offset;
         let needed_from = committed.position.min(committed.tables);
         let needed_to = committed.position.max(committed.tables);
         if low <= needed_from && needed_to <= end {

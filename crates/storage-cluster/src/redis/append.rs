@@ -236,7 +236,8 @@ impl Appender {
             return Err(unexpected());
         };
         append.keys.count_dropped(DropReason::QueueLimitExceeded, dropped as u64);
-        let (first_seq, skipped) = (first as u64, skipped as usize);
+        let first_seq = first as u64;
+        let skipped = skipped as usize;
         let next_seq = first_seq + (append.append.entries.len() - skipped) as u64;
         self.shards.open_queues.update_after_append(append.keys.tag, depth as u64, next_seq);
         Ok(Appended::Added { first_seq, skipped })

@@ -146,7 +146,8 @@ impl MasterConnection {
         settings: &RedisSettings,
         address: &RedisAddress,
     ) -> Result<Self, StorageError> {
-        let (password, username) = (settings.password.as_ref(), settings.username.as_deref());
+        let password = settings.password.as_ref();
+        let username = settings.username.as_deref();
         let connection = connect(settings, address, password, username).await?;
         let connection = Self {
             connection,

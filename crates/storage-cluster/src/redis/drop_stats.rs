@@ -63,7 +63,8 @@ impl ClusterDropStats {
             if node == self.node {
                 continue;
             }
-            let (mut cursor, rows_before) = (0, rows.len());
+            let mut cursor = 0;
+            let rows_before = rows.len();
             loop {
                 let mut scan = Pipeline::new();
                 scan.cmd("HSCAN").arg(self.node_key(&node)).arg(cursor);

@@ -86,7 +86,8 @@ impl Decoder {
         if flags & VERSION_BITS != VERSION {
             return Err(input.damaged("unknown version"));
         }
-        let (expires_at_ms, received_at_ms) = (read_u48(&mut input)?, read_u48(&mut input)?);
+        let expires_at_ms = read_u48(&mut input)?;
+        let received_at_ms = read_u48(&mut input)?;
         let subscription_ids = self.ids(&mut input)?;
         let group = if flags & HAS_GROUP != 0 { Some(input.u64()?) } else { None };
         let publisher = self.publisher(read_text(&mut input)?);

@@ -79,7 +79,9 @@ impl RedisExport {
         else {
             return Err(unexpected());
         };
-        let (next_seq, sent_below, id_ranges) = (next as u64, sent as u64, parse_ranges(&ids)?);
+        let next_seq = next as u64;
+        let sent_below = sent as u64;
+        let id_ranges = parse_ranges(&ids)?;
         // Every entry comes with its sequence number, as parked entries do in a normal read.
         let entries = fields.len() as u64 / 2;
         let messages = parse_page(&mut fields, entries)?;

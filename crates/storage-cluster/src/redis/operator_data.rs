@@ -41,7 +41,8 @@ impl EventStream {
     }
 
     async fn page(&self, after: u64) -> Result<Vec<StoredEvent>, StorageError> {
-        let (ms, sequence) = (after >> SEQUENCE_BITS, after % (1 << SEQUENCE_BITS));
+        let ms = after >> SEQUENCE_BITS;
+        let sequence = after % (1 << SEQUENCE_BITS);
         let mut range = Pipeline::new();
         range.cmd("XRANGE").arg(&self.key).arg(format!("({ms}-{sequence}")).arg("+");
         range.arg("COUNT").arg(EVENTS_PER_PAGE);
@@ -95,7 +96,8 @@ impl ClusterNodeReports {
     }
 
     async fn store_drained(&self, node: &str, run: Option<u64>) -> Result<(), StorageError> {
-        let (mut commands, key) = (Pipeline::new(), self.keys.key("drained"));
+        let mut commands = Pipeline::new();
+        let key = self.keys.key("drained");
         let command = match run {
             Some(run) => commands.hset(key, node, run),
             None => commands.hdel(key, node),

@@ -118,7 +118,8 @@ impl RedisQueues {
                 // Nothing was sent, so the final send position of the previous connection is still
                 // valid. Store it again, because opening the queue has marked it as provisional.
                 if has_final_position {
-                    let (sent_below, kind) = (state.sent_below, SendPositionKind::Final);
+                    let sent_below = state.sent_below;
+                    let kind = SendPositionKind::Final;
                     let operation = Operation::Ack { seqs: Vec::new(), sent_below, kind };
                     self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::None });
                 }
@@ -161,7 +162,10 @@ impl RedisQueues {
             Some(Value::Int(number)) => Ok(number as u64),
             Some(_) | None => Err(unexpected()),
         };
-        let (next_seq, depth, dropped, parked) = (number()?, number()?, number()?, number()?);
+        let next_seq = number()?;
+        let depth = number()?;
+        let dropped = number()?;
+        let parked = number()?;
         keys.count_dropped(DropReason::QueueLimitExceeded, dropped);
         self.shards.open_queues.update_after_read(keys.tag, depth, next_seq);
         let messages = parse_page(&mut fields, parked)?;

@@ -347,7 +347,8 @@ impl Shards {
         let mut writes: Vec<_> =
             shards.iter().flat_map(|other| other.recent_writes.take(is_ours)).collect();
         writes.sort_by_key(|(at, _)| *at);
-        let (count, started) = (writes.len(), Instant::now());
+        let count = writes.len();
+        let started = Instant::now();
         // The replay may fail or be cancelled. The next one then needs the same writes.
         let taken = TakenWrites { writes, owner: &shard.recent_writes };
         replay(connection, &taken.writes).await?;
@@ -432,7 +433,8 @@ impl Shards {
 
     async fn query_slots(&self, address: &RedisAddress) -> Result<Vec<SlotRange>, StorageError> {
         let settings = &self.settings;
-        let (password, username) = (settings.password.as_ref(), settings.username.as_deref());
+        let password = settings.password.as_ref();
+        let username = settings.username.as_deref();
         let mut connection = connect(settings, address, password, username).await?;
         let reply = redis::cmd("CLUSTER").arg("SLOTS").query_async(&mut connection).await;
         let reply = reply.map_err(|error| unavailable(format!("Redis at {address}: {error}")))?;

@@ -190,7 +190,8 @@ impl<R: Read> BlockReader<R> {
         let mut header = [0; BLOCK_HEADER_BYTES];
         self.read_exact(BLOCK_HEADER_BYTES)?;
         header.copy_from_slice(&self.data);
-        let (length, crc) = (u32_at(&header, 0), u32_at(&header, 8));
+        let length = u32_at(&header, 0);
+        let crc = u32_at(&header, 8);
         let start = self.at;
         self.read_exact(length as usize)?;
         self.crc = block_crc(self.crc, &header, &self.data);

@@ -17,7 +17,8 @@ pub(crate) struct LogHold {
 
 impl LogHold {
     pub(super) fn new(first: u64, log_end: u64) -> Self {
-        let (needed_from, is_cancelled) = (AtomicU64::new(first), AtomicBool::new(false));
+        let needed_from = AtomicU64::new(first);
+        let is_cancelled = AtomicBool::new(false);
         Self { log_end, needed_from, is_cancelled }
     }
 

@@ -86,7 +86,8 @@ impl<R: Read> BackupReader<R> {
         target: &mut dyn Target,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Contents, BackupError> {
-        let (mut contents, mut space) = (Contents::default(), None);
+        let mut contents = Contents::default();
+        let mut space = None;
         loop {
             let (kind, data) = self.blocks.next()?;
             match (kind, space) {

@@ -166,7 +166,8 @@ pub(crate) fn finish_restore(folder: &Path) -> io::Result<()> {
         return Ok(());
     }
     for part in PARTS {
-        let (new, old) = (restored.join(part), folder.join(part));
+        let new = restored.join(part);
+        let old = folder.join(part);
         if new.exists() {
             remove_folder(&old)?;
             fs::rename(new, old)?;

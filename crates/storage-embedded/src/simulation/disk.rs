@@ -398,7 +398,8 @@ impl DiskFile for SimFile {
             bytes.truncate(left.min(bytes.len() as u64) as usize);
             state.faults.write_bytes_left = Some(left - bytes.len() as u64);
         }
-        let (at_byte, count) = (at as usize, bytes.len());
+        let at_byte = at as usize;
+        let count = bytes.len();
         let mut inode = self.inode.lock();
         put(&mut inode.data, at_byte, &bytes);
         inode.pending.push(Change::Bytes(at_byte, bytes));

@@ -73,7 +73,8 @@ impl FrameReader {
             // Copy, so that the messages do not keep the whole buffer alive.
             Bytes::copy_from_slice(&self.bytes(at, frame.end)?[frame])
         };
-        let (metadata, body) = (data.slice(..metadata_len), data.slice(metadata_len..));
+        let metadata = data.slice(..metadata_len);
+        let body = data.slice(metadata_len..);
         Ok(FrameRead::Frame { kind, metadata, body, end: at + header.frame_len() })
     }
 

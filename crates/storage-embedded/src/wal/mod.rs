@@ -141,7 +141,8 @@ impl Wal {
         let writer =
             WriterLoop::new(writer, applier, Arc::clone(&queue), inner.retry_after, group_commit);
         *inner.loop_state.lock() = Some(writer);
-        let (state, problem) = (Arc::clone(&inner.loop_state), Arc::clone(&inner.problem));
+        let state = Arc::clone(&inner.loop_state);
+        let problem = Arc::clone(&inner.problem);
         let running = driver.spawn("log", writer_loop::run(state, queue, problem))?;
         *inner.writer_loop.lock() = Some(running);
         Ok(())

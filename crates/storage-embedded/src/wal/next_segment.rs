@@ -113,7 +113,8 @@ impl NextSegment {
         if !self.in_background {
             return;
         }
-        let (disk, spare) = (Arc::clone(&self.disk), self.segments.take_spare());
+        let disk = Arc::clone(&self.disk);
+        let spare = self.segments.take_spare();
         let builder = std::thread::Builder::new().name("sluice-log-next".into());
         let work = move || create_or_reuse(&*disk, spare.as_deref(), header);
         if let Ok(handle) = builder.spawn(work) {

@@ -118,7 +118,8 @@ fn reconstruct_headers(
         };
         let base = all[at].header.base;
         let previous = at.checked_sub(1).map_or(0, |before| all[before].header.base);
-        let (capacity, incarnation) = (next.base - base, next.incarnation);
+        let capacity = next.base - base;
+        let incarnation = next.incarnation;
         all[at].header =
             SegmentHeader { base, capacity, incarnation, previous, previous_end: 0, synced: 0 };
         damage.push(SegmentDamage { offsets: base..next.base, what });

@@ -57,7 +57,8 @@ impl SegmentReader {
             previous_end: 0,
             synced: 0,
         };
-        let (header, disk) = (placeholder, Arc::clone(disk));
+        let header = placeholder;
+        let disk = Arc::clone(disk);
         let mut segment = SegmentReader { header, disk, file: OnceCell::new() };
         let mut bytes = [0; HEADER_BLOCK as usize];
         let file = segment.disk.open(&format::file_name(base));

@@ -119,7 +119,8 @@ impl Segments {
     /// still finds its first segment.
     pub(super) fn remove_before(&self, offset: u64) -> Result<(), StorageError> {
         let _removing = self.removing.lock();
-        let (mut removed, mut spares) = (0, Vec::new());
+        let mut removed = 0;
+        let mut spares = Vec::new();
         loop {
             let base = match self.list.lock().segments.make_contiguous() {
                 [oldest, next, ..] if next.base <= offset => oldest.base,
@@ -198,7 +199,8 @@ impl Segments {
     }
 
     fn damaged(&self, base: u64, offset: u64, what: &str) -> StorageError {
-        let (location, name) = (self.disk.location(), format::file_name(base));
+        let location = self.disk.location();
+        let name = format::file_name(base);
         let byte = offset - base + HEADER_BLOCK;
         StorageError::Damaged(format!("{location}/{name} at byte {byte} (offset {offset}): {what}"))
     }
@@ -245,14 +247,16 @@ impl Segments {
 
     fn read_error(&self, base: u64, error: &io::Error) -> StorageError {
         if error.kind() == io::ErrorKind::NotFound {
-            let (location, name) = (self.disk.location(), format::file_name(base));
+            let location = self.disk.location();
+            let name = format::file_name(base);
             return StorageError::Damaged(format!("{location}/{name} is missing"));
         }
         self.failed("cannot read", base, error)
     }
 
     fn failed(&self, what: &str, base: u64, error: &io::Error) -> StorageError {
-        let (location, name) = (self.disk.location(), format::file_name(base));
+        let location = self.disk.location();
+        let name = format::file_name(base);
         StorageError::Unavailable(format!("{what} {location}/{name}: {error}"))
     }
 }

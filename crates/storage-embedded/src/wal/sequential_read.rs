@@ -13,7 +13,8 @@ impl Segments {
     /// Reads the frames in `from..to` until `visit` returns `false`. Returns the offset at which to
     /// continue.
     pub(super) fn scan(&self, from: u64, to: u64, visit: Visit<'_>) -> Result<u64, StorageError> {
-        let (mut at, mut reader) = (from, None);
+        let mut at = from;
+        let mut reader = None;
         while at < to {
             let inside = |reader: &FrameReader| (reader.base..reader.end).contains(&at);
             let current = match reader.take().filter(inside) {

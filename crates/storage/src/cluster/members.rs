@@ -53,7 +53,8 @@ impl Members {
                 // Keep the lower commit, so that the log keeps the records that an earlier run did
                 // not route.
                 let commit = self.nodes.get(node).map_or(*commit, |old| old.commit.min(*commit));
-                let (joined, tables) = (position, 0);
+                let joined = position;
+                let tables = 0;
                 let member = Member { run, joined, commit, tables, left_at: None, failed: false };
                 self.nodes.insert(node.clone(), member);
                 true

@@ -82,7 +82,8 @@ pub(super) fn families() -> Vec<Family> {
             }),
         }
     }
-    let (counter, gauge) = (MetricType::COUNTER, MetricType::GAUGE);
+    let counter = MetricType::COUNTER;
+    let gauge = MetricType::GAUGE;
     for ((name, help), kind, labels) in [
         (DROPPED, counter, vec![]),
         (DROPPED_BY_REASON, counter, vec!["reason", "direction"]),

@@ -144,7 +144,8 @@ fn properties(reader: &mut Reader<'_>) -> Result<ConnectProperties> {
 fn will(reader: &mut Reader<'_>, flags: u8, version: ProtocolVersion) -> Result<Will> {
     let qos = QoS::from_bits(flags >> 3 & 3)
         .ok_or(DecodeError::malformed("Will QoS is 3 (MQTT-3.1.2-12)"))?;
-    let (mut delay_s, mut expiry_s) = (0, None);
+    let mut delay_s = 0;
+    let mut expiry_s = None;
     let mut forwarded = ForwardedProperties::default();
     if version.is_v5() {
         let mut block = PropertyReader::open(reader)?;

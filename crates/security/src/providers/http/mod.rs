@@ -351,7 +351,8 @@ fn decision(response: &HttpResponse) -> Decision {
         return Decision::Skipped(format!("the service responded with status {}", response.status));
     }
     if response.body.is_empty() {
-        let (client_type, rules) = (ClientType::Device, AuthRules::default());
+        let client_type = ClientType::Device;
+        let rules = AuthRules::default();
         return Decision::Success { client_type, rules, expires_at_ms: None };
     }
     let Ok(reply) = serde_json::from_slice::<ResponseBody>(&response.body) else {

@@ -161,9 +161,10 @@ impl JwtAuthenticator {
             None => Arc::default(),
         };
         let is_unavailable = self.set.is_some() && set.is_empty() && !self.keys.has_key_for(token);
-        let (keys, token) = (Arc::clone(&self.keys), token.to_owned());
-        let (client_id, username) =
-            (attempt.client_id.to_owned(), attempt.username.map(str::to_owned));
+        let keys = Arc::clone(&self.keys);
+        let token = token.to_owned();
+        let client_id = attempt.client_id.to_owned();
+        let username = attempt.username.map(str::to_owned);
         let verify = move || keys.verify(&set, &token, &client_id, username.as_deref());
         let verified = security.pool.run(attempt.peer.address, verify).await?;
         Ok(match verified {

@@ -68,7 +68,8 @@ pub(super) fn load(
     match certified_key(chain.ok()?, key.ok()?, provider) {
         Ok(certified) => Some(Arc::new(certified)),
         Err(text) => {
-            let (key, cert) = (identity.key_file.display(), identity.cert_file.display());
+            let key = identity.key_file.display();
+            let cert = identity.cert_file.display();
             let text = format!("{key} for {cert}: {text}");
             errors.push(TlsConfigError { setting: key_setting, text });
             None

@@ -108,7 +108,8 @@ impl AckWindow {
         inner.messages += append.messages;
         inner.exchanges += append.exchanges;
         inner.bytes += append.bytes;
-        let (is_settled, since) = (append.pending_results == 0, Instant::now());
+        let is_settled = append.pending_results == 0;
+        let since = Instant::now();
         inner.pending.push_back(Pending { append, ticket, failed: None, stored: false, since });
         if inner.pending.len() == 1 {
             self.conn.set_oldest_append(inner.pending.front().map(|pending| pending.since));
@@ -259,7 +260,8 @@ impl AppendSink for AckWindow {
         }
         if pending.failed.is_some() && append.qos0_messages > 0 {
             // QoS 0 messages have no acknowledgement, so their loss is only counted.
-            let (why, lost) = (DropReason::InternalError, append.qos0_messages);
+            let why = DropReason::InternalError;
+            let lost = append.qos0_messages;
             let client = self.conn.client_id.as_str();
             sluice_telemetry::record_dropped(why, Direction::Inbound, client, "", lost);
         }

@@ -109,7 +109,8 @@ impl Inbound {
     }
 
     fn new(context: &Arc<Context>, conn: &Arc<Conn>) -> Self {
-        let (incarnation, epoch) = (conn.incarnation, conn.epoch);
+        let incarnation = conn.incarnation;
+        let epoch = conn.epoch;
         // The incarnation of a session is the epoch of its first connection.
         let resumed = incarnation != epoch;
         let resends = if resumed { context.config.receive_maximum } else { 0 };
@@ -149,7 +150,8 @@ impl Inbound {
             if is_stored && !publish.retain {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
-                let (kind, reason) = (AckKind::Pubrec, ReasonCode::Success);
+                let kind = AckKind::Pubrec;
+                let reason = ReasonCode::Success;
                 self.current().acks.push(OutgoingAck { kind, id, reason });
                 return Ok(PublishResult::Done);
             }
@@ -226,7 +228,8 @@ impl Inbound {
         publish: &Publish<'_>,
         is_repeated: bool,
     ) -> LimitDecision {
-        let (context, publisher) = (&self.context, &self.publisher.client_id);
+        let context = &self.context;
+        let publisher = &self.publisher.client_id;
         let subscriptions = &context.subscriptions;
         self.limiter.check(&context.limits, subscriptions, publisher, (topic, publish), is_repeated)
     }
@@ -269,7 +272,8 @@ impl Inbound {
             return Err(RATE_LIMIT_V3);
         }
         if let Some(id) = publish.packet_id {
-            let (kind, reason) = (ack_of(publish.qos), ReasonCode::QuotaExceeded);
+            let kind = ack_of(publish.qos);
+            let reason = ReasonCode::QuotaExceeded;
             self.current().acks.push(OutgoingAck { kind, id, reason });
         }
         Ok(PublishResult::Done)
@@ -336,7 +340,8 @@ impl Inbound {
             let state = if repeated { ExchangeState::Repeated } else { ExchangeState::Received };
             current.staged.push((id, state));
         }
-        let (kind, reason) = (ack_of(publish.qos), ReasonCode::Success);
+        let kind = ack_of(publish.qos);
+        let reason = ReasonCode::Success;
         current.acks.push(OutgoingAck { kind, id, reason });
     }
 
@@ -453,7 +458,8 @@ impl Inbound {
             retained: messages_at(batch, retained).collect(),
             charge: current.charge,
         });
-        let (client, messages) = (&self.publisher.client_id, batch.len());
+        let client = &self.publisher.client_id;
+        let messages = batch.len();
         tracing::trace!(step = 5, %client, ticket, messages, bytes, "appended to the log");
         ticket
     }
@@ -521,7 +527,8 @@ impl Inbound {
     /// for each packet.
     pub(super) fn batch_fills_read_ahead(&self) -> bool {
         let config = &self.context.config;
-        let (mut messages, mut bytes) = (self.pending.messages, self.pending.bytes);
+        let mut messages = self.pending.messages;
+        let mut bytes = self.pending.bytes;
         if let Some(batch) = self.batch() {
             messages += batch.len();
             bytes += batch.bytes();

@@ -98,8 +98,8 @@ impl DeliveryState {
         let mut discarded = 0;
         while self.acked_below < seq {
             let record = self.window.pop_front();
-            let (is_duplicate, is_acked) =
-                (record == Some(None), self.acked.remove(&self.acked_below));
+            let is_duplicate = record == Some(None);
+            let is_acked = self.acked.remove(&self.acked_below);
             discarded += u64::from(!is_duplicate && !is_acked);
             self.last_source = record.flatten().or(self.last_source);
             self.acked_below += 1;

@@ -33,7 +33,8 @@ impl ApplicationExport {
             return Ok(());
         }
         let (mut state, end) = self.state(queue, incarnation, &topic)?;
-        let (queue_state, mut next) = (state.queue_state(incarnation, end), state.acked_below());
+        let queue_state = state.queue_state(incarnation, end);
+        let mut next = state.acked_below();
         if next >= end {
             return Ok(());
         }

@@ -276,7 +276,8 @@ impl ApplicationLog {
         read_ahead: &mut ReadAhead,
     ) -> Result<Arc<LogStream>, StorageError> {
         let bounds = blocking({
-            let (consumers, topic) = (Arc::clone(consumers), self.topic.clone());
+            let consumers = Arc::clone(consumers);
+            let topic = self.topic.clone();
             move || consumers.bounds(&topic)
         })
         .await?;

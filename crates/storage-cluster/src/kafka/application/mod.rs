@@ -241,7 +241,8 @@ impl Inner {
         let is_new = stored.is_none();
         let state = stored.as_deref().map(DeliveryState::decode).transpose()?;
         let bounds = blocking({
-            let (inner, log) = (Arc::clone(self), Arc::clone(&log));
+            let inner = Arc::clone(self);
+            let log = Arc::clone(&log);
             move || {
                 if is_new {
                     let topic = inner.topic_config(&log.queue, incarnation);
@@ -265,7 +266,8 @@ impl Inner {
         log.epoch.store(epoch, Ordering::Release);
         log.reset_read_ahead().await;
         blocking({
-            let (inner, log) = (Arc::clone(self), Arc::clone(&log));
+            let inner = Arc::clone(self);
+            let log = Arc::clone(&log);
             move || {
                 let stream = inner.context.consumers.open_stream(&log.topic, from)?;
                 log.set_stream(Some(stream));
@@ -286,7 +288,8 @@ impl Inner {
         limits: RetentionLimits,
     ) -> Result<IntegrationProgress, StorageError> {
         let log = self.log(&queue, incarnation).ok_or(StorageError::Fenced)?;
-        let (inner, topic) = (Arc::clone(self), log.topic.clone());
+        let inner = Arc::clone(self);
+        let topic = log.topic.clone();
         let has_changed = *log.limits.lock() != Some(limits);
         let bounds = blocking(move || {
             if has_changed {
@@ -409,7 +412,8 @@ impl DurableQueues for ApplicationQueues {
             };
             let (ours, others) = tokio::try_join!(self.0.append(&ours), append_others)?;
             // Merge the results in the order of the appends.
-            let (mut ours, mut others) = (ours.into_iter(), others.into_iter());
+            let mut ours = ours.into_iter();
+            let mut others = others.into_iter();
             let next = |is_ours: bool| if is_ours { ours.next() } else { others.next() };
             Ok(order.into_iter().filter_map(next).collect())
         })
@@ -592,7 +596,8 @@ impl DurableQueues for ApplicationQueues {
     ) -> BoxFuture<'_, Result<u64, StorageError>> {
         let log = self.0.log(queue, incarnation);
         Box::pin(async move {
-            let (log, inner) = (log.ok_or(StorageError::Fenced)?, Arc::clone(&self.0));
+            let log = log.ok_or(StorageError::Fenced)?;
+            let inner = Arc::clone(&self.0);
             blocking(move || inner.context.consumers.first_since(&log.topic, received_ms)).await
         })
     }

@@ -177,7 +177,8 @@ impl Decoder {
 
 /// Checks the flags and the opcode of a frame, and its size if it is a control frame.
 fn check_first_bytes(first: u8, second: u8, in_message: bool) -> ControlFlow<End> {
-    let (is_final, reserved) = (first & 0x80 != 0, first & 0x70);
+    let is_final = first & 0x80 != 0;
+    let reserved = first & 0x70;
     let is_valid_control = is_final && usize::from(second & 0x7F) <= CONTROL_BYTES;
     let error = match first & 0x0F {
         // There are no extensions, and clients must mask their frames.
