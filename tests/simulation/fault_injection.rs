@@ -107,9 +107,9 @@ async fn inject_fault(sim: &Simulation, running: &Running, rng: &mut Rng) {
                     disk.sim().limit(None);
                 }
                 4 => {
-                    disk.projection().fail(true);
+                    disk.database().fail(true);
                     drop(timeout(duration, running.power.lost()).await);
-                    disk.projection().fail(false);
+                    disk.database().fail(false);
                 }
                 _ => disk.cut_power_after(rng.below(40)),
             }

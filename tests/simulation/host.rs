@@ -8,7 +8,7 @@ use sluice::broker::Node;
 use sluice_delivery::Slots;
 use sluice_server::session::{IncomingConnection, Peer, Sessions};
 use sluice_storage::Stores;
-use sluice_storage_embedded::simulation::{MemoryProjection, SimDisk};
+use sluice_storage_embedded::simulation::{MemoryDatabase, SimDisk};
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
 use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
@@ -25,7 +25,7 @@ use crate::shared_writer::SharedWriter;
 
 /// The storage medium of a node that is not running.
 pub(crate) enum Media {
-    Disk(SimDisk, Arc<MemoryProjection>),
+    Disk(SimDisk, Arc<MemoryDatabase>),
     Memory(Memory),
     /// The services that all nodes share.
     Cluster(Cluster),
@@ -129,7 +129,7 @@ impl Host {
         rng: &mut Rng,
     ) -> (Backend, Stores) {
         match media {
-            Media::Disk(disk, projection) => open_disk(plan, (disk, projection), power, rng),
+            Media::Disk(disk, database) => open_disk(plan, (disk, database), power, rng),
             Media::Memory(memory) => {
                 let stores = memory.stores();
                 (Backend::Memory(memory), stores)
@@ -148,11 +148,11 @@ impl Host {
         let Running { node, backend, power } = running;
         let media = match backend {
             Backend::Disk(disk, embedded) => {
-                let Image { disk: left, projection } = disk.cut();
+                let Image { disk: left, database } = disk.cut();
                 // The engine still writes when it is dropped, but only to the old disk, not to the
                 // saved image.
                 drop(embedded);
-                Media::Disk(left, Arc::new(projection))
+                Media::Disk(left, Arc::new(database))
             }
             Backend::Memory(memory) => {
                 power.cut();
@@ -181,12 +181,12 @@ impl Host {
                 // This can fail on a faulty disk. Durable data stays durable.
                 drop(embedded.stop());
                 if power.is_lost() {
-                    let Image { disk, projection } = disk.cut();
-                    Media::Disk(disk, Arc::new(projection))
+                    let Image { disk, database } = disk.cut();
+                    Media::Disk(disk, Arc::new(database))
                 } else {
                     // Remove the faults, because a node cannot start on a faulty disk.
                     disk.remove_faults();
-                    Media::Disk(disk.sim().clone(), Arc::new(disk.projection().crash(usize::MAX)))
+                    Media::Disk(disk.sim().clone(), Arc::new(disk.database().crash(usize::MAX)))
                 }
             }
             Backend::Memory(memory) => Media::Memory(memory.restart()),
@@ -217,11 +217,11 @@ pub(crate) fn empty_media(plan: &Plan, rng: &mut Rng) -> Media {
 
 fn open_disk(
     plan: &Plan,
-    (disk, projection): (SimDisk, Arc<MemoryProjection>),
+    (disk, database): (SimDisk, Arc<MemoryDatabase>),
     power: Arc<Power>,
     rng: &mut Rng,
 ) -> (Backend, Stores) {
-    let disk = PowerDisk::new(disk, Arc::clone(&projection), power, rng.fork());
+    let disk = PowerDisk::new(disk, Arc::clone(&database), power, rng.fork());
     let mut settings = EmbeddedSettings::default();
     settings.wal.segment_bytes = plan.config.storage.embedded.segment_bytes;
     settings.wal.incarnation = Some(77);
@@ -232,7 +232,7 @@ fn open_disk(
     settings.feed_items = rng.between(1, 64) as usize;
     settings.batch_messages = rng.between(1, 64) as usize;
     settings.hot_bytes = rng.between(4, 256) << 10;
-    let opened = Embedded::simulated(Arc::new(disk.clone()), projection, settings);
+    let opened = Embedded::simulated(Arc::new(disk.clone()), database, settings);
     let (embedded, stores) = opened.expect("stored data can be opened");
     (Backend::Disk(disk, embedded), stores)
 }

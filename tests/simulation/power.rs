@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
-use sluice_storage_embedded::simulation::{MemoryProjection, SimDisk};
+use sluice_storage_embedded::simulation::{MemoryDatabase, SimDisk};
 use sluice_storage_embedded::wal::{Disk, DiskFile};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::Notify;
@@ -99,11 +99,11 @@ impl AsyncWrite for Link {
 /// The storage after a power failure.
 pub(crate) struct Image {
     pub(crate) disk: SimDisk,
-    pub(crate) projection: MemoryProjection,
+    pub(crate) database: MemoryDatabase,
 }
 
 /// The disk of the log. Power can fail before any change. Then the state of the log and of the
-/// projection (the state database) at that moment is saved.
+/// database at that moment is saved.
 #[derive(Clone)]
 pub(crate) struct PowerDisk {
     inner: Arc<Inner>,
@@ -111,7 +111,7 @@ pub(crate) struct PowerDisk {
 
 struct Inner {
     disk: SimDisk,
-    projection: Arc<MemoryProjection>,
+    database: Arc<MemoryDatabase>,
     power: Arc<Power>,
     countdown: Mutex<Countdown>,
 }
@@ -132,20 +132,20 @@ impl std::fmt::Debug for PowerDisk {
 impl PowerDisk {
     pub(crate) fn new(
         disk: SimDisk,
-        projection: Arc<MemoryProjection>,
+        database: Arc<MemoryDatabase>,
         power: Arc<Power>,
         rng: Rng,
     ) -> Self {
         let countdown = Mutex::new(Countdown { rng, left: None, image: None });
-        PowerDisk { inner: Arc::new(Inner { disk, projection, power, countdown }) }
+        PowerDisk { inner: Arc::new(Inner { disk, database, power, countdown }) }
     }
 
     pub(crate) fn sim(&self) -> &SimDisk {
         &self.inner.disk
     }
 
-    pub(crate) fn projection(&self) -> &MemoryProjection {
-        &self.inner.projection
+    pub(crate) fn database(&self) -> &MemoryDatabase {
+        &self.inner.database
     }
 
     /// Simulates a power failure once `changes` more changes have been made, just before the next
@@ -161,7 +161,7 @@ impl PowerDisk {
         self.sim().fail_syncs(0);
         self.sim().fail_write_after(u64::MAX);
         self.sim().limit(None);
-        self.projection().fail(false);
+        self.database().fail(false);
     }
 
     /// Simulates a power failure, unless one has already happened, and returns the saved state.
@@ -191,9 +191,9 @@ impl Inner {
             return;
         }
         self.power.cut();
-        let keep = countdown.rng.below(self.projection.unsynced() as u64 + 1) as usize;
-        let projection = self.projection.crash(keep);
-        countdown.image = Some(Image { disk: self.disk.crash(), projection });
+        let keep = countdown.rng.below(self.database.unsynced() as u64 + 1) as usize;
+        let database = self.database.crash(keep);
+        countdown.image = Some(Image { disk: self.disk.crash(), database });
     }
 }
 

@@ -128,8 +128,8 @@ impl Conn {
     }
 
     /// Whether MQTT packets can be sent.
-    pub(super) fn is_open(&self) -> bool {
-        self.wire.as_ref().is_some_and(Wire::is_open)
+    pub(super) fn is_handshake_complete(&self) -> bool {
+        self.wire.as_ref().is_some_and(Wire::is_handshake_complete)
     }
 
     /// Ends the TLS and WebSocket session. The broker should then close the connection.

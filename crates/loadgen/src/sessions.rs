@@ -36,7 +36,7 @@ fn remove_one(plan: &Plan, role: Role) -> io::Result<()> {
         Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
         result => result,
     };
-    while !wire.is_open() {
+    while !wire.is_handshake_complete() {
         read(&mut wire)?;
     }
     wire.write(&handshake::connect(plan, role, true))?;

@@ -271,7 +271,7 @@ impl<'a> Worker<'a> {
             ReadResult::End => return Err("the broker closed the connection".to_owned()),
         }
         let conn = &mut self.conns[id as usize];
-        if conn.stage == Stage::Handshaking && conn.is_open() {
+        if conn.stage == Stage::Handshaking && conn.is_handshake_complete() {
             self.send_connect(id).map_err(|error| error.to_string())?;
         }
         let conn = &mut self.conns[id as usize];

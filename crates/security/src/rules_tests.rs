@@ -155,8 +155,8 @@ fn topic() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// A rule's filter has the same meaning as in MQTT. An allowed subscription never matches a
-    /// topic that the client may not receive.
+    /// A rule's filter has the same meaning as in MQTT. With a single allow rule, an allowed
+    /// subscription never matches a topic that the client may not receive.
     #[test]
     fn a_rule_is_an_mqtt_filter(allowed in filter(), requested in filter(), topic in topic()) {
         prop_assume!(TopicFilter::new(&allowed).is_ok() && TopicFilter::new(&requested).is_ok());

@@ -1,4 +1,4 @@
-//! A checkpoint saves the table rows, the queues and the dispatcher's commit in the projection (the
+//! A checkpoint saves the table rows, the queues and the dispatcher's commit in the database (the
 //! fjall database). The broker keeps running in the meantime.
 //!
 //! A checkpoint consists of several atomic batches. A queue is never split across batches, and the
@@ -20,10 +20,10 @@ use tokio::time::Instant;
 use super::chunks::Chunk;
 use super::cold_read::{PageRequest, entries};
 use super::damage::Damage;
+use super::database::{Database, Space, WriteBatch};
 use super::durable_queues::log_range;
 use super::feed::Feed;
 use super::format::key_bytes;
-use super::projection::{Projection, Space, WriteBatch};
 use super::queue::Queue;
 use super::queue_meta::{ChunkChanges, Evict, Expiry};
 use super::queues::Queues;
@@ -130,13 +130,13 @@ impl CheckpointTrigger {
     }
 }
 
-/// The projection is synced early after this many bytes of log, so that the segment files that hold
+/// The database is synced early after this many bytes of log, so that the segment files that hold
 /// them can be reused. The extra sync is cheaper than zero-filling new segment files.
 const SYNC_BYTES: u64 = 128 << 20;
 
 #[derive(Debug)]
 pub(super) struct Checkpointer {
-    pub(super) projection: Arc<dyn Projection>,
+    pub(super) database: Arc<dyn Database>,
     pub(super) tables: Arc<Tables>,
     pub(super) queues: Arc<Queues>,
     pub(super) feed: Arc<Feed>,
@@ -149,7 +149,7 @@ pub(super) struct Checkpointer {
     pub(super) damage: Arc<Damage>,
     pub(super) sync_every: Duration,
     /// If the log is larger than this, its oldest segments are removed. Messages that queues still
-    /// need are first copied into the projection.
+    /// need are first copied into the database.
     pub(super) retain_bytes: u64,
     pub(super) progress: Mutex<Progress>,
 }
@@ -159,9 +159,9 @@ pub(super) struct Checkpointer {
 pub(super) struct Progress {
     pub(super) last: Checkpoint,
     pub(super) synced: Instant,
-    /// The synced projection covers the log up to this offset.
+    /// The synced database covers the log up to this offset.
     pub(super) synced_to: u64,
-    /// The projection has changed since the last sync.
+    /// The database has changed since the last sync.
     pub(super) unsynced: bool,
     pub(super) retention: Retention,
 }
@@ -184,7 +184,7 @@ impl Checkpointer {
         let result = self.try_write(kind, &mut progress);
         if result.is_err() {
             progress.retention.restart_copy();
-            // Make the next checkpoint sync: a failed projection is reopened only by a write or a
+            // Make the next checkpoint sync: a failed database is reopened only by a write or a
             // sync, and an idle broker would do neither.
             progress.unsynced = true;
         }
@@ -232,7 +232,7 @@ impl Checkpointer {
             routing_rows
                 .iter()
                 .for_each(|(table, dirty)| Tables::add_to_batch(&mut changes, *table, dirty));
-            let stored = self.projection.commit(changes);
+            let stored = self.database.commit(changes);
             for (table, dirty) in &routing_rows {
                 self.tables.finish_flush(*table, dirty, stored.is_ok());
             }
@@ -244,7 +244,7 @@ impl Checkpointer {
             || applied.saturating_sub(progress.synced_to) >= SYNC_BYTES;
         let synced = is_final || (progress.unsynced && due);
         if synced {
-            self.projection.sync()?;
+            self.database.sync()?;
             progress.synced = Instant::now();
             progress.synced_to = applied;
             progress.unsynced = false;
@@ -262,7 +262,7 @@ impl Checkpointer {
             if result.is_ok() {
                 let mut changes = WriteBatch::default();
                 Tables::add_to_batch(&mut changes, table, &dirty);
-                result = self.projection.commit(changes);
+                result = self.database.commit(changes);
             }
             self.tables.finish_flush(table, &dirty, result.is_ok());
         }
@@ -281,7 +281,7 @@ impl Checkpointer {
                 after = seqs.last().copied().unwrap_or(u64::MAX);
                 let page =
                     PageRequest { queue_number, seqs: &seqs, sources, max_bytes: usize::MAX };
-                cold.extend(entries(&*self.projection, &page)?.into_iter().map(|(seq, entry)| {
+                cold.extend(entries(&*self.database, &page)?.into_iter().map(|(seq, entry)| {
                     let at_ms = entry.expires_at_ms;
                     let qos = entry.delivery.qos;
                     Expiry { seq, at_ms, qos }
@@ -306,7 +306,7 @@ impl Checkpointer {
             }
             if result.is_ok() && !changes.is_empty() {
                 wrote = true;
-                result = self.projection.commit(std::mem::take(&mut changes));
+                result = self.database.commit(std::mem::take(&mut changes));
             }
             changes = WriteBatch::default();
             let evict = match kind {
@@ -373,7 +373,7 @@ impl Checkpointer {
     fn delete_queue(&self, key: &QueueKey, number: u64) -> Result<(), StorageError> {
         let mut changes = WriteBatch::default();
         let to = entry_key(number + 1, 0);
-        self.projection.scan(Space::Entries, &entry_key(number, 0), &to, &mut |entry, _| {
+        self.database.scan(Space::Entries, &entry_key(number, 0), &to, &mut |entry, _| {
             changes.delete(Space::Entries, entry.to_vec());
             Ok(true)
         })?;
@@ -381,6 +381,6 @@ impl Checkpointer {
         if !self.queues.shard(key).queues.contains_key(key) {
             changes.delete(Space::Queues, key_bytes(key));
         }
-        self.projection.commit(changes)
+        self.database.commit(changes)
     }
 }

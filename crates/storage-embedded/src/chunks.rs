@@ -1,7 +1,6 @@
 //! The entries of one queue in packed form. A chunk holds hundreds of entries, and is stored as one
-//! record in the projection, the database that checkpoints write to. Most entries are a pointer
-//! into the log and take a few bytes, so a long queue needs little memory, and storing or trimming
-//! it is cheap.
+//! record in the database. Most entries are a pointer into the log and take a few bytes, so a long
+//! queue needs little memory, and storing or trimming it is cheap.
 //!
 //! The last chunk of a queue is *open*: it receives further entries, and each checkpoint rewrites
 //! it. All others are *closed*. A chunk is deleted when all its entries are acknowledged.
@@ -64,14 +63,14 @@ pub(super) struct Chunk {
     pub(super) min_offset: u64,
 }
 
-/// A closed chunk that is not in the projection yet.
+/// A closed chunk that is not in the database yet.
 #[derive(Debug)]
 struct ClosedChunk {
     first: u64,
     bytes: Bytes,
-    /// The projection may contain an earlier version.
+    /// The database may contain an earlier version.
     maybe_stored: bool,
-    /// A checkpoint is writing this chunk to the projection.
+    /// A checkpoint is writing this chunk to the database.
     being_written: bool,
 }
 
@@ -84,7 +83,7 @@ pub(super) struct Chunks {
     closed_bytes: usize,
     /// The last chunk of the list, if it is open.
     open: Option<Box<OpenChunk>>,
-    /// Chunks to delete from the projection.
+    /// Chunks to delete from the database.
     deleted: Vec<Chunk>,
     /// The list differs from the stored one.
     changed: bool,
@@ -95,12 +94,12 @@ pub(super) struct Chunks {
 pub(super) struct PageSources {
     /// Chunks that are in memory only.
     pub(super) in_memory: Vec<(u64, Bytes)>,
-    /// The keys of the first and the last chunk in the projection.
+    /// The keys of the first and the last chunk in the database.
     pub(super) stored: Option<(u64, u64)>,
 }
 
 impl Chunks {
-    /// The chunks of a queue that was loaded from the projection.
+    /// The chunks of a queue that was loaded from the database.
     pub(super) fn stored(list: VecDeque<Chunk>, end: u64) -> Self {
         Self { list, end, ..Self::default() }
     }
@@ -235,7 +234,7 @@ impl Chunks {
     }
 
     /// The keys of the first and the last chunk that may point into the log range `from..to`. This
-    /// includes removed chunks that are still in the projection, because they would reappear after
+    /// includes removed chunks that are still in the database, because they would reappear after
     /// a crash.
     pub(super) fn pointing_into(&self, from: u64, to: u64) -> Option<(u64, u64)> {
         let deleted = self.deleted.iter().filter(|chunk| chunk.min_offset < to);
@@ -251,7 +250,7 @@ impl Chunks {
     }
 
     /// The lowest offset that any entry points to, including those in removed chunks that are still
-    /// in the projection.
+    /// in the database.
     pub(super) fn lowest_offset(&self) -> Option<u64> {
         self.deleted.iter().chain(self.list.front()).map(|chunk| chunk.min_offset).min()
     }
@@ -259,7 +258,7 @@ impl Chunks {
     // === checkpoints ===
 
     /// Passes the key and the record of each new or changed chunk to `put`. Returns the chunks that
-    /// must be deleted from the projection.
+    /// must be deleted from the database.
     pub(super) fn write_unstored(
         &mut self,
         unacked: &Ranges,
@@ -291,7 +290,7 @@ impl Chunks {
         std::mem::take(&mut self.changed)
     }
 
-    /// Finishes a write to the projection. `stored` is `false` if the write failed; `deleted` are
+    /// Finishes a write to the database. `stored` is `false` if the write failed; `deleted` are
     /// the chunks that it should have deleted.
     pub(super) fn finish_batch(&mut self, stored: bool, deleted: Vec<Chunk>) {
         if stored {
@@ -324,7 +323,7 @@ struct OpenChunk {
     next: u64,
     previous: Previous,
     maybe_stored: bool,
-    /// How many bytes of the body are in the projection, and how many a checkpoint is writing.
+    /// How many bytes of the body are in the database, and how many a checkpoint is writing.
     stored_bytes: usize,
     being_written_bytes: usize,
 }

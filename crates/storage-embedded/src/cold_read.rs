@@ -1,6 +1,6 @@
 //! Reads queue entries that are no longer in memory. Entries are stored in chunks (see `chunks`),
 //! and point to their messages. A message is in a frame of the log or, if its segment was removed,
-//! in the projection, the fjall database (see `relocated`). All functions block.
+//! in the database (see `relocated`). All functions block.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use sluice_storage::{Batch, MessageRef, QueuedMessage, StorageError};
 
 use super::chunks::{Entry, MessageLocation, PageSources, visit_chunk};
-use super::projection::{Projection, Space};
+use super::database::{Database, Space};
 use super::records::{entry_key, entry_seq};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
@@ -86,7 +86,7 @@ pub(super) struct PageRead {
 /// Reads messages by their position in the log.
 pub(super) struct MessageReader<'a> {
     wal: &'a Wal,
-    projection: &'a dyn Projection,
+    database: &'a dyn Database,
     /// Neighbouring entries usually point into the same frame, so the last one is cached.
     last: Option<(u64, Result<StoredFrame, StorageError>)>,
     shared_frames: Option<&'a SharedFrames>,
@@ -107,8 +107,8 @@ impl StoredFrame {
 }
 
 impl<'a> MessageReader<'a> {
-    pub(super) fn new(wal: &'a Wal, projection: &'a dyn Projection) -> Self {
-        Self { wal, projection, last: None, shared_frames: None }
+    pub(super) fn new(wal: &'a Wal, database: &'a dyn Database) -> Self {
+        Self { wal, database, last: None, shared_frames: None }
     }
 
     /// Returns `None` if the message no longer exists, because no queue needed it when its segment
@@ -157,7 +157,7 @@ impl<'a> MessageReader<'a> {
         };
         // The segment may have been removed, even while we were reading. Any messages still needed
         // were copied out first.
-        let (indices, batch) = read_relocated(self.projection, offset)?.ok_or(log_error)?;
+        let (indices, batch) = read_relocated(self.database, offset)?.ok_or(log_error)?;
         Ok(StoredFrame { batch: Arc::new(batch), indices: Some(indices) })
     }
 
@@ -174,17 +174,17 @@ impl<'a> MessageReader<'a> {
 /// Reads as many of the requested entries as fit into `max_bytes`.
 pub(super) fn read_cold(
     wal: &Wal,
-    projection: &dyn Projection,
+    database: &dyn Database,
     shared_frames: &SharedFrames,
     page: &PageRequest<'_>,
 ) -> Result<PageRead, StorageError> {
     let mut messages =
-        MessageReader { shared_frames: Some(shared_frames), ..MessageReader::new(wal, projection) };
+        MessageReader { shared_frames: Some(shared_frames), ..MessageReader::new(wal, database) };
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut end = page.seqs.last().map_or(0, |last| last + 1);
     let mut damage = Vec::new();
-    for (seq, entry) in entries(projection, page)? {
+    for (seq, entry) in entries(database, page)? {
         let Entry { location, delivery, subscription_ids, expires_at_ms, group } = entry;
         let message = match message(&mut messages, location) {
             Ok(Some(message)) => message,
@@ -233,7 +233,7 @@ fn message(
 }
 
 pub(super) fn entries(
-    projection: &dyn Projection,
+    database: &dyn Database,
     page: &PageRequest<'_>,
 ) -> Result<Vec<(u64, Entry)>, StorageError> {
     let (Some(first), Some(last)) = (page.seqs.first(), page.seqs.last()) else {
@@ -248,14 +248,14 @@ pub(super) fn entries(
     };
     if let Some((from, to)) = page.sources.stored {
         let (from, to) = (entry_key(page.queue_number, from), entry_key(page.queue_number, to + 1));
-        projection.scan(Space::Entries, &from, &to, &mut |key, record| {
+        database.scan(Space::Entries, &from, &to, &mut |key, record| {
             visit_chunk(entry_seq(key)?, record, &mut visit)
         })?;
     }
     for (seq, record) in &page.sources.in_memory {
         visit_chunk(*seq, record, &mut visit)?;
     }
-    // An entry can be in the projection and in memory at the same time.
+    // An entry can be in the database and in memory at the same time.
     found.sort_by_key(|(seq, _)| *seq);
     found.dedup_by_key(|(seq, _)| *seq);
     Ok(found)

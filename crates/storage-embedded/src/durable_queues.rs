@@ -1,5 +1,5 @@
 //! Implements `DurableQueues` with `Queues`, the write-ahead log, and the database to which
-//! checkpoints write the state (`Projection`).
+//! checkpoints write the state (`Database`).
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use tokio::sync::Semaphore;
 use super::checkpoint::{CheckpointKind, CheckpointTrigger, Checkpointer};
 use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
 use super::damage::Damage;
+use super::database::Database;
 use super::driver::Driver;
 use super::format::{id_range_frame, pubrec_frame, queue_frame};
-use super::projection::Projection;
 use super::queue_meta::LogRange;
 use super::queues::{PagePlan, Queues};
 use super::wal::{Frame, FrameKind, Wal};
@@ -32,7 +32,7 @@ const REREADS: usize = 2;
 pub(super) struct EmbeddedQueues {
     pub(super) queues: Arc<Queues>,
     pub(super) wal: Wal,
-    pub(super) projection: Arc<dyn Projection>,
+    pub(super) database: Arc<dyn Database>,
     pub(super) driver: Driver,
     pub(super) checkpointer: Arc<Checkpointer>,
     pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
@@ -111,7 +111,7 @@ impl EmbeddedQueues {
             // The semaphore is never closed.
             let _permit = self.reads.acquire().await;
             let wal = self.wal.clone();
-            let projection = Arc::clone(&self.projection);
+            let database = Arc::clone(&self.database);
             let queues = Arc::clone(&self.queues);
             let shared_frames = Arc::clone(&self.shared_frames);
             let owner = key.clone();
@@ -120,7 +120,7 @@ impl EmbeddedQueues {
                 .run_blocking(move || {
                     let page = PageRequest { queue_number, seqs: &seqs, sources, max_bytes };
                     let PageRead { found, end, damage } =
-                        read_cold(&wal, &*projection, &shared_frames, &page)?;
+                        read_cold(&wal, &*database, &shared_frames, &page)?;
                     let (messages, lost) =
                         unacknowledged(&queues, &owner, queue_number, &seqs, found, end)?;
                     Ok((messages, lost, damage))
@@ -377,7 +377,7 @@ impl DurableQueues for EmbeddedQueues {
         let checkpointer = Arc::clone(&self.checkpointer);
         Box::pin(self.driver.run_blocking(move || {
             checkpointer.write(CheckpointKind::Early)?;
-            checkpointer.projection.sync()
+            checkpointer.database.sync()
         }))
     }
 

@@ -1,4 +1,4 @@
-//! The state database, in which checkpoints save the tables and queues. It implements `Projection`
+//! The state database, in which checkpoints save the tables and queues. It implements `Database`
 //! with fjall, using one keyspace for each `Space`.
 
 use std::collections::BTreeMap;
@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fjall::config::PinningPolicy;
-use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable};
+use fjall::{AbstractTree, Keyspace, KeyspaceCreateOptions, PersistMode, Readable};
 use parking_lot::RwLock;
 use sluice_storage::{StorageError, Table};
 use tokio::time::Instant;
 
-use super::projection::{Projection, Rows, Space, Visit, Write, WriteBatch};
+use super::database::{Database, Rows, Space, Visit, Write, WriteBatch};
 use super::torn_journal;
 
 /// The number of files that the state database keeps open.
@@ -68,7 +68,7 @@ enum State {
 }
 
 struct Open {
-    database: Database,
+    database: fjall::Database,
     keyspaces: BTreeMap<Space, Keyspace>,
     /// Bytes written since the last request to flush all memtables.
     unflushed: AtomicU64,
@@ -177,7 +177,7 @@ impl Open {
         let storage_error = |error: fjall::Error| storage_error(path, &error);
         torn_journal::truncate(path).map_err(|error| storage_error(error.into()))?;
         // Use one worker: with several, one of them spins in a busy loop while another compacts.
-        let builder = Database::builder(path)
+        let builder = fjall::Database::builder(path)
             .cache_size(cache_bytes)
             .max_cached_files(Some(STATE_FILES))
             .worker_threads(1);
@@ -218,7 +218,7 @@ impl Open {
     }
 }
 
-impl Projection for FjallState {
+impl Database for FjallState {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let found = self.with(|open| open.space(space).get(key))?;
         Ok(found.map(|value| value.to_vec()))

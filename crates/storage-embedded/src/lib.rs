@@ -2,8 +2,8 @@
 //! service.
 //!
 //! All durable writes go through one write-ahead log ([`wal`]). Checkpoints copy the resulting
-//! state into a fjall database, the *projection*. After a crash, the engine replays the part of the
-//! log that the last checkpoint does not cover.
+//! state into a fjall database. After a crash, the engine replays the part of the log that the last
+//! checkpoint does not cover.
 
 mod applier;
 mod backup;
@@ -12,6 +12,7 @@ mod chunks;
 mod cold_read;
 mod consumer;
 mod damage;
+mod database;
 mod driver;
 mod durable_queues;
 mod event_files;
@@ -20,7 +21,6 @@ mod feed;
 mod fjall_state;
 mod format;
 mod format_file;
-mod projection;
 mod publish_log;
 mod queue;
 mod queue_limits;
@@ -79,8 +79,8 @@ impl Embedded {
         self.checkpointer.wal.stop();
         end_checkpoint_loop(&self.checkpointer, checkpoint_loop);
         let last = self.checkpointer.write(CheckpointKind::Final);
-        self.checkpointer.projection.flush();
-        self.checkpointer.projection.close();
+        self.checkpointer.database.flush();
+        self.checkpointer.database.close();
         // After a clean shutdown, the LOCK file no longer marks the folder as in use.
         if let Some(lock) = self.lock.lock().take()
             && last.is_ok()
@@ -102,7 +102,7 @@ impl Embedded {
     }
 
     fn release(&self) {
-        self.checkpointer.projection.close();
+        self.checkpointer.database.close();
         self.lock.lock().take();
     }
 }

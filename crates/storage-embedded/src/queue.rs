@@ -3,8 +3,8 @@
 //! An entry is *hot* while its message is in memory. It is *cold* when only a *chunk* (a packed
 //! block of entries, see `chunks`) contains it, usually as a pointer into the log. `meta.unacked`
 //! contains the sequence numbers of both kinds; the lowest one is the queue's *floor*. Checkpoints
-//! write chunks; an entry that is acknowledged before the next checkpoint is never written. The
-//! *projection* is the fjall database that checkpoints write to.
+//! write chunks; an entry that is acknowledged before the next checkpoint is never written.
+//! Checkpoints write to the *database*, which is fjall.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -39,9 +39,9 @@ pub(super) struct Queue {
     hot_first: u64,
     hot_bytes: usize,
     chunks: Chunks,
-    /// All entries below this sequence number are in the projection.
+    /// All entries below this sequence number are in the database.
     stored_below: u64,
-    /// The first unacknowledged entry, according to the projection.
+    /// The first unacknowledged entry, according to the database.
     stored_floor: u64,
     /// Entries removed from a full queue (by the limit, or because they had expired) while they may
     /// have been in flight. They are counted as dropped only if the client never acknowledges them.
@@ -54,7 +54,7 @@ pub(super) struct Queue {
     /// The number of entries acknowledged since the last checkpoint. After a crash, they would be
     /// in the queue again.
     pub(super) acked: u64,
-    /// The queue differs from the projection.
+    /// The queue differs from the database.
     pub(super) dirty: bool,
     /// The log contains a request to remove this queue, which is not applied yet.
     pub(super) closing: bool,
@@ -96,7 +96,7 @@ impl Queue {
         Self { expiries: ExpiryOrder::new(), ..Self::from_stored(meta, VecDeque::new()) }
     }
 
-    /// A queue that was loaded from the projection. All its entries are cold.
+    /// A queue that was loaded from the database. All its entries are cold.
     pub(super) fn from_stored(meta: QueueMeta, chunks: VecDeque<Chunk>) -> Self {
         let next = meta.next_seq;
         let stored_floor = meta.unacked.first().unwrap_or(next);
@@ -326,7 +326,7 @@ impl Queue {
         if self.hot.is_empty() {
             self.hot_first = self.meta.next_seq;
             if self.hot.capacity() > KEPT_CAPACITY {
-                // Frees the buffer after a long backlog was moved to the projection.
+                // Frees the buffer after a long backlog was moved to the database.
                 self.hot = VecDeque::new();
             }
         }
@@ -651,7 +651,7 @@ impl Queue {
 
     // === checkpoints ===
 
-    /// Begins a write to the projection, which [`Self::finish_batch`] ends. Adds the hot entries to
+    /// Begins a write to the database, which [`Self::finish_batch`] ends. Adds the hot entries to
     /// chunks, and returns the chunks to store and to delete.
     pub(super) fn begin_batch(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
         let mut delta = CounterDelta::default();
@@ -666,7 +666,7 @@ impl Queue {
         (ChunkChanges { chunks, list_changed: self.chunks.take_changed(), deleted }, delta)
     }
 
-    /// Finishes a write to the projection. The projection now contains all entries below the
+    /// Finishes a write to the database. The database now contains all entries below the
     /// sequence number `stored`. `stored` is `None` if the write failed; then the next write must
     /// repeat the deletions.
     pub(super) fn finish_batch(

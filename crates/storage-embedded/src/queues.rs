@@ -1,5 +1,5 @@
 //! All queues of this node, in shards with one lock each. Queues are opened and removed by frames
-//! of the log. Their entries come from the dispatcher, and checkpoints write them to the projection
+//! of the log. Their entries come from the dispatcher, and checkpoints write them to the database
 //! (the fjall database). A queue's *number* is the log offset of the frame that opened it.
 //!
 //! The `queue` module explains *hot* and *cold* entries, and *chunks*.
@@ -170,7 +170,7 @@ impl Queues {
 
     // === recovery ===
 
-    /// Adds a queue that was loaded from the projection.
+    /// Adds a queue that was loaded from the database.
     pub(super) fn insert_stored(&self, key: QueueKey, meta: QueueMeta, chunks: VecDeque<Chunk>) {
         let queue = self.register_if_integration(&key, Queue::from_stored(meta, chunks));
         self.shard(&key).queues.insert(key, queue);
@@ -535,7 +535,7 @@ impl Queues {
         self.removed.lock().extend(removed);
     }
 
-    /// All queues that differ from the projection.
+    /// All queues that differ from the database.
     pub(super) fn take_dirty(&self) -> Vec<QueueKey> {
         let mut all = Vec::new();
         for shard in &self.shards {

@@ -1,5 +1,5 @@
-//! The encoding of records in the projection, the database that checkpoints write to. Each record
-//! starts with a version, and an unknown version is an error.
+//! The encoding of records in the database that checkpoints write to. Each record starts with a
+//! version, and an unknown version is an error.
 
 use std::collections::VecDeque;
 
@@ -15,12 +15,12 @@ use super::ranges::Ranges;
 
 pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 
-/// How much of the log the projection covers.
+/// How much of the log the database covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Checkpoint {
     /// The incarnation of the log.
     pub(super) log: u64,
-    /// All frames below this log offset that change tables or queues are applied to the projection.
+    /// All frames below this log offset that change tables or queues are applied to the database.
     pub(super) applied: u64,
     /// The log offset of the dispatcher's last commit, and its state at that offset.
     pub(super) committed: u64,

@@ -1,17 +1,17 @@
 //! Messages whose log segment was removed while queues still needed them.
 //!
 //! If the log exceeds its size limit, the needed messages of the oldest segment are copied into the
-//! projection (the fjall database). Each message is copied once, however many queues contain it. A
-//! database record contains the needed messages of one log frame. Its key is the frame's offset in
-//! the log, so queue entries that point to this offset stay valid.
+//! database. Each message is copied once, however many queues contain it. A database record
+//! contains the needed messages of one log frame. Its key is the frame's offset in the log, so
+//! queue entries that point to this offset stay valid.
 
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use sluice_storage::{Batch, BatchBuilder, MessageRef, StorageError};
 
+use super::database::{Database, Space};
 use super::format::{new_record, open_record};
-use super::projection::{Projection, Space};
 
 pub(super) fn relocated_key(offset: u64) -> Vec<u8> {
     offset.to_be_bytes().to_vec()
@@ -37,10 +37,10 @@ pub(super) fn relocated_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
 }
 
 pub(super) fn read_relocated(
-    projection: &dyn Projection,
+    database: &dyn Database,
     offset: u64,
 ) -> Result<Option<(Arc<[u32]>, Batch)>, StorageError> {
-    let Some(record) = projection.get(Space::Relocated, &relocated_key(offset))? else {
+    let Some(record) = database.get(Space::Relocated, &relocated_key(offset))? else {
         return Ok(None);
     };
     let mut reader = open_record("relocated messages", &record)?;

@@ -2,9 +2,8 @@
 //!
 //! A segment is removed when a synced checkpoint covers it and no queue points into it. If the log
 //! exceeds its size limit, the messages that queues still need from the oldest segment are first
-//! *relocated*: copied into the projection, the fjall database (see `relocated`). A *sweep* later
-//! deletes the copies that are no longer needed. Messages that have not been dispatched yet are
-//! never removed (IN-8).
+//! *relocated*: copied into the database (see `relocated`). A *sweep* later deletes the copies that
+//! are no longer needed. Messages that have not been dispatched yet are never removed (IN-8).
 //!
 //! Each checkpoint does only a small part of this work, so that it does not slow down writes to the
 //! log.
@@ -19,7 +18,7 @@ use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
 use super::chunks::{MessageLocation, visit_chunk};
 use super::cold_read::MessageReader;
-use super::projection::{Space, WriteBatch};
+use super::database::{Space, WriteBatch};
 use super::queue::Queue;
 use super::records::{entry_key, entry_seq};
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
@@ -95,7 +94,7 @@ fn bytes(segments: &[SegmentInfo]) -> u64 {
 
 impl Checkpointer {
     /// Removes segments below `retention.floor` that are no longer needed. `synced` is true if this
-    /// checkpoint has just written all queues to the projection and synced it.
+    /// checkpoint has just written all queues to the database and synced it.
     pub(super) fn remove_segments(
         &self,
         retention: &mut Retention,
@@ -120,7 +119,7 @@ impl Checkpointer {
             }
             // Sync first, or a crash could restore entries that point into the removed segment.
             if !is_synced {
-                self.projection.sync()?;
+                self.database.sync()?;
                 is_synced = true;
             }
             self.wal.remove_before(end)?;
@@ -191,7 +190,7 @@ impl Checkpointer {
         let mut pointers = AHashSet::new();
         for (number, (first, last), floor) in records {
             let (from, to) = (entry_key(number, first), entry_key(number, last + 1));
-            self.projection.scan(Space::Entries, &from, &to, &mut |key, record| {
+            self.database.scan(Space::Entries, &from, &to, &mut |key, record| {
                 visit_chunk(entry_seq(key)?, record, &mut |seq, entry| {
                     if let MessageLocation::Pointer { offset, index } = entry.location
                         && range.contains(&offset)
@@ -208,10 +207,10 @@ impl Checkpointer {
         Ok(pointers)
     }
 
-    /// Takes messages from the end of `left`, and copies them into the projection until about
+    /// Takes messages from the end of `left`, and copies them into the database until about
     /// `max_bytes` bytes are copied. Returns the number of bytes.
     fn copy(&self, left: &mut Vec<(u64, u32)>, max_bytes: u64) -> Result<u64, StorageError> {
-        let mut messages = MessageReader::new(&self.wal, &*self.projection);
+        let mut messages = MessageReader::new(&self.wal, &*self.database);
         let mut copied = 0;
         let mut changes = WriteBatch::default();
         while let Some((offset, _)) = left.last().copied()
@@ -233,11 +232,11 @@ impl Checkpointer {
             copied += record.len() as u64;
             changes.put(Space::Relocated, relocated_key(offset), record);
             if changes.bytes() >= BATCH_BYTES {
-                self.projection.commit(std::mem::take(&mut changes))?;
+                self.database.commit(std::mem::take(&mut changes))?;
             }
         }
         if !changes.is_empty() {
-            self.projection.commit(changes)?;
+            self.database.commit(changes)?;
         }
         Ok(copied)
     }
@@ -257,7 +256,7 @@ impl Checkpointer {
             lowest = pointers.min().map_or(lowest, |pointer| pointer.min(lowest));
         }
         if lowest > relocated.floor {
-            self.projection.delete_below(Space::Relocated, &relocated_key(lowest))?;
+            self.database.delete_below(Space::Relocated, &relocated_key(lowest))?;
             relocated.floor = lowest;
         }
         Ok(())
@@ -275,7 +274,7 @@ impl Checkpointer {
         }
         let mut found = Vec::new();
         let mut read = 0;
-        self.projection.scan(Space::Relocated, &relocated_key(from), &[], &mut |key, record| {
+        self.database.scan(Space::Relocated, &relocated_key(from), &[], &mut |key, record| {
             found.push((relocated_offset(key)?, record.len() as u64));
             read += record.len();
             Ok(read < SWEEP_STEP)
@@ -296,7 +295,7 @@ impl Checkpointer {
                     }
                 };
         }
-        if changes.is_empty() { Ok(()) } else { self.projection.commit(changes) }
+        if changes.is_empty() { Ok(()) } else { self.database.commit(changes) }
     }
 
     /// If fewer than half of the relocated messages at `offset` are needed, rewrites their record
@@ -307,7 +306,7 @@ impl Checkpointer {
         needed: &[(u64, u32)],
         changes: &mut WriteBatch,
     ) -> Result<Option<u64>, StorageError> {
-        let Some((indices, batch)) = read_relocated(&*self.projection, offset)? else {
+        let Some((indices, batch)) = read_relocated(&*self.database, offset)? else {
             return Ok(None);
         };
         if needed.len() * 2 >= indices.len() {

@@ -1,5 +1,5 @@
 //! Opens the engine: locks the folder, loads the last checkpoint, replays the log and starts the
-//! background loops. The last checkpoint is stored in the [`Projection`], the state database.
+//! background loops. The last checkpoint is stored in the [`Database`].
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -16,11 +16,11 @@ use super::applier::{FrameApplier, replay};
 use super::backup::finish_restore;
 use super::checkpoint::{CheckpointDelays, CheckpointKind, Checkpointer, Progress};
 use super::chunks::Chunk;
+use super::database::{Database, Space, WriteBatch};
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
 use super::feed::Feed;
 use super::fjall_state::FjallState;
 use super::format::{read_direct_frame, read_key};
-use super::projection::{Projection, Space, WriteBatch};
 use super::publish_log::{EmbeddedLog, GroupDecisions};
 use super::queues::Queues;
 use super::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key, read_chunk_list, read_queue};
@@ -68,12 +68,12 @@ impl Embedded {
 
 pub(super) fn build(
     disk: Arc<dyn Disk>,
-    projection: Arc<dyn Projection>,
+    database: Arc<dyn Database>,
     config: EmbeddedSettings,
     driver: Driver,
     startup: &StartupProgress,
 ) -> Result<(Embedded, Stores), StorageError> {
-    let recovered = recover(disk, &*projection, &config, startup)?;
+    let recovered = recover(disk, &*database, &config, startup)?;
     let Recovered { wal, tables, queues, checkpoint, decided } = recovered;
     let end = wal.end();
     // If the dispatcher has never committed, it starts at the first segment.
@@ -84,10 +84,10 @@ pub(super) fn build(
     let synced = Instant::now();
     let synced_to = checkpoint.applied;
     let replay_from = checkpoint.applied.min(checkpoint.committed);
-    let retention = Retention::new(replay_from, projection.bytes(Space::Relocated));
+    let retention = Retention::new(replay_from, database.bytes(Space::Relocated));
     let progress = Progress { last: checkpoint, synced, synced_to, unsynced: false, retention };
     let checkpointer = Arc::new(Checkpointer {
-        projection,
+        database,
         tables,
         queues,
         feed,
@@ -143,13 +143,13 @@ fn stores(
     let tables = EmbeddedTables {
         tables: Arc::clone(&checkpointer.tables),
         wal: checkpointer.wal.clone(),
-        projection: Arc::clone(&checkpointer.projection),
+        database: Arc::clone(&checkpointer.database),
         max_dirty_bytes: config.row_bytes,
     };
     let queues = EmbeddedQueues {
         queues: Arc::clone(&checkpointer.queues),
         wal: checkpointer.wal.clone(),
-        projection: Arc::clone(&checkpointer.projection),
+        database: Arc::clone(&checkpointer.database),
         driver,
         checkpointer: Arc::clone(checkpointer),
         checkpoint_trigger: Arc::clone(&checkpointer.checkpoint_trigger),
@@ -196,15 +196,15 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
 
 fn recover(
     disk: Arc<dyn Disk>,
-    projection: &dyn Projection,
+    database: &dyn Database,
     config: &EmbeddedSettings,
     startup: &StartupProgress,
 ) -> Result<Recovered, StorageError> {
     startup.step("loading queues");
-    let found = projection.get(Space::Meta, CHECKPOINT_KEY)?;
+    let found = database.get(Space::Meta, CHECKPOINT_KEY)?;
     let stored_checkpoint = found.as_deref().map(Checkpoint::decode).transpose()?;
     let tables = Arc::new(Tables::new());
-    let queues = Arc::new(load_queues(projection, config)?);
+    let queues = Arc::new(load_queues(database, config)?);
     let checkpoint = stored_checkpoint.clone().unwrap_or_default();
     let applied = checkpoint.applied;
     let from = applied.min(checkpoint.committed);
@@ -228,7 +228,7 @@ fn recover(
         if offset < applied && kind != FrameKind::Rows {
             return Ok(());
         }
-        // The projection already contains the rows below `applied`, except possibly subscriptions
+        // The database already contains the rows below `applied`, except possibly subscriptions
         // and retained messages, which it contains only up to the dispatcher's last commit.
         let is_applied = offset < applied;
         replay(&tables, &queues, offset, kind, &metadata, &body, is_applied)
@@ -248,21 +248,18 @@ fn recover(
     let checkpoint = Checkpoint { log, clean: false, ..checkpoint };
     let mut changes = WriteBatch::default();
     changes.put(Space::Meta, CHECKPOINT_KEY.to_vec(), checkpoint.encode());
-    projection.commit(changes)?;
-    projection.sync()?;
+    database.commit(changes)?;
+    database.sync()?;
     Ok(Recovered { wal, tables, queues, checkpoint, decided })
 }
 
-fn load_queues(
-    projection: &dyn Projection,
-    config: &EmbeddedSettings,
-) -> Result<Queues, StorageError> {
+fn load_queues(database: &dyn Database, config: &EmbeddedSettings) -> Result<Queues, StorageError> {
     let queues = Queues::new(config.clone());
-    projection.scan(Space::Queues, &[], &[], &mut |key, record| {
+    database.scan(Space::Queues, &[], &[], &mut |key, record| {
         let (meta, chunks) = read_queue(record)?;
         let chunks = match chunks {
             Some(chunks) => chunks,
-            None => chunk_list(projection, meta.number)?,
+            None => chunk_list(database, meta.number)?,
         };
         queues.insert_stored(read_key(key)?, meta, chunks);
         Ok(true)
@@ -270,8 +267,8 @@ fn load_queues(
     Ok(queues)
 }
 
-fn chunk_list(projection: &dyn Projection, queue: u64) -> Result<VecDeque<Chunk>, StorageError> {
-    let record = projection.get(Space::Entries, &chunk_list_key(queue))?;
+fn chunk_list(database: &dyn Database, queue: u64) -> Result<VecDeque<Chunk>, StorageError> {
+    let record = database.get(Space::Entries, &chunk_list_key(queue))?;
     let missing = || StorageError::Damaged(format!("queue {queue}: the list of chunks is missing"));
     read_chunk_list(&record.ok_or_else(missing)?)
 }

@@ -1,5 +1,5 @@
 //! Implements `TableStore`: rows are written to the log and then applied. They stay in memory until
-//! the next checkpoint has stored them in the database (the [`Projection`]).
+//! the next checkpoint has stored them in the [`Database`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
@@ -13,8 +13,8 @@ use sluice_storage::{
     TableStore,
 };
 
+use super::database::{Database, Space, WriteBatch};
 use super::format::rows_frame;
-use super::projection::{Projection, Space, WriteBatch};
 use super::records::{read_row, row_record};
 use super::wal::{Decoded, Frame, FrameKind, Wal};
 
@@ -27,9 +27,9 @@ type Dirty = HashMap<Bytes, (u64, Option<Bytes>), ahash::RandomState>;
 
 #[derive(Default)]
 struct TableState {
-    /// Rows that are newer than the projection.
+    /// Rows that are newer than the database.
     dirty: Dirty,
-    /// Rows that a checkpoint is currently writing to the projection.
+    /// Rows that a checkpoint is currently writing to the database.
     flushing: Arc<Dirty>,
     observer: Option<Arc<dyn TableObserver>>,
 }
@@ -43,10 +43,10 @@ impl fmt::Debug for TableState {
 #[derive(Debug)]
 pub(super) struct Tables {
     tables: [Mutex<TableState>; Table::ALL.len()],
-    /// Size of the rows that are newer than the projection.
+    /// Size of the rows that are newer than the database.
     dirty_bytes: AtomicU64,
     /// Rows of `ROUTING_TABLES` that are newer than the dispatcher's last commit, in order. The
-    /// projection receives them only together with a later commit.
+    /// database receives them only together with a later commit.
     after_commit: Mutex<VecDeque<(u64, Row)>>,
 }
 
@@ -167,7 +167,7 @@ impl Tables {
 
     pub(super) fn load(
         &self,
-        projection: &dyn Projection,
+        database: &dyn Database,
         table: Table,
         visit: &mut dyn FnMut(Position, &[u8], &[u8]),
     ) -> Result<(), StorageError> {
@@ -177,7 +177,7 @@ impl Tables {
         };
         let newest = |key: &[u8]| dirty.get(key).or_else(|| flushing.get(key));
         let at = |offset| Position { partition: 0, offset };
-        projection.scan(Space::Table(table), &[], &[], &mut |key, record| {
+        database.scan(Space::Table(table), &[], &[], &mut |key, record| {
             if newest(key).is_none() {
                 let (offset, value) = read_row(record)?;
                 visit(at(offset), key, value);
@@ -199,7 +199,7 @@ impl Tables {
 pub(super) struct EmbeddedTables {
     pub(super) tables: Arc<Tables>,
     pub(super) wal: Wal,
-    pub(super) projection: Arc<dyn Projection>,
+    pub(super) database: Arc<dyn Database>,
     /// Durable rows are rejected while more bytes than this await a checkpoint.
     pub(super) max_dirty_bytes: u64,
 }
@@ -224,7 +224,7 @@ impl TableStore for EmbeddedTables {
         table: Table,
         visit: &mut dyn FnMut(Position, &[u8], &[u8]),
     ) -> Result<(), StorageError> {
-        self.tables.load(&*self.projection, table, visit)
+        self.tables.load(&*self.database, table, visit)
     }
 
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {

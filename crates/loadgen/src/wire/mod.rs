@@ -54,10 +54,10 @@ impl Wire {
     }
 
     /// Whether MQTT packets can be sent.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_handshake_complete(&self) -> bool {
         self.layers.as_ref().is_none_or(|layers| {
-            layers.tls.as_ref().is_none_or(TlsLayer::is_open)
-                && layers.ws.as_ref().is_none_or(WsLayer::is_open)
+            layers.tls.as_ref().is_none_or(TlsLayer::is_handshake_complete)
+                && layers.ws.as_ref().is_none_or(WsLayer::is_handshake_complete)
         })
     }
 

@@ -38,7 +38,7 @@ impl TlsLayer {
     }
 
     /// Whether the handshake is complete.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_handshake_complete(&self) -> bool {
         !self.conn.is_handshaking()
     }
 
@@ -81,7 +81,7 @@ impl TlsLayer {
     ) -> io::Result<usize> {
         let raw = std::mem::take(&mut self.raw);
         let mut filled = self.decrypt(&raw, out)?;
-        let was_open = self.is_open();
+        let was_complete = self.is_handshake_complete();
         while filled < out.len() && self.raw.is_empty() && !self.ended {
             if filled > 0 && *drained {
                 break;
@@ -102,7 +102,7 @@ impl TlsLayer {
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
                 Ok(()) | Err(_) => {}
             }
-            if filled == 0 && self.is_open() != was_open {
+            if filled == 0 && self.is_handshake_complete() != was_complete {
                 // The handshake is complete, and the caller has to send the first bytes.
                 return Err(ErrorKind::WouldBlock.into());
             }

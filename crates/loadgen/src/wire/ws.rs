@@ -68,7 +68,7 @@ impl WsLayer {
         std::mem::take(&mut self.request)
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn is_handshake_complete(&self) -> bool {
         !matches!(self.stage, Stage::Upgrade(_))
     }
 
@@ -183,7 +183,7 @@ mod tests {
             payload.extend_from_slice(&piece[..count]);
             pongs.extend(layer.take_pongs());
         }
-        assert!(layer.is_open());
+        assert!(layer.is_handshake_complete());
         (payload, pongs)
     }
 

@@ -4,7 +4,8 @@
 use sluice_telemetry::metrics;
 use tokio::sync::Semaphore;
 
-/// Bytes per permit. With one permit per byte, a large budget would exceed the semaphore's maximum.
+/// Bytes per permit. With one permit per byte, a large budget would exceed the semaphore's maximum
+/// on 32-bit platforms.
 const PERMIT_BYTES: usize = 64;
 
 /// If the budget is exhausted, connections stop reading and wait; no message is dropped.

@@ -231,8 +231,9 @@ pub(super) async fn return_messages(
     if context.directory.is_some() {
         return_all(context, member).await;
     } else {
-        // A move that was appended to the log cannot be cancelled, and a single node has no fences
-        // to make it void. So the return has its own task, which always waits for its moves.
+        // Messages are moved by appending records to the log. These appends cannot be cancelled,
+        // and a single node has no fences to invalidate them. So a separate task returns the
+        // messages, and waits for its appends even if this future is dropped.
         finish_return(session).await;
         let context = Arc::clone(context);
         let returned = async move { return_all(&context, member).await };

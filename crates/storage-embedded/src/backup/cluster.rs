@@ -9,8 +9,8 @@ use sluice_telemetry::clock::wall_ms;
 use super::file::{BackupError, BackupInfo, BlockKind, BlockWriter, FORMAT_VERSION, put_row};
 use super::read::{BackupReader, Contents, Target};
 use crate::checkpoint::BATCH_BYTES;
+use crate::database::Space;
 use crate::fjall_state::keyspace_name;
-use crate::projection::Space;
 
 /// Writes the backup of a cluster.
 pub struct ClusterBackupWriter<'a> {

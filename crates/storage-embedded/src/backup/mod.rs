@@ -1,11 +1,10 @@
 //! Backups of the running storage.
 //!
 //! A backup is what a crash at one moment would leave on disk: the files of the log up to that
-//! moment, and the rows of the projection (the fjall database) as of the last checkpoint before it.
-//! A broker starts from a restored folder as it would after a crash, by replaying the rest of the
-//! log.
+//! moment, and the rows of the database as of the last checkpoint before it. A broker starts from a
+//! restored folder as it would after a crash, by replaying the rest of the log.
 //!
-//! The broker keeps running during a backup. The projection provides a snapshot, and the log keeps
+//! The broker keeps running during a backup. The database provides a snapshot, and the log keeps
 //! its segments until they are copied. If that takes too much disk space, the broker cancels the
 //! backup.
 
@@ -25,8 +24,8 @@ use sluice_telemetry::clock::wall_ms;
 
 use self::file::{BlockKind, BlockWriter, FIRST_VERSION, put_row};
 use super::checkpoint::{BATCH_BYTES, CheckpointKind, Checkpointer};
+use super::database::{Rows, Space};
 use super::fjall_state::keyspace_name;
-use super::projection::{Rows, Space};
 use super::wal::SegmentInfo;
 
 pub use self::cluster::{ClusterBackupWriter, ClusterItem};
@@ -50,7 +49,7 @@ pub struct Backup {
     segments: Vec<SegmentInfo>,
     /// The restored broker replays the log from this offset.
     replay_from: u64,
-    /// A snapshot of each key space of the projection.
+    /// A snapshot of each key space of the database.
     spaces: Vec<(Space, Rows)>,
     /// Keeps the segments from being removed until they are copied.
     hold: Arc<LogHold>,
@@ -74,20 +73,19 @@ impl Backups {
         let checkpointer = &self.checkpointer;
         // Checkpoint first, so that the restored broker has less to replay.
         checkpointer.write(CheckpointKind::Early)?;
-        // While this is locked, no checkpoint changes the projection or removes segments.
+        // While this is locked, no checkpoint changes the database or removes segments.
         let mut progress = checkpointer.progress.lock();
         if progress.retention.hold.upgrade().is_some() {
             return Ok(None);
         }
-        let spaces = checkpointer.projection.snapshot()?;
+        let spaces = checkpointer.database.snapshot()?;
         let segments = checkpointer.wal.segments();
         let replay_from = progress.last.applied.min(progress.last.committed);
         let hold = Arc::new(LogHold::new(checkpointer.wal.first(), checkpointer.wal.end()));
         progress.retention.hold = Arc::downgrade(&hold);
         drop(progress);
         let log: u64 = segments.iter().map(|segment| segment.end - segment.base).sum();
-        let state: u64 =
-            spaces.iter().map(|(space, _)| checkpointer.projection.bytes(*space)).sum();
+        let state: u64 = spaces.iter().map(|(space, _)| checkpointer.database.bytes(*space)).sum();
         let info = BackupInfo {
             created_at_ms: wall_ms(),
             format: DataFormat::current(),

@@ -5,8 +5,8 @@ use std::io::Read;
 use sluice_storage::{FieldReader, Table};
 
 use super::file::{BackupError, BackupInfo, BlockKind, BlockReader, FIRST_VERSION, read_row};
+use crate::database::Space;
 use crate::fjall_state::space_of;
-use crate::projection::Space;
 
 /// What a complete backup contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

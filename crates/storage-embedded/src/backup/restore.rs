@@ -16,9 +16,9 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use super::file::BackupError;
 use super::read::{BackupReader, Contents, Target};
 use crate::checkpoint::BATCH_BYTES;
+use crate::database::{Database, Space, WriteBatch};
 use crate::fjall_state::FjallState;
 use crate::format_file;
-use crate::projection::{Projection, Space, WriteBatch};
 use crate::wal::FolderLock;
 
 const RESTORING: &str = "restoring";

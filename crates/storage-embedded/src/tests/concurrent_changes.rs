@@ -1,5 +1,5 @@
-//! A checkpoint writes several batches to its database (the projection), and the engine keeps
-//! running in the meantime. These tests change the queues between two of these batches.
+//! A checkpoint writes several batches to its database, and the engine keeps running in the
+//! meantime. These tests change the queues between two of these batches.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,28 +11,28 @@ use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
 use super::harness::{entries, settings};
 use crate::Driver;
 use crate::Embedded;
+use crate::database::{Database, Rows, Space, Visit, WriteBatch};
 use crate::durable_queues::log_range;
-use crate::projection::{Projection, Rows, Space, Visit, WriteBatch};
-use crate::simulation::{MemoryProjection, SimDisk};
+use crate::simulation::{MemoryDatabase, SimDisk};
 use crate::start::build;
 use crate::startup_progress::StartupProgress;
 
 type Hook = Box<dyn FnOnce() + Send>;
 
-/// A projection that runs a hook once, after the first batch that changes the hook's key space.
+/// A database that runs a hook once, after the first batch that changes the hook's key space.
 #[derive(Default)]
-struct HookedProjection {
-    inner: MemoryProjection,
+struct HookedDatabase {
+    inner: MemoryDatabase,
     hook: Mutex<Option<(Space, Hook)>>,
 }
 
-impl fmt::Debug for HookedProjection {
+impl fmt::Debug for HookedDatabase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("HookedProjection")
+        f.write_str("HookedDatabase")
     }
 }
 
-impl Projection for HookedProjection {
+impl Database for HookedDatabase {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.inner.get(space, key)
     }
@@ -78,24 +78,24 @@ impl Projection for HookedProjection {
 
 struct Node {
     disk: SimDisk,
-    projection: Arc<HookedProjection>,
+    database: Arc<HookedDatabase>,
     embedded: Embedded,
     stores: Stores,
 }
 
-fn open(disk: SimDisk, projection: Arc<HookedProjection>) -> Node {
-    let state: Arc<dyn Projection> = Arc::<HookedProjection>::clone(&projection);
+fn open(disk: SimDisk, database: Arc<HookedDatabase>) -> Node {
+    let state: Arc<dyn Database> = Arc::<HookedDatabase>::clone(&database);
     let (embedded, stores) =
         build(disk.disk(), state, settings(), Driver::Task, &StartupProgress::default())
             .expect("opens");
-    Node { disk, projection, embedded, stores }
+    Node { disk, database, embedded, stores }
 }
 
 impl Node {
     fn crash(self) -> Node {
-        let (disk, inner) = (self.disk.crash(), self.projection.inner.crash(usize::MAX));
+        let (disk, inner) = (self.disk.crash(), self.database.inner.crash(usize::MAX));
         drop((self.stores, self.embedded));
-        open(disk, Arc::new(HookedProjection { inner, hook: Mutex::default() }))
+        open(disk, Arc::new(HookedDatabase { inner, hook: Mutex::default() }))
     }
 
     async fn publish(&self, texts: &[&str]) {
@@ -144,9 +144,9 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
         checkpointer.queues.append(append(&second), &log_range(&checkpointer.wal), 0);
         checkpointer.feed.commit(second.end.offset, b"2".to_vec());
     });
-    *node.projection.hook.lock() = Some((Space::Queues, hook));
+    *node.database.hook.lock() = Some((Space::Queues, hook));
     node.embedded.checkpoint().expect("checkpoints");
-    assert!(node.projection.hook.lock().is_none(), "the hook ran during the checkpoint");
+    assert!(node.database.hook.lock().is_none(), "the hook ran during the checkpoint");
     drop(consumer);
     let node = node.crash();
     let (committed, mut consumer) = node.stores.log.consumer(0);
@@ -191,7 +191,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
         checkpointer.queues.apply(offset, kind, &metadata).expect("applies");
         checkpointer.queues.append(append(&batch), &log_range(&checkpointer.wal), 0);
     });
-    *node.projection.hook.lock() = Some((Space::Table(Table::Settings), hook));
+    *node.database.hook.lock() = Some((Space::Table(Table::Settings), hook));
     node.embedded.checkpoint().expect("checkpoints");
     outcomes.stored(2).await;
     assert_eq!(

@@ -1,5 +1,5 @@
 //! Runs the tests that every storage engine must pass, with a simulated disk and database (the
-//! projection). A crash loses a random part of the log's unsynced writes, and a random number of
+//! database). A crash loses a random part of the log's unsynced writes, and a random number of
 //! the database's latest unsynced write batches.
 
 use std::sync::Arc;
@@ -8,14 +8,14 @@ use std::time::Duration;
 use sluice_storage::{BoxFuture, Stores};
 use sluice_storage_testing::contract::{Backend, Factory, Options};
 
-use crate::simulation::{MemoryProjection, SimDisk};
+use crate::simulation::{MemoryDatabase, SimDisk};
 use crate::{Embedded, EmbeddedSettings};
 
 struct Sim;
 
 struct SimBackend {
     disk: SimDisk,
-    projection: Arc<MemoryProjection>,
+    database: Arc<MemoryDatabase>,
     config: EmbeddedSettings,
     open: Option<(Embedded, Stores)>,
     rng: u64,
@@ -23,8 +23,8 @@ struct SimBackend {
 
 impl SimBackend {
     fn reopen(&mut self) {
-        let projection = Arc::clone(&self.projection);
-        let opened = Embedded::simulated(self.disk.disk(), projection, self.config.clone());
+        let database = Arc::clone(&self.database);
+        let opened = Embedded::simulated(self.disk.disk(), database, self.config.clone());
         self.open = Some(opened.expect("stored data can be opened"));
     }
 
@@ -44,10 +44,10 @@ impl Backend for SimBackend {
             // Take the crash image before dropping the engine, because the engine writes when it is
             // dropped.
             self.disk = self.disk.crash();
-            let keep = self.random_below(self.projection.unsynced() + 1);
-            let after_crash = Arc::new(self.projection.crash(keep));
+            let keep = self.random_below(self.database.unsynced() + 1);
+            let after_crash = Arc::new(self.database.crash(keep));
             drop(self.open.take());
-            self.projection = after_crash;
+            self.database = after_crash;
             self.reopen();
         })
     }
@@ -71,9 +71,9 @@ impl Factory for Sim {
             config.sync_every = Duration::from_millis(10);
             config.retain_bytes = 6 << 10;
             let disk = SimDisk::new(options.seed);
-            let projection = Arc::new(MemoryProjection::default());
+            let database = Arc::new(MemoryDatabase::default());
             let rng = options.seed;
-            let mut backend = SimBackend { disk, projection, config, open: None, rng };
+            let mut backend = SimBackend { disk, database, config, open: None, rng };
             backend.reopen();
             Box::new(backend) as Box<dyn Backend>
         })

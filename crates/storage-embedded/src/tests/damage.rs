@@ -9,7 +9,7 @@ use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
 use super::harness::{Harness, numbers, settings};
-use crate::projection::{Projection, Space, WriteBatch};
+use crate::database::{Database, Space, WriteBatch};
 use crate::records::CHECKPOINT_KEY;
 use crate::{Embedded, EmbeddedSettings};
 
@@ -67,19 +67,19 @@ async fn the_error_names_an_unsupported_record_version() {
         let engine = Harness::new(settings());
         engine.open_queue().await;
         engine.checkpoint();
-        let projection = Arc::clone(&engine.projection);
-        let mut record = projection.get(space, &key).expect("reads").expect("is there");
+        let database = Arc::clone(&engine.database);
+        let mut record = database.get(space, &key).expect("reads").expect("is there");
         record[0] = 9;
         let mut changes = WriteBatch::default();
         changes.put(space, key, record);
-        projection.commit(changes).expect("commits");
-        let opened = Embedded::simulated(engine.disk.crash().disk(), projection, settings());
+        database.commit(changes).expect("commits");
+        let opened = Embedded::simulated(engine.disk.crash().disk(), database, settings());
         let error = opened.expect_err("refused").to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
 
-/// IN-2, IN-8: while writes to the projection (the checkpoint database) fail, nothing is lost and
+/// IN-2, IN-8: while writes to the database fail, nothing is lost and
 /// `problem` reports the failure. The engine recovers without a restart.
 #[tokio::test]
 async fn failed_checkpoints_are_reported_and_retried() {
@@ -88,7 +88,7 @@ async fn failed_checkpoints_are_reported_and_retried() {
     engine.publish(&["1"]).await;
     engine.route().await;
     engine.checkpoint();
-    engine.projection.fail(true);
+    engine.database.fail(true);
     engine.publish(&["2"]).await;
     engine.route().await;
     engine.stores.queues.ack(&engine.queue, 1, &[1], 2);
@@ -99,19 +99,19 @@ async fn failed_checkpoints_are_reported_and_retried() {
     engine.route().await;
     assert!(engine.embedded.checkpoint().is_err());
     assert_eq!(engine.read().await, numbers(2..4));
-    engine.projection.fail(false);
+    engine.database.fail(false);
     engine.checkpoint();
     engine.checkpoint();
     assert_eq!(engine.stores.log.problem(), None);
     assert_eq!(engine.read().await, numbers(2..4));
     let mut engine = engine.crash();
     assert_eq!(engine.read().await, numbers(2..4));
-    engine.projection.fail(true);
+    engine.database.fail(true);
     engine.stores.queues.ack(&engine.queue, 1, &[2, 3], 4);
     engine.publish(&["4"]).await;
     engine.route().await;
     assert!(engine.embedded.checkpoint().is_err());
-    engine.projection.fail(false);
+    engine.database.fail(false);
     engine.checkpoint();
     assert_eq!(
         engine.stored_entries(),
@@ -127,7 +127,7 @@ async fn rows_are_rejected_while_too_many_are_unsaved() {
     let mut settings = settings();
     settings.row_bytes = 10_000;
     let engine = Harness::new(settings);
-    engine.projection.fail(true);
+    engine.database.fail(true);
     let put = |ticket: u64| {
         let row = Row {
             table: Table::Settings,
@@ -149,7 +149,7 @@ async fn rows_are_rejected_while_too_many_are_unsaved() {
     assert!(engine.embedded.checkpoint().is_err());
     put(100);
     assert_eq!(engine.outcomes.outcome(100).await, AppendOutcome::NotStored);
-    engine.projection.fail(false);
+    engine.database.fail(false);
     engine.checkpoint();
     put(101);
     engine.outcomes.stored(101).await;
@@ -264,9 +264,9 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
         .chain(numbers_in_segment(2))
         .collect();
 
-    let Harness { disk, projection, settings, embedded, .. } = engine;
+    let Harness { disk, database, settings, embedded, .. } = engine;
     drop(embedded);
-    let mut engine = Harness::with_storage(disk, projection, settings);
+    let mut engine = Harness::with_storage(disk, database, settings);
     let damage = engine.stores.log.damage().expect("the damage is reported at startup");
     assert!(damage.contains("2 stored records") && damage.contains(".wal"), "{damage}");
     let before = lost();

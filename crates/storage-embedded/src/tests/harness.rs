@@ -1,5 +1,5 @@
-//! An engine for tests, with a simulated disk and an in-memory database (the projection). It writes
-//! checkpoints only when a test requests them.
+//! An engine for tests, with a simulated disk and an in-memory database. It writes checkpoints only
+//! when a test requests them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use sluice_storage::{
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
 
 use crate::chunks::visit_chunk;
-use crate::projection::{Projection, Space};
+use crate::database::{Database, Space};
 use crate::records::entry_seq;
-use crate::simulation::{MemoryProjection, SimDisk};
+use crate::simulation::{MemoryDatabase, SimDisk};
 use crate::{Embedded, EmbeddedSettings};
 
 pub(super) struct Harness {
     pub(super) disk: SimDisk,
-    pub(super) projection: Arc<MemoryProjection>,
+    pub(super) database: Arc<MemoryDatabase>,
     pub(super) settings: EmbeddedSettings,
     pub(super) embedded: Embedded,
     pub(super) stores: Stores,
@@ -48,22 +48,22 @@ impl Harness {
 
     pub(super) fn with_storage(
         disk: SimDisk,
-        projection: Arc<MemoryProjection>,
+        database: Arc<MemoryDatabase>,
         settings: EmbeddedSettings,
     ) -> Self {
-        let opened = Embedded::simulated(disk.disk(), Arc::clone(&projection), settings.clone());
+        let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings.clone());
         let (embedded, stores) = opened.expect("opens");
         let (_, consumer) = stores.log.consumer(0);
         let (outcomes, queue, tickets) = (Arc::default(), client("c"), 0);
-        Self { disk, projection, settings, embedded, stores, consumer, outcomes, tickets, queue }
+        Self { disk, database, settings, embedded, stores, consumer, outcomes, tickets, queue }
     }
 
     /// Simulates a power failure, and opens the engine again.
     pub(super) fn crash(self) -> Self {
-        let Self { disk, projection, settings, embedded, .. } = self;
-        let (disk, projection) = (disk.crash(), Arc::new(projection.crash(0)));
+        let Self { disk, database, settings, embedded, .. } = self;
+        let (disk, database) = (disk.crash(), Arc::new(database.crash(0)));
         drop(embedded);
-        Self::with_storage(disk, projection, settings)
+        Self::with_storage(disk, database, settings)
     }
 
     pub(super) async fn append(&mut self, texts: &[&str]) -> AppendOutcome {
@@ -125,7 +125,7 @@ impl Harness {
         }
     }
 
-    /// The sequence numbers of all entries in the projection.
+    /// The sequence numbers of all entries in the database.
     pub(super) fn stored_entries(&self) -> Vec<u64> {
         let mut seqs = Vec::new();
         let mut visit = |key: &[u8], record: &[u8]| match entry_seq(key)? {
@@ -136,7 +136,7 @@ impl Harness {
                 Ok(true)
             }),
         };
-        self.projection.scan(Space::Entries, &[], &[], &mut visit).expect("scans");
+        self.database.scan(Space::Entries, &[], &[], &mut visit).expect("scans");
         seqs
     }
 

@@ -90,7 +90,7 @@ async fn appends_never_wait_for_a_checkpoint() {
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
     engine.checkpoint();
-    engine.projection.fail(true);
+    engine.database.fail(true);
     for n in 1..=400_u64 {
         engine.publish(&[&n.to_string()]).await;
         let routed = tokio::time::timeout(Duration::from_secs(20), engine.route()).await;
@@ -99,7 +99,7 @@ async fn appends_never_wait_for_a_checkpoint() {
         assert!(engine.embedded.checkpointer.queues.hot_bytes() <= 2 * 5_000 + 500);
     }
     assert_eq!(engine.read().await, numbers(1..401));
-    engine.projection.fail(false);
+    engine.database.fail(false);
     engine.checkpoint();
     let engine = engine.crash();
     assert_eq!(engine.read().await, numbers(1..401), "after a crash");

@@ -8,7 +8,7 @@ use sluice_storage::{QueueAppend, QueueKey, QueuePointer, RetentionLimits};
 use sluice_storage_testing::contract::{client, text};
 
 use super::harness::{Harness, entries, numbers, settings};
-use crate::projection::{Projection, Space};
+use crate::database::{Database, Space};
 
 const QUEUES: usize = 50;
 const MESSAGES: u64 = 60;
@@ -49,7 +49,7 @@ async fn texts(engine: &Harness, queue: &QueueKey) -> Vec<(u64, String)> {
 }
 
 fn stored_bytes(engine: &Harness) -> u64 {
-    engine.projection.bytes(Space::Entries) + engine.projection.bytes(Space::Relocated)
+    engine.database.bytes(Space::Entries) + engine.database.bytes(Space::Relocated)
 }
 
 /// Adds 60 messages of 500 bytes to all queues, and then fills the log far above its limit.
@@ -102,9 +102,9 @@ async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
     }
     engine.route().await;
     let first = engine.embedded.checkpointer.wal.first();
-    engine.projection.fail_space(Some(Space::Relocated));
+    engine.database.fail_space(Some(Space::Relocated));
     engine.embedded.checkpoint().expect_err("the copy fails");
-    engine.projection.fail_space(None);
+    engine.database.fail_space(None);
     engine.checkpoint();
     assert!(engine.embedded.checkpointer.wal.first() > first, "no segment was removed");
     let engine = engine.crash();
@@ -126,11 +126,11 @@ async fn relocated_messages_are_deleted_with_the_last_queue_that_needs_them() {
     }
     engine.checkpoint();
     assert_eq!(texts(&engine, last).await, numbers(1..MESSAGES + 1));
-    assert!(engine.projection.bytes(Space::Relocated) > MESSAGES * 500);
+    assert!(engine.database.bytes(Space::Relocated) > MESSAGES * 500);
     engine.stores.queues.ack(last, 1, &all, MESSAGES + 1);
     engine.checkpoint();
-    assert_eq!(engine.projection.bytes(Space::Relocated), 0);
-    assert_eq!(engine.projection.bytes(Space::Entries), 0);
+    assert_eq!(engine.database.bytes(Space::Relocated), 0);
+    assert_eq!(engine.database.bytes(Space::Entries), 0);
 }
 
 /// INT-4: the log may exceed its limit by the size of an integration's queue. That queue's messages
@@ -149,9 +149,9 @@ async fn the_messages_of_an_integration_stay_in_the_log() {
     engine.checkpoint();
     let mut engine = engine.crash();
     engine.checkpoint();
-    assert_eq!(engine.projection.bytes(Space::Relocated), 0);
+    assert_eq!(engine.database.bytes(Space::Relocated), 0);
     fill_queues_and_log(&mut engine, &[]).await;
-    assert!(engine.projection.bytes(Space::Relocated) > 0);
+    assert!(engine.database.bytes(Space::Relocated) > 0);
     assert_eq!(texts(&engine, &queues[0]).await, numbers(1..251));
 }
 

@@ -207,7 +207,7 @@ pub async fn lag_includes_unprocessed_records(factory: &dyn Factory) {
     assert_eq!(harness.stores.log.problem(), None);
 }
 
-/// `next` is cancel safe, even while it applies retained rows.
+/// `next` is cancel safe, even while it applies updates to the table of retained messages.
 pub async fn cancelling_next_loses_nothing(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     assert!(harness.next_within(SHORT_WAIT).await.is_none());

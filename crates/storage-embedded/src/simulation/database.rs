@@ -1,19 +1,19 @@
-//! An in-memory [`Projection`] (the database for checkpoints), which replaces fjall in simulations.
+//! An in-memory [`Database`], which replaces fjall in simulations.
 
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use sluice_storage::StorageError;
 
-use crate::projection::{Projection, Rows, Space, Visit, Write, WriteBatch};
+use crate::database::{Database, Rows, Space, Visit, Write, WriteBatch};
 
 /// The previous values of the keys that a batch has changed, in order.
 type Undo = Vec<(Space, Vec<u8>, Option<Vec<u8>>)>;
 type Contents = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
 
-/// A projection in memory. A simulated power failure can discard batches that were not synced.
+/// A database in memory. A simulated power failure can discard batches that were not synced.
 #[derive(Debug, Default)]
-pub struct MemoryProjection {
+pub struct MemoryDatabase {
     state: Mutex<MemoryState>,
 }
 
@@ -26,11 +26,11 @@ struct MemoryState {
     failing_space: Option<Space>,
 }
 
-impl MemoryProjection {
-    /// The projection after a power failure that has kept the first `keep` batches since the last
+impl MemoryDatabase {
+    /// The database after a power failure that has kept the first `keep` batches since the last
     /// sync. The result is an independent copy.
     #[must_use]
-    pub fn crash(&self, keep: usize) -> MemoryProjection {
+    pub fn crash(&self, keep: usize) -> MemoryDatabase {
         let state = self.state.lock();
         let mut contents = state.contents.clone();
         for undo in state.unsynced.iter().skip(keep).rev() {
@@ -41,7 +41,7 @@ impl MemoryProjection {
                 };
             }
         }
-        MemoryProjection { state: Mutex::new(MemoryState { contents, ..MemoryState::default() }) }
+        MemoryDatabase { state: Mutex::new(MemoryState { contents, ..MemoryState::default() }) }
     }
 
     /// The number of batches that a power failure can discard.
@@ -64,13 +64,13 @@ impl MemoryProjection {
 impl MemoryState {
     fn check(&self) -> Result<(), StorageError> {
         if self.failing {
-            return Err(StorageError::Unavailable("simulated projection error".into()));
+            return Err(StorageError::Unavailable("simulated database error".into()));
         }
         Ok(())
     }
 }
 
-impl Projection for MemoryProjection {
+impl Database for MemoryDatabase {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         Ok(self.state.lock().contents.get(&(space, key.to_vec())).cloned())
     }

@@ -1,6 +1,6 @@
-//! The *projection* is the database in which checkpoints save the tables and queues: an ordered
-//! key-value store with atomic batches. The broker uses fjall for it. Simulations keep it in
-//! memory, where a crash can discard batches that were not synced.
+//! The database in which checkpoints save the tables and queues: an ordered key-value store with
+//! atomic batches. The broker uses fjall for it. Simulations keep it in memory, where a crash can
+//! discard batches that were not synced.
 
 use std::fmt;
 
@@ -62,7 +62,7 @@ pub(super) type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, Stor
 /// The key-value pairs of one space, in order of their keys.
 pub(super) type Rows = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StorageError>> + Send>;
 
-pub(super) trait Projection: Send + Sync + fmt::Debug {
+pub(super) trait Database: Send + Sync + fmt::Debug {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
     /// Visits the keys in `from..to` in order. An empty `to` means no upper limit.
