@@ -56,7 +56,7 @@ pub(super) fn refused(error: impl fmt::Display) -> StorageError {
     unavailable(format!("Redis refused a command: {error}"))
 }
 
-fn failed(error: &RedisError) -> StorageError {
+pub(super) fn failed(error: &RedisError) -> StorageError {
     server_error("Redis", error)
 }
 

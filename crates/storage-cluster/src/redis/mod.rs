@@ -148,19 +148,20 @@ impl Redis {
         self.restore_send_positions();
         let deadline = Instant::now() + timeout;
         let prefix = &self.shards.settings.prefix;
-        // Every call needs keys, but a barrier does not access them.
+        // Every call needs keys, but a flush does not access them.
         let any_queue = QueueKey::Device(ClientId::new(""));
         let keys = Arc::new(RedisKeys::new(prefix, &any_queue));
         let incomplete =
             || StorageError::Unavailable("Redis did not execute all calls before shutdown".into());
-        for shard in self.shards.masters() {
+        // Two passes, because a call can move to a master that was already flushed.
+        for shard in (0..2).flat_map(|_| self.shards.masters()) {
             for pipeline in [&shard.session, &shard.durable] {
                 let (reply, executed) = oneshot::channel();
                 pipeline.push(Call {
                     keys: Arc::clone(&keys),
                     incarnation: 0,
                     epoch: 0,
-                    operation: Operation::Barrier,
+                    operation: Operation::Flush,
                     waiter: Waiter::Task { reply, deadline },
                 });
                 tokio::time::timeout_at(deadline, executed)

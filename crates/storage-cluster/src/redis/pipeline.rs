@@ -97,8 +97,10 @@ pub(super) enum Operation {
     },
     /// Returns the queue's depth and the time of its oldest message, for an administrator.
     Backlog,
-    /// Does nothing. The reply arrives once all earlier calls have been executed.
+    /// Does nothing. The reply arrives once all earlier calls for the same queue have been executed.
     Barrier,
+    /// Like `Barrier`, but for all queues. It stays on its master even if earlier calls move.
+    Flush,
 }
 
 /// The queued calls for one master and one [`Purpose`].
@@ -175,6 +177,14 @@ impl Call {
         }
     }
 
+    /// Whether this call must not complete before one of these earlier calls.
+    fn waits_for_any(&self, earlier: &[Call]) -> bool {
+        if matches!(self.operation, Operation::Barrier) {
+            return earlier.iter().any(|call| call.keys.tag == self.keys.tag);
+        }
+        matches!(self.operation, Operation::Flush) && !earlier.is_empty()
+    }
+
     fn deadline(&self) -> Option<Instant> {
         match &self.waiter {
             Waiter::Task { deadline, .. } => Some(*deadline),
@@ -206,7 +216,7 @@ impl Call {
             Operation::Remove => Script::Remove,
             Operation::Restore { .. } => Script::Restore,
             Operation::Backlog => Script::Backlog,
-            Operation::Barrier => return redis::cmd("PING"),
+            Operation::Barrier | Operation::Flush => return redis::cmd("PING"),
         };
         let keys = &self.keys;
         let mut cmd = script_call(script, keys);
@@ -244,7 +254,7 @@ impl Call {
             Operation::Restore { next_seq } => {
                 cmd.arg(*next_seq).arg(keys.long_id.as_deref().unwrap_or_default());
             }
-            Operation::Remove | Operation::Backlog | Operation::Barrier => {}
+            Operation::Remove | Operation::Backlog | Operation::Barrier | Operation::Flush => {}
         }
         cmd
     }
@@ -252,7 +262,9 @@ impl Call {
     /// Returns the write to replay after a failover, or `None` if the call only reads.
     fn as_recent_write(&self, command: &Cmd) -> Option<RecentWrite> {
         let bytes = match &self.operation {
-            Operation::Read { .. } | Operation::Backlog | Operation::Barrier => return None,
+            Operation::Read { .. } | Operation::Backlog | Operation::Barrier | Operation::Flush => {
+                return None;
+            }
             Operation::Ack { seqs, .. } | Operation::Received { seqs } => 6 * seqs.len(),
             Operation::Open { .. }
             | Operation::Reserve { .. }
@@ -494,10 +506,8 @@ async fn handle_replies(
     let mut needs_scripts = false;
     let mut error = None;
     for (call, value) in answered {
-        let is_barrier = matches!(call.operation, Operation::Barrier);
         match Reply::new(value) {
-            // A barrier must not overtake an earlier call that has to be sent again.
-            Reply::Value(_) if is_barrier && !to_retry.is_empty() => to_retry.push(call),
+            Reply::Value(_) if call.waits_for_any(&to_retry) => to_retry.push(call),
             Reply::Value(value) => call.complete(value, &shards.open_queues),
             Reply::Failed(error) => call.fail(error),
             Reply::NoScript => {
@@ -544,7 +554,7 @@ async fn redistribute(
         let mut remaining = Vec::new();
         for call in waiting.take(usize::MAX) {
             let owner = shards.of_slot(call.keys.slot);
-            if Arc::ptr_eq(&owner, shard) {
+            if Arc::ptr_eq(&owner, shard) || matches!(call.operation, Operation::Flush) {
                 remaining.push(call);
             } else {
                 moved.push((owner, call));

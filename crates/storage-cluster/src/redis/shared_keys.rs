@@ -6,7 +6,7 @@ use std::sync::Arc;
 use redis::{FromRedisValue, Pipeline};
 use sluice_storage::StorageError;
 
-use super::connection::refused;
+use super::connection::failed;
 use super::keys::slot;
 use super::shards::{Purpose, Shards};
 
@@ -38,7 +38,7 @@ impl SharedKeys {
                 }
                 // The hash slot may have moved to another master. The caller tries again later.
                 self.shards.refresh_slots().await;
-                Err(refused(error))
+                Err(failed(&error))
             }
         }
     }
