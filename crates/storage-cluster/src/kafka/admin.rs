@@ -110,6 +110,14 @@ impl TopicAdmin {
         Ok(self.metadata(&settings.topic_name(&settings.config.topics.log))?.brokers().len())
     }
 
+    /// The number of replicas of a topic, including those on brokers that are down.
+    fn replica_count(&self, topic: &str) -> Result<usize, StorageError> {
+        let metadata = self.metadata(topic)?;
+        let partition = metadata.topics().first().and_then(|topic| topic.partitions().first());
+        let count = partition.map(|partition| partition.replicas().len());
+        count.ok_or_else(|| StorageError::Unavailable(format!("cannot look up topic {topic}")))
+    }
+
     /// Returns `None` if the topic does not exist, or if a partition has no leader yet.
     fn partition_count(&self, topic: &str) -> Result<Option<u32>, StorageError> {
         let metadata = self.metadata(topic)?;
@@ -178,15 +186,30 @@ impl TopicAdmin {
         }
     }
 
-    /// Creates a topic, unless it exists.
+    /// Creates a topic, unless it exists. Brokers that are down also get replicas, if Kafka allows
+    /// it.
     pub(super) fn create_topic(
         &self,
         settings: &KafkaSettings,
         config: &TopicConfig,
         kind: TopicKind,
     ) -> Result<(), StorageError> {
-        let topic = (settings.topic_name(config), RequiredTopic { config, kind });
-        self.create(settings, &[topic], self.broker_count(settings)?)
+        let name = settings.topic_name(config);
+        let topic = [(name.clone(), RequiredTopic { config, kind })];
+        let live_brokers = self.broker_count(settings)?;
+        let replicas = self.replica_count(&settings.topic_name(&settings.config.topics.log))?;
+        match self.try_create(settings, &topic, replicas.max(live_brokers))? {
+            // Kafka with KRaft can place a replica on a broker that is down, but not with ZooKeeper.
+            Err((_, RDKafkaErrorCode::InvalidReplicationFactor)) if live_brokers < replicas => {
+                tracing::warn!(
+                    topic = name,
+                    live_brokers,
+                    "creating a topic with fewer replicas, because a Kafka broker is down"
+                );
+                self.create(settings, &topic, live_brokers)
+            }
+            created => created.map_err(|(name, code)| cannot_create(&name, code)),
+        }
     }
 
     /// Changes how long the topic of an integration keeps its records.
@@ -206,7 +229,7 @@ impl TopicAdmin {
         let name = settings.topic_name(&config);
         let topic = RequiredTopic { config: &config, kind: TopicKind::Application };
         // This request replaces all settings of the topic, so it must include the unchanged ones.
-        let spec = TopicSpec::new(settings, &topic, self.broker_count(settings)?)?;
+        let spec = TopicSpec::new(settings, &topic, self.replica_count(&name)?)?;
         let change = AlterConfig::new(ResourceSpecifier::Topic(&name));
         let change = spec.settings.iter().fold(change, |all, (key, value)| all.set(key, value));
         let options = AdminOptions::new().request_timeout(Some(self.timeout));
@@ -259,6 +282,17 @@ impl TopicAdmin {
         topics: &[(String, RequiredTopic<'_>)],
         brokers: usize,
     ) -> Result<(), StorageError> {
+        let created = self.try_create(settings, topics, brokers)?;
+        created.map_err(|(name, code)| cannot_create(&name, code))
+    }
+
+    /// The inner error is the first topic that Kafka refused, and the reason.
+    fn try_create(
+        &self,
+        settings: &KafkaSettings,
+        topics: &[(String, RequiredTopic<'_>)],
+        brokers: usize,
+    ) -> Result<Result<(), (String, RDKafkaErrorCode)>, StorageError> {
         let specs: Vec<TopicSpec> = topics
             .iter()
             .map(|(_, topic)| TopicSpec::new(settings, topic, brokers))
@@ -282,10 +316,10 @@ impl TopicAdmin {
                 Ok(name) => tracing::info!(topic = name, "created a topic"),
                 // Another node has created it.
                 Err((_, RDKafkaErrorCode::TopicAlreadyExists)) => {}
-                Err((name, code)) => return Err(cannot_create(&name, code)),
+                Err(refusal) => return Ok(Err(refusal)),
             }
         }
-        Ok(())
+        Ok(Ok(()))
     }
 
     /// Warns about settings of existing topics that can cause data loss.

@@ -1,4 +1,4 @@
-//! A simulated disk and an in-memory database ([`MemoryDatabase`], which replaces fjall), on
+//! A simulated disk and an in-memory database that replaces fjall, on
 //! which tests can run the engine. This module is compiled only for tests, or with the `test-util`
 //! feature.
 
