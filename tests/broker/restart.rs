@@ -129,6 +129,38 @@ fn subscriber_acknowledgements_are_stored_promptly() {
     }
 }
 
+/// INV-2, DEV-5: a crash puts acknowledged messages back into the queue. They do not push out new
+/// ones, although both together exceed the limit.
+#[test]
+fn repeated_kills_do_not_fill_the_queue_of_a_client_that_acknowledges() {
+    const PER_ROUND: usize = 60;
+    let mut broker = Start::new()
+        .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 100)
+        .env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000)
+        .start();
+    let connect = Connect::v5("subscriber").persistent();
+    Client::connect(&broker, &connect).subscribe("t", 1);
+    let mut next = 0;
+    for round in 1..=6 {
+        let mut client = Client::connect(&broker, &connect);
+        let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+        let ids: Vec<u16> = (0..PER_ROUND).map(|_| publisher.fresh_id()).collect();
+        let packet = |(number, id): (usize, &u16)| {
+            wire::publish(Level::V5, 1, "t", *id, &[], number.to_string())
+        };
+        publisher.send(&(next..).zip(&ids).flat_map(packet).collect::<Vec<u8>>());
+        publisher.acknowledged_all(AckKind::Puback, ids);
+        while next < round * PER_ROUND {
+            let number: usize = client.take().payload().parse().unwrap();
+            assert!(number <= next, "got {number} instead of {next}");
+            next += usize::from(number == next);
+        }
+        client.ping();
+        assert_eq!(broker.dropped("Queue limit exceeded"), 0);
+        broker.kill_and_restart();
+    }
+}
+
 /// INV-7: after a crash, messages are routed again. Those whose recipient has received them and
 /// disconnected do not count as dropped.
 #[test]

@@ -67,7 +67,7 @@ pub(super) enum CheckpointKind {
 /// The delays before the next checkpoint, by urgency.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CheckpointDelays {
-    pub(super) now: Duration,
+    pub(super) urgent: Duration,
     pub(super) soon: Duration,
     pub(super) regular: Duration,
 }
@@ -117,7 +117,7 @@ impl CheckpointTrigger {
             let delay = match *self.due.lock() {
                 Urgency::Regular => delays.regular,
                 Urgency::Soon => delays.soon,
-                Urgency::Now => delays.now,
+                Urgency::Now => delays.urgent,
             };
             let left = delay.saturating_sub(started.elapsed());
             if left.is_zero() {

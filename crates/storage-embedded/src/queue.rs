@@ -48,6 +48,8 @@ pub(super) struct Queue {
     trimmed: BTreeSet<u64>,
     /// Entries below this sequence number may have been sent before the last crash.
     maybe_sent_below: u64,
+    /// The first entry that was added after the log replay, or 0 if there is none yet.
+    first_new_seq: u64,
     expiries: ExpiryOrder,
     /// The queue is full and may contain expired entries. The next checkpoint removes them.
     scan_due: bool,
@@ -110,6 +112,7 @@ impl Queue {
             stored_floor,
             trimmed: BTreeSet::new(),
             maybe_sent_below: 0,
+            first_new_seq: 0,
             expiries: ExpiryOrder::unknown(),
             scan_due: false,
             acked: 0,
@@ -136,6 +139,26 @@ impl Queue {
 
     pub(super) fn depth(&self) -> u64 {
         self.meta.unacked.len()
+    }
+
+    /// Call this before appending entries that are not part of the log replay.
+    pub(super) fn end_replay(&mut self) {
+        if self.first_new_seq == 0 {
+            self.first_new_seq = self.meta.next_seq;
+        }
+    }
+
+    /// The client may have acknowledged the entries below this sequence number before the last
+    /// crash. They must not push out messages that it has never received, so the limit neither
+    /// counts nor removes them. During the replay, it still removes those not known to be sent,
+    /// because it may have done so before the crash, too.
+    fn exempt_below(&self) -> u64 {
+        self.maybe_sent_below.min(self.meta.sent_below.max(self.first_new_seq))
+    }
+
+    /// The number of entries that count towards the limit.
+    fn limited_depth(&self) -> u64 {
+        self.depth() - self.meta.unacked.count_below(self.exempt_below())
     }
 
     pub(super) fn stored_floor(&self) -> u64 {
@@ -191,7 +214,7 @@ impl Queue {
         match limit {
             QueueLimit::Messages(limit) => {
                 let max_depth = self.max_depth(now_ms, limit);
-                while self.depth() > max_depth && self.trim(u64::MAX, &mut delta) {}
+                while self.limited_depth() > max_depth && self.trim(u64::MAX, &mut delta) {}
             }
             QueueLimit::Bytes(max_bytes) => {
                 let sizes = self.hot.range((first_seq - self.hot_first) as usize..).map(size);
@@ -270,7 +293,7 @@ impl Queue {
     /// some may have expired, the queue may grow to twice its limit until a checkpoint removes
     /// them.
     fn max_depth(&mut self, now_ms: u64, limit: u64) -> u64 {
-        if self.depth() <= limit || !self.expiries.may_hide_expired(now_ms) {
+        if self.limited_depth() <= limit || !self.expiries.may_hide_expired(now_ms) {
             return limit;
         }
         self.scan_due |= self.expiries.begin_scan(self.meta.next_seq, limit);
@@ -284,7 +307,8 @@ impl Queue {
     /// removed, and recorded in `trimmed`.
     fn trim(&mut self, end: u64, delta: &mut CounterDelta) -> bool {
         let received = &self.meta.received;
-        let unsent = self.meta.unacked.above(self.meta.sent_below.saturating_sub(1));
+        let from = self.meta.sent_below.max(self.exempt_below());
+        let unsent = self.meta.unacked.above(from.saturating_sub(1));
         let oldest = unsent.take_while(|seq| *seq < end).find(|seq| !received.contains(seq));
         let Some(seq) = oldest else { return false };
         let may_be_in_flight = self
@@ -644,7 +668,7 @@ impl Queue {
                 delta.expired += 1;
             }
         }
-        while self.depth() > limit && self.trim(u64::MAX, &mut delta) {}
+        while self.limited_depth() > limit && self.trim(u64::MAX, &mut delta) {}
         self.prune_metadata(&mut delta);
         delta
     }

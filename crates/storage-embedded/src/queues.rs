@@ -29,9 +29,7 @@ const SHARDS: usize = 64;
 /// last one.
 ///
 /// A crash puts the messages acknowledged since the last checkpoint back into the queue, and the
-/// subscriber must read them before it receives new ones. Without early checkpoints, repeated
-/// crashes could fill the queue with such messages, and its limit would drop messages that the
-/// subscriber has never received.
+/// subscriber must read them again before it receives new ones.
 const ACKED_DIVISOR: u64 = 32;
 /// For queues that are limited by size, a checkpoint starts early after this many acknowledgements.
 const ACKED_MAX: u64 = 300;
@@ -177,7 +175,7 @@ impl Queues {
     }
 
     /// Calls [`Queue::recover`] on every queue. Used after a crash, once the log has been replayed.
-    pub(super) fn recovered(&self) {
+    pub(super) fn recover_after_crash(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
             let Shard { queues, dirty } = &mut *shard;
@@ -309,6 +307,9 @@ impl Queues {
         let is_replay = entries.first().is_some_and(|entry| {
             entry.source.position.offset < self.replay_end.load(Ordering::Relaxed)
         });
+        if !is_replay {
+            queue.end_replay();
+        }
         let (appended, mut delta) = queue.append(entries, limit, pressure, log_range, now_ms);
         if is_replay {
             delta.dropped = 0;

@@ -67,6 +67,11 @@ impl Ranges {
         true
     }
 
+    pub(super) fn count_below(&self, end: u64) -> u64 {
+        let below = self.ranges.iter().take_while(|range| range.0 < end);
+        below.map(|range| range.1.min(end) - range.0).sum()
+    }
+
     /// Removes all numbers below `end`, and returns how many there were.
     pub(super) fn remove_below(&mut self, end: u64) -> u64 {
         let mut removed = 0;
@@ -125,6 +130,7 @@ mod tests {
                 let plain_above: Vec<u64> = plain.range(number + 1..).copied().collect();
                 prop_assert_eq!(above, plain_above);
                 let mut rest = ranges.clone();
+                prop_assert_eq!(rest.count_below(number), plain.range(..number).count() as u64);
                 prop_assert_eq!(rest.remove_below(number), plain.range(..number).count() as u64);
                 prop_assert_eq!(rest.len(), plain.range(number..).count() as u64);
                 prop_assert_eq!(rest.first(), plain.range(number..).next().copied());

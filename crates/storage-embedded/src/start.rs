@@ -177,7 +177,7 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
         let soon = ACK_PAUSE.max(pause).min(regular);
         checkpointer
             .checkpoint_trigger
-            .wait(CheckpointDelays { now: took.min(pause), soon, regular })
+            .wait(CheckpointDelays { urgent: took.min(pause), soon, regular })
             .await;
         if checkpointer.checkpoint_trigger.stopped() {
             return;
@@ -240,7 +240,7 @@ fn recover(
         return Err(StorageError::Damaged(text.into()));
     }
     if !checkpoint.clean {
-        queues.recovered();
+        queues.recover_after_crash();
     }
     // Clear the `clean` flag, so that the next startup detects a crash. Also store the log's
     // incarnation before the first frame is written, for the check above.

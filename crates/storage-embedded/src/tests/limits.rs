@@ -208,6 +208,31 @@ async fn acknowledgements_do_not_wait_for_the_regular_checkpoint() {
     assert_eq!(engine.read().await, numbers(51..61));
 }
 
+/// INV-2, DEV-5: entries that the client may have acknowledged before a crash do not push out new
+/// ones. The limit still applies to the new ones.
+#[tokio::test]
+async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() {
+    let mut settings = settings();
+    settings.queue_limit = 3;
+    let mut engine = Harness::new(settings);
+    engine.open_queue().await;
+    engine.publish(&["1", "2", "3"]).await;
+    engine.route().await;
+    let range = PacketIdRange { first_seq: 1, first_id: sluice_mqtt::PacketId::MIN, count: 100 };
+    engine.tickets += 1;
+    let sink = Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
+    engine.stores.queues.reserve_ids(&engine.queue, 1, range, sink, engine.tickets);
+    engine.outcomes.stored(engine.tickets).await;
+    engine.checkpoint();
+    let mut engine = engine.crash();
+    engine.publish(&["4", "5", "6"]).await;
+    engine.route().await;
+    assert_eq!(engine.read().await, numbers(1..7));
+    engine.publish(&["7"]).await;
+    engine.route().await;
+    assert_eq!(engine.read().await, [numbers(1..4), numbers(5..8)].concat());
+}
+
 /// DEV-5: if the queue limit trims a message that is in flight, the message counts as dropped only
 /// when it can no longer be acknowledged.
 #[tokio::test]
