@@ -49,7 +49,7 @@ pub use config::Config;
 pub use delayed::DelayedMemory;
 pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedSender};
 pub use send_limits::SendLimits;
-pub use slots::{Slot, SlotId, SlotView, Slots, session_count};
+pub use slots::{Slot, SlotId, SlotView, Slots, last_session_number};
 pub use socket::{Owner, Socket};
 pub use unacked_group_messages::{GroupCopy, ReturnedMessage};
 pub use writer::write;

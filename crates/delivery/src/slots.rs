@@ -15,11 +15,11 @@ use super::Outbox;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SlotId(pub u32);
 
-/// Counts the sessions that began in this process, see [`Slot::view_of_session`].
+/// Counts the sessions that began in this process, see [`Slot::view_as_of`].
 static SESSIONS: AtomicU64 = AtomicU64::new(0);
 
-/// The number of sessions that this process has started so far.
-pub fn session_count() -> u64 {
+/// The number of the newest session. Sessions are numbered in the order in which they begin.
+pub fn last_session_number() -> u64 {
     SESSIONS.load(Ordering::Acquire)
 }
 
@@ -28,7 +28,7 @@ pub struct Slot {
     id: SlotId,
     client_id: ClientId,
     state: Mutex<SlotView>,
-    /// What [`session_count`] returned when the session began.
+    /// What [`last_session_number`] returned when the session began.
     session_number: AtomicU64,
     /// Another node delivers messages to this session, as of the dispatcher's log position.
     remote: AtomicBool,
@@ -70,13 +70,13 @@ impl Slot {
         self.state.lock().clone()
     }
 
-    /// Like [`Self::view`], but ignores newer sessions. `count` is the [`session_count`] at the
+    /// Like [`Self::view`], but ignores newer sessions. `number` is the [`last_session_number`] at the
     /// time when a message was matched. If the slot's session began later, the slot or its number
     /// has been reused, and this returns the view of an ended session. This keeps a session from
     /// receiving a message that was matched for an earlier one.
-    pub fn view_of_session(&self, count: u64) -> SlotView {
+    pub fn view_as_of(&self, number: u64) -> SlotView {
         let state = self.state.lock();
-        match self.session_number.load(Ordering::Relaxed) <= count {
+        match self.session_number.load(Ordering::Relaxed) <= number {
             true => state.clone(),
             false => SlotView::default(),
         }

@@ -84,7 +84,7 @@ impl Dispatcher {
                 continue;
             };
             let mut copies = Cow::Borrowed(recipient.copies.as_slice());
-            let view = slot.view_of_session(matches.session_count);
+            let view = slot.view_as_of(matches.last_session_number);
             if recipient.has_group_copies && view.incarnation == 0 && self.cluster.is_some() {
                 // The session has ended since it was picked.
                 undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use sluice_delivery::{SlotId, session_count};
+use sluice_delivery::{SlotId, last_session_number};
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions};
 use sluice_storage::{MessageView, QueueKey};
 
@@ -49,9 +49,9 @@ pub(super) struct MatchedCopies {
     /// The number of entries in `recipients` that belong to this batch.
     used: usize,
     copies: usize,
-    /// The value of [`session_count`] before matching began. A session that began later may have
+    /// The value of [`last_session_number`] before matching began. A session that began later may have
     /// reused a slot, and must not get these copies.
-    pub(super) session_count: u64,
+    pub(super) last_session_number: u64,
     /// A buffer for the non-shared subscriptions that match one message.
     pub(super) plain: Vec<(SlotId, SubscriptionEntry)>,
     /// A buffer for the shared group members that were picked for one message, with their groups.
@@ -175,7 +175,7 @@ impl MatchedCopies {
         self.used = 0;
         self.copies = 0;
         self.backlogged.clear();
-        self.session_count = session_count();
+        self.last_session_number = last_session_number();
         if self.by_slot.len() < slot_end {
             self.by_slot.resize(slot_end, 0);
         }

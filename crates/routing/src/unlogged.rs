@@ -24,7 +24,7 @@ impl Dispatcher {
         let mut tokens = TokenReservation::UNLIMITED;
         for recipient in matches.iter() {
             if let Some(slot) = self.slots.by_id(recipient.slot) {
-                let view = slot.view_of_session(matches.session_count);
+                let view = slot.view_as_of(matches.last_session_number);
                 self.offer_unqueued(&batch, &slot, view, &recipient.copies, &mut tokens);
             }
         }

@@ -7,8 +7,10 @@ use super::config::{Config, Setting};
 use super::listeners::{self, Access, Listener};
 use crate::Import;
 
-/// Settings that need no counterpart: Sluice logs to standard output, persists every change
-/// immediately, and leaves process management to systemd.
+/// Settings that are skipped without a note. Most need no counterpart: Sluice logs to standard
+/// output, persists every change immediately, and leaves process management to systemd.
+/// `allow_zero_length_clientid`, `queue_qos0_messages` and `upgrade_outgoing_qos` affect clients,
+/// but are not translated either.
 const NOT_NEEDED: [&str; 19] = [
     "allow_zero_length_clientid",
     "autosave_interval",
@@ -210,7 +212,8 @@ pub(super) fn set_queue_limit(config: &Config, import: &mut Import) {
     import.settings.push((key.into(), limit.to_string()));
 }
 
-/// Parses a duration such as `14d`. Like Mosquitto, ignores an unknown unit.
+/// Parses a duration such as `14d`. A number with an unknown unit, or without one, is read as
+/// seconds.
 fn seconds(text: &str) -> u64 {
     const HOUR: u64 = 3600;
     const DAY: u64 = 24 * HOUR;

@@ -477,7 +477,7 @@ fn start_threads(kafka: &Kafka, reader: LogReader, committed: Commit) -> Result<
     let checkpointer_phase = Arc::clone(&kafka.phase);
     let threads = [
         spawn_thread("kafka sender", move || sender.send_requests())?,
-        spawn_thread("kafka writer", move || writer.serve_reports(&|| is_stopped(&writer_phase)))?,
+        spawn_thread("kafka reports", move || writer.serve_reports(&|| is_stopped(&writer_phase)))?,
         spawn_thread("kafka reader", move || reader.run(&|| is_stopped(&reader_phase)))?,
         spawn_thread("kafka checkpointer", move || {
             let phase = checkpointer_phase;

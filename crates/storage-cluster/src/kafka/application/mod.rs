@@ -101,7 +101,7 @@ impl ApplicationLogs {
             settings,
         });
         let writer = Arc::clone(&inner);
-        let mut threads = vec![spawn_thread("app writer", move || {
+        let mut threads = vec![spawn_thread("app reports", move || {
             writer.producer.serve_reports(&|| writer.is_stopped.load(Ordering::Acquire));
         })?];
         for index in 0..consumers.consumer_count() {
