@@ -7,12 +7,16 @@ use super::config::{Config, Setting};
 use super::listeners::{self, Access, Listener};
 use crate::Import;
 
-/// Settings that are skipped without a note. Most need no counterpart: Sluice logs to standard
-/// output, persists every change immediately, and leaves process management to systemd.
-/// `allow_zero_length_clientid`, `queue_qos0_messages` and `upgrade_outgoing_qos` affect clients,
-/// but are not translated either.
-const NOT_NEEDED: [&str; 19] = [
-    "allow_zero_length_clientid",
+/// Settings that Sluice does not have, with the value that describes how it behaves.
+const FIXED: [(&str, &str); 3] = [
+    ("allow_zero_length_clientid", "true"),
+    ("queue_qos0_messages", "false"),
+    ("upgrade_outgoing_qos", "false"),
+];
+
+/// Settings that need no counterpart: Sluice logs to standard output, persists every change
+/// immediately, and leaves process management to systemd.
+const NOT_NEEDED: [&str; 16] = [
     "autosave_interval",
     "autosave_on_changes",
     "connection_messages",
@@ -27,9 +31,7 @@ const NOT_NEEDED: [&str; 19] = [
     "persistence_file",
     "persistence_location",
     "pid_file",
-    "queue_qos0_messages",
     "set_tcp_nodelay",
-    "upgrade_outgoing_qos",
     "user",
 ];
 
@@ -123,6 +125,7 @@ fn read_listeners(config: &Config, import: &mut Import) -> Vec<Listener> {
             }
             key if PLUGIN_OPTION_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => {}
             key if is_bridge_key(key) || NOT_NEEDED.contains(&key) => {}
+            key if FIXED.contains(&(key, setting.value.as_str())) => {}
             "allow_anonymous" => access.allows_anonymous = setting.value == "true",
             "password_file" => access.password_file = Some(PathBuf::from(&setting.value)),
             "acl_file" => access.acl_file = Some(PathBuf::from(&setting.value)),
@@ -177,10 +180,12 @@ fn set_on_listener(listener: &mut Listener, setting: &Setting, import: &mut Impo
     }
 }
 
-/// Returns Mosquitto's packet or payload size limit. Sluice applies it to the whole packet.
+/// Returns the lower of Mosquitto's packet and payload size limits. Sluice applies it to the whole
+/// packet.
 fn max_packet(config: &Config) -> Option<&str> {
-    let limit = config.last("max_packet_size").or_else(|| config.last("message_size_limit"));
-    limit.filter(|bytes| *bytes != "0")
+    let limits = ["max_packet_size", "message_size_limit"].map(|key| config.last(key));
+    let limits = limits.into_iter().flatten().filter(|bytes| *bytes != "0");
+    limits.min_by_key(|bytes| bytes.parse::<u64>().ok())
 }
 
 /// Without `persistent_client_expiration`, Mosquitto keeps sessions forever.
@@ -264,6 +269,19 @@ mod tests {
         }
         assert!(notes.len() == 2 && notes[0].contains("listener 1885"), "{notes:?}");
         assert!(!access.allows_anonymous);
+    }
+
+    #[test]
+    fn the_lower_size_limit_applies() {
+        let (settings, ..) = translated("max_packet_size 1000\nmessage_size_limit 200");
+        assert!(settings.contains(&"listener.tcp.netty.max_payload_size=200".to_owned()));
+    }
+
+    #[test]
+    fn a_behaviour_that_sluice_lacks_gets_a_note() {
+        let (_, notes, _) =
+            translated("listener 1883\nqueue_qos0_messages false\nupgrade_outgoing_qos true");
+        assert!(notes.len() == 1 && notes[0].contains("upgrade_outgoing_qos"), "{notes:?}");
     }
 
     #[test]
