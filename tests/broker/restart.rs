@@ -146,7 +146,7 @@ fn repeated_kills_do_not_fill_the_queue_of_a_client_that_acknowledges() {
         let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
         let ids: Vec<u16> = (0..PER_ROUND).map(|_| publisher.fresh_id()).collect();
         let packet = |(number, id): (usize, &u16)| {
-            wire::publish(Level::V5, 1, "t", *id, &[], number.to_string())
+            wire::publish(Level::V5, 2, "t", *id, &[], number.to_string())
         };
         publisher.send(&(next..).zip(&ids).flat_map(packet).collect::<Vec<u8>>());
         publisher.acknowledged_all(AckKind::Puback, ids);

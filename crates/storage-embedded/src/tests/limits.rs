@@ -225,11 +225,10 @@ async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() 
     engine.outcomes.stored(engine.tickets).await;
     engine.checkpoint();
     let mut engine = engine.crash();
-    engine.publish(&["4", "5", "6"]).await;
+    engine.publish(&["4", "5", "6", "7"]).await;
     engine.route().await;
-    assert_eq!(engine.read().await, numbers(1..7));
-    engine.publish(&["7"]).await;
-    engine.route().await;
+    // The queue may exceed its limit until a checkpoint has searched it for expired entries.
+    engine.checkpoint();
     assert_eq!(engine.read().await, [numbers(1..4), numbers(5..8)].concat());
 }
 
