@@ -119,7 +119,7 @@ impl QueueAdmission {
                 let copies = refused.iter().map(|one| DirectCopy {
                     delivery: one.copy.delivery,
                     subscription_ids: Arc::clone(&dispatcher.no_subscription_ids),
-                    origin: CopyOrigin::Decided(one.decision),
+                    origin: CopyOrigin::MemberSelected(one.decision),
                 });
                 DirectAppend::refused(publishes, clients, copies.collect())
             })

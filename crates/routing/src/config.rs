@@ -12,7 +12,7 @@ pub struct Config {
     pub shared_skip_non_writable: bool,
     /// Shared groups exclude APPLICATION members that are not writable (SHR-4).
     pub shared_skip_non_writable_apps: bool,
-    /// The policy of shared groups without a policy of their own.
+    /// How a shared group distributes messages among its members, unless it has its own policy.
     pub shared_policy: Policy,
     /// How often expired retained messages are removed.
     pub retained_expiry_period: Duration,

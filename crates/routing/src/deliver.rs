@@ -532,7 +532,7 @@ impl Dispatcher {
                     let group = message.group;
                     let index = message.index as u32;
                     let decision = GroupDecision { position, index, group };
-                    self.backlog_copy(&source, CopyOrigin::Decided(decision))
+                    self.backlog_copy(&source, CopyOrigin::MemberSelected(decision))
                 });
                 let to = Destination::backlog(messages[0].backlog.clone());
                 DirectAppend::new(to, publishes, &indices, copies.collect())
@@ -569,7 +569,7 @@ impl Dispatcher {
                     Some(DirectCopy {
                         delivery: copy.delivery,
                         subscription_ids: copy.subscription_ids_arc(&self.no_subscription_ids),
-                        origin: CopyOrigin::Decided(decision),
+                        origin: CopyOrigin::MemberSelected(decision),
                     })
                 });
                 let to = Destination { queue: queue_of(slot, view), incarnation: view.incarnation };

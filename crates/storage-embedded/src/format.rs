@@ -59,7 +59,7 @@ fn read_origin(
             let position = Position { partition: 0, offset: reader.u64()? };
             let index = reader.u32()?;
             let group = reader.u64()?;
-            Ok(CopyOrigin::Decided(GroupDecision { position, index, group }))
+            Ok(CopyOrigin::MemberSelected(GroupDecision { position, index, group }))
         }
         tag @ (MOVED | MOVED_FROM_SAME_QUEUE) => {
             if tag == MOVED {
@@ -218,7 +218,7 @@ pub(super) fn direct_frame(to: &QueueKey, incarnation: u64, deliveries: &[Direct
         put_ids(&mut out, &copy.subscription_ids);
         match &copy.origin {
             CopyOrigin::Retained => out.push(0),
-            CopyOrigin::Decided(GroupDecision { position, index, group }) => {
+            CopyOrigin::MemberSelected(GroupDecision { position, index, group }) => {
                 out.push(1);
                 out.put_u64_le(position.offset);
                 out.put_u32_le(*index);
@@ -348,7 +348,7 @@ mod tests {
         let (one, other) = (source(None), source(Some(u64::MAX)));
         let copies = [
             CopyOrigin::Retained,
-            CopyOrigin::Decided(GroupDecision { position, index: 7, group: u64::MAX }),
+            CopyOrigin::MemberSelected(GroupDecision { position, index: 7, group: u64::MAX }),
             moved_from(&one, 1),
             moved_from(&one, 2),
             moved_from(&other, u64::MAX),

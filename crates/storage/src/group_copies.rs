@@ -43,7 +43,7 @@ pub enum CopyOrigin {
     /// another broker.
     Retained,
     /// The copy records which member of a shared group was selected.
-    Decided(GroupDecision),
+    MemberSelected(GroupDecision),
     /// A message for a shared group was moved from another queue.
     Moved(MovedFrom),
 }
@@ -52,7 +52,7 @@ impl DirectCopy {
     /// The decision that this copy records.
     pub fn decision(&self) -> Option<GroupDecision> {
         match self.origin {
-            CopyOrigin::Decided(decision) => Some(decision),
+            CopyOrigin::MemberSelected(decision) => Some(decision),
             CopyOrigin::Retained | CopyOrigin::Moved(_) => None,
         }
     }
@@ -61,7 +61,7 @@ impl DirectCopy {
     pub fn group(&self) -> Option<u64> {
         match &self.origin {
             CopyOrigin::Retained => None,
-            CopyOrigin::Decided(decision) => Some(decision.group),
+            CopyOrigin::MemberSelected(decision) => Some(decision.group),
             CopyOrigin::Moved(moved_from) => Some(moved_from.group),
         }
     }

@@ -244,7 +244,7 @@ impl SessionTask {
         let acknowledged = self.handle_acks();
         match acknowledged.and(decoded) {
             // All packets are decoded: append the batch to the log.
-            Ok(Step::ReadMore) => self.append_before_read(),
+            Ok(Step::ReadMore) => self.append_before_next_read(),
             Ok(step) => Some(Box::new(step)),
             Err(error) => Some(Box::new(Step::End(EndReason::ProtocolError(error)))),
         }
@@ -261,7 +261,7 @@ impl SessionTask {
 
     /// Appends the batch, if there is one and memory is available for it. Returns `None` if the
     /// next read can follow at once.
-    fn append_before_read(&mut self) -> Option<Box<Step>> {
+    fn append_before_next_read(&mut self) -> Option<Box<Step>> {
         match self.inbound.as_deref_mut().map_or(Ok(true), Inbound::try_flush) {
             Ok(true) if !self.must_pause() => None,
             Ok(_) => Some(Box::new(Step::ReadMore)),

@@ -8,7 +8,8 @@
 //!
 //! kind         payload                                               number
 //! Publishes    the batch                                             writer's append counter
-//! Retaining    count u32 · index u32 of each retained message ·      as above
+//! PublishesWithRetained
+//!              count u32 · index u32 of each retained message ·      as above
 //!              the batch
 //! Direct       metadata length u32 · metadata · the batch            as above
 //! Moved        as Direct, with the source queue of each copy in      as above
@@ -58,7 +59,7 @@ pub(super) enum RecordKind {
     /// A node has joined, has left, sends a heartbeat, or declares another node dead.
     Membership = 7,
     /// Like `Publishes`, but some of the messages set or delete a retained message.
-    Retaining = 8,
+    PublishesWithRetained = 8,
     /// Like `Direct`, but for messages of a shared group that move from other queues to this one.
     Moved = 9,
 }
@@ -105,7 +106,7 @@ impl RecordHeader {
             5 => RecordKind::State,
             6 => RecordKind::RelaxedRows,
             7 => RecordKind::Membership,
-            8 => RecordKind::Retaining,
+            8 => RecordKind::PublishesWithRetained,
             9 => RecordKind::Moved,
             other => return Err(damaged(&format!("a record has unknown kind {other}"))),
         };
@@ -174,7 +175,7 @@ pub(super) fn encode_direct(
         let Delivery { qos, retain } = copy.delivery;
         let decision = match &copy.origin {
             CopyOrigin::Retained => None,
-            CopyOrigin::Decided(GroupDecision { position, index, group }) => {
+            CopyOrigin::MemberSelected(GroupDecision { position, index, group }) => {
                 Some((position.offset, *index, *group))
             }
             CopyOrigin::Moved(MovedFrom { group, .. }) => Some((0, 0, *group)),
@@ -202,7 +203,7 @@ pub(super) fn encode_direct(
 fn moved_from(copy: &DirectCopy) -> Option<&MovedFrom> {
     match &copy.origin {
         CopyOrigin::Moved(moved_from) => Some(moved_from),
-        CopyOrigin::Retained | CopyOrigin::Decided(_) => None,
+        CopyOrigin::Retained | CopyOrigin::MemberSelected(_) => None,
     }
 }
 
@@ -264,7 +265,7 @@ fn decode_direct(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError
             (None, None) => CopyOrigin::Retained,
             (Some((offset, index, group)), None) => {
                 let position = Position { partition: 0, offset };
-                CopyOrigin::Decided(GroupDecision { position, index, group })
+                CopyOrigin::MemberSelected(GroupDecision { position, index, group })
             }
             (Some((_, _, group)), Some((from, seq))) => {
                 CopyOrigin::Moved(MovedFrom { from, seq, group })
@@ -291,7 +292,7 @@ pub(super) fn decode_messages(kind: RecordKind, payload: &[u8]) -> Result<LogIte
     let body = match kind {
         RecordKind::Direct => return decode_direct(payload, false),
         RecordKind::Moved => return decode_direct(payload, true),
-        RecordKind::Retaining => split_retaining(payload)?.1,
+        RecordKind::PublishesWithRetained => split_retaining(payload)?.1,
         _ => payload,
     };
     Ok(LogItem::Publishes(Arc::new(Batch::parse(Bytes::copy_from_slice(body))?)))
@@ -299,7 +300,7 @@ pub(super) fn decode_messages(kind: RecordKind, payload: &[u8]) -> Result<LogIte
 
 // === publishes with retained messages ===
 
-pub(super) fn encode_retaining(retained: &[u32], batch: &Batch) -> Vec<u8> {
+pub(super) fn encode_publishes_with_retained(retained: &[u32], batch: &Batch) -> Vec<u8> {
     let mut payload = Vec::with_capacity(4 + 4 * retained.len() + batch.body().len());
     payload.extend_from_slice(&(retained.len() as u32).to_le_bytes());
     retained.iter().for_each(|index| payload.extend_from_slice(&index.to_le_bytes()));
@@ -316,7 +317,7 @@ fn split_retaining(payload: &[u8]) -> Result<(&[[u8; 4]], &[u8]), StorageError> 
     Ok((indices.as_chunks::<4>().0, body))
 }
 
-/// The rows that a `Retaining` record sets or deletes, in order.
+/// The rows that a `PublishesWithRetained` record sets or deletes, in order.
 pub(super) fn retained_rows(payload: &[u8], batch: &Arc<Batch>) -> Result<Vec<Row>, StorageError> {
     let (indices, _) = split_retaining(payload)?;
     let row = |index: &[u8; 4]| {
@@ -434,7 +435,8 @@ mod tests {
         let to = QueueKey::Device(ClientId::new("{ö} "));
         let delivery = Delivery { qos: QoS::ExactlyOnce, retain: true };
         let position = Position { partition: 0, offset: u64::MAX };
-        let decided = CopyOrigin::Decided(GroupDecision { position, index: 3, group: u64::MAX });
+        let decided =
+            CopyOrigin::MemberSelected(GroupDecision { position, index: 3, group: u64::MAX });
         let subscription_ids: Arc<[u32]> = Arc::from([1_u32, 268_435_455]);
         let from = SourceQueue {
             queue: QueueKey::DeviceGroup(Arc::from("g")),
@@ -477,9 +479,9 @@ mod tests {
     #[test]
     fn a_record_contains_its_retained_rows() {
         let batch = batch_of("p", &["a", "b", "c"], None);
-        let payload = encode_retaining(&[0, 2], &batch);
+        let payload = encode_publishes_with_retained(&[0, 2], &batch);
         let LogItem::Publishes(read) =
-            decode_messages(RecordKind::Retaining, &payload).expect("decodes")
+            decode_messages(RecordKind::PublishesWithRetained, &payload).expect("decodes")
         else {
             panic!("expected publishes");
         };
@@ -488,11 +490,11 @@ mod tests {
         assert_eq!(retained_rows(&payload, &read).expect("decodes"), [row(0), row(2)]);
         for cut in 0..12 {
             assert!(
-                decode_messages(RecordKind::Retaining, &payload[..cut]).is_err(),
+                decode_messages(RecordKind::PublishesWithRetained, &payload[..cut]).is_err(),
                 "cut at {cut}"
             );
         }
-        assert!(retained_rows(&encode_retaining(&[3], &batch), &read).is_err());
+        assert!(retained_rows(&encode_publishes_with_retained(&[3], &batch), &read).is_err());
     }
 
     #[test]

@@ -12,7 +12,7 @@ use sluice_storage::{
 
 use super::checkpointer::Checkpointer;
 use super::consumer_queue::{ConsumerQueue, KafkaLogConsumer};
-use super::format::{Commit, RecordKind, encode_direct, encode_retaining};
+use super::format::{Commit, RecordKind, encode_direct, encode_publishes_with_retained};
 use super::health::KafkaHealth;
 use super::tables::Tables;
 use super::writer::{Content, LogWriter};
@@ -60,9 +60,9 @@ impl PublishLog for KafkaLog {
         ticket: u64,
     ) {
         let key = batch.publisher().client_id.as_str().into();
-        let payload = encode_retaining(retained, &batch);
+        let payload = encode_publishes_with_retained(retained, &batch);
         let content = Content::Encoded { key, payload };
-        self.writer.append(RecordKind::Retaining, content, sink, ticket);
+        self.writer.append(RecordKind::PublishesWithRetained, content, sink, ticket);
     }
 
     fn append_direct(

@@ -433,7 +433,7 @@ impl Startup {
                 RecordKind::Rows if is_valid && is_unwritten => {
                     tables.add_recovered(at.offset, decode_rows(payload)?);
                 }
-                RecordKind::Retaining if is_unwritten => {
+                RecordKind::PublishesWithRetained if is_unwritten => {
                     let item = decode_messages(kind, payload)?;
                     // As in `LogReader::is_void`, a dead node's messages count, but not its Wills.
                     if is_valid || !is_will(item.batch()) {
@@ -452,7 +452,7 @@ impl Startup {
                 | RecordKind::Direct
                 | RecordKind::Moved
                 | RecordKind::Publishes
-                | RecordKind::Retaining
+                | RecordKind::PublishesWithRetained
                 | RecordKind::RelaxedRows
                 | RecordKind::TableRow
                 | RecordKind::Membership

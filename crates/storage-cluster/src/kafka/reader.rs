@@ -94,7 +94,7 @@ impl LogReader {
             RecordKind::Publishes
             | RecordKind::Direct
             | RecordKind::Moved
-            | RecordKind::Retaining => self.read_messages(at, &record),
+            | RecordKind::PublishesWithRetained => self.read_messages(at, &record),
             RecordKind::Rows | RecordKind::RelaxedRows => self.read_rows(at, &record),
             RecordKind::Membership => self.read_membership(at, &record),
             RecordKind::TableRow | RecordKind::State => {
@@ -115,7 +115,7 @@ impl LogReader {
             RecordKind::Rows | RecordKind::RelaxedRows | RecordKind::Direct | RecordKind::Moved => {
                 true
             }
-            RecordKind::Publishes | RecordKind::Retaining => {
+            RecordKind::Publishes | RecordKind::PublishesWithRetained => {
                 let payload = record.payload.unwrap_or_default();
                 let item = decode_messages(record.header.kind, payload)?;
                 matches!(item, LogItem::Publishes(batch) if is_will(&batch))
@@ -153,7 +153,7 @@ impl LogReader {
         }
         let unrouted_bytes = self.queue.add_lag(at.offset, &item);
         self.writer.set_unrouted_bytes(unrouted_bytes);
-        let retained = if record.header.kind == RecordKind::Retaining {
+        let retained = if record.header.kind == RecordKind::PublishesWithRetained {
             retained_rows(payload, item.batch())?
         } else {
             Vec::new()

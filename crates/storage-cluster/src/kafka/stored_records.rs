@@ -17,8 +17,8 @@ use sluice_storage_testing::stored;
 
 use super::format::{
     Commit, PinnedProperties, RecordHeader, RecordKind, decode_messages, decode_rows, decode_state,
-    decode_value, encode_direct, encode_retaining, encode_rows, encode_state, encode_value,
-    retained_rows,
+    decode_value, encode_direct, encode_publishes_with_retained, encode_rows, encode_state,
+    encode_value, retained_rows,
 };
 
 fn copy(origin: CopyOrigin) -> [DirectCopy; 1] {
@@ -31,7 +31,7 @@ fn copy(origin: CopyOrigin) -> [DirectCopy; 1] {
 
 fn decided() -> CopyOrigin {
     let position = Position { partition: 0, offset: u64::MAX };
-    CopyOrigin::Decided(GroupDecision { position, index: 3, group: u64::MAX })
+    CopyOrigin::MemberSelected(GroupDecision { position, index: 3, group: u64::MAX })
 }
 
 fn moved() -> CopyOrigin {
@@ -65,7 +65,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("header", header),
         ("publishes", batch.body().to_vec()),
-        ("retaining", encode_retaining(&[1], &batch)),
+        ("retaining", encode_publishes_with_retained(&[1], &batch)),
         ("direct", encode_direct(&to, 5, &one, &copy(decided())).1),
         ("moved", encode_direct(&to, 5, &one, &copy(moved())).1),
         ("rows", encode_rows(&rows())),
@@ -97,14 +97,14 @@ fn describe_batch(batch: &Batch) -> String {
 fn read(name: &str, bytes: &[u8]) -> String {
     let kinds = BTreeMap::from([
         ("publishes", RecordKind::Publishes),
-        ("retaining", RecordKind::Retaining),
+        ("retaining", RecordKind::PublishesWithRetained),
         ("direct", RecordKind::Direct),
         ("moved", RecordKind::Moved),
     ]);
     if let Some(kind) = kinds.get(name) {
         let item = decode_messages(*kind, bytes).expect("can be read");
         let retained = match &item {
-            LogItem::Publishes(batch) if *kind == RecordKind::Retaining => {
+            LogItem::Publishes(batch) if *kind == RecordKind::PublishesWithRetained => {
                 retained_rows(bytes, batch).expect("can be read")
             }
             LogItem::Publishes(_) | LogItem::Direct { .. } => Vec::new(),

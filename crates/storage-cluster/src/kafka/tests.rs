@@ -15,7 +15,7 @@ use sluice_storage::{
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, text};
 
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
-use super::format::{RecordHeader, RecordKind, encode_retaining};
+use super::format::{RecordHeader, RecordKind, encode_publishes_with_retained};
 use super::{Kafka, KafkaSettings};
 use crate::KafkaConfig;
 
@@ -200,8 +200,8 @@ async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
         let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), 1);
         batch.push(&MessageView { kind, retain: true, ..example.view(0) });
         // No member of the cluster has this run.
-        let header = RecordHeader { kind: RecordKind::Retaining, writer: 7, number: 0 };
-        (header, encode_retaining(&[0], &batch.finish()))
+        let header = RecordHeader { kind: RecordKind::PublishesWithRetained, writer: 7, number: 0 };
+        (header, encode_publishes_with_retained(&[0], &batch.finish()))
     };
     let fixture = Fixture::with_log(vec![record(Kind::Publish), record(Kind::Will)]).await;
     // After its next commit, the node would copy these rows to the topic of retained messages.

@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use sluice_storage::QueueKey;
 
-const PARTS: usize = 16;
+const STRIPES: usize = 16;
 
-/// Open queues by their Redis hash tag. They are divided into parts to reduce lock contention.
+/// Open queues by their Redis hash tag. The map uses lock striping to reduce contention.
 #[derive(Debug, Default)]
 pub(super) struct OpenQueues {
-    parts: [Mutex<HashMap<u128, OpenQueue>>; PARTS],
+    stripes: [Mutex<HashMap<u128, OpenQueue>>; STRIPES],
 }
 
 #[derive(Clone, Debug)]
@@ -34,33 +34,33 @@ pub(super) struct PreviousSendPosition {
 }
 
 impl OpenQueues {
-    fn part(&self, tag: u128) -> &Mutex<HashMap<u128, OpenQueue>> {
+    fn stripe(&self, tag: u128) -> &Mutex<HashMap<u128, OpenQueue>> {
         // Tags are hashes, so they are distributed evenly.
-        &self.parts[tag as usize % PARTS]
+        &self.stripes[tag as usize % STRIPES]
     }
 
     pub(super) fn insert(&self, tag: u128, queue: OpenQueue) {
-        self.part(tag).lock().insert(tag, queue);
+        self.stripe(tag).lock().insert(tag, queue);
     }
 
     pub(super) fn remove(&self, tag: u128) {
-        self.part(tag).lock().remove(&tag);
+        self.stripe(tag).lock().remove(&tag);
     }
 
     pub(super) fn depth(&self, tag: u128) -> u64 {
-        self.part(tag).lock().get(&tag).map_or(0, |queue| queue.depth)
+        self.stripe(tag).lock().get(&tag).map_or(0, |queue| queue.depth)
     }
 
     /// Updates the depth of an open queue. Other queues are ignored.
     pub(super) fn set_depth(&self, tag: u128, depth: u64) {
-        if let Some(queue) = self.part(tag).lock().get_mut(&tag) {
+        if let Some(queue) = self.stripe(tag).lock().get_mut(&tag) {
             queue.depth = depth;
         }
     }
 
     /// Updates the depth and the next sequence number of an open queue. Other queues are ignored.
     pub(super) fn update_after_append(&self, tag: u128, depth: u64, next_seq: u64) {
-        if let Some(queue) = self.part(tag).lock().get_mut(&tag) {
+        if let Some(queue) = self.stripe(tag).lock().get_mut(&tag) {
             queue.depth = depth;
             queue.next_seq = queue.next_seq.max(next_seq);
         }
@@ -69,8 +69,8 @@ impl OpenQueues {
     /// Updates the depth and the next sequence number after a read. Adds the queue if this node has
     /// not opened it.
     pub(super) fn update_after_read(&self, tag: u128, depth: u64, next_seq: u64) {
-        let mut part = self.part(tag).lock();
-        let queue = part.entry(tag).or_insert(OpenQueue {
+        let mut stripe = self.stripe(tag).lock();
+        let queue = stripe.entry(tag).or_insert(OpenQueue {
             depth,
             next_seq,
             epoch: 0,
@@ -82,18 +82,18 @@ impl OpenQueues {
 
     /// The next sequence number of the queue, or `None` if it is not open here.
     pub(super) fn next_seq(&self, tag: u128) -> Option<u64> {
-        self.part(tag).lock().get(&tag).map(|queue| queue.next_seq)
+        self.stripe(tag).lock().get(&tag).map(|queue| queue.next_seq)
     }
 
     /// The epoch with which this node has opened the queue, or 0 if it has not. Redis skips the
     /// fencing check for a call with epoch 0, and leaves the queue's epoch unchanged.
     pub(super) fn epoch(&self, tag: u128) -> u64 {
-        self.part(tag).lock().get(&tag).map_or(0, |queue| queue.epoch)
+        self.stripe(tag).lock().get(&tag).map_or(0, |queue| queue.epoch)
     }
 
     /// Discards the previous send position, because the current connection has started to send.
     pub(super) fn discard_previous_position(&self, tag: u128) {
-        if let Some(queue) = self.part(tag).lock().get_mut(&tag) {
+        if let Some(queue) = self.stripe(tag).lock().get_mut(&tag) {
             queue.previous_position = None;
         }
     }
@@ -101,8 +101,8 @@ impl OpenQueues {
     /// All previous send positions that are still valid, with the epoch of their queue.
     pub(super) fn previous_positions(&self) -> Vec<(u64, PreviousSendPosition)> {
         let mut positions = Vec::new();
-        for part in &self.parts {
-            for queue in part.lock().values() {
+        for stripe in &self.stripes {
+            for queue in stripe.lock().values() {
                 if let Some(position) = &queue.previous_position {
                     positions.push((queue.epoch, position.clone()));
                 }

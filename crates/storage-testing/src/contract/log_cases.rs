@@ -170,7 +170,7 @@ pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory
         let copies = [DirectCopy {
             delivery: QOS1,
             subscription_ids: ids,
-            origin: CopyOrigin::Decided(decision),
+            origin: CopyOrigin::MemberSelected(decision),
         }];
         let (ticket, batch) = (harness.ticket(), batch_of("publisher", &["copy"], None));
         let (to, sink) = (client("c"), harness.sink());

@@ -173,9 +173,9 @@ impl AckWindow {
     ) -> Option<OutgoingAck> {
         let Some(outcome) = failed else { return Some(ack) };
         let in_doubt = outcome == AppendOutcome::InDoubt;
-        // If it is unknown whether the message was stored, a repeated message must not be
-        // acknowledged without storing it. It is stored again, and the dispatcher drops it if the
-        // first copy is in the log.
+        // If a QoS 2 PUBLISH is in doubt, its retransmission must not be acknowledged as a mere
+        // duplicate. It is appended again, and the dispatcher drops it if the first copy is in the
+        // log.
         let not_stored = match ack.kind {
             AckKind::Pubrec => self.conn.inbound_state.exchanges().failed(ack.id, in_doubt),
             AckKind::Pubcomp => {
