@@ -34,6 +34,7 @@ mod partition;
 mod publisher;
 mod quota_outage;
 mod redis_contract;
+mod redis_expiry;
 mod redis_failover;
 mod redis_faults;
 mod redis_helpers;

@@ -230,12 +230,18 @@ impl Appender {
             Value::Array(fields) => fields,
             _ => return Err(unexpected()),
         };
-        let [Value::Int(first), Value::Int(skipped), Value::Int(depth), Value::Int(dropped)] =
-            fields[..]
+        let [
+            Value::Int(first),
+            Value::Int(skipped),
+            Value::Int(depth),
+            Value::Int(dropped),
+            Value::Int(expired),
+        ] = fields[..]
         else {
             return Err(unexpected());
         };
         append.keys.count_dropped(DropReason::QueueLimitExceeded, dropped as u64);
+        append.keys.count_dropped(DropReason::MessageExpired, expired as u64);
         let first_seq = first as u64;
         let skipped = skipped as usize;
         let next_seq = first_seq + (append.append.entries.len() - skipped) as u64;

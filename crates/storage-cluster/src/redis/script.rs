@@ -30,7 +30,10 @@ macro_rules! queue_script {
 /// All scripts, in the order of [`Script`].
 pub(super) const SCRIPTS: [(Script, &str); 12] = [
     (Script::Open, queue_script!("lua/list.lua", "lua/open.lua")),
-    (Script::Append, queue_script!("lua/append.lua", "lua/list.lua", "lua/append_trim.lua")),
+    (
+        Script::Append,
+        queue_script!("lua/append.lua", "lua/list.lua", "lua/expire.lua", "lua/append_trim.lua"),
+    ),
     (Script::Read, queue_script!("lua/read.lua", "lua/list.lua", "lua/read_parked.lua")),
     (
         Script::Ack,

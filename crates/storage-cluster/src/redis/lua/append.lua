@@ -1,7 +1,7 @@
 -- ARGV: identity, incarnation, limit, source (log incarnation I8 and partition I4), positions
 -- (offset I8 and index I4 of each entry), entries. Returns the first sequence number, the number of
--- entries skipped as duplicates, the depth, and the number of entries dropped. Returns 0 if there
--- is no queue. The slow path continues in `append_trim.lua`.
+-- entries skipped as duplicates, the depth, and the numbers of entries dropped at the limit and as
+-- expired. Returns 0 if there is no queue. The slow path continues in `append_trim.lua`.
 local m = load(false)
 if not m then return 0 end
 local limit, source, positions, count = tonumber(ARGV[3]), ARGV[4], ARGV[5], #ARGV - 5
@@ -19,7 +19,7 @@ if known then
   end
 end
 local first = m.next
-if skipped == count then return { first, skipped, m.depth, 0 } end
+if skipped == count then return { first, skipped, m.depth, 0, 0 } end
 
 local last = source .. sub(positions, count * 12 - 11)
 if known then
@@ -31,5 +31,5 @@ m.next, m.depth = m.next + count - skipped, m.depth + count - skipped
 if m.depth <= limit and #m.early_pubrecs == 0 and count < 1000 then
   call('RPUSH', KEYS[2], unpack(ARGV, 6 + skipped))
   save(m)
-  return { first, skipped, m.depth, 0 }
+  return { first, skipped, m.depth, 0, 0 }
 end

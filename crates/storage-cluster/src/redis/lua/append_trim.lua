@@ -12,7 +12,7 @@ end
 for at = 6 + skipped, #ARGV, 1000 do
   call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
 end
-local dropped = 0
+local dropped, expired = 0, 0
 -- An entry that may be in flight counts as dropped only if it is never acknowledged.
 local function trimmed(seq)
   m.depth = m.depth - 1
@@ -43,7 +43,9 @@ if m.depth > limit then
     call('LTRIM', KEYS[2], sent, -1)
     m.base = m.base + sent
   end
-  if m.sent_below < m.base then
+  -- The newest entry's time of receipt serves as the clock, because it is the same in a replay.
+  expired = remove_expired(m, limit, unpack_at('<I6', ARGV[#ARGV], 8))
+  if m.depth > limit and m.sent_below < m.base then
     for _, seq in ipairs(parked(m)) do
       if m.depth <= limit then break end
       if seq >= m.sent_below and not is_received(call('HGET', KEYS[3], seq)) then
@@ -79,4 +81,4 @@ if m.depth > limit then
   trim_start(m)
 end
 save(m)
-return { first, skipped, m.depth, dropped }
+return { first, skipped, m.depth, dropped, expired }

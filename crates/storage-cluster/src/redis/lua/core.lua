@@ -12,7 +12,7 @@
 --   the identity;
 --   the identity;
 --   for each partition, the last source that was appended: log incarnation and partition c12,
---   offset I8, index I4;
+--   offset I8, index I4 (`expire.lua` keeps its state in one such record);
 --   ranges of reserved packet ids: first sequence number I6, first id H, count H;
 --   entries whose PUBREC arrived before they were appended: I6;
 --   entries that were trimmed while in flight: I6.

@@ -1,0 +1,59 @@
+-- Removes expired entries from the list of a full queue. Returns their number.
+--
+-- The search continues where the last call stopped, so it normally reads only the new entries. It
+-- starts again at the head when an entry that it has passed is due. Both values, the next sequence
+-- number I6 and the due time I6, are stored as the last source of a partition that cannot exist.
+-- Earlier versions keep this record unchanged, and the entries that they append are searched later.
+local function remove_expired(m, limit, now)
+  local key = string.rep('\255', 12)
+  local never = 2 ^ 48 - 1
+  local seq, due = m.base, never
+  for at = 1, #m.last_sources, 24 do
+    if sub(m.last_sources, at, at + 11) == key then
+      seq, due = unpack_at('<I6I6', m.last_sources, at + 12)
+      m.last_sources = without(m.last_sources, at, 24)
+      break
+    end
+  end
+  if seq <= m.base then seq, due = m.base, never end
+
+  -- Until a connection reports its final send position, it may send any entry with a packet id.
+  local function may_be_sent(entry)
+    if seq < m.sent_below or is_received(entry) then return true end
+    if m.final_term ~= ZERO then return false end
+    for at = 1, #m.id_ranges, 10 do
+      local start, _, length = unpack_at('<I6HH', m.id_ranges, at)
+      if seq >= start and seq < start + length then return true end
+    end
+    return false
+  end
+
+  -- Redis serves nobody else during a script. So a call reads about 512 KiB at most, and the next
+  -- search waits 1 ms per entry, even if entries expire all the time.
+  local budget, not_before, removed = 512 * 1024, now + m.depth, 0
+  while budget > 0 do
+    if seq >= m.next then
+      if due >= now then break end
+      seq, due = m.base, never
+    end
+    local entries = call('LRANGE', KEYS[2], seq - m.base, seq - m.base + 15)
+    if #entries == 0 then break end
+    for _, entry in ipairs(entries) do
+      budget = budget - (entry == '' and 32 or 256 + #entry)
+      if entry ~= '' then
+        local expires_at = unpack_at('<I6', entry, 2)
+        -- A removed entry leaves an empty string, and their number must be limited, too.
+        if expires_at < now and not may_be_sent(entry) and count_empty(m) < 256 + 16 * limit then
+          call('LSET', KEYS[2], seq - m.base, '')
+          m.depth, removed = m.depth - 1, removed + 1
+        else
+          due = math.min(due, math.max(expires_at, not_before))
+        end
+      end
+      seq = seq + 1
+    end
+  end
+  m.last_sources = m.last_sources .. key .. pack('<I6I6', seq, due)
+  if removed > 0 then trim_start(m) end
+  return removed
+end

@@ -1,0 +1,104 @@
+//! A full queue in Redis drops expired messages first (DEV-5).
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use sluice_storage::{BatchBuilder, MessageRef, QueueAppend};
+use sluice_storage_cluster::{Redis, RedisSettings};
+use sluice_storage_testing::contract::AppendOutcomes;
+
+use crate::redis_helpers::{all, client, copy, id_range, wait_until};
+use crate::redis_server::RedisServer;
+
+const NEVER: u64 = 1 << 40;
+
+async fn open(server: &RedisServer, queue_limit: u64) -> Redis {
+    let redis = Redis::connect(RedisSettings { queue_limit, ..server.settings() }).await.unwrap();
+    redis.queues().open(&client("c"), 1).await.unwrap();
+    redis
+}
+
+/// Appends the messages with these sequence numbers in one call.
+async fn append(redis: &Redis, seqs: Range<u64>, now_ms: u64, expires_at_ms: u64) {
+    let queue = client("c");
+    let mut entries: Vec<_> = seqs.flat_map(|seq| copy(&queue, seq, "m").entries).collect();
+    for entry in &mut entries {
+        let publisher =
+            Arc::new(sluice_storage::Publisher::clone(entry.message.batch().publisher()));
+        let mut builder = BatchBuilder::new(publisher, now_ms);
+        builder.push(&entry.message.view());
+        entry.message = MessageRef::new(builder.finish(), 0);
+        entry.expires_at_ms = Some(expires_at_ms);
+    }
+    redis.queues().append(vec![QueueAppend { queue, incarnation: 1, entries }]).await.unwrap();
+}
+
+async fn seqs(redis: &Redis) -> Vec<u64> {
+    all(&*redis.queues(), &client("c")).await.into_iter().map(|(seq, ..)| seq).collect()
+}
+
+#[tokio::test]
+async fn messages_that_expire_in_a_full_queue_are_dropped_first() {
+    let server = RedisServer::start();
+    let redis = open(&server, 4).await;
+    append(&redis, 1..3, 1000, NEVER).await;
+    append(&redis, 3..5, 1000, 2000).await;
+    append(&redis, 5..6, 1000, NEVER).await;
+    assert_eq!(seqs(&redis).await, [2, 3, 4, 5]);
+    // The second append repeats the first, like a replay after a failover.
+    for _ in 0..2 {
+        append(&redis, 6..8, 3000, NEVER).await;
+        assert_eq!(seqs(&redis).await, [2, 5, 6, 7]);
+    }
+    redis.queues().ack(&client("c"), 1, &[2, 3, 5], 6);
+    assert_eq!(seqs(&redis).await, [6, 7]);
+    append(&redis, 8..10, 3000, NEVER).await;
+    assert_eq!(seqs(&redis).await, [6, 7, 8, 9]);
+}
+
+#[tokio::test]
+async fn a_queue_that_fills_up_again_is_searched_again() {
+    let server = RedisServer::start();
+    let redis = open(&server, 4).await;
+    append(&redis, 1..2, 1000, NEVER).await;
+    append(&redis, 2..3, 1000, 4000).await;
+    append(&redis, 3..5, 1000, 2000).await;
+    for (seq, now_ms) in [(5, 3000), (6, 3000), (7, 5000)] {
+        append(&redis, seq..seq + 1, now_ms, NEVER).await;
+    }
+    assert_eq!(seqs(&redis).await, [1, 5, 6, 7]);
+}
+
+/// Message 1 was sent, and 2 has a reserved packet ID.
+#[tokio::test]
+async fn expired_messages_that_may_have_been_sent_stay() {
+    let server = RedisServer::start();
+    let redis = open(&server, 4).await;
+    let (queues, queue) = (redis.queues(), client("c"));
+    append(&redis, 1..5, 1000, 2000).await;
+    let outcomes = Arc::new(AppendOutcomes::default());
+    queues.reserve_ids(&queue, 1, id_range(1, 1, 2), Arc::clone(&outcomes) as _, 1);
+    wait_until("the reservation", async || !outcomes.all().is_empty()).await;
+    queues.ack(&queue, 1, &[99], 2);
+    assert_eq!(seqs(&redis).await, [1, 2, 3, 4]);
+    append(&redis, 5..6, 3000, NEVER).await;
+    assert_eq!(seqs(&redis).await, [1, 2, 5]);
+}
+
+#[tokio::test]
+async fn appends_to_a_full_queue_do_not_search_all_of_it() {
+    let server = RedisServer::start();
+    let redis = open(&server, 5000).await;
+    let reads = || -> u64 {
+        let stats = server.command(&["INFO", "commandstats"]);
+        let calls = stats.split_once("cmdstat_lrange:calls=").map_or("0", |(_, rest)| rest);
+        calls.split(',').next().unwrap().parse().unwrap()
+    };
+    append(&redis, 1..5002, 1000, NEVER).await;
+    // A complete search takes 313 reads.
+    assert!(reads() < 150, "{}", reads());
+    for seq in 5002..5102 {
+        append(&redis, seq..seq + 1, seq, NEVER).await;
+    }
+    assert!(reads() < 1000, "{}", reads());
+}
