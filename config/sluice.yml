@@ -689,6 +689,11 @@ mqtt:
     # [subscriptions, 0 to 4294967295, default 0] Maximum number of subscriptions per client.
     # Further ones are refused with 0x97 (MQTT 3.x: 0x80). 0 means no limit.
     max-per-client: "${MQTT_SUBSCRIPTION_MAX_PER_CLIENT:0}"
+    # [subscriptions, 0 to 4294967295, default 2000] Maximum number of subscriptions per client
+    # whose filter contains `+`. Many such filters can match the same message, which slows down
+    # routing for all clients. Further ones are refused with 0x97 (MQTT 3.x: 0x80). 0 means no
+    # limit.
+    max-plus-filters: "${MQTT_SUBSCRIPTION_MAX_PLUS_FILTERS:2000}"
   shared-subscriptions:
     # [true or false, default true] Allow shared subscriptions. If `false`, MQTT 5 clients that try
     # to use them are disconnected with 0x9E, and MQTT 3.x clients receive 0x80. Existing ones
@@ -719,7 +724,7 @@ mqtt:
     expiry-processing-period-ms: "${MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS:60000}"
     # [messages, 0 to 1125899906842624, or auto, default auto] Maximum number of retained messages.
     # At this limit, messages for further topics are refused with 0x97 (MQTT 3.x: the connection is
-    # closed). `auto` means one per 2 KiB of memory (docs/limits.md). 0 means no limit.
+    # closed). `auto` means one per 4 KiB of memory (docs/limits.md). 0 means no limit.
     max-count: "${MQTT_RETAIN_MSG_MAX_COUNT:auto}"
     # [bytes, 0 to 1125899906842624, or auto, default auto] Maximum total size of retained messages,
     # including topics and properties. A message that would exceed this limit is refused with 0x97

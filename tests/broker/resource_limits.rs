@@ -83,7 +83,7 @@ fn memory_limits_are_enabled_by_default() {
     let memory = number("memory_bytes");
     assert_eq!(number("sessions_max_bytes"), memory / 4);
     assert_eq!(number("retained_max_bytes"), memory / 8);
-    assert_eq!(number("retained_max_count"), memory / 2048);
+    assert_eq!(number("retained_max_count"), memory / 4096);
 }
 
 /// At the limit, each new filter is rejected with 0x97 (v3: 0x80). Existing subscriptions can be
@@ -102,6 +102,26 @@ fn the_number_of_subscriptions_per_client_is_limited() {
     let mut publisher = publisher(&broker);
     publisher.publish("d", "m", 1);
     assert_eq!(client.take().topic(), "d");
+}
+
+/// Thousands of filters with `+` can match one topic, which would delay all other clients.
+#[test]
+fn the_number_of_filters_with_a_plus_is_limited_by_default() {
+    let broker = Broker::start();
+    let mut client = Client::connect(&broker, &Connect::v5("s"));
+    let filter = |n: usize| {
+        let levels: Vec<_> = (0..15).map(|bit| if n >> bit & 1 == 1 { "+" } else { "a" }).collect();
+        levels.join("/")
+    };
+    let filters: Vec<String> = (1..=2001).map(filter).collect();
+    let requested: Vec<(&[u8], u8)> = filters.iter().map(|one| (one.as_bytes(), 0)).collect();
+    let codes = client.subscribe_with(&requested, &[]);
+    assert_eq!(codes, [vec![0; 2000], vec![0x97]].concat());
+    let others = ["b/+", "$share/g/+", "b", "b/#", &filters[0]];
+    assert_eq!(others.map(|one| client.subscribe(one, 1)), [0x97, 0x97, 1, 1, 1]);
+    assert_eq!(Client::connect(&broker, &Connect::v5("other")).subscribe("b/+", 1), 1);
+    client.unsubscribe(&[filters[0].as_bytes()]);
+    assert_eq!(["b/+", "c/+"].map(|one| client.subscribe(one, 1)), [1, 0x97]);
 }
 
 /// At the limit, filters and sessions are rejected if they do not fit. Smaller sessions are
@@ -193,6 +213,7 @@ fn a_limit_of_0_means_no_limit() {
         .env("MQTT_SESSIONS_MAX_BYTES", 0)
         .env("MQTT_APPLICATION_CLIENTS_LIMIT", 0)
         .env("MQTT_SUBSCRIPTION_MAX_PER_CLIENT", 0)
+        .env("MQTT_SUBSCRIPTION_MAX_PLUS_FILTERS", 0)
         .env("MQTT_RETAIN_MSG_MAX_COUNT", 0)
         .env("MQTT_RETAIN_MSG_MAX_BYTES", 0)
         .env("LISTENER_MAX_CONNECTIONS", 0)
@@ -205,4 +226,30 @@ fn a_limit_of_0_means_no_limit() {
         assert_eq!(client.retain(format!("t/{n}"), "v"), 0);
     }
     assert_eq!(broker.metric("rateLimited_total"), Some(0.0));
+}
+
+/// DEV-5, DEV-6: expired messages do not count towards the queue limit.
+#[test]
+fn expired_messages_do_not_displace_live_ones_in_a_queue() {
+    let limit = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
+    let broker = Start::new().env(limit, 100).start();
+    let connect = Connect::v5("offline").persistent();
+    let mut offline = Client::connect(&broker, &connect);
+    offline.subscribe("t", 1);
+    offline.disconnect();
+    let mut publisher = Client::connect(&broker, &Connect::v5("pub"));
+    for number in 0..130 {
+        if number == 100 {
+            std::thread::sleep(Duration::from_millis(1100));
+        }
+        let expiry = if (40..100).contains(&number) { prop::u32(2, 1) } else { Vec::new() };
+        publisher.publish_with("t", number.to_string(), 2, &expiry);
+    }
+    let mut offline = Client::connect(&broker, &connect);
+    for number in (0..40).chain(100..130) {
+        assert_eq!(offline.take().payload(), number.to_string());
+    }
+    offline.ping();
+    offline.expect_silence(Duration::from_millis(50));
+    assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }

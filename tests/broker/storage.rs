@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Start, prop, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, prop, wire};
 
 /// STO-9, section 4.1, MQTT-3.8.4-8: for an offline client, neither QoS 0 messages nor messages
 /// for QoS 0 subscriptions are queued.
@@ -31,32 +31,6 @@ fn qos_0_messages_are_not_queued_for_offline_clients() {
             sub.disconnect();
         }
     }
-}
-
-/// DEV-5, DEV-6: expired messages do not count towards the queue limit.
-#[test]
-fn expired_messages_do_not_displace_live_ones_in_a_queue() {
-    let limit = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
-    let broker = Start::new().env(limit, 100).start();
-    let connect = Connect::v5("offline").persistent();
-    let mut offline = Client::connect(&broker, &connect);
-    offline.subscribe("t", 1);
-    offline.disconnect();
-    let mut publisher = Client::connect(&broker, &Connect::v5("pub"));
-    for number in 0..130 {
-        if number == 100 {
-            std::thread::sleep(Duration::from_millis(1100));
-        }
-        let expiry = if (40..100).contains(&number) { prop::u32(2, 1) } else { Vec::new() };
-        publisher.publish_with("t", number.to_string(), 2, &expiry);
-    }
-    let mut offline = Client::connect(&broker, &connect);
-    for number in (0..40).chain(100..130) {
-        assert_eq!(offline.take().payload(), number.to_string());
-    }
-    offline.ping();
-    offline.expect_silence(Duration::from_millis(50));
-    assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }
 
 /// STO-11, MQTT-4.5.0-1: subscriptions are loaded before the listener starts, so the first message

@@ -138,13 +138,13 @@ pub const PENDING_REPLAYS: usize = 4096;
 pub const TOPIC_ALIAS_BYTES: usize = 2 * DEFAULT_TOPIC_ALIASES * 65_535;
 /// Memory used by a retained message, excluding its topic, properties and payload. The default of
 /// `mqtt.retain-msg.max-count` is derived from it.
-pub const RETAINED_MESSAGE_BYTES: u64 = 256;
+pub const RETAINED_MESSAGE_BYTES: u64 = 512;
 /// The estimated memory of a session, which counts towards `mqtt.sessions-max-bytes`. It includes
 /// up to [`SESSION_TEXT_BYTES`] for the client ID and the Will.
 pub const SESSION_BYTES: u64 = 1024;
 /// See [`SESSION_BYTES`]. Every further byte counts twice, because it is stored twice.
 pub const SESSION_TEXT_BYTES: usize = 512;
-/// Memory used by a subscription, excluding its filter. The filter is stored twice.
+/// Memory used by a subscription, excluding its filter.
 pub const SUBSCRIPTION_BYTES: u64 = 256;
 /// Connections in the kernel's accept queue. When it is full, the kernel does not answer a SYN, and
 /// the client retries.

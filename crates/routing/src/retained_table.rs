@@ -437,4 +437,17 @@ mod tests {
         set("a", "3", "");
         assert_eq!(table.publishers.lock().0.len(), 1);
     }
+
+    /// MEM-8: the rest of `RETAINED_MESSAGE_BYTES` is for storage and the allocator.
+    #[test]
+    fn a_small_message_uses_little_memory() {
+        const MESSAGES: i64 = 10_000;
+        let table = RetainedTable::new(None, None);
+        let retain = |n| {
+            table.apply(Position::default(), &row("p", 1, &format!("dev/{n}/state"), "0123456789"));
+        };
+        let used = allocation_counter::measure(|| (0..MESSAGES).for_each(retain)).bytes_current;
+        // About 220 bytes. A decoded message needs about 170 more.
+        assert!(used / MESSAGES < 300, "{} bytes per message", used / MESSAGES);
+    }
 }

@@ -33,9 +33,11 @@ pub struct SubscriptionEntry {
     pub queues_qos_0: bool,
 }
 
-/// Estimated memory of a subscription.
+/// Estimated memory of a subscription. The session and storage each keep the filter. The index
+/// shares the session's copy, unless the filter has a wildcard or a share name.
 pub fn subscription_bytes(filter: &TopicFilter) -> u64 {
-    SUBSCRIPTION_BYTES + 2 * filter.as_str().len() as u64
+    let copies = if filter.is_shared() || filter.as_str().contains(['+', '#']) { 3 } else { 2 };
+    SUBSCRIPTION_BYTES + copies * filter.as_str().len() as u64
 }
 
 pub struct Subscriptions {
@@ -70,6 +72,8 @@ struct Filters {
     all: Subscribers<TopicFilter, ()>,
     /// The number of filters that are shared subscriptions.
     shared: usize,
+    /// The number of filters that contain `+`.
+    plus: usize,
     bytes: u64,
 }
 
@@ -146,6 +150,11 @@ impl Subscriptions {
     /// The number of the session's shared subscriptions.
     pub fn count_shared(&self, slot: SlotId) -> usize {
         self.state.read().filters.get(&slot).map_or(0, |filters| filters.shared)
+    }
+
+    /// The number of the session's subscriptions whose filter contains `+`.
+    pub fn count_plus(&self, slot: SlotId) -> usize {
+        self.state.read().filters.get(&slot).map_or(0, |filters| filters.plus)
     }
 
     /// The number of shared subscriptions of all sessions.
@@ -294,7 +303,7 @@ impl Subscriptions {
 
 impl Default for Filters {
     fn default() -> Self {
-        Self { all: Subscribers::None, shared: 0, bytes: 0 }
+        Self { all: Subscribers::None, shared: 0, plus: 0, bytes: 0 }
     }
 }
 
@@ -302,11 +311,13 @@ impl Filters {
     /// Returns the number of bytes added.
     fn add(&mut self, filter: TopicFilter) -> u64 {
         let shared = filter.is_shared();
+        let plus = filter.plain().contains('+');
         let bytes = subscription_bytes(&filter);
         if self.all.insert(filter, ()).is_some() {
             return 0;
         }
         self.shared += usize::from(shared);
+        self.plus += usize::from(plus);
         self.bytes += bytes;
         bytes
     }
@@ -318,6 +329,7 @@ impl Filters {
         }
         let bytes = subscription_bytes(filter);
         self.shared -= usize::from(filter.is_shared());
+        self.plus -= usize::from(filter.plain().contains('+'));
         self.bytes -= bytes;
         bytes
     }
@@ -538,5 +550,25 @@ mod tests {
         assert!(matching(&subscriptions).is_empty());
         subscriptions.advance(100);
         assert_eq!(subscriptions.state.read().index.len(), 0);
+    }
+
+    /// MEM-8: the estimate covers the copies of a long filter here, and one more in storage.
+    #[test]
+    fn a_long_filter_uses_no_more_memory_than_estimated() {
+        const LENGTH: u64 = 60_000;
+        for (start, end) in
+            [("", ""), ("", "/#"), ("+/", ""), ("$share/g/", ""), ("$share/g/", "/#")]
+        {
+            let (_slots, subscriptions, client_id) = fixture("c");
+            let subscribe = |n: u64| {
+                let text = format!("{start}{n}{}{end}", "x".repeat(LENGTH as usize));
+                let filter = TopicFilter::new(&text).expect("a valid filter");
+                let key = SubscriptionRow::key(&client_id, &filter);
+                subscriptions.apply(at(n), &Row { key, ..row(&client_id, None) });
+            };
+            let used = allocation_counter::measure(|| (0..50).for_each(subscribe)).bytes_current;
+            let (used, estimated) = (used as u64 / 50, subscriptions.bytes() / 50);
+            assert!(used + LENGTH < estimated + LENGTH / 4, "{start}…{end}: {used}, {estimated}");
+        }
     }
 }

@@ -36,6 +36,7 @@ type Filters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
 /// How many more subscriptions the client may add, and how much more memory they may use.
 struct Allowance {
     subscriptions: usize,
+    plus_filters: usize,
     bytes: u64,
     /// Whether the client may request retained messages. `false` while too many of its earlier
     /// requests are waiting.
@@ -47,7 +48,8 @@ impl Allowance {
     fn take(&mut self, filter: &TopicFilter) -> Option<()> {
         let subscriptions = self.subscriptions.checked_sub(1)?;
         let bytes = self.bytes.checked_sub(subscription_bytes(filter))?;
-        *self = Self { subscriptions, bytes, ..*self };
+        let plus_filters = self.plus_filters.checked_sub(filter.plain().contains('+').into())?;
+        *self = Self { subscriptions, plus_filters, bytes, ..*self };
         Some(())
     }
 }
@@ -133,10 +135,12 @@ impl Subscriber<'_> {
         let subscriptions = &self.context.subscriptions;
         let count = subscriptions.count(slot.id());
         let max_count = config.max_subscriptions_per_client.unwrap_or(usize::MAX);
+        let max_plus_filters = config.max_plus_filters.unwrap_or(usize::MAX);
         let max_bytes = config.sessions_max_bytes.map_or(u64::MAX, |max| max.per_client);
         let free_bytes = max_bytes.saturating_sub(subscriptions.bytes_of(slot.id()));
         Allowance {
             subscriptions: max_count.saturating_sub(count),
+            plus_filters: max_plus_filters.saturating_sub(subscriptions.count_plus(slot.id())),
             bytes: free_bytes.min(self.context.free_bytes()),
             // Excess requests are refused. Pausing the reader instead could deadlock, because a
             // replay may be waiting for the client's acknowledgements.

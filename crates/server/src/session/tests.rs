@@ -47,6 +47,7 @@ pub(super) fn config(inbound_budget_bytes: usize) -> Config {
         shared_subscriptions: true,
         allow_unregistered_app_shares: true,
         max_subscriptions_per_client: None,
+        max_plus_filters: None,
         sessions_limit: None,
         sessions_max_bytes: None,
         application_clients_limit: None,
@@ -475,6 +476,25 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
     publisher.publish(false, 2, b"2").await;
     publisher.complete_exchange(2).await;
     assert_eq!(client.receive().await, b'2', "the client is still subscribed");
+}
+
+/// MEM-8: a client that has used its share of `mqtt.sessions-max-bytes` leaves room for others.
+#[tokio::test(start_paused = true)]
+async fn one_client_cannot_use_all_memory_for_subscriptions() {
+    let per_client = 2 * (sluice_limits::SUBSCRIPTION_BYTES + 2);
+    let sessions_max_bytes = Some(DataLimit { total: 1 << 20, per_client });
+    let node = Node::with(Config { sessions_max_bytes, ..config(1 << 20) });
+    for id in *b"12" {
+        let mut client = node.connect(5, id).await;
+        for (filter, code) in [(b'a', 1), (b'b', 1), (b'c', 0x97), (b'a', 1)] {
+            client.send(0x82, &[0, 1, 0, 0, 1, filter, 1]).await;
+            assert_eq!(client.expect(0x90).await, [0, 1, 0, code]);
+        }
+        client.send(0xA2, &[0, 2, 0, 0, 1, b'a']).await;
+        client.expect(0xB0).await;
+        client.send(0x82, &[0, 1, 0, 0, 1, b't', 1]).await;
+        assert_eq!(client.expect(0x90).await, [0, 1, 0, 1]);
+    }
 }
 
 /// A removed session must not reappear after a restart, so its removal has to be stored.
