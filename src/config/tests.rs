@@ -178,6 +178,17 @@ fn a_tbmq_file_is_accepted_with_one_warning() {
     assert_eq!(other_port.config.listener.tcp.unwrap().bind.port(), 2883);
 }
 
+/// A TBMQ container is usually configured with variables, and without a file that declares them.
+#[test]
+fn no_tbmq_variable_is_reported_as_misspelled() {
+    let names = TBMQ.split("${").skip(1).filter_map(|rest| rest.split([':', '}']).next());
+    let env: Vec<(&str, &str)> = names.map(|name| (name, "1")).collect();
+    assert!(env.len() > 100);
+    let mut errors = errors("", &env);
+    errors.retain(|error| error.contains("unknown environment variable"));
+    assert_eq!(errors, [""; 0]);
+}
+
 /// If the key were ignored, the operator would rely on a protection that does not exist.
 #[test]
 fn an_unknown_security_key_is_rejected() {

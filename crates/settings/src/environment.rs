@@ -6,23 +6,48 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Environment variables by name.
 pub type Env = BTreeMap<String, String>;
 
-/// Prefixes that only Sluice's variables use.
-const SLUICE_PREFIXES: [&str; 5] =
-    ["HTTP_BIND_", "LISTENER_", "QUEUE_DISPATCH_LAG_", "SECURITY_MQTT_", "STORAGE_EMBEDDED_"];
+/// Prefixes that only Sluice's variables use. Do not add one that an MQTT client or another program
+/// might use, such as `MQTT_CONNECT_`, `REDIS_` or `SSL_`: its variables would abort startup.
+const SLUICE_PREFIXES: &[&str] = &[
+    "HTTP_BIND_",
+    "LISTENER_",
+    "LOGGING_DISCONNECTS_",
+    "MQTT_DEVICE_PERSISTED_",
+    "MQTT_FLOW_CONTROL_",
+    "MQTT_INCOMING_RATE_LIMITS_",
+    "MQTT_OUTGOING_RATE_LIMITS_",
+    "MQTT_PERSISTENT_SESSION_DEVICE_",
+    "MQTT_PRE_CONNECT_",
+    "MQTT_RETAIN_MSG_",
+    "MQTT_SHARED_SUBSCRIPTIONS_",
+    "MQTT_TOTAL_RATE_LIMITS_",
+    "QUEUE_DISPATCH_LAG_",
+    "SECURITY_ADMIN_PASS",
+    "SECURITY_ADMIN_USER",
+    "SECURITY_ALLOW_ANON",
+    "SECURITY_MQTT_",
+    "SECURITY_PASSWORD_HASHING_",
+    "SECURITY_UNAUTH_CLIENTS_",
+    "STORAGE_EMBEDDED_",
+];
 
 /// Prefixes of TBMQ variables that Sluice ignores, although they match [`SLUICE_PREFIXES`].
-const TBMQ_PREFIXES: [&str; 5] = [
+const TBMQ_PREFIXES: &[&str] = &[
     "LISTENER_SSL_KEY_",
     "LISTENER_SSL_SKIP_VALIDITY_CHECK_FOR_CLIENT_CERT",
     "LISTENER_WSS_KEY_",
+    "MQTT_FLOW_CONTROL_TIMEOUT",
+    "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_CLEAN_UP_",
+    "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_SQL_",
+    "MQTT_RETAIN_MSG_TRIE_",
     "SECURITY_MQTT_AUTH_STRATEGY",
     "SECURITY_MQTT_SSL_SKIP_VALIDITY_CHECK_FOR_CLIENT_CERT",
 ];
 
 /// A name that differs from a known one in at most this many characters is probably misspelled.
 pub(super) const TYPO_DISTANCE: usize = 2;
-/// Minimum name length for typo detection. A variable that resembles a shorter name, as
-/// `REDIS_HOSTS` resembles `REDIS_HOST`, may belong to another program.
+/// Minimum name length for [`TYPO_DISTANCE`]. A variable that resembles a shorter name, as
+/// `REDIS_HOSTS` resembles `REDIS_HOST`, may belong to another program: see [`is_typing_error`].
 const TYPO_MIN_LEN: usize = 16;
 
 /// The environment of this process, without the service addresses that Kubernetes adds. Bytes that
@@ -50,6 +75,23 @@ fn is_service_link(name: &str, value: &str) -> bool {
         || after_port.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
+/// Whether `name` is `known` with two adjacent letters swapped, or with an inner letter missing.
+/// The names of other programs differ in other ways: in the first word (`SSH_ENABLED`), in the
+/// ending (`REDIS_NODE`), or by an additional character (`REDIS_USER_NAME`).
+fn is_typing_error(name: &str, known: &str) -> bool {
+    let Some((first_word, _)) = known.split_once('_') else { return false };
+    let (name, known) = (name.as_bytes(), known.as_bytes());
+    let same = name.iter().zip(known).take_while(|(a, b)| a == b).count();
+    match (&name[same..], &known[same..]) {
+        _ if same <= first_word.len() => false,
+        ([a, b, rest @ ..], [c, d, known_rest @ ..]) if (a, b) == (d, c) && rest == known_rest => {
+            true
+        }
+        (rest @ [_, ..], [_, known_rest @ ..]) => rest == known_rest,
+        _ => false,
+    }
+}
+
 /// Returns one error for each variable that was meant for a setting but is not one of `known`.
 pub(super) fn misspelled(env: &Env, known: &BTreeSet<&str>) -> Vec<String> {
     let error = |(name, value): (&String, &String)| {
@@ -59,7 +101,8 @@ pub(super) fn misspelled(env: &Env, known: &BTreeSet<&str>) -> Vec<String> {
         }
         let (distance, nearest) = nearest(name, known.iter().copied());
         let is_sluice = SLUICE_PREFIXES.iter().any(|start| name.starts_with(start));
-        let is_typo = distance <= TYPO_DISTANCE && nearest.len() >= TYPO_MIN_LEN;
+        let is_typo = (distance <= TYPO_DISTANCE && nearest.len() >= TYPO_MIN_LEN)
+            || is_typing_error(name, nearest);
         (is_sluice || is_typo).then(|| {
             format!("{name}: unknown environment variable; {}", hint(name, distance, nearest))
         })
@@ -99,6 +142,17 @@ mod tests {
             ("HTTP_BIND_PROT", "HTTP_BIND_PORT"),
             ("MQTT_MAX_INFLIGHT_MSGS", "MQTT_MAX_IN_FLIGHT_MSGS"),
             ("SECURITY_ALLOW_ANONYMUS", "SECURITY_ALLOW_ANONYMOUS"),
+            ("SECURITY_ALLOW_ANON", "SECURITY_ALLOW_ANONYMOUS"),
+            ("SECURITY_ADMIN_PASS", "SECURITY_ADMIN_PASSWORD"),
+            ("LOGGING_FROMAT", "LOGGING_FORMAT"),
+            ("SSL_ENABLD", "SSL_ENABLED"),
+            ("REDIS_PASWORD", "REDIS_PASSWORD"),
+            ("MQTT_RETAIN_MSG_MAXIMUM_BYTES", "MQTT_RETAIN_MSG_MAX_BYTES"),
+            ("MQTT_FLOW_CONTROL_TTL_MS", "MQTT_FLOW_CONTROL_TTL"),
+            (
+                "MQTT_PERSISTENT_SESSION_DEVICE_MESSAGES_LIMIT",
+                "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT",
+            ),
         ] {
             let found = errors(&[(wrong, "1")]);
             let all = found.join("\n");
@@ -112,13 +166,28 @@ mod tests {
             ("PATH", "/bin"),
             ("MQTT_HOST", "broker"),
             ("MQTT_PASSWORD", "secret"),
+            ("MQTT_PORT", "1883"),
+            ("MQTT_RETAIN", "true"),
+            ("MQTT_PERSISTENT_SESSION_EXPIRY", "60"),
             ("REDIS_HOSTS", "a,b"),
+            ("REDIS_HOST2", "b"),
+            ("REDIS_NODE", "a"),
+            ("REDIS_USER_NAME", "a"),
+            ("REDISHOST", "a"),
+            ("REDIS_PORT_6379_TCP", "tcp://redis.test:6379"),
+            ("SSL_CERT_FILE", "ca.pem"),
+            ("SSL_PROTOCOLS", "TLSv1.3"),
+            ("SSH_ENABLED", "true"),
+            ("STATSD_ENABLED", "true"),
+            ("DB_SERVICE_ID", "a"),
+            ("SECURITY_PASSWORD_HASH", "argon2"),
             ("LOGGING_LEVEL_ROOT", "info"),
             // TBMQ
             ("LISTENER_SSL_KEY_STORE_PASSWORD", "secret"),
             ("SECURITY_MQTT_AUTH_STRATEGY", "BOTH"),
             ("TB_KAFKA_DEFAULT_PRODUCER_ACKS", "all"),
             ("MQTT_MSG_WRITE_AND_FLUSH", "true"),
+            ("MQTT_FLOW_CONTROL_TIMEOUT", "1000"),
             // a service called `listener`, in Kubernetes and as a Docker link
             ("LISTENER_SERVICE_HOST", "192.0.2.7"),
             ("LISTENER_SERVICE_PORT", "1883"),
