@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_security::{Anonymous, FirstAdministrator};
 use sluice_storage::Peers;
-use sluice_telemetry::ListenerKind;
+use sluice_telemetry::{ListenerKind, LogFormat};
 
 use super::{BoxError, Node};
 use crate::config::Config;
@@ -25,7 +25,11 @@ pub(super) async fn prepare(
     {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    node.security().prepare(print_password).await?;
+    let show = match config.telemetry.log_format {
+        LogFormat::Text => print_password,
+        LogFormat::Json => print_password_as_json,
+    };
+    node.security().prepare(show).await?;
     log_anonymous_access(config, node.security().is_authentication_enabled());
     Ok(())
 }
@@ -96,4 +100,15 @@ fn print_password(administrator: &FirstAdministrator) {
     );
     // If standard output is closed, SECURITY_ADMIN_PASSWORD can set another password.
     io::stdout().write_all(text.as_bytes()).ok();
+}
+
+fn print_password_as_json(administrator: &FirstAdministrator) {
+    let FirstAdministrator { username, password } = administrator;
+    sluice_telemetry::print_as_json(|| {
+        tracing::info!(
+            %username,
+            %password,
+            "created the initial admin account; this password is shown only once"
+        );
+    });
 }

@@ -1,12 +1,13 @@
 //! Running a broker: the open file limit, the log, and the HTTP listener with slow clients.
 
 use std::io::Write;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 use serde_json::Value;
+use socket2::{Domain, Socket, Type};
 
 use crate::operator::{self, Operator};
 use crate::support::{Broker, Client, Connect, Start};
@@ -70,6 +71,21 @@ fn slow_http_requests_do_not_block_others() {
     });
 }
 
+/// An address with too many HTTP connections loses its own. Without the limit per address, the
+/// broker would close the oldest of all connections.
+#[test]
+fn an_http_flood_does_not_close_connections_of_other_addresses() {
+    let broker = Broker::start();
+    let other = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    other.bind(&SocketAddr::from(([127, 0, 0, 2], 0)).into()).unwrap();
+    other.connect(&broker.http_address().into()).unwrap();
+    let connect = |_| TcpStream::connect(broker.http_address()).unwrap();
+    let _flood: Vec<TcpStream> = (0..sluice_limits::ADMIN_CONNECTIONS + 10).map(connect).collect();
+    // Connections are accepted in order, so this response comes after the whole flood.
+    assert_eq!(broker.get("/actuator/health").0, 200);
+    Operator::anonymous(&broker).request_on(other.into(), "GET", "/actuator/health", None).ok();
+}
+
 /// A client id cannot insert terminal escapes or forge a log line. Without a terminal, the log has
 /// no colours.
 #[test]
@@ -95,13 +111,22 @@ fn the_log_can_be_json() {
         messages.iter().all(|message| log.contains(message))
     });
     let log = broker.log();
-    // The initial admin password is printed as plain text.
-    let lines = log.lines().filter(|line| line.starts_with('{'));
-    let events: Vec<Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
+    let events: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let event = events.iter().find(|event| event["message"] == "client disconnected").unwrap();
     assert_eq!((&event["level"], &event["client_id"]), (&"INFO".into(), &"a\"\n".into()));
     assert!(event["timestamp"].is_string() && event["target"].is_string(), "{event}");
     assert!(events.iter().any(|event| event["message"] == "ready to accept connections"), "{log}");
+}
+
+/// The generated password is shown only once, so no log filter may hide it.
+#[test]
+fn the_first_password_is_json_at_every_log_level() {
+    let broker = Start::new().env("LOGGING_FORMAT", "json").env("RUST_LOG", "off").start();
+    broker.eventually("the password is shown", |broker| broker.log().contains("password"));
+    let event: Value = serde_json::from_str(&broker.log()).unwrap();
+    assert!(event["timestamp"].is_string() && event["message"].is_string(), "{event}");
+    let field = |name: &str| event[name].as_str().unwrap();
+    Operator::login_as(&broker, field("username"), field("password"));
 }
 
 /// The log shows the version, the data folder, the addresses, the URL of the console, and when

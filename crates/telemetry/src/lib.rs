@@ -26,7 +26,8 @@ pub use drop_reason::{Direction, DropReason, dropped, dropped_so_far};
 pub use drop_stats::record_dropped;
 pub use listeners::{ListenerKind, RejectReason};
 pub use logging::{
-    DEFAULT_FILTER, LogFormat, LoggingError, init as init_logging, log_filter, set_log_filter,
+    DEFAULT_FILTER, LogFormat, LoggingError, init as init_logging, log_filter, print_as_json,
+    set_log_filter,
 };
 pub use stats::log_periodically as log_stats_periodically;
 pub use throttle::Throttle;

@@ -93,6 +93,13 @@ pub fn init(format: LogFormat) -> Result<(), LoggingError> {
     Ok(())
 }
 
+/// Writes the events of `emit` to standard output instead of the log. They are JSON lines like
+/// those of the log, but no filter applies.
+pub fn print_as_json(emit: impl FnOnce()) {
+    let builder = tracing_subscriber::fmt().with_writer(io::stdout).json().flatten_event(true);
+    tracing::subscriber::with_default(builder.finish(), emit);
+}
+
 /// Colors are used on a terminal, unless `NO_COLOR` is set (<https://no-color.org>).
 fn use_colors() -> bool {
     let disabled = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
