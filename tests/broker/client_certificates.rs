@@ -103,6 +103,25 @@ fn clients_authenticate_by_common_name() {
     assert_eq!(shown["authProvider"], "X_509", "{shown}");
 }
 
+/// SEC-10: a certificate with a new key and the same common name resumes the session. Another
+/// common name is refused, although it matches the same credential.
+#[test]
+fn a_renewed_certificate_keeps_its_session() {
+    let tls = TlsBroker::start("required", |start, _| start);
+    tls.credential("all", &json!({ "certCnPattern": ".*", "certCnIsRegex": true }));
+    let connect = Connect::v5("c").persistent();
+    let mut owner = tls.connect(&tls.authority.device("owner", 7), &connect);
+    owner.subscribe("t", 1);
+    owner.disconnect();
+    let other = tls.authority.device("other", 8);
+    assert_eq!(tls.connect(&other, &Connect::v5("other")).publish("t", "queued", 1), 0);
+    assert_eq!(tls.connack(Some(&other), &connect), Some(0x87));
+    assert_eq!(tls.connack(Some(&other), &Connect::v5("c")), Some(0x87), "with Clean Start");
+    let mut renewed = tls.connect(&tls.authority.device("owner", 9), &connect);
+    assert!(renewed.session_present);
+    assert_eq!(renewed.take().payload(), "queued");
+}
+
 /// TBMQ issue 237: only certificates in the verified chain from the client's certificate to the
 /// root are matched against credentials. A client cannot authenticate as another device by sending
 /// that device's certificate after its own.

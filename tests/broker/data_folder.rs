@@ -84,8 +84,24 @@ fn segments(broker: &Broker) -> Vec<PathBuf> {
     paths
 }
 
+/// The text after the name of the file, in the first line of `log` that contains this name.
+#[track_caller]
+fn after_file_name<'a>(log: &'a str, path: &Path) -> &'a str {
+    let name = path.file_name().unwrap().to_str().unwrap();
+    let found = log.lines().find_map(|line| line.split_once(name));
+    found.unwrap_or_else(|| panic!("no {name} in:\n{log}")).1
+}
+
+/// Expects `log` to name the file, and a byte in the given range.
+#[track_caller]
+fn expect_position(log: &str, path: &Path, expected: RangeInclusive<usize>) {
+    let rest = after_file_name(log, path).strip_prefix(" at byte ");
+    let byte = rest.and_then(|rest| rest.split([' ', ':']).next()?.parse().ok());
+    assert!(byte.is_some_and(|byte| expected.contains(&byte)), "no byte {expected:?} in:\n{log}");
+}
+
 /// An incomplete record at the end of the log is normal after a crash, but damage before it could
-/// lose acknowledged messages. The error names the damaged file, and no file changes.
+/// lose acknowledged messages. The error names the file and the position, and no file changes.
 #[test]
 fn damage_in_the_middle_of_the_log_aborts_startup() {
     let late_checkpoint = Start::new().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
@@ -107,8 +123,8 @@ fn damage_in_the_middle_of_the_log_aborts_startup() {
     fs::write(&path, &bytes).unwrap();
     let Err((status, log)) = broker.try_start_again() else { panic!("the broker started") };
     assert_eq!(status.code(), Some(1), "{log}");
-    let name = path.file_name().unwrap().to_str().unwrap();
-    assert!(log.contains(name), "no {name} in:\n{log}");
+    // The position is the start of the damaged record.
+    expect_position(&log, &path, payload - 1000..=payload);
     assert!(!log.contains("panicked"), "{log}");
     // With the original file, the broker starts and delivers every message.
     fs::write(&path, original).unwrap();
@@ -153,8 +169,8 @@ fn third_payload(bytes: &[u8]) -> usize {
 }
 
 /// INV-2: damage in an old part of the log loses only the messages that cannot be read. The session
-/// gets the others, and continues. Each loss is counted, the log names the file, and health is
-/// degraded.
+/// gets the others, and continues. Each loss is counted, the log names the file and the
+/// position, and health is degraded.
 #[test]
 fn damage_in_an_old_segment_loses_only_unreadable_messages() {
     let cases: [Damage; 4] = [
@@ -180,6 +196,7 @@ fn damage_in_an_old_segment_loses_only_unreadable_messages() {
         }
         broker.stop();
         let path = segments(&broker).swap_remove(0);
+        let payload = third_payload(&fs::read(&path).unwrap());
         damage(&path);
         broker.start_again();
         for next in ["first new message", "second new message"] {
@@ -199,6 +216,18 @@ fn damage_in_an_old_segment_loses_only_unreadable_messages() {
         }
         let (code, health) = broker.get("/actuator/health");
         assert!(code == 200 && health.contains("DEGRADED"), "{part}: {health}");
-        assert!(broker.log().contains("cannot be read"), "{part}");
+        broker.eventually(part, |broker| broker.log().contains("cannot be read"));
+        let log = broker.log();
+        match part {
+            "a payload" => expect_position(&log, &path, payload - 1000..=payload),
+            // The first unreadable record begins before the cut.
+            "the second half" => expect_position(&log, &path, 399_000..=500_000),
+            // Old segments are deleted routinely, so the broker does not keep their names.
+            "the whole file" => {
+                let folder = path.parent().unwrap().display();
+                assert!(log.contains(&format!("no segment of {folder} contains offset ")), "{log}");
+            }
+            _ => assert!(after_file_name(&log, &path).contains("header"), "{log}"),
+        }
     }
 }

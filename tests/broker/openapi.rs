@@ -23,6 +23,45 @@ fn the_openapi_document_is_valid() {
     assert!(output.status.success(), "{}", text(&output));
 }
 
+/// Logs in with the generated client, and prints the name of the account.
+const GENERATED_CLIENT_CALLS: &str = "
+import sys
+from generated import AuthenticatedClient, Client
+from generated.api.auth import auth_login, auth_user
+from generated.models import LoginBody
+
+url, password = sys.argv[1:]
+login = auth_login.sync(client=Client(url), body=LoginBody(username='admin', password=password))
+print(auth_user.sync(client=AuthenticatedClient(url, login.token)).username)
+";
+
+/// SEC-9: a code generator accepts the whole document without a warning, and its client works.
+#[test]
+fn a_client_generated_from_the_openapi_document_works() {
+    let python = installed().join("venv/bin/python");
+    if !succeeds(&python, &["-c", "import openapi_python_client"]) {
+        return skipped("openapi-python-client");
+    }
+    let broker = operator::start().start();
+    let document = Operator::anonymous(&broker).get("/v3/api-docs").ok();
+    let folder = tempfile::TempDir::new().unwrap();
+    std::fs::write(folder.path().join("api.json"), document.to_string()).unwrap();
+    // By default, the generator also runs a formatter, and warns if that is not in PATH.
+    std::fs::write(folder.path().join("config.yml"), "post_hooks: []").unwrap();
+    let run = |arguments: &[&str]| {
+        let mut command = Command::new(&python);
+        // The client would use a proxy that is set in the environment.
+        let output = command.args(arguments).env_clear().current_dir(&folder).output().unwrap();
+        assert!(output.status.success(), "{}", text(&output));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let generate = "-m openapi_python_client generate --fail-on-warning --path api.json \
+                    --config config.yml --meta none --output-path generated";
+    run(&generate.split(' ').collect::<Vec<_>>());
+    let url = format!("http://{}", broker.http_address());
+    assert_eq!(run(&["-c", GENERATED_CLIENT_CALLS, &url, operator::PASSWORD]), "admin\n");
+}
+
 /// SEC-9: the API explorer loads nothing from other hosts.
 #[test]
 fn the_api_explorer_works_without_internet_access() {

@@ -53,6 +53,11 @@ fn a_node_waits_for_redis_and_kafka() {
     Client::connect(&node, &Connect::v5("c").persistent()).ping();
     let response = health(http).expect("the node responds");
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    node.eventually("the node is ready", |node| node.log().contains("ready to accept connections"));
+    let log = node.log();
+    for line in ["waiting for Redis", "waiting for Kafka"] {
+        assert_eq!(log.matches(line).count(), 1, "{line}:\n{log}");
+    }
 }
 
 /// CLU-1: retrying cannot fix a wrong password, so the node stops at once and logs the reason.
@@ -73,4 +78,35 @@ fn a_wrong_redis_password_aborts_startup() {
         assert_eq!(status.code(), Some(1), "{log}");
         assert!(log.contains("storage rejected this node: Redis"), "{log}");
     }
+}
+
+/// Expects the node to stop by itself, with an error that contains all of `reason`.
+#[track_caller]
+fn expect_rejection(start: Start, reason: &[&str]) {
+    let Err((status, log)) = start.try_start() else { panic!("the node started") };
+    assert_eq!(status.code(), Some(1), "{log}");
+    let error = log.lines().find(|line| line.contains("stopped after a fatal error"));
+    assert!(error.is_some_and(|line| reason.iter().all(|part| line.contains(part))), "{log}");
+}
+
+/// CLU-1: the node does not wait for a Kafka that has rejected its password.
+#[test]
+fn a_wrong_kafka_password_aborts_startup() {
+    let Some(services) = services() else { return };
+    let config = "security.protocol:SASL_PLAINTEXT;sasl.mechanism:PLAIN;\
+                  sasl.username:sluice;sasl.password:wrong";
+    let start = Start::new()
+        .env("TB_KAFKA_SERVERS", services.kafka_with_sasl())
+        .env("TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG", config);
+    expect_rejection(start, &["Kafka rejected this node", "Invalid username or password"]);
+}
+
+/// CLU-1: the node does not retry creating a topic with properties that Kafka rejects.
+#[test]
+fn an_invalid_topic_property_aborts_startup() {
+    if services().is_none() {
+        return;
+    }
+    let start = Start::new().env("TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES", "no.such.property:1");
+    expect_rejection(start, &["cannot create topic", "Kafka rejected its topic-properties"]);
 }
