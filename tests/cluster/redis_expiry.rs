@@ -69,6 +69,17 @@ async fn a_queue_that_fills_up_again_is_searched_again() {
     assert_eq!(seqs(&redis).await, [1, 5, 6, 7]);
 }
 
+#[tokio::test]
+async fn a_message_from_a_node_with_a_fast_clock_does_not_empty_a_queue() {
+    const HOUR_MS: u64 = 3_600_000;
+    let server = RedisServer::start();
+    let redis = open(&server, 4).await;
+    let now_ms = sluice_telemetry::clock::wall_ms();
+    append(&redis, 1..5, now_ms, now_ms + HOUR_MS).await;
+    append(&redis, 5..6, now_ms + 2 * HOUR_MS, now_ms + 3 * HOUR_MS).await;
+    assert_eq!(seqs(&redis).await, [2, 3, 4, 5]);
+}
+
 /// Message 1 was sent, and 2 has a reserved packet ID.
 #[tokio::test]
 async fn expired_messages_that_may_have_been_sent_stay() {

@@ -148,7 +148,11 @@ impl Appender {
             positions.extend_from_slice(&entry.source.index.to_le_bytes());
         }
         let mut bytes = source.len() + positions.len();
-        cmd.arg(source).arg(positions);
+        // The time for the search for expired entries. It is the earlier of two clocks, so that one
+        // node with a wrong time cannot empty a queue.
+        let newest_ms = append.entries.last().map(|entry| entry.message.batch().received_at_ms());
+        let now_ms = newest_ms.unwrap_or(0).min(sluice_telemetry::clock::expiry_ms());
+        cmd.arg(source).arg(positions).arg(now_ms);
         for entry in &append.entries {
             let received_at_ms = entry.message.batch().received_at_ms();
             let default_expiry = received_at_ms.saturating_add(ttl_ms);

@@ -8,8 +8,8 @@
 //!
 //! Numbers are little endian. Lengths, counts and subscription ids are varints, with seven bits per
 //! byte. When a PUBREC arrives, a Lua script in Redis sets the lowest bit of the flags. The scripts
-//! also read the two times. Fields that only the dispatcher needs, such as the packet id, are not
-//! included.
+//! also read the QoS and the expiry time. Fields that only the dispatcher needs, such as the packet
+//! id, are not included.
 
 use std::sync::Arc;
 

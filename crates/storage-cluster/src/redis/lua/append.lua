@@ -1,10 +1,11 @@
 -- ARGV: identity, incarnation, limit, source (log incarnation I8 and partition I4), positions
--- (offset I8 and index I4 of each entry), entries. Returns the first sequence number, the number of
--- entries skipped as duplicates, the depth, and the numbers of entries dropped at the limit and as
--- expired. Returns 0 if there is no queue. The slow path continues in `append_trim.lua`.
+-- (offset I8 and index I4 of each entry), the current time, entries. Returns the first sequence
+-- number, the number of entries skipped as duplicates, the depth, and the numbers of entries
+-- dropped at the limit and as expired. Returns 0 if there is no queue. The slow path continues in
+-- `append_trim.lua`.
 local m = load(false)
 if not m then return 0 end
-local limit, source, positions, count = tonumber(ARGV[3]), ARGV[4], ARGV[5], #ARGV - 5
+local limit, source, positions, count = tonumber(ARGV[3]), ARGV[4], ARGV[5], #ARGV - 6
 local known
 for at = 1, #m.last_sources, 24 do
   if sub(m.last_sources, at, at + 11) == source then known = at break end
@@ -29,7 +30,7 @@ else
 end
 m.next, m.depth = m.next + count - skipped, m.depth + count - skipped
 if m.depth <= limit and #m.early_pubrecs == 0 and count < 1000 then
-  call('RPUSH', KEYS[2], unpack(ARGV, 6 + skipped))
+  call('RPUSH', KEYS[2], unpack(ARGV, 7 + skipped))
   save(m)
   return { first, skipped, m.depth, 0, 0 }
 end

@@ -1,15 +1,15 @@
 -- The slow path of an append, taken if the queue is over its limit, after a failover, or for a
 -- large batch. If PUBREC arrived for an entry before a failover, the entry gets its mark back.
 if #m.early_pubrecs > 0 then
-  for at = 6 + skipped, #ARGV do
-    local known = find(m.early_pubrecs, first + at - 6 - skipped)
+  for at = 7 + skipped, #ARGV do
+    local known = find(m.early_pubrecs, first + at - 7 - skipped)
     if known then
       ARGV[at] = with_received_bit(ARGV[at])
       m.early_pubrecs = without(m.early_pubrecs, known, 6)
     end
   end
 end
-for at = 6 + skipped, #ARGV, 1000 do
+for at = 7 + skipped, #ARGV, 1000 do
   call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
 end
 local dropped, expired = 0, 0
@@ -43,8 +43,7 @@ if m.depth > limit then
     call('LTRIM', KEYS[2], sent, -1)
     m.base = m.base + sent
   end
-  -- The newest entry's time of receipt serves as the clock, because it is the same in a replay.
-  expired = remove_expired(m, limit, unpack_at('<I6', ARGV[#ARGV], 8))
+  expired = remove_expired(m, limit, tonumber(ARGV[6]))
   if m.depth > limit and m.sent_below < m.base then
     for _, seq in ipairs(parked(m)) do
       if m.depth <= limit then break end

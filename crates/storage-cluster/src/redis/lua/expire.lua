@@ -18,9 +18,11 @@ local function remove_expired(m, limit, now)
   if seq <= m.base then seq, due = m.base, never end
 
   -- Until a connection reports its final send position, it may send any entry with a packet id.
+  -- A failover can make that report outdated, which is harmful only at QoS 2.
   local function may_be_sent(entry)
     if seq < m.sent_below or is_received(entry) then return true end
-    if m.final_term ~= ZERO then return false end
+    local qos = math.floor(string.byte(entry) / 2) % 4
+    if m.final_term ~= ZERO and qos < 2 then return false end
     for at = 1, #m.id_ranges, 10 do
       local start, _, length = unpack_at('<I6HH', m.id_ranges, at)
       if seq >= start and seq < start + length then return true end
@@ -42,8 +44,8 @@ local function remove_expired(m, limit, now)
       budget = budget - (entry == '' and 32 or 256 + #entry)
       if entry ~= '' then
         local expires_at = unpack_at('<I6', entry, 2)
-        -- A removed entry leaves an empty string, and their number must be limited, too.
-        if expires_at < now and not may_be_sent(entry) and count_empty(m) < 256 + 16 * limit then
+        -- A removed entry leaves an empty string. Reads have to skip them, so they are limited, too.
+        if expires_at < now and not may_be_sent(entry) and count_empty(m) < 256 + limit then
           call('LSET', KEYS[2], seq - m.base, '')
           m.depth, removed = m.depth - 1, removed + 1
         else
