@@ -1,5 +1,5 @@
-//! Sluice, a clustered MQTT broker: acknowledged messages survive a crash, and a slow or greedy
-//! client never affects the others.
+//! Sluice, a clustered MQTT broker: acknowledged messages survive a crash, and a slow client never
+//! affects the others.
 //!
 //! The crate `sluice_server` accepts connections, reads the packets of each client and writes their
 //! messages to the log. Then `sluice_routing` finds the recipients of each message, and

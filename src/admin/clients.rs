@@ -61,8 +61,8 @@ struct SessionBody {
     keep_alive_seconds: Option<u64>,
     subscriptions_count: usize,
     /// The number of waiting and unacknowledged messages. For an APPLICATION client in a cluster,
-    /// it may omit messages from before this node started. Null in a cluster if another node owns
-    /// the session, or if a DEVICE client is offline. In that case, use
+    /// it may omit messages from before this node started. In a cluster, it is null for sessions
+    /// that another node owns, and for offline DEVICE clients. For these, use
     /// `/api/client-session/details`.
     lag: Option<u64>,
     username: Option<String>,

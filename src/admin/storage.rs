@@ -17,7 +17,7 @@ use super::access::Viewer;
 use super::error::{ApiError, ErrorBody};
 use super::{Api, blocking};
 
-/// The storage whose use the REST API reports.
+/// The storage whose usage the REST API reports.
 #[derive(Clone)]
 pub enum MeasuredStorage {
     Folder(PathBuf),
@@ -37,7 +37,7 @@ struct StorageBody {
 }
 
 /// Returns the size of the data folder, and the free space on its disk. In a cluster, returns the
-/// combined memory of all Redis masters; Kafka's disk usage is not included.
+/// total memory usage of all Redis masters; Kafka's disk usage is not included.
 #[utoipa::path(get, path = "/api/storage", tag = "monitoring",
     responses((status = 200, body = StorageBody), (status = 503, body = ErrorBody)))]
 async fn storage_use(

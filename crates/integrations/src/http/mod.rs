@@ -231,7 +231,7 @@ impl HttpTarget {
     }
 
     /// Whether the status means that the message itself is at fault. Other errors, such as a wrong
-    /// password or URL, can be corrected without losing messages.
+    /// password or host, can be corrected without losing messages.
     fn is_rejection(&self, status: u16) -> bool {
         match status {
             400 | 409 | 413 | 414 | 415 | 422 | 431 => true,

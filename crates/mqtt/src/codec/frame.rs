@@ -92,7 +92,7 @@ pub fn frame_length(
 }
 
 fn too_large() -> DecodeError {
-    DecodeError::protocol("packet exceeds the Maximum Packet Size (MQTT 5 section 3.1.2.11.4)")
+    DecodeError::protocol("packet exceeds the Maximum Packet Size (MQTT 5 section 3.2.2.3.6)")
         .with_reason(ReasonCode::PacketTooLarge)
 }
 
@@ -160,7 +160,7 @@ fn check_other_first_byte(
 }
 
 fn reserved_flags() -> DecodeError {
-    DecodeError::malformed("reserved flags are set in the fixed header (MQTT-2.1.3-1)")
+    DecodeError::malformed("invalid reserved flags in the fixed header (MQTT-2.1.3-1)")
 }
 
 /// Checks the flags in the fixed header of a CONNECT. v3.1 does not use them.

@@ -199,7 +199,8 @@ impl TopicAdmin {
         let live_brokers = self.broker_count(settings)?;
         let replicas = self.replica_count(&settings.topic_name(&settings.config.topics.log))?;
         match self.try_create(settings, &topic, replicas.max(live_brokers))? {
-            // Kafka with KRaft can place a replica on a broker that is down, but not with ZooKeeper.
+            // Kafka can place a replica on a broker that is down in KRaft mode, but not in
+            // ZooKeeper mode.
             Err((_, RDKafkaErrorCode::InvalidReplicationFactor)) if live_brokers < replicas => {
                 tracing::warn!(
                     topic = name,

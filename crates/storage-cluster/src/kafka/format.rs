@@ -292,7 +292,7 @@ pub(super) fn decode_messages(kind: RecordKind, payload: &[u8]) -> Result<LogIte
     let body = match kind {
         RecordKind::Direct => return decode_direct(payload, false),
         RecordKind::Moved => return decode_direct(payload, true),
-        RecordKind::PublishesWithRetained => split_retaining(payload)?.1,
+        RecordKind::PublishesWithRetained => split_retained_indices(payload)?.1,
         _ => payload,
     };
     Ok(LogItem::Publishes(Arc::new(Batch::parse(Bytes::copy_from_slice(body))?)))
@@ -309,7 +309,7 @@ pub(super) fn encode_publishes_with_retained(retained: &[u32], batch: &Batch) ->
 }
 
 /// Returns the indices of the retained messages, and the batch.
-fn split_retaining(payload: &[u8]) -> Result<(&[[u8; 4]], &[u8]), StorageError> {
+fn split_retained_indices(payload: &[u8]) -> Result<(&[[u8; 4]], &[u8]), StorageError> {
     let truncated = || damaged("a record of retained messages is truncated");
     let (count, rest) = payload.split_first_chunk::<4>().ok_or_else(truncated)?;
     let count = u32::from_le_bytes(*count) as usize;
@@ -319,7 +319,7 @@ fn split_retaining(payload: &[u8]) -> Result<(&[[u8; 4]], &[u8]), StorageError> 
 
 /// The rows that a `PublishesWithRetained` record sets or deletes, in order.
 pub(super) fn retained_rows(payload: &[u8], batch: &Arc<Batch>) -> Result<Vec<Row>, StorageError> {
-    let (indices, _) = split_retaining(payload)?;
+    let (indices, _) = split_retained_indices(payload)?;
     let row = |index: &[u8; 4]| {
         let index = u32::from_le_bytes(*index) as usize;
         if index >= batch.len() {

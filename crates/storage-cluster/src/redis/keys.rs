@@ -36,7 +36,8 @@ pub(super) struct RedisKeys {
 pub(super) enum KeyKind {
     Meta,
     List,
-    /// Unacknowledged entries that were moved out of the list.
+    /// Unacknowledged entries that were moved out of the list, because out-of-order
+    /// acknowledgements had left too many gaps in it.
     Parked,
     /// Contains [`RedisKeys::long_id`].
     Id,

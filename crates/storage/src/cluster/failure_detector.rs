@@ -10,7 +10,8 @@ pub struct FailureDetector {
     /// If this node has not read one of its own heartbeats from the log for this long, it assumes
     /// that the log is unavailable, and declares no node failed.
     own_timeout_ms: u64,
-    /// The time of the last heartbeat from each other node, by its run.
+    /// When each of the other nodes last sent a heartbeat, as seen by this node. The key is the run
+    /// id, which changes whenever a node restarts.
     received: HashMap<u64, u64>,
     /// The time at which this node last read back its own heartbeat, and the time since which it
     /// has read them back without interruption.

@@ -317,7 +317,7 @@ fn the_list_shows_the_certificates_that_are_in_use() {
     assert_eq!(certificates.list()[0].subject, "renewed");
 }
 
-/// One file may contain both the certificate and its key.
+/// A certificate file may also contain the private key, so a parse error must not quote the file.
 #[test]
 fn errors_do_not_quote_a_key_without_line_breaks() {
     let authority = TestAuthority::new();
