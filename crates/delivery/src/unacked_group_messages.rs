@@ -35,7 +35,7 @@ struct Unacked {
 
 impl UnackedGroupMessages {
     /// Remembers a copy if it belongs to a group. QoS 2 copies are not tracked: once their delivery
-    /// has begun, they must not be sent to another member (MQTT 4.8.2).
+    /// has begun, they must not be sent to another member (MQTT 5 section 4.8.2).
     pub(super) fn sent(&mut self, id: PacketId, copy: &Outgoing<'_>) {
         let Some(group) = copy.group.filter(|_| copy.delivery.qos == QoS::AtLeastOnce) else {
             return;

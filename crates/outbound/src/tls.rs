@@ -45,7 +45,8 @@ impl Pem {
         key.map_err(|error| self.read_error(error))
     }
 
-    /// The parser's syntax errors quote a line, which is the whole key if it has no line breaks.
+    /// Formats an error of the PEM parser. Syntax errors get a fixed message, because the parser
+    /// quotes the invalid line, which would reveal a key that has no line breaks.
     fn read_error(&self, error: pem::Error) -> String {
         match error {
             pem::Error::Io(error) => self.error(&error),

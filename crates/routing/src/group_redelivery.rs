@@ -668,7 +668,7 @@ impl MovePlan {
 
 /// Whether a member has to return a message. A message that may have been sent at QoS 1 stays in
 /// the member's queue until the member leaves the group or its session ends (`has_left`). A message
-/// that may have been sent at QoS 2 is never returned (MQTT 4.8.2).
+/// that may have been sent at QoS 2 is never returned (MQTT 5 section 4.8.2).
 fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool {
     let was_sent = message.seq < sent_below;
     let may_return_sent = has_left && message.delivery.qos == QoS::AtLeastOnce;

@@ -241,9 +241,8 @@ impl Context {
         gauges.set_groups(slot.map_or(0, |slot| self.subscriptions.count_shared(slot.id())));
     }
 
-    /// Returns how many bytes further sessions and subscriptions may use before they reach
-    /// `mqtt.sessions-max-bytes`. Clients that are checked at the same time may together exceed the
-    /// limit slightly.
+    /// Returns how much of `mqtt.sessions-max-bytes` is left for new sessions and subscriptions.
+    /// Clients that are checked at the same time may together exceed the limit slightly.
     pub(super) fn free_bytes(&self) -> u64 {
         let Some(max) = self.config.sessions_max_bytes else { return u64::MAX };
         let sessions = match &self.directory {

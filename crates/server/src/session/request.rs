@@ -22,7 +22,8 @@ pub(super) struct ConnectRequest {
     /// The effective Session Expiry Interval.
     pub(super) expiry_s: u32,
     pub(super) keep_alive_s: u16,
-    /// If a new persistent session is created, it gets the queue of an APPLICATION client.
+    /// Whether this is a persistent APPLICATION client. This determines the type of queue if a new
+    /// session is created.
     pub(super) application: bool,
     pub(super) will: Option<Box<WillRow>>,
     pub(super) settings: Settings,

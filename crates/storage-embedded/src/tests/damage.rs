@@ -248,7 +248,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     };
     assert_eq!(engine.stores.log.damage(), None);
     // Damages one frame, truncates a segment, removes another one, and damages the header of a
-    // third.
+    // third. The damaged header loses no messages, because recovery reconstructs it.
     let corrupted = numbers_in_segment(0).nth(3).expect("a frame");
     let at = offsets[corrupted as usize - 1] - segments[0].base + 4096;
     engine.disk.damage(&segment_file(segments[0].base), at as usize + 40);
@@ -268,7 +268,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     drop(embedded);
     let mut engine = Harness::with_storage(disk, database, settings);
     let damage = engine.stores.log.damage().expect("the damage is reported at startup");
-    assert!(damage.contains("2 stored records") && damage.contains(".wal"), "{damage}");
+    assert!(damage.contains("in 2 place(s)") && damage.contains(".wal"), "{damage}");
     let before = lost();
     let expected: Vec<_> =
         numbers(1..MESSAGES + 1).into_iter().filter(|one| !lost_numbers.contains(&one.0)).collect();

@@ -189,7 +189,7 @@ impl Writer {
             return;
         }
         let end = self.active.at;
-        // Update the tables and queues in memory.
+        // Apply table rows and the like to the state in memory. Messages are not routed here.
         for (offset, submission) in with_offsets(start, frames) {
             applier.apply(offset, &submission.frame);
         }

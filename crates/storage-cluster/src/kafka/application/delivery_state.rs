@@ -76,7 +76,7 @@ impl DeliveryState {
 
     /// Handles a record that was read. Returns `None` if it must not be delivered, otherwise
     /// whether its PUBREC has arrived.
-    pub(super) fn read(&mut self, seq: u64, source: SourceId) -> Option<bool> {
+    pub(super) fn register_record(&mut self, seq: u64, source: SourceId) -> Option<bool> {
         let index = seq.checked_sub(self.acked_below)? as usize;
         if index >= self.window.len() {
             // There are no records at the offsets in between.
@@ -87,9 +87,9 @@ impl DeliveryState {
         }
         let is_duplicate = self.window.get(index).is_none_or(Option::is_none);
         let must_deliver = !is_duplicate && !self.acked.contains(&seq);
-        let is_received = self.received.contains(&seq);
+        let has_pubrec = self.received.contains(&seq);
         self.advance();
-        must_deliver.then_some(is_received)
+        must_deliver.then_some(has_pubrec)
     }
 
     /// Skips everything below `seq`. Returns the number of records that were not acknowledged,
@@ -256,7 +256,7 @@ mod tests {
             (1..)
                 .zip(log)
                 .filter(|(seq, _)| *seq >= from)
-                .filter(|(seq, number)| state.read(*seq, source(*number)).is_some())
+                .filter(|(seq, number)| state.register_record(*seq, source(*number)).is_some())
                 .map(|(seq, _)| seq)
                 .collect()
         };
@@ -268,12 +268,16 @@ mod tests {
         assert_eq!(loaded.acked_below(), 3);
         assert_eq!(loaded.depth(9), 5, "includes duplicates that were not read again");
         assert_eq!(read_log(&mut loaded), [3, 6, 8]);
-        assert_eq!(loaded.read(6, source(4)), Some(true), "PUBREC has arrived");
+        assert_eq!(loaded.register_record(6, source(4)), Some(true), "PUBREC has arrived");
         loaded.ack(&[3, 8, 6], 9);
         assert_eq!((loaded.acked_below(), loaded.depth(9)), (9, 0));
         let mut last = DeliveryState::decode(&loaded.encode()).expect("decodes");
-        assert_eq!(last.read(9, source(6)), None, "a duplicate of an acknowledged message");
-        assert_eq!(last.read(10, source(7)), Some(false));
+        assert_eq!(
+            last.register_record(9, source(6)),
+            None,
+            "a duplicate of an acknowledged message"
+        );
+        assert_eq!(last.register_record(10, source(7)), Some(false));
     }
 
     /// INT-2: an integration can send messages again. Duplicates are recognized whether its
@@ -284,7 +288,8 @@ mod tests {
         let log = [1, 2, 2, 3];
         let read_from = |state: &mut DeliveryState, from: u64| -> Vec<u64> {
             let records = (1..).zip(log).filter(|(seq, _)| *seq >= from);
-            let read = records.filter(|(seq, number)| state.read(*seq, source(*number)).is_some());
+            let read = records
+                .filter(|(seq, number)| state.register_record(*seq, source(*number)).is_some());
             read.map(|(seq, _)| seq).collect()
         };
         assert_eq!(read_from(&mut state, 1), [1, 2, 4]);
@@ -302,12 +307,12 @@ mod tests {
     #[test]
     fn a_rewind_to_the_current_position_does_not_deliver_a_duplicate() {
         let mut state = DeliveryState::new();
-        assert_eq!(state.read(1, source(1)), Some(false));
+        assert_eq!(state.register_record(1, source(1)), Some(false));
         state.move_to(2);
-        assert_eq!(state.read(2, source(1)), None);
+        assert_eq!(state.register_record(2, source(1)), None);
         state.move_to(state.queue_state(1, 3).sent_below);
-        assert_eq!(state.read(2, source(1)), None);
-        assert_eq!(state.read(3, source(2)), Some(false));
+        assert_eq!(state.register_record(2, source(1)), None);
+        assert_eq!(state.register_record(3, source(2)), Some(false));
     }
 
     /// APP-3.
@@ -315,17 +320,17 @@ mod tests {
     fn duplicates_of_discarded_messages_are_neither_counted_nor_delivered() {
         let mut state = DeliveryState::new();
         for (seq, number) in (1..).zip([1, 1, 2]) {
-            state.read(seq, source(number));
+            state.register_record(seq, source(number));
         }
         assert_eq!(state.discard_below(4), 2);
-        assert_eq!(state.read(4, source(2)), None);
+        assert_eq!(state.register_record(4, source(2)), None);
     }
 
     /// APP-3.
     #[test]
     fn messages_removed_by_retention_are_counted_once() {
         let mut state = DeliveryState::new();
-        (1..4).for_each(|seq| assert_eq!(state.read(seq, source(seq)), Some(false)));
+        (1..4).for_each(|seq| assert_eq!(state.register_record(seq, source(seq)), Some(false)));
         state.ack(&[2], 4);
         assert_eq!(state.discard_below(11), 9);
         assert_eq!((state.acked_below(), state.discard_below(11)), (11, 0));

@@ -48,9 +48,9 @@ impl ApplicationExport {
                     let seq = found.offset() as u64 + 1;
                     let decoded = found.payload().map(|payload| record::decode(seq, payload));
                     if let Some((source, mut message)) = decoded.transpose()?
-                        && let Some(is_received) = state.read(seq, source)
+                        && let Some(has_pubrec) = state.register_record(seq, source)
                     {
-                        message.received = is_received;
+                        message.received = has_pubrec;
                         visit(queue, &message, queue_state.sent_id(seq))?;
                         // Acknowledging keeps this private copy of the state small. The copy is
                         // never stored.

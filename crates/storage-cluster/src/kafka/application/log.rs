@@ -228,8 +228,8 @@ impl ApplicationLog {
                     read_ahead.next = seq + 1;
                     self.read_messages.fetch_add(1, Ordering::Relaxed);
                     self.read_bytes.fetch_add(size(&message) as u64, Ordering::Relaxed);
-                    if let Some(is_received) = self.state.lock().read(seq, source) {
-                        message.received = is_received;
+                    if let Some(has_pubrec) = self.state.lock().register_record(seq, source) {
+                        message.received = has_pubrec;
                         bytes += size(&message);
                         read_ahead.messages.push_back(message);
                     }
