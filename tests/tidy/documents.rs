@@ -254,7 +254,7 @@ fn required_ids() -> Vec<String> {
         ("SHR", &[1, 2, 3]),
         ("RM", &[1, 2, 3, 4, 5]),
         ("MET", &[1, 2, 3]),
-        ("INV", &[1, 2, 3, 4, 5, 6, 7, 10]),
+        ("INV", &[1, 2, 3, 4, 5, 6, 7, 8, 10]),
     ];
     let of_area = |(area, numbers): (&str, &[u8])| -> Vec<String> {
         numbers.iter().map(|number| format!("{area}-{number}")).collect()

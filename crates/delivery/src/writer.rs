@@ -43,9 +43,9 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
     if end == End::Idle {
         return;
     }
-    // If the outbox was already closing, notify the connection (`owner`), even if the write has
-    // failed. Its session task notices a broken socket by itself, but not a client that has stopped
-    // reading.
+    // The session task notices a broken socket by itself, but not a client that keeps its side open
+    // or has stopped reading. So if the outbox was already closing, tell the connection (`owner`)
+    // to end, whether or not the last write succeeded.
     let must_notify = outbox.is_closing();
     outbox.close(None);
     if end == End::Closed {
@@ -141,7 +141,7 @@ async fn read_queue(
     Ok(page)
 }
 
-/// Waits after the errors for which [`Outbox::page_read`] reads the page again.
+/// Sleeps if the error is one after which [`Outbox::page_read`] retries the read.
 async fn delay_retry(queue: &QueueKey, error: &StorageError) {
     match error {
         StorageError::Unavailable(_) | StorageError::Rejected(_) => {

@@ -251,8 +251,8 @@ impl fmt::Display for Report {
         )?;
         self.write_rates(out)?;
         let rows = [
-            ("send to receipt", &self.delivery),
-            ("send to ack", &self.acknowledgement),
+            ("end-to-end", &self.delivery),
+            ("publish ack", &self.acknowledgement),
             ("connect", &self.connect),
         ];
         if rows.iter().any(|(_, latency)| latency.is_some()) {
@@ -276,7 +276,8 @@ impl fmt::Display for Report {
                 process.rss_max_bytes as f64 / f64::from(1 << 20),
             )?;
             if let Some(cpu_us) = process.cpu_us_per_message {
-                write!(out, ", {cpu_us:.2} us CPU per message")?;
+                let unit = if self.pattern == "churn" { "connection" } else { "message" };
+                write!(out, ", {cpu_us:.2} us CPU per {unit}")?;
             }
             if let Some(bytes) = process.rss_bytes_per_connection {
                 write!(out, ", {bytes:.0} B RSS per connection")?;

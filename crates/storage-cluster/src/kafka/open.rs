@@ -311,8 +311,9 @@ impl Startup {
                 if found != *expected {
                     return Err(StorageError::Damaged(format!(
                         "topic {topic} had {expected} partitions at the first start and has \
-                         {found} now, so stored keys would not be found: restore the number of \
-                         partitions, or use a new prefix"
+                         {found} now, so stored keys would not be found: restore the topic with \
+                         {expected} partitions, or set a new queue.kafka.kafka-prefix to start \
+                         with empty topics"
                     )));
                 }
             }

@@ -349,7 +349,8 @@ impl Shards {
         writes.sort_by_key(|(at, _)| *at);
         let count = writes.len();
         let started = Instant::now();
-        // The replay may fail or be cancelled. The next one then needs the same writes.
+        // This guard puts the writes back when it is dropped: if the replay fails or is cancelled,
+        // the next one needs them.
         let taken = TakenWrites { writes, owner: &shard.recent_writes };
         replay(connection, &taken.writes).await?;
         drop(taken);

@@ -29,8 +29,9 @@ enum Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the batch contains direct copies (`LogItem::Direct`). These may move a message out
-    /// of a queue, and must be checked against the session's owner at their position in the log.
+    /// Only if the batch contains messages addressed to one queue or session (`LogItem::Direct`).
+    /// Such a record may move a message out of a session's queue, so it must be checked against the
+    /// connection that owned the session at its position in the log.
     AfterDirectCopies,
     Always,
 }

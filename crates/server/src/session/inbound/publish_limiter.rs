@@ -48,9 +48,9 @@ pub struct PublishLimiter {
     key: Option<RateKey>,
     waiting: Option<WaitingPacket>,
     fan_outs: Option<Box<[CachedFanOut; CACHED_TOPICS]>>,
-    /// How many messages with DUP=1 are still exempt from the limits. A client resends its
-    /// unacknowledged messages first after it has resumed a session, and the log may contain them
-    /// already (docs/decisions/015).
+    /// How many messages with DUP=1 are still exempt from the limits. A client that resumes a
+    /// session begins by resending its unacknowledged messages, which the log may already contain
+    /// (docs/decisions/015).
     exempt_resends: u16,
 }
 
