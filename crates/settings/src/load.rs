@@ -1,17 +1,20 @@
-//! Resolves the raw value of every setting. The configuration file takes precedence over the
-//! environment, and the environment over the default.
+//! Resolves the raw value of every setting. The `config` crate merges the built-in defaults and the
+//! file; then the placeholders in the result are replaced with environment variables.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
+use config::{Config, File, Format, Source, Value, ValueKind};
+
 use super::environment::{Env, TYPO_DISTANCE, hint, misspelled, nearest};
 use super::placeholders::{resolve, variables};
 use super::setting::{Origin, Setting, redact};
 use super::tbmq_compat;
-use super::yaml::{self, Entry};
+use super::yaml::{Entries, Yaml};
 
 const BUILT_IN: &str = include_str!("../../../config/sluice.yml");
+const VALID_DEFAULTS: &str = "the built-in defaults are valid";
 
 /// Declares which settings exist, with their defaults and their documentation.
 pub struct Schema {
@@ -70,26 +73,42 @@ impl Schema {
         text: &str,
         env: &Env,
     ) -> Result<Settings, ConfigErrors> {
-        let defaults = |yaml: &&str| yaml::entries(yaml).expect("the built-in defaults are valid");
-        let defaults: Vec<Entry> = self.documents.iter().flat_map(defaults).collect();
-        let parse = |path| yaml::entries(text).map_err(|error| file_error(path, error));
-        let entries = file.map_or(Ok(Vec::new()), parse)?;
-        let texts = defaults.iter().chain(&entries).filter_map(|(_, text)| text.as_deref());
-        let known_variables = texts.flat_map(variables).collect();
+        let built_in: Vec<_> =
+            self.documents.iter().map(|yaml| File::from_str(yaml, Yaml)).collect();
+        let defaults: Entries =
+            built_in.iter().flat_map(|yaml| yaml.collect().expect(VALID_DEFAULTS)).collect();
+        let parse = |path| Yaml.parse(None, text).map_err(|error| file_error(path, error));
+        let entries = file.map_or(Ok(Entries::new()), parse)?;
+        let texts = defaults.values().chain(entries.values()).map(text_of);
+        let errors = misspelled(env, &texts.flat_map(variables).collect());
 
-        let errors = misspelled(env, &known_variables);
         let mut settings = Settings { errors, ..Settings::default() };
-        for (key, text) in defaults {
-            let text = text.unwrap_or_default();
-            let default =
-                resolve(&text, &Env::new()).expect("the built-in defaults are valid").text;
-            settings.by_key.insert(key, Setting { text, origin: Origin::Default, default });
+        let overrides = file.map(|path| settings.check(path, entries, &defaults, env));
+        let overrides = overrides.unwrap_or_default();
+        let mut layers = Config::builder().add_source(built_in);
+        for (key, text) in &overrides {
+            layers = layers.set_override(key, text.as_str()).expect("known keys are valid paths");
         }
-        if let Some(path) = file {
-            settings.apply(path, entries, env);
+        let merged = layers.build().expect(VALID_DEFAULTS);
+
+        for (key, default) in &defaults {
+            let path = file.filter(|_| overrides.contains_key(key));
+            let setting = Setting {
+                text: merged.get_string(key).expect("every setting has a default"),
+                origin: path.map_or(Origin::Default, |path| Origin::File(path.to_owned())),
+                default: resolve(text_of(default), &Env::new()).expect(VALID_DEFAULTS).text,
+            };
+            settings.by_key.insert(key.clone(), setting);
         }
         settings.resolve(env);
         Ok(settings)
+    }
+}
+
+fn text_of(value: &Value) -> &str {
+    match &value.kind {
+        ValueKind::String(text) => text,
+        _ => "",
     }
 }
 
@@ -98,28 +117,39 @@ fn file_error(path: &Path, error: impl fmt::Display) -> ConfigErrors {
 }
 
 impl Settings {
-    /// Replaces defaults by the values in the file at `path`.
-    fn apply(&mut self, path: &Path, entries: Vec<Entry>, env: &Env) {
+    /// Returns the entries of the file at `path` that are settings, and reports the others.
+    fn check(
+        &mut self,
+        path: &Path,
+        entries: Entries,
+        defaults: &Entries,
+        env: &Env,
+    ) -> BTreeMap<String, String> {
+        let mut known = BTreeMap::new();
         let mut names_by_key: BTreeMap<String, String> = BTreeMap::new();
         let mut unused = Vec::new();
-        for (name, text) in entries {
+        for (name, value) in entries {
             // TBMQ's documentation uses both `rate-limits` and `mqtt.rate-limits` for this section.
             let needs_prefix = name.starts_with("rate-limits.");
             let key = if needs_prefix { format!("mqtt.{name}") } else { name.clone() };
-            if text.is_none() && self.is_section(&key) {
+            let section = format!("{key}.");
+            let key_below = defaults.keys().filter(|key| key.starts_with(&section)).min();
+            // A section whose keys are all commented out looks like a key without a value.
+            let is_section = key_below.is_some() || tbmq_compat::is_unused(&key);
+            if is_section && value.kind == ValueKind::Nil {
                 continue;
             }
-            let text = text.unwrap_or_default();
             if let Some(earlier) = names_by_key.insert(key.clone(), name.clone()) {
                 self.errors.push(format!("{name}: given twice, also as {earlier}"));
-            } else if let Some(setting) = self.by_key.get_mut(&key) {
-                self.warnings.extend(ignored_variable(&key, &setting.text, &text, path, env));
-                (setting.text, setting.origin) = (text, Origin::File(path.to_owned()));
+            } else if let Some(default) = defaults.get(&key) {
+                let text = text_of(&value);
+                self.warnings.extend(ignored_variable(&key, text_of(default), text, path, env));
+                known.insert(key, text.to_owned());
             } else {
-                let (distance, nearest) = nearest(&key, self.by_key.keys().map(String::as_str));
+                let (distance, nearest) = nearest(&key, defaults.keys().map(String::as_str));
                 if distance > TYPO_DISTANCE && tbmq_compat::is_unused(&key) {
                     unused.push(key);
-                } else if let Some(example) = self.key_in_section(&key) {
+                } else if let Some(example) = key_below {
                     let error = format!("{key}: expected keys below it, such as {example}");
                     self.errors.push(error);
                 } else {
@@ -129,18 +159,7 @@ impl Settings {
             }
         }
         self.warnings.extend(tbmq_compat::warning(&unused));
-    }
-
-    /// Whether `key` is a section. A section whose keys are all commented out looks like a key
-    /// without a value.
-    fn is_section(&self, key: &str) -> bool {
-        self.key_in_section(key).is_some() || tbmq_compat::is_unused(key)
-    }
-
-    /// Returns the first key of a section.
-    fn key_in_section(&self, section: &str) -> Option<&str> {
-        let beginning = format!("{section}.");
-        self.by_key.keys().map(String::as_str).find(|key| key.starts_with(&beginning))
+        known
     }
 
     /// Replaces the placeholders in all settings.

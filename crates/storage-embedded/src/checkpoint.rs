@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{QueueKey, StorageError, Table};
+use sluice_storage_media::{Database, Space, WriteBatch};
 use sluice_telemetry::clock::expiry_ms;
 use sluice_telemetry::metrics;
 use tokio::sync::Notify;
@@ -20,7 +21,6 @@ use tokio::time::Instant;
 use super::chunks::Chunk;
 use super::cold_read::{PageRequest, entries};
 use super::damage::Damage;
-use super::database::{Database, Space, WriteBatch};
 use super::durable_queues::log_range;
 use super::feed::Feed;
 use super::format::key_bytes;

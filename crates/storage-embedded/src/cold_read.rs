@@ -8,9 +8,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{Batch, MessageRef, QueuedMessage, StorageError};
+use sluice_storage_media::{Database, Space};
 
 use super::chunks::{Entry, MessageLocation, PageSources, visit_chunk};
-use super::database::{Database, Space};
 use super::records::{entry_key, entry_seq};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};

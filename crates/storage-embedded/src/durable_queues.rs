@@ -9,13 +9,13 @@ use sluice_storage::{
     IntegrationProgress, LogBatch, PacketIdRange, Page, QueueAppend, QueueKey, QueuePointer,
     QueueState, QueuedMessage, RetentionLimits, StorageError, pending_append,
 };
+use sluice_storage_media::Database;
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
 
 use super::checkpoint::{CheckpointKind, CheckpointTrigger, Checkpointer};
 use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
 use super::damage::Damage;
-use super::database::Database;
 use super::driver::Driver;
 use super::format::{id_range_frame, pubrec_frame, queue_frame};
 use super::queue_meta::LogRange;

@@ -12,9 +12,9 @@ use fjall::config::PinningPolicy;
 use fjall::{AbstractTree, Keyspace, KeyspaceCreateOptions, PersistMode, Readable};
 use parking_lot::RwLock;
 use sluice_storage::{StorageError, Table};
+use sluice_storage_media::{Database, Rows, Space, Visit, Write, WriteBatch};
 use tokio::time::Instant;
 
-use super::database::{Database, Rows, Space, Visit, Write, WriteBatch};
 use super::torn_journal;
 
 /// The number of files that the state database keeps open.

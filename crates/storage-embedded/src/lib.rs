@@ -12,7 +12,6 @@ mod chunks;
 mod cold_read;
 mod consumer;
 mod damage;
-mod database;
 mod driver;
 mod durable_queues;
 mod event_files;
@@ -31,8 +30,6 @@ mod records;
 mod relocated;
 mod retention;
 mod settings;
-#[cfg(any(test, feature = "test-util"))]
-pub mod simulation;
 mod start;
 mod startup_progress;
 mod tables;

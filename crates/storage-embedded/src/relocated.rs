@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use sluice_storage::{Batch, BatchBuilder, MessageRef, StorageError};
+use sluice_storage_media::{Database, Space};
 
-use super::database::{Database, Space};
 use super::format::{new_record, open_record};
 
 pub(super) fn relocated_key(offset: u64) -> Vec<u8> {

@@ -13,12 +13,12 @@ use std::sync::{Arc, Weak};
 
 use ahash::AHashSet;
 use sluice_storage::{MessageRef, StorageError};
+use sluice_storage_media::{Space, WriteBatch};
 
 use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
 use super::chunks::{MessageLocation, visit_chunk};
 use super::cold_read::MessageReader;
-use super::database::{Space, WriteBatch};
 use super::queue::Queue;
 use super::records::{entry_key, entry_seq};
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};

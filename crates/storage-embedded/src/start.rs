@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{LocalBucket, Position, StorageError, Stores};
+use sluice_storage_media::{Database, Disk, Space, WriteBatch};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -16,7 +17,6 @@ use super::applier::{FrameApplier, replay};
 use super::backup::finish_restore;
 use super::checkpoint::{CheckpointDelays, CheckpointKind, Checkpointer, Progress};
 use super::chunks::Chunk;
-use super::database::{Database, Space, WriteBatch};
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
 use super::feed::Feed;
 use super::fjall_state::FjallState;
@@ -27,7 +27,7 @@ use super::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key, read_chunk_list
 use super::retention::Retention;
 use super::startup_progress::StartupProgress;
 use super::tables::{EmbeddedTables, Tables};
-use super::wal::{Disk, FolderLock, FrameKind, RealDisk, Wal};
+use super::wal::{FolderLock, FrameKind, RealDisk, Wal};
 use super::{Driver, Embedded, EmbeddedSettings, format_file};
 
 /// Unless the next checkpoint is urgent, the pause after a checkpoint is at least its duration
@@ -63,6 +63,17 @@ impl Embedded {
         let (embedded, stores) = build(disk, Arc::new(state), config, Driver::Thread, &startup)?;
         *embedded.lock.lock() = Some(lock);
         Ok((embedded, stores))
+    }
+
+    /// Opens the engine on a simulated disk and database. Instead of threads, it uses tasks of the
+    /// current runtime.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn simulated(
+        disk: Arc<dyn Disk>,
+        database: Arc<impl Database + 'static>,
+        settings: EmbeddedSettings,
+    ) -> Result<(Self, Stores), StorageError> {
+        build(disk, database, settings, Driver::Task, &StartupProgress::default())
     }
 }
 

@@ -12,8 +12,8 @@ use sluice_storage::{
     AppendOutcome, AppendSink, Durability, Position, Row, StorageError, Table, TableObserver,
     TableStore,
 };
+use sluice_storage_media::{Database, Space, WriteBatch};
 
-use super::database::{Database, Space, WriteBatch};
 use super::format::rows_frame;
 use super::records::{read_row, row_record};
 use super::wal::{Decoded, Frame, FrameKind, Wal};

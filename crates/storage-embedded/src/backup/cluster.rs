@@ -4,12 +4,12 @@
 use std::io::{Read, Write};
 
 use sluice_storage::{DataFormat, StorageError, Table};
+use sluice_storage_media::Space;
 use sluice_telemetry::clock::wall_ms;
 
 use super::file::{BackupError, BackupInfo, BlockKind, BlockWriter, FORMAT_VERSION, put_row};
 use super::read::{BackupReader, Contents, Target};
 use crate::checkpoint::BATCH_BYTES;
-use crate::database::Space;
 use crate::fjall_state::keyspace_name;
 
 /// Writes the backup of a cluster.

@@ -20,11 +20,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sluice_storage::{DataFormat, StorageError};
+use sluice_storage_media::{Rows, Space};
 use sluice_telemetry::clock::wall_ms;
 
 use self::file::{BlockKind, BlockWriter, FIRST_VERSION, put_row};
 use super::checkpoint::{BATCH_BYTES, CheckpointKind, Checkpointer};
-use super::database::{Rows, Space};
 use super::fjall_state::keyspace_name;
 use super::wal::SegmentInfo;
 

@@ -3,9 +3,9 @@
 use std::io::Read;
 
 use sluice_storage::{FieldReader, Table};
+use sluice_storage_media::Space;
 
 use super::file::{BackupError, BackupInfo, BlockKind, BlockReader, FIRST_VERSION, read_row};
-use crate::database::Space;
 use crate::fjall_state::space_of;
 
 /// What a complete backup contains.

@@ -12,11 +12,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use sluice_storage_media::{Database, Space, WriteBatch};
 
 use super::file::BackupError;
 use super::read::{BackupReader, Contents, Target};
 use crate::checkpoint::BATCH_BYTES;
-use crate::database::{Database, Space, WriteBatch};
 use crate::fjall_state::FjallState;
 use crate::format_file;
 use crate::wal::FolderLock;

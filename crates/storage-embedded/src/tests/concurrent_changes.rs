@@ -11,11 +11,11 @@ use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
 use super::harness::{entries, settings};
 use crate::Driver;
 use crate::Embedded;
-use crate::database::{Database, Rows, Space, Visit, WriteBatch};
 use crate::durable_queues::log_range;
-use crate::simulation::{MemoryDatabase, SimDisk};
 use crate::start::build;
 use crate::startup_progress::StartupProgress;
+use sluice_storage_media::{Database, Rows, Space, Visit, WriteBatch};
+use sluice_storage_testing::media::{MemoryDatabase, SimDisk};
 
 type Hook = Box<dyn FnOnce() + Send>;
 

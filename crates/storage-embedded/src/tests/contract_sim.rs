@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use sluice_storage::{BoxFuture, Stores};
 use sluice_storage_testing::contract::{Backend, Factory, Options};
+use sluice_storage_testing::media::{MemoryDatabase, SimDisk};
 
-use crate::simulation::{MemoryDatabase, SimDisk};
 use crate::{Embedded, EmbeddedSettings};
 
 struct Sim;

@@ -11,10 +11,10 @@ use sluice_storage::{
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
 
 use crate::chunks::visit_chunk;
-use crate::database::{Database, Space};
 use crate::records::entry_seq;
-use crate::simulation::{MemoryDatabase, SimDisk};
 use crate::{Embedded, EmbeddedSettings};
+use sluice_storage_media::{Database, Space};
+use sluice_storage_testing::media::{MemoryDatabase, SimDisk};
 
 pub(super) struct Harness {
     pub(super) disk: SimDisk,

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{QueueAppend, QueueKey, QueuePointer, RetentionLimits};
+use sluice_storage_media::{Database, Space};
 use sluice_storage_testing::contract::{client, text};
 
 use super::harness::{Harness, entries, numbers, settings};
-use crate::database::{Database, Space};
 
 const QUEUES: usize = 50;
 const MESSAGES: u64 = 60;

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sluice_storage_media::DiskFile;
 
-use super::disk::DiskFile;
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK};
 use super::types::FrameKind;
 

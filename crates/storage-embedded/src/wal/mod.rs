@@ -5,7 +5,6 @@
 //! frame's outcome exactly once to the [`AppendSink`] that was submitted with it. It does not
 //! interpret the contents of frames.
 
-mod disk;
 mod format;
 mod frame_reader;
 mod group_commit;
@@ -24,6 +23,8 @@ mod writer_loop;
 #[cfg(test)]
 mod tests;
 
+use sluice_storage_media::{Disk, DiskFile};
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +39,6 @@ use self::writer::{Reply, Submission, Writer};
 use self::writer_loop::{SharedWriterLoop, SubmissionQueue, WriterLoop};
 use super::driver::{Driver, LoopHandle};
 
-pub use disk::{Disk, DiskFile};
 pub use lock::FolderLock;
 pub use real_disk::RealDisk;
 pub use types::{

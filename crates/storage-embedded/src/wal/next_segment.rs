@@ -5,7 +5,8 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use super::disk::{Disk, DiskFile};
+use sluice_storage_media::{Disk, DiskFile};
+
 use super::format::{HEADER_BLOCK, SECOND_HEADER, SegmentHeader, TEMPORARY, file_name};
 use super::segments::Segments;
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, fallocate};
 use sluice_storage::StorageError;
+use sluice_storage_media::{Disk, DiskFile};
 
-use super::disk::{Disk, DiskFile};
 use super::lock::FolderLock;
 
 /// New files are filled with zeros in steps of this size, with a sync after each step. The steps

@@ -10,9 +10,9 @@ use std::io;
 use std::sync::Arc;
 
 use sluice_storage::StorageError;
+use sluice_storage_media::Disk;
 
 use super::Replay;
-use super::disk::Disk;
 use super::format::{self, SegmentHeader};
 use super::next_segment::{self, PreparedSegment};
 use super::segment_reader::{SegmentReader, Stop, StopReason};

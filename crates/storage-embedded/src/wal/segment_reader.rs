@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_storage::StorageError;
+use sluice_storage_media::{Disk, DiskFile};
 
-use super::disk::{Disk, DiskFile};
 use super::format::{self, BadHeader, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::frame_reader::{FrameRead, FrameReader};
 use super::types::FrameKind;

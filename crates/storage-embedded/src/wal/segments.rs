@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::StorageError;
+use sluice_storage_media::{Disk, DiskFile};
 
-use super::disk::{Disk, DiskFile};
 use super::format::{self, HEADER_BLOCK};
 use super::frame_reader::{FrameRead, FrameReader};
 use super::types::{FrameKind, SegmentInfo};

@@ -5,8 +5,8 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 
 use bytes::Bytes;
+use sluice_storage_media::DiskFile;
 
-use super::disk::DiskFile;
 use super::format::{FRAME_HEADER, FrameHeader, padded};
 use super::types::Frame;
 

@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_storage::{AppendOutcome, AppendSink, Durability, Position};
+use sluice_storage_media::{Disk, DiskFile};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-use super::disk::{Disk, DiskFile};
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::next_segment::{self, NextSegment, PreparedSegment};
 use super::segments::Segments;

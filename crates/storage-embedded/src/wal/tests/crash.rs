@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sluice_storage_testing::media::Random;
+
 use super::*;
-use crate::simulation::Random;
 
 /// The frames that recovery must find in the log, and those that it must not find.
 #[derive(Default)]

@@ -13,9 +13,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{AppendOutcome, AppendSink, Durability, Position, StorageError};
 
-use super::{Applier, Disk, Frame, FrameKind, Wal, WalConfig};
+use super::{Applier, Frame, FrameKind, Wal, WalConfig};
 use crate::Driver;
-use crate::simulation::SimDisk;
+use sluice_storage_media::Disk;
+use sluice_storage_testing::media::SimDisk;
 
 /// Replayed frames: offset, kind, metadata, body.
 type Replayed = Vec<(u64, FrameKind, Bytes, Bytes)>;

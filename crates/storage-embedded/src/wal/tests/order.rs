@@ -2,8 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use sluice_storage_testing::media::SimOp;
+
 use super::*;
-use crate::simulation::SimOp;
 use crate::wal::SyncMode;
 
 /// INV-1: a durable frame is settled only after a sync.

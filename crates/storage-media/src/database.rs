@@ -8,8 +8,8 @@ use sluice_storage::{StorageError, Table};
 
 /// A separate key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) enum Space {
-    /// The [`Checkpoint`](super::records::Checkpoint) record.
+pub enum Space {
+    /// The record that describes the last checkpoint.
     Meta,
     /// Queue records, by queue key.
     Queues,
@@ -22,47 +22,47 @@ pub(super) enum Space {
 }
 
 #[derive(Debug)]
-pub(super) struct Write {
-    pub(super) space: Space,
-    pub(super) key: Vec<u8>,
+pub struct Write {
+    pub space: Space,
+    pub key: Vec<u8>,
     /// `None` deletes the key.
-    pub(super) value: Option<Vec<u8>>,
+    pub value: Option<Vec<u8>>,
 }
 
 /// Changes that are applied atomically.
 #[derive(Debug, Default)]
-pub(super) struct WriteBatch {
-    pub(super) list: Vec<Write>,
+pub struct WriteBatch {
+    pub list: Vec<Write>,
     bytes: usize,
 }
 
 impl WriteBatch {
-    pub(super) fn put(&mut self, space: Space, key: Vec<u8>, value: Vec<u8>) {
+    pub fn put(&mut self, space: Space, key: Vec<u8>, value: Vec<u8>) {
         self.bytes += key.len() + value.len();
         self.list.push(Write { space, key, value: Some(value) });
     }
 
-    pub(super) fn delete(&mut self, space: Space, key: Vec<u8>) {
+    pub fn delete(&mut self, space: Space, key: Vec<u8>) {
         self.bytes += key.len();
         self.list.push(Write { space, key, value: None });
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
 /// A callback that receives a key and its value, and returns whether the scan should continue.
-pub(super) type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, StorageError>;
+pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<bool, StorageError>;
 
 /// The key-value pairs of one space, in order of their keys.
-pub(super) type Rows = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StorageError>> + Send>;
+pub type Rows = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StorageError>> + Send>;
 
-pub(super) trait Database: Send + Sync + fmt::Debug {
+pub trait Database: Send + Sync + fmt::Debug {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
     /// Visits the keys in `from..to` in order. An empty `to` means no upper limit.

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use sluice_storage::StorageError;
-
-use crate::database::{Database, Rows, Space, Visit, Write, WriteBatch};
+use sluice_storage_media::{Database, Rows, Space, Visit, Write, WriteBatch};
 
 /// The previous values of the keys that a batch has changed, in order.
 type Undo = Vec<(Space, Vec<u8>, Option<Vec<u8>>)>;
@@ -55,8 +54,7 @@ impl MemoryDatabase {
     }
 
     /// Makes only the commits that change this key space fail.
-    #[cfg(test)]
-    pub(crate) fn fail_space(&self, space: Option<Space>) {
+    pub fn fail_space(&self, space: Option<Space>) {
         self.state.lock().failing_space = space;
     }
 }

@@ -12,8 +12,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-
-use crate::wal::{Disk, DiskFile};
+use sluice_storage_media::{Disk, DiskFile};
 
 const SECTOR: usize = 512;
 /// When the trace reaches this length, its older half is discarded.
@@ -94,10 +93,10 @@ enum NameOp {
 
 /// SplitMix64, a small seeded random number generator.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Random(pub(crate) u64);
+pub struct Random(pub u64);
 
 impl Random {
-    pub(crate) fn next(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -105,8 +104,8 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.next_u64() % bound
     }
 }
 
@@ -171,11 +170,11 @@ impl State {
     }
 
     fn crash(&mut self) -> SimDisk {
-        let mut random = Random(self.random.next());
+        let mut random = Random(self.random.next_u64());
         let mut names = self.durable_names.clone();
         let kept = random.below(self.name_ops.len() as u64 + 1) as usize;
         self.name_ops[..kept].iter().for_each(|op| apply(&mut names, op));
-        let after = SimDisk::new(random.next());
+        let after = SimDisk::new(random.next_u64());
         let mut new = after.state.lock();
         for (name, inode) in names {
             let mut inode = inode.lock().clone();
