@@ -7,12 +7,12 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sluice_mqtt::{TopicFilter, TopicName, matches};
+use sluice_mqtt::{TopicFilter, check_topic_name, matches};
 
 fuzz_target!(|data: &str| {
     let (filter_text, topic_text) = data.split_once('\0').unwrap_or((data, data));
     let filter = TopicFilter::new(filter_text);
-    let topic = TopicName::new(topic_text);
+    let topic = check_topic_name(topic_text);
     // Invalid text must not cause a panic, either.
     let _ = matches(filter_text, topic_text);
     if let Ok(filter) = &filter {
@@ -25,15 +25,15 @@ fuzz_target!(|data: &str| {
             None => assert_eq!(filter.plain(), filter.as_str()),
         }
         assert!(!filter.plain().is_empty());
-        if let Ok(topic) = &topic {
-            let reserved = topic.as_str().starts_with('$') && !filter.plain().starts_with('$');
-            assert!(!reserved || !matches(filter.plain(), topic.as_str()));
+        if let Ok(topic) = topic {
+            let reserved = topic.starts_with('$') && !filter.plain().starts_with('$');
+            assert!(!reserved || !matches(filter.plain(), topic));
         }
     }
-    if let Ok(topic) = &topic {
-        let as_filter = TopicFilter::new(topic.as_str());
-        assert!(as_filter.is_ok() || topic.as_str().starts_with("$share"));
-        assert!(matches(topic.as_str(), topic.as_str()));
-        assert_eq!(matches("#", topic.as_str()), !topic.as_str().starts_with('$'));
+    if let Ok(topic) = topic {
+        let as_filter = TopicFilter::new(topic);
+        assert!(as_filter.is_ok() || topic.starts_with("$share"));
+        assert!(matches(topic, topic));
+        assert_eq!(matches("#", topic), !topic.starts_with('$'));
     }
 });

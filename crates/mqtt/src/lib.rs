@@ -1,7 +1,7 @@
 //! Types of the MQTT specification, and a [`codec`] for its packets.
 //!
-//! [`TopicName`], [`TopicFilter`] and [`PacketId`] are validated when they are created. This crate
-//! does no I/O and no logging, and uses neither Tokio nor a clock.
+//! [`TopicFilter`] and [`PacketId`] are validated when they are created. This crate does no I/O and
+//! no logging, and uses neither Tokio nor a clock.
 
 mod client_id;
 pub mod codec;
@@ -17,7 +17,5 @@ pub use message::{Delivery, RetainHandling, SubscriptionOptions};
 pub use packet_id::PacketId;
 pub use qos::QoS;
 pub use reason::ReasonCode;
-pub use topic::{
-    TopicError, TopicFilter, TopicName, check_topic_name, is_client_event, is_reserved, matches,
-};
+pub use topic::{TopicError, TopicFilter, check_topic_name, is_client_event, is_reserved, matches};
 pub use version::ProtocolVersion;

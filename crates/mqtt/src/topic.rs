@@ -33,7 +33,7 @@ fn check_text(text: &str) -> Result<(), TopicError> {
     if text.as_bytes().contains(&0) { Err(TopicError::Nul) } else { Ok(()) }
 }
 
-/// Checks a topic name without creating a [`TopicName`].
+/// Checks that `text` is a valid topic name, and returns it.
 pub fn check_topic_name(text: &str) -> Result<&str, TopicError> {
     check_text(text)?;
     if text.bytes().any(|b| b == b'+' || b == b'#') {
@@ -62,47 +62,10 @@ fn is_bridge_state(topic: &str) -> bool {
     bridge.is_some_and(|name| !name.is_empty() && !name.contains('/'))
 }
 
-macro_rules! text_newtype {
-    ($name:ident) => {
-        impl $name {
-            pub fn as_str(&self) -> &str {
-                &self.0
-            }
-        }
-        impl Borrow<str> for $name {
-            fn borrow(&self) -> &str {
-                &self.0
-            }
-        }
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Debug::fmt(&*self.0, f)
-            }
-        }
-    };
-}
-
-/// A topic name without wildcards.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct TopicName(Arc<str>);
-text_newtype!(TopicName);
-
-impl TopicName {
-    pub fn new(text: &str) -> Result<Self, TopicError> {
-        Ok(Self(Arc::from(check_topic_name(text)?)))
-    }
-}
-
 /// A topic filter, including `$share/<group>/` for a shared subscription. Comparisons are exact
 /// (MQTT-3.10.4-1).
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TopicFilter(Arc<str>);
-text_newtype!(TopicFilter);
 
 const SHARE: &str = "$share/";
 
@@ -125,6 +88,10 @@ impl TopicFilter {
         Ok(Self(Arc::from(text)))
     }
 
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
     /// Returns the text without copying it, because a filter can be 64 KiB long.
     pub fn to_arc_str(&self) -> Arc<str> {
         Arc::clone(&self.0)
@@ -143,6 +110,24 @@ impl TopicFilter {
     pub fn plain(&self) -> &str {
         let rest = self.0.strip_prefix(SHARE).and_then(|rest| rest.split_once('/'));
         rest.map_or(&*self.0, |(_, filter)| filter)
+    }
+}
+
+impl Borrow<str> for TopicFilter {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for TopicFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl fmt::Debug for TopicFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&*self.0, f)
     }
 }
 
