@@ -125,10 +125,6 @@ impl Batch {
         self.entries.len()
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
     /// The encoded batch.
     pub fn body(&self) -> &Bytes {
         &self.body
@@ -307,10 +303,6 @@ impl BatchBuilder {
 
     pub fn len(&self) -> usize {
         self.entries.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
     }
 
     /// The encoded size so far.

@@ -11,7 +11,7 @@ pub use ack::encode_ack;
 pub use connack::connack_v3_code;
 pub use publish::PublishHeader;
 
-use super::frame::{MAX_PACKET_SIZE, PacketType};
+use super::frame::PacketType;
 use super::writer::{put_packet, put_text_property, put_user_properties};
 use super::{EncodeError, Packet, UserProperty, properties::id};
 use crate::ProtocolVersion;
@@ -21,17 +21,11 @@ type Result<T> = std::result::Result<T, EncodeError>;
 /// The receiver's limits for a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EncodeLimits {
-    /// The receiver's Maximum Packet Size, or [`MAX_PACKET_SIZE`] if it has none.
+    /// The receiver's Maximum Packet Size, or `MAX_PACKET_SIZE` if it has none.
     pub maximum_packet_size: u32,
     /// The client's Request Problem Information. If it is `false`, only PUBLISH, CONNACK and
     /// DISCONNECT can contain a Reason String and User Properties (MQTT-3.1.2-29).
     pub problem_information: bool,
-}
-
-impl Default for EncodeLimits {
-    fn default() -> Self {
-        Self { maximum_packet_size: MAX_PACKET_SIZE, problem_information: true }
-    }
 }
 
 /// Selects which optional diagnostic properties are encoded.
