@@ -13,8 +13,6 @@ use tokio::time::Instant;
 /// Information about the peer from the TLS handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsPeer {
-    /// The server name that the peer requested (SNI).
-    pub server_name: Option<Box<str>>,
     /// The verified certificate chain in DER, beginning with the peer's own certificate. Empty if
     /// the peer sent none.
     pub chain: Vec<Vec<u8>>,

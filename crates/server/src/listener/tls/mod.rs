@@ -62,10 +62,7 @@ pub(super) async fn accept(
     let stream = poll_with_permit(accept, permits).await?;
     let session = stream.get_ref().1;
     let chain = session.peer_certificates().unwrap_or_default();
-    let peer = TlsPeer {
-        server_name: session.server_name().map(Box::from),
-        chain: tls.anchors.verified_chain(chain),
-    };
+    let peer = TlsPeer { chain: tls.anchors.verified_chain(chain) };
     let resumed = session.handshake_kind() == Some(HandshakeKind::Resumed);
     Ok((Tls(stream), peer, resumed))
 }

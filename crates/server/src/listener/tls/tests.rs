@@ -198,8 +198,7 @@ async fn the_certificate_matches_the_requested_name() {
         let (peer, kind) = handshake(server.clone(), &authority.client(None), name).await;
         assert_eq!(kind.is_some(), trusted, "{name}");
         if trusted {
-            let expected = TlsPeer { server_name: Some(name.into()), chain: Vec::new() };
-            assert_eq!(peer.unwrap(), expected);
+            assert_eq!(peer.unwrap(), TlsPeer { chain: Vec::new() });
         }
     }
 }
