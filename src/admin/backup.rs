@@ -31,7 +31,7 @@ const BUFFERED_CHUNKS: usize = 2;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The storage from which backups are made.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub enum BackupSource {
     Embedded(Backups),
     Cluster(ClusterBackups),

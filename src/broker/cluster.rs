@@ -18,7 +18,6 @@ use crate::config::Config;
 /// The maximum overhead of a Kafka record, in addition to the batch that it contains.
 const RECORD_OVERHEAD: usize = 64 * 1024;
 
-#[derive(Debug)]
 pub(super) struct Cluster {
     /// The publish log and the tables.
     kafka: Kafka,

@@ -61,12 +61,6 @@ impl Health {
     }
 }
 
-impl std::fmt::Debug for Health {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Health").field("listening", &self.listening).finish_non_exhaustive()
-    }
-}
-
 fn component(name: &'static str, problem: Option<String>) -> Component {
     match problem {
         None => Component::up(name),

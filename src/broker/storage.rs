@@ -39,7 +39,6 @@ pub(super) fn name(engine: EngineKind) -> &'static str {
 }
 
 /// The running storage engine.
-#[derive(Debug)]
 pub(super) enum StorageEngine {
     Embedded(Embedded),
     #[cfg(feature = "cluster")]

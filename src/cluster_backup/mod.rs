@@ -48,12 +48,6 @@ pub struct ClusterBackups {
     pub replica_lag: Duration,
 }
 
-impl std::fmt::Debug for ClusterBackups {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ClusterBackups")
-    }
-}
-
 impl ClusterBackups {
     /// Starts a backup, and returns the function that writes it, which blocks. Returns `None` if
     /// another backup is running on this node.

@@ -3,7 +3,6 @@
 //! The documentation of each trait is its complete contract. `sluice-storage-testing` has the
 //! contract tests that every engine must pass.
 
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -336,12 +335,6 @@ pub struct Resolver {
     pub resolve: Arc<Resolve>,
     /// Whether the function needs the previous value.
     pub needs_previous: bool,
-}
-
-impl fmt::Debug for Resolver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Resolver")
-    }
 }
 
 /// Tables of key-value rows.
@@ -697,12 +690,6 @@ pub trait DurableQueues: Send + Sync {
 
 fn unsupported() -> StorageError {
     StorageError::Rejected("this storage engine does not support integrations".into())
-}
-
-impl fmt::Debug for dyn DurableQueues {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DurableQueues")
-    }
 }
 
 /// A rate limit for the whole cluster (QUO-1).

@@ -75,12 +75,6 @@ pub struct Stores {
     pub changes: Arc<dyn sluice_storage::EventLog>,
 }
 
-impl std::fmt::Debug for Stores {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Stores")
-    }
-}
-
 /// Stores and loads events until `stop` is cancelled. Calls `on_client_events` with the client
 /// events from all nodes, each with its position in the event log: first with all stored ones, then
 /// with new ones.

@@ -40,12 +40,6 @@ pub(super) struct Hibernation {
     runtime: Handle,
 }
 
-impl std::fmt::Debug for Hibernation {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Hibernation").finish_non_exhaustive()
-    }
-}
-
 impl Hibernation {
     /// Starts the task that watches the sockets. It runs as long as the runtime, because
     /// connections outlive their listener during a shutdown.

@@ -60,14 +60,12 @@ pub struct BindError {
 }
 
 /// All enabled listeners. They are bound, but do not accept connections yet.
-#[derive(Debug)]
 pub struct Listeners {
     listeners: Vec<Listener>,
     certificates: Certificates,
     reload_period: Duration,
 }
 
-#[derive(Debug)]
 struct Listener {
     socket: ListeningSocket,
     limit: Arc<ListenerLimit>,

@@ -27,7 +27,6 @@ use crate::session::{IncomingConnection, Peer, Sessions};
 static REJECTED: Throttle = Throttle::every(Duration::from_secs(10));
 
 /// The settings of one listener, and the state that its connections share.
-#[derive(Debug)]
 pub(super) struct ListenerContext {
     pub(super) kind: ListenerKind,
     pub(super) limits: Arc<ConnectionLimits>,
@@ -117,7 +116,6 @@ impl Rejected {
 }
 
 /// A connection that has no session yet.
-#[derive(Debug)]
 pub(super) struct PendingConnection {
     context: Arc<ListenerContext>,
     peer: Peer,

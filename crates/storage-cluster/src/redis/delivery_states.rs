@@ -3,7 +3,6 @@
 //! The messages themselves are in Kafka. Each client has one small value in Redis. A Lua script
 //! ensures that only the session's newest connection can change it.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,12 +31,6 @@ pub(crate) struct SessionRef {
 #[derive(Clone)]
 pub struct DeliveryStateStore {
     shards: Arc<Shards>,
-}
-
-impl fmt::Debug for DeliveryStateStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DeliveryStateStore")
-    }
 }
 
 impl DeliveryStateStore {

@@ -24,7 +24,6 @@ mod sentinel;
 mod shards;
 mod shared_keys;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,12 +55,6 @@ pub(crate) use self::export::RedisExport;
 pub struct Redis {
     shards: Arc<Shards>,
     queues: Arc<RedisQueues>,
-}
-
-impl fmt::Debug for Redis {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Redis")
-    }
 }
 
 impl Redis {

@@ -20,12 +20,6 @@ pub struct ClusterBackupWriter<'a> {
     kind: BlockKind,
 }
 
-impl std::fmt::Debug for ClusterBackupWriter<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ClusterBackupWriter")
-    }
-}
-
 impl<'a> ClusterBackupWriter<'a> {
     pub fn start(out: &'a mut dyn Write) -> Result<Self, BackupError> {
         let format = DataFormat::current();

@@ -56,12 +56,6 @@ pub struct Backup {
     source: Backups,
 }
 
-impl std::fmt::Debug for Backup {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Backup").field("info", &self.info).finish_non_exhaustive()
-    }
-}
-
 impl Backups {
     /// `folder` is the data folder.
     pub(super) fn new(checkpointer: Arc<Checkpointer>, folder: &Path) -> Self {

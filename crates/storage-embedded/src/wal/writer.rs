@@ -108,12 +108,6 @@ pub(super) struct Writer {
     staging: Staging,
 }
 
-impl std::fmt::Debug for Writer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Writer").field("active", &self.active).finish_non_exhaustive()
-    }
-}
-
 impl Writer {
     /// Creates a writer that appends to the segment `prepared`, which must be empty.
     pub(super) fn new(

@@ -19,7 +19,6 @@ mod producer;
 mod record;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -60,12 +59,6 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ApplicationLogs {
     inner: Arc<Inner>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-}
-
-impl fmt::Debug for ApplicationLogs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ApplicationLogs")
-    }
 }
 
 struct Inner {
