@@ -1,6 +1,7 @@
 //! Strings that contain expressions, such as `devices/${levels[1]}`.
 
 use serde_json::Value;
+use sluice_outbound::percent_encode;
 
 use crate::expression::{Expression, View};
 
@@ -95,8 +96,8 @@ impl Escape {
             (Escape::Url, Value::String(value)) if value.is_empty() && !text.contains('?') => {
                 return Err("a value in the path of the URL is empty".into());
             }
-            (Escape::Url, Value::String(value)) => percent_encode(value, text),
-            (Escape::Url, other) => percent_encode(&other.to_string(), text),
+            (Escape::Url, Value::String(value)) => text.push_str(&percent_encode(value)),
+            (Escape::Url, other) => text.push_str(&percent_encode(&other.to_string())),
             (Escape::No, Value::Null) => {}
             (Escape::No, Value::String(value)) => text.push_str(value),
             (Escape::Json, Value::String(_)) => {
@@ -106,15 +107,5 @@ impl Escape {
             (Escape::No | Escape::Json, other) => text.push_str(&other.to_string()),
         }
         Ok(())
-    }
-}
-
-fn percent_encode(value: &str, text: &mut String) {
-    for byte in value.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            text.push_str(&format!("%{byte:02X}"));
-        }
     }
 }

@@ -220,6 +220,19 @@ pub fn split_url(url: &str) -> (&str, String) {
     (&url[..at], format!("{slash}{path}"))
 }
 
+/// Escapes a value for the path or the query of a URL.
+pub fn percent_encode(value: &str) -> String {
+    let mut text = String::new();
+    for byte in value.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            text.push(char::from(byte));
+        } else {
+            text.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,9 @@ mod http;
 mod tls;
 
 pub use connect::{ConnectError, Connection, Endpoint};
-pub use http::{HttpClient, HttpClientConfig, HttpResponse, RequestError, split_url};
+pub use http::{
+    HttpClient, HttpClientConfig, HttpResponse, RequestError, percent_encode, split_url,
+};
 pub use tls::{Pem, TlsConfig};
 
 /// A setting of an outbound connection is invalid. Each variant contains the reason.

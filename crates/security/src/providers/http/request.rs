@@ -4,7 +4,7 @@
 use hyper::Method;
 use hyper::header::HeaderValue;
 use serde_json::json;
-use sluice_outbound::split_url;
+use sluice_outbound::{percent_encode, split_url};
 
 use super::HttpConfig;
 use crate::identity::ConnectAttempt;
@@ -118,18 +118,6 @@ impl Encoding {
             }
         }
     }
-}
-
-fn percent_encode(value: &str) -> String {
-    let mut text = String::new();
-    for byte in value.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            text.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    text
 }
 
 #[cfg(test)]
