@@ -1,10 +1,13 @@
 //! APPLICATION clients that move to another node, or whose node fails (APP-1, APP-2).
 
+use std::time::Duration;
+
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::{Offset, TopicPartitionList};
 use serde_json::json;
-use sluice_storage_cluster::{ApplicationLogs, KafkaConfig, KafkaSettings};
 
 use crate::operator::{Operator, PASSWORD};
 use crate::services::services;
@@ -122,16 +125,32 @@ fn a_backlog_survives_the_node_that_appended_it() {
     assert_eq!(got, (first..200).collect::<Vec<_>>());
 }
 
-/// The topics of APPLICATION sessions, with the offsets that the consumer group has committed.
-fn committed_offsets(prefix: &str) -> Vec<(String, u64)> {
-    let servers = services().expect("the services are running").kafka().to_owned();
-    let prefix = prefix.to_owned();
-    ApplicationLogs::committed_offsets(&KafkaSettings::new(KafkaConfig {
-        servers,
-        prefix,
-        ..Default::default()
-    }))
-    .unwrap()
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A client with the consumer group of APPLICATION sessions. It does not join the group.
+fn group_client(servers: &str, prefix: &str) -> BaseConsumer {
+    ClientConfig::new()
+        .set("bootstrap.servers", servers)
+        .set("group.id", format!("{prefix}application-persisted-msg-consumer-group"))
+        .set("enable.auto.commit", "false")
+        .create()
+        .unwrap()
+}
+
+/// The topics of APPLICATION sessions.
+pub(crate) fn application_topics(servers: &str, prefix: &str) -> Vec<String> {
+    let metadata = group_client(servers, prefix).fetch_metadata(None, KAFKA_TIMEOUT).unwrap();
+    let start = format!("{prefix}tbmq.msg.app.");
+    let names = metadata.topics().iter().map(|topic| topic.name().to_owned());
+    names.filter(|name| name.starts_with(&start)).collect()
+}
+
+/// The offset that the consumer group has committed, or `None` if Kafka does not return one.
+fn committed_offset(servers: &str, prefix: &str, topic: &str) -> Option<Offset> {
+    let mut list = TopicPartitionList::new();
+    list.add_partition(topic, 0);
+    let committed = group_client(servers, prefix).committed_offsets(list, KAFKA_TIMEOUT).ok()?;
+    committed.find_partition(topic, 0).map(|partition| partition.offset())
 }
 
 /// APP-1, APP-2: tools that monitor Kafka consumer lag can see the committed position. The topic is
@@ -139,6 +158,7 @@ fn committed_offsets(prefix: &str) -> Vec<(String, u64)> {
 #[test]
 fn the_position_of_an_application_client_is_committed_to_kafka() {
     let Some(nodes) = nodes("ag.") else { return };
+    let kafka = services().expect("the services are running").kafka();
     let mut client = Client::connect(&nodes[0], &app());
     client.subscribe("t", 1);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
@@ -149,15 +169,15 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
     client.ping();
     client.disconnect();
     nodes[0].eventually("the position is committed", |_| {
-        let groups = committed_offsets("ag.");
-        let [(name, committed)] = groups.as_slice() else { panic!("one topic: {groups:?}") };
+        let topics = application_topics(kafka, "ag.");
+        let [name] = topics.as_slice() else { panic!("one topic: {topics:?}") };
         // The client id contains a slash, so the topic name uses its hash.
         assert_eq!(name.split('.').nth(4).map(str::len), Some(64), "{name}");
-        *committed == 30
+        committed_offset(kafka, "ag.", name) == Some(Offset::Offset(30))
     });
     Client::connect(&nodes[1], &Connect::v5("mover/1").user("app")).disconnect();
     nodes[0].eventually("the topic is deleted with its session", |_| {
-        committed_offsets("ag.").is_empty()
+        application_topics(kafka, "ag.").is_empty()
     });
 }
 
@@ -166,6 +186,7 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
 #[test]
 fn topics_of_ended_sessions_are_deleted() {
     let Some(nodes) = nodes("orphans.") else { return };
+    let kafka = services().expect("the services are running").kafka();
     let mut offline = Client::connect(&nodes[0], &app());
     offline.subscribe("t", 1);
     offline.disconnect();
@@ -178,13 +199,10 @@ fn topics_of_ended_sessions_are_deleted() {
     let digest = "0123456789abcdef".repeat(2);
     let orphans = [app("plain.1"), app("ghost.5"), app(&format!("shared.g-t-{digest}.7"))];
     let others = [app("ghost"), app("shared.5"), app("shared.a.b")];
-    let session_topics: Vec<String> =
-        committed_offsets("orphans.").into_iter().map(|(name, _)| name).collect();
+    let session_topics = application_topics(kafka, "orphans.");
     assert_eq!(session_topics.len(), 2);
-    let admin: AdminClient<DefaultClientContext> = ClientConfig::new()
-        .set("bootstrap.servers", services().expect("the services are running").kafka())
-        .create()
-        .unwrap();
+    let admin: AdminClient<DefaultClientContext> =
+        ClientConfig::new().set("bootstrap.servers", kafka).create().unwrap();
     let new_topic = |name| NewTopic::new(name, 1, TopicReplication::Fixed(1));
     let topics: Vec<NewTopic<'_>> =
         orphans.iter().chain(&others).map(|name| new_topic(name.as_str())).collect();
@@ -202,8 +220,7 @@ fn topics_of_ended_sessions_are_deleted() {
     });
     assert!(removed.iter().all(|topic| orphans.contains(topic)), "{removed:?}");
     nodes[0].eventually("Kafka has deleted the topics", |_| {
-        let mut left: Vec<String> =
-            committed_offsets("orphans.").into_iter().map(|(name, _)| name).collect();
+        let mut left = application_topics(kafka, "orphans.");
         let mut wanted: Vec<String> = session_topics.iter().chain(&others).cloned().collect();
         left.sort_unstable();
         wanted.sort_unstable();

@@ -7,8 +7,8 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
 use rustix::process::Signal;
 use serde_json::json;
-use sluice_storage_cluster::{ApplicationLogs, KafkaConfig, KafkaSettings};
 
+use crate::application_nodes::application_topics;
 use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
@@ -147,14 +147,6 @@ fn a_shutdown_does_not_wait_for_kafka() {
     // The exit status may report unwritten data.
     broker.await_exit();
     services.control("cont", "kafka1");
-}
-
-/// The topics of APPLICATION clients.
-fn application_topics(servers: &str, prefix: &str) -> Vec<String> {
-    let (servers, prefix) = (servers.to_owned(), prefix.to_owned());
-    let config = KafkaConfig { servers, prefix, ..KafkaConfig::default() };
-    let group = ApplicationLogs::committed_offsets(&KafkaSettings::new(config)).unwrap();
-    group.into_iter().map(|(topic, _)| topic).collect()
 }
 
 /// Changes the maximum record size of a topic.

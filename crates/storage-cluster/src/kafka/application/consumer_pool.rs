@@ -146,20 +146,6 @@ impl ConsumerPool {
         Ok(metadata.topics().iter().map(|topic| topic.name().to_owned()).collect())
     }
 
-    /// Lists the topics with this prefix, and the offsets that the consumer group has committed.
-    pub(super) fn committed_offsets(
-        &self,
-        prefix: &str,
-    ) -> Result<Vec<(String, u64)>, StorageError> {
-        let topics = self.topics()?.into_iter().filter(|topic| topic.starts_with(prefix));
-        Ok(topics
-            .map(|topic| {
-                let offset = self.committed(&topic) - 1;
-                (topic, offset)
-            })
-            .collect())
-    }
-
     /// Commits a client's position to the consumer group, for lag monitoring tools. Does not wait.
     pub(super) fn commit(&self, topic: &str, acked_below: u64) {
         let list = partition_at(topic, acked_below);

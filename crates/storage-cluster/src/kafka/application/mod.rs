@@ -108,14 +108,6 @@ impl ApplicationLogs {
         Ok(Self { inner, threads: Mutex::new(threads) })
     }
 
-    /// The topics of APPLICATION clients with the offsets that the consumer group has committed, as
-    /// Kafka's tools show them. Blocks.
-    pub fn committed_offsets(settings: &KafkaSettings) -> Result<Vec<(String, u64)>, StorageError> {
-        let topic = settings.topic_name(&settings.config.topics.application);
-        let consumers = ConsumerPool::new(settings, &Arc::default())?;
-        consumers.committed_offsets(&format!("{topic}."))
-    }
-
     /// Access to the topics, to delete those of ended sessions.
     pub fn topics(&self) -> Arc<dyn ApplicationTopics> {
         Arc::new(KafkaApplicationTopics(Arc::clone(&self.inner)))
