@@ -78,7 +78,9 @@ fn the_defaults_apply_without_a_file_or_environment_variables() {
 fn tls_to_kafka_requires_the_cargo_feature() {
     let key = "TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG";
     let cluster = ("STORAGE_TYPE", "cluster");
-    for pair in ["security.protocol:SASL_SSL", "sasl.mechanism:SCRAM-SHA-256"] {
+    for pair in
+        ["security.protocol:SASL_SSL", "sasl.mechanism:SCRAM-SHA-256", "sasl.mechanism:OAUTHBEARER"]
+    {
         assert_error("", &[cluster, (key, pair)], &[pair, "--features kafka-tls"]);
         valid("", &[(key, pair)]);
     }
@@ -315,6 +317,20 @@ fn rate_limit_keys_are_read_with_and_without_the_mqtt_prefix() {
         &[],
         &["mqtt.rate-limits.total.enabled", "also as rate-limits.total.enabled"],
     );
+}
+
+#[test]
+fn a_key_that_is_given_twice_does_not_hide_other_errors() {
+    let yaml = "server.port: 1\nserver: {port: 2, bogus: 3}\n";
+    let loaded = schema().load_text(Some("sluice.yml".as_ref()), yaml, &Env::new()).unwrap();
+    let [twice, unknown] = loaded.errors.as_slice() else { panic!("{:?}", loaded.errors) };
+    assert_eq!(twice, "server.port: given twice");
+    assert!(unknown.starts_with("server.bogus: unknown key"), "{unknown}");
+}
+
+#[test]
+fn an_empty_section_can_be_given_twice() {
+    valid("listener.tcp:\nlistener:\n  tcp:\n", &[]);
 }
 
 /// APP-3, SHR-4

@@ -145,7 +145,8 @@ pub(crate) fn application_topics(servers: &str, prefix: &str) -> Vec<String> {
     names.filter(|name| name.starts_with(&start)).collect()
 }
 
-/// The offset that the consumer group has committed, or `None` if Kafka does not return one.
+/// The offset that the consumer group has committed, or `None` if the request fails. This happens
+/// until Kafka has chosen a coordinator for the group.
 fn committed_offset(servers: &str, prefix: &str, topic: &str) -> Option<Offset> {
     let mut list = TopicPartitionList::new();
     list.add_partition(topic, 0);

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
-use sluice_storage_media::{Disk, DiskFile};
-use sluice_storage_testing::media::{MemoryDatabase, SimDisk};
+use sluice_storage_io::{Disk, DiskFile};
+use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::Notify;
 

@@ -1,20 +1,22 @@
-//! Resolves the raw value of every setting. The `config` crate merges the built-in defaults and the
-//! file; then the placeholders in the result are replaced with environment variables.
+//! Resolves the raw value of every setting. The configuration file takes precedence over the
+//! environment, and the environment over the default.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use config::{Config, File, Format, Source, Value, ValueKind};
+use config::{Config, ConfigError};
 
 use super::environment::{Env, TYPO_DISTANCE, hint, misspelled, nearest};
 use super::placeholders::{resolve, variables};
 use super::setting::{Origin, Setting, redact};
 use super::tbmq_compat;
-use super::yaml::{Entries, Yaml};
+use super::yaml::{self, Entry};
 
 const BUILT_IN: &str = include_str!("../../../config/sluice.yml");
-const VALID_DEFAULTS: &str = "the built-in defaults are valid";
+
+/// The text of each setting that the defaults or the file contain, with its placeholders.
+type Layer = BTreeMap<String, String>;
 
 /// Declares which settings exist, with their defaults and their documentation.
 pub struct Schema {
@@ -73,43 +75,48 @@ impl Schema {
         text: &str,
         env: &Env,
     ) -> Result<Settings, ConfigErrors> {
-        let built_in: Vec<_> =
-            self.documents.iter().map(|yaml| File::from_str(yaml, Yaml)).collect();
-        let defaults: Entries =
-            built_in.iter().flat_map(|yaml| yaml.collect().expect(VALID_DEFAULTS)).collect();
-        let parse = |path| Yaml.parse(None, text).map_err(|error| file_error(path, error));
-        let entries = file.map_or(Ok(Entries::new()), parse)?;
-        let texts = defaults.values().chain(entries.values()).map(text_of);
-        let errors = misspelled(env, &texts.flat_map(variables).collect());
+        let defaults = self.defaults();
+        let parse = |path| yaml::entries(text).map_err(|error| file_error(path, error));
+        let entries = file.map_or(Ok(Vec::new()), parse)?;
+        let texts = defaults.values().chain(entries.iter().filter_map(|(_, text)| text.as_ref()));
+        let errors = misspelled(env, &texts.flat_map(|text| variables(text)).collect());
 
         let mut settings = Settings { errors, ..Settings::default() };
-        let overrides = file.map(|path| settings.check(path, entries, &defaults, env));
-        let overrides = overrides.unwrap_or_default();
-        let mut layers = Config::builder().add_source(built_in);
-        for (key, text) in &overrides {
-            layers = layers.set_override(key, text.as_str()).expect("known keys are valid paths");
-        }
-        let merged = layers.build().expect(VALID_DEFAULTS);
-
-        for (key, default) in &defaults {
-            let path = file.filter(|_| overrides.contains_key(key));
+        let overrides = match file {
+            Some(path) => settings.keep_known_keys(path, entries, &defaults, env),
+            None => Layer::new(),
+        };
+        let internal_error = |error: ConfigError| ConfigErrors(vec![error.to_string()]);
+        let merged = merge(&defaults, &overrides).map_err(internal_error)?;
+        for (key, default) in defaults {
+            let path = file.filter(|_| overrides.contains_key(&key));
             let setting = Setting {
-                text: merged.get_string(key).expect("every setting has a default"),
+                text: merged.get_string(&key).map_err(internal_error)?,
                 origin: path.map_or(Origin::Default, |path| Origin::File(path.to_owned())),
-                default: resolve(text_of(default), &Env::new()).expect(VALID_DEFAULTS).text,
+                default: resolve(&default, &Env::new()).expect("the defaults are valid").text,
             };
-            settings.by_key.insert(key.clone(), setting);
+            settings.by_key.insert(key, setting);
         }
         settings.resolve(env);
         Ok(settings)
     }
+
+    fn defaults(&self) -> Layer {
+        let parse = |yaml: &&str| yaml::entries(yaml).expect("the defaults are valid");
+        let entries = self.documents.iter().flat_map(parse);
+        entries.map(|(key, text)| (key, text.unwrap_or_default())).collect()
+    }
 }
 
-fn text_of(value: &Value) -> &str {
-    match &value.kind {
-        ValueKind::String(text) => text,
-        _ => "",
+fn merge(defaults: &Layer, overrides: &Layer) -> Result<Config, ConfigError> {
+    let mut layers = Config::builder();
+    for (key, text) in defaults {
+        layers = layers.set_default(key, text.as_str())?;
     }
+    for (key, text) in overrides {
+        layers = layers.set_override(key, text.as_str())?;
+    }
+    layers.build()
 }
 
 fn file_error(path: &Path, error: impl fmt::Display) -> ConfigErrors {
@@ -118,33 +125,33 @@ fn file_error(path: &Path, error: impl fmt::Display) -> ConfigErrors {
 
 impl Settings {
     /// Returns the entries of the file at `path` that are settings, and reports the others.
-    fn check(
+    fn keep_known_keys(
         &mut self,
         path: &Path,
-        entries: Entries,
-        defaults: &Entries,
+        entries: Vec<Entry>,
+        defaults: &Layer,
         env: &Env,
-    ) -> BTreeMap<String, String> {
-        let mut known = BTreeMap::new();
+    ) -> Layer {
+        let mut overrides = Layer::new();
         let mut names_by_key: BTreeMap<String, String> = BTreeMap::new();
         let mut unused = Vec::new();
-        for (name, value) in entries {
+        for (name, text) in entries {
             // TBMQ's documentation uses both `rate-limits` and `mqtt.rate-limits` for this section.
             let needs_prefix = name.starts_with("rate-limits.");
             let key = if needs_prefix { format!("mqtt.{name}") } else { name.clone() };
             let section = format!("{key}.");
-            let key_below = defaults.keys().filter(|key| key.starts_with(&section)).min();
+            let key_below = defaults.keys().find(|known| known.starts_with(&section));
             // A section whose keys are all commented out looks like a key without a value.
-            let is_section = key_below.is_some() || tbmq_compat::is_unused(&key);
-            if is_section && value.kind == ValueKind::Nil {
+            if text.is_none() && (key_below.is_some() || tbmq_compat::is_unused(&key)) {
                 continue;
             }
+            let text = text.unwrap_or_default();
             if let Some(earlier) = names_by_key.insert(key.clone(), name.clone()) {
-                self.errors.push(format!("{name}: given twice, also as {earlier}"));
+                let other_name = (earlier != name).then(|| format!(", also as {earlier}"));
+                self.errors.push(format!("{name}: given twice{}", other_name.unwrap_or_default()));
             } else if let Some(default) = defaults.get(&key) {
-                let text = text_of(&value);
-                self.warnings.extend(ignored_variable(&key, text_of(default), text, path, env));
-                known.insert(key, text.to_owned());
+                self.warnings.extend(ignored_variable(&key, default, &text, path, env));
+                overrides.insert(key, text);
             } else {
                 let (distance, nearest) = nearest(&key, defaults.keys().map(String::as_str));
                 if distance > TYPO_DISTANCE && tbmq_compat::is_unused(&key) {
@@ -159,7 +166,7 @@ impl Settings {
             }
         }
         self.warnings.extend(tbmq_compat::warning(&unused));
-        known
+        overrides
     }
 
     /// Replaces the placeholders in all settings.

@@ -1,56 +1,34 @@
-//! YAML for the `config` crate, with every value as a string.
-//!
-//! The crate's own YAML format would read `password: 0123456` as the number 123456, and would accept
-//! a key that is set twice.
+//! Reads a YAML document as a list of dotted keys and strings. The YAML format of the `config` crate
+//! would read `password: 0123456` as the number 123456.
 
-use std::error::Error;
-
-use config::{FileStoredFormat, Format, Map};
 use serde_yaml_ng::Value;
 
-/// Values by dotted key. A key without a value has the kind `Nil`. The items of a YAML list are
-/// joined with commas.
-pub(super) type Entries = Map<String, config::Value>;
+/// A dotted key and its text: `None` if the key has no value. The items of a YAML list are joined
+/// with commas.
+pub(super) type Entry = (String, Option<String>);
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Yaml;
-
-impl Format for Yaml {
-    fn parse(
-        &self,
-        _origin: Option<&String>,
-        yaml: &str,
-    ) -> Result<Entries, Box<dyn Error + Send + Sync>> {
-        // The parser counts a byte order mark as indentation of the first key.
-        let root: Value = serde_yaml_ng::from_str(yaml.trim_start_matches('\u{feff}'))?;
-        let mut entries = Entries::new();
-        match root {
-            Value::Null => {}
-            Value::Mapping(_) => flatten("", root, &mut entries)?,
-            _ => return Err("expected keys with values, like `server: ...`".into()),
-        }
-        Ok(entries)
+pub(super) fn entries(yaml: &str) -> Result<Vec<Entry>, String> {
+    // The parser counts a byte order mark as indentation of the first key.
+    let yaml = yaml.trim_start_matches('\u{feff}');
+    let root: Value = serde_yaml_ng::from_str(yaml).map_err(|error| error.to_string())?;
+    let mut entries = Vec::new();
+    match root {
+        Value::Null => {}
+        Value::Mapping(_) => flatten("", root, &mut entries),
+        _ => return Err("expected keys with values, like `server: ...`".into()),
     }
+    Ok(entries)
 }
 
-impl FileStoredFormat for Yaml {
-    fn file_extensions(&self) -> &'static [&'static str] {
-        &["yml", "yaml"]
-    }
-}
-
-fn flatten(key: &str, value: Value, entries: &mut Entries) -> Result<(), String> {
+fn flatten(key: &str, value: Value, entries: &mut Vec<Entry>) {
     let Value::Mapping(section) = value else {
-        return match entries.insert(key.to_owned(), text(value).into()) {
-            Some(_) => Err(format!("{key} is given twice")),
-            None => Ok(()),
-        };
+        return entries.push((key.to_owned(), text(value)));
     };
-    section.into_iter().try_for_each(|(name, value)| {
+    for (name, value) in section {
         let name = text(name).unwrap_or_default();
         let key = if key.is_empty() { name } else { format!("{key}.{name}") };
-        flatten(&key, value, entries)
-    })
+        flatten(&key, value, entries);
+    }
 }
 
 fn text(value: Value) -> Option<String> {
@@ -71,16 +49,6 @@ fn text(value: Value) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn entries(yaml: &str) -> Result<Vec<(String, Option<String>)>, String> {
-        let entries = Yaml.parse(None, yaml).map_err(|error| error.to_string())?;
-        Ok(entries.into_iter().map(|(key, value)| (key, value.into_string().ok())).collect())
-    }
-
-    #[test]
-    fn leading_zeros_are_kept() {
-        assert_eq!(entries("a: 0123456"), Ok(vec![("a".into(), Some("0123456".into()))]));
-    }
-
     #[test]
     fn keys_are_joined_with_dots() {
         let yaml = "a:\n  b: 5\n  c.d: true\n  e:\n  f: [x, 1]\n'7': \"${X:y}\"\n";
@@ -90,6 +58,11 @@ mod tests {
             assert!(entries.contains(&(key.into(), Some(text.into()))), "{key}: {entries:?}");
         }
         assert!(entries.contains(&("a.e".into(), None)));
+    }
+
+    #[test]
+    fn leading_zeros_are_kept() {
+        assert_eq!(entries("a: 0123456"), Ok(vec![("a".into(), Some("0123456".into()))]));
     }
 
     #[test]
@@ -107,7 +80,6 @@ mod tests {
     fn a_document_that_is_not_a_valid_mapping_is_rejected() {
         assert!(entries("a: [1").is_err());
         assert!(entries("a: 1\na: 2").is_err(), "duplicate key");
-        assert_eq!(entries("a.b: 1\na:\n  b: 2"), Err("a.b is given twice".into()));
         assert!(entries("just words").is_err());
         assert!(entries("- 1").is_err());
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{QueueKey, StorageError, Table};
-use sluice_storage_media::{Database, Space, WriteBatch};
+use sluice_storage_io::{Database, Space, WriteBatch};
 use sluice_telemetry::clock::expiry_ms;
 use sluice_telemetry::metrics;
 use tokio::sync::Notify;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{Batch, MessageRef, QueuedMessage, StorageError};
-use sluice_storage_media::{Database, Space};
+use sluice_storage_io::{Database, Space};
 
 use super::chunks::{Entry, MessageLocation, PageSources, visit_chunk};
 use super::records::{entry_key, entry_seq};

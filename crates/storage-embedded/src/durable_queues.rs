@@ -9,7 +9,7 @@ use sluice_storage::{
     IntegrationProgress, LogBatch, PacketIdRange, Page, QueueAppend, QueueKey, QueuePointer,
     QueueState, QueuedMessage, RetentionLimits, StorageError, pending_append,
 };
-use sluice_storage_media::Database;
+use sluice_storage_io::Database;
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
 

@@ -12,7 +12,7 @@ use fjall::config::PinningPolicy;
 use fjall::{AbstractTree, Keyspace, KeyspaceCreateOptions, PersistMode, Readable};
 use parking_lot::RwLock;
 use sluice_storage::{StorageError, Table};
-use sluice_storage_media::{Database, Rows, Space, Visit, Write, WriteBatch};
+use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 use tokio::time::Instant;
 
 use super::torn_journal;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use sluice_storage::{Batch, BatchBuilder, MessageRef, StorageError};
-use sluice_storage_media::{Database, Space};
+use sluice_storage_io::{Database, Space};
 
 use super::format::{new_record, open_record};
 

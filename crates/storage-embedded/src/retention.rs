@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 
 use ahash::AHashSet;
 use sluice_storage::{MessageRef, StorageError};
-use sluice_storage_media::{Space, WriteBatch};
+use sluice_storage_io::{Space, WriteBatch};
 
 use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{LocalBucket, Position, StorageError, Stores};
-use sluice_storage_media::{Database, Disk, Space, WriteBatch};
+use sluice_storage_io::{Database, Disk, Space, WriteBatch};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

@@ -54,7 +54,8 @@ impl Drop for StartupProgress {
 impl Shared {
     fn report(&self) {
         let started = Instant::now();
-        let (mut step, mut next) = (self.step.lock(), FIRST_LOG_AFTER);
+        let mut step = self.step.lock();
+        let mut next = FIRST_LOG_AFTER;
         while let Some(name) = *step {
             let left = next.saturating_sub(started.elapsed());
             if !left.is_zero() {

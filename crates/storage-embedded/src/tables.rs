@@ -12,7 +12,7 @@ use sluice_storage::{
     AppendOutcome, AppendSink, Durability, Position, Row, StorageError, Table, TableObserver,
     TableStore,
 };
-use sluice_storage_media::{Database, Space, WriteBatch};
+use sluice_storage_io::{Database, Space, WriteBatch};
 
 use super::format::rows_frame;
 use super::records::{read_row, row_record};

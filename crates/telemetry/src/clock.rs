@@ -4,28 +4,22 @@
 //! can follow Tokio's clock, which can be paused.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use parking_lot::RwLock;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::time::Instant;
 
-/// When `follow_tokio` was last called. This is only read if `FOLLOWS_TOKIO` is set, so that
-/// production code needs only one relaxed load.
-static START: RwLock<Option<Instant>> = RwLock::new(None);
-static FOLLOWS_TOKIO: AtomicBool = AtomicBool::new(false);
-/// The time that [`wall_ms`] returns right after a call of `follow_tokio`.
-const START_MS: u64 = 1_700_000_000_000;
+#[cfg(feature = "test-util")]
+pub use simulated::follow_tokio;
+
 /// How far [`expiry_ms`] may be ahead of [`steady_ms`]. Set by [`accept_forward_jump`].
 static EXPIRY_FORWARD_MS: AtomicI64 = AtomicI64::new(0);
 
 /// Milliseconds since 1970-01-01 UTC.
 pub fn wall_ms() -> u64 {
-    if FOLLOWS_TOKIO.load(Ordering::Relaxed)
-        && let Some(start) = *START.read()
-    {
-        return START_MS + start.elapsed().as_millis() as u64;
+    #[cfg(feature = "test-util")]
+    if let Some(now_ms) = simulated::now_ms() {
+        return now_ms;
     }
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
@@ -34,8 +28,9 @@ pub fn wall_ms() -> u64 {
 /// while the machine is suspended.
 pub fn steady_ms() -> u64 {
     static BOOTED_MS: OnceLock<u64> = OnceLock::new();
-    if FOLLOWS_TOKIO.load(Ordering::Relaxed) {
-        return wall_ms();
+    #[cfg(feature = "test-util")]
+    if let Some(now_ms) = simulated::now_ms() {
+        return now_ms;
     }
     let since_boot = clock_gettime(ClockId::Monotonic);
     let since_boot_ms = since_boot.tv_sec as u64 * 1000 + since_boot.tv_nsec as u64 / 1_000_000;
@@ -74,10 +69,23 @@ pub fn accept_forward_jump(forward_ms: i64) {
     EXPIRY_FORWARD_MS.store(forward_ms, Ordering::Relaxed);
 }
 
-/// From now on, the wall clock follows Tokio's clock, starting at a fixed time. Each call starts
-/// again at this time, so that repeated simulations see the same times.
 #[cfg(feature = "test-util")]
-pub fn follow_tokio() {
-    *START.write() = Some(Instant::now());
-    FOLLOWS_TOKIO.store(true, Ordering::Relaxed);
+mod simulated {
+    use parking_lot::RwLock;
+    use tokio::time::Instant;
+
+    /// When [`follow_tokio`] was last called.
+    static START: RwLock<Option<Instant>> = RwLock::new(None);
+    /// The time right after that call.
+    const START_MS: u64 = 1_700_000_000_000;
+
+    /// From now on, the wall clock follows Tokio's clock, starting at a fixed time. Each call starts
+    /// again at this time, so that repeated simulations see the same times.
+    pub fn follow_tokio() {
+        *START.write() = Some(Instant::now());
+    }
+
+    pub(super) fn now_ms() -> Option<u64> {
+        START.read().map(|start| START_MS + start.elapsed().as_millis() as u64)
+    }
 }

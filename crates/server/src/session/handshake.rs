@@ -259,7 +259,8 @@ fn check_early_packets(
     connect: &Connect,
     max_bytes: u32,
 ) -> Result<(), ReasonCode> {
-    let (mut rest, mut packets) = (buffer.unread(), 0);
+    let mut rest = buffer.unread();
+    let mut packets = 0;
     let length = |rest| codec::frame_length(rest, Some(connect.version), Side::Client, max_bytes);
     // A malformed packet ends the connection later, when it is decoded.
     while let Ok(Some(frame)) = length(rest)

@@ -31,7 +31,6 @@ use sluice_mqtt::ClientId;
 use sluice_storage::{
     DropStats, DurableQueues, EventLog, NodeReports, QueueKey, StorageError, TokenBucket,
 };
-use sluice_telemetry::task;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -69,7 +68,7 @@ impl Redis {
     pub fn start(settings: RedisSettings) -> Self {
         let shards = Arc::new(Shards::new(settings));
         shards.masters().iter().for_each(|shard| shards.start_pipelines(shard));
-        shards.add_task(task::spawn("redis monitor", monitor(Arc::clone(&shards))));
+        shards.spawn("redis monitor", monitor(Arc::clone(&shards)));
         let appender = Appender::new(Arc::clone(&shards));
         let queues = Arc::new(RedisQueues { shards: Arc::clone(&shards), appender });
         Self { shards, queues }

@@ -13,8 +13,8 @@ use parking_lot::{Mutex, RwLock};
 use redis::{Pipeline, Value};
 use sluice_storage::StorageError;
 use sluice_telemetry::task;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::connection::{MasterConnection, Term, connect, refused, unavailable};
 use super::health::RedisHealth;
@@ -101,8 +101,7 @@ pub(super) struct Shards {
     last_refresh: tokio::sync::Mutex<Option<Instant>>,
     pub(super) open_queues: OpenQueues,
     pub(super) health: RedisHealth,
-    /// The background tasks. `None` after [`Self::stop`].
-    tasks: Mutex<Option<Vec<JoinHandle<()>>>>,
+    stopped: CancellationToken,
 }
 
 impl Shard {
@@ -166,7 +165,7 @@ impl Shards {
             last_refresh: tokio::sync::Mutex::default(),
             open_queues: OpenQueues::default(),
             health: RedisHealth::new(settings.replica_lag),
-            tasks: Mutex::new(Some(Vec::new())),
+            stopped: CancellationToken::new(),
             settings,
         }
     }
@@ -175,20 +174,17 @@ impl Shards {
     pub(super) fn start_pipelines(self: &Arc<Self>, shard: &Arc<Shard>) {
         for purpose in [Purpose::Session, Purpose::Durable] {
             let run = run_pipeline(Arc::clone(self), Arc::clone(shard), purpose);
-            self.add_task(task::spawn("redis pipeline", run));
+            self.spawn("redis pipeline", run);
         }
     }
 
-    /// Adds a task that is aborted by [`Self::stop`].
-    pub(super) fn add_task(&self, task: JoinHandle<()>) {
-        match self.tasks.lock().as_mut() {
-            Some(tasks) => tasks.push(task),
-            None => task.abort(),
-        }
+    /// Starts a task that runs until [`Self::stop`] is called.
+    pub(super) fn spawn(&self, name: &'static str, run: impl Future<Output = ()> + Send + 'static) {
+        task::spawn(name, self.stopped.clone().run_until_cancelled_owned(run));
     }
 
     pub(super) fn stop(&self) {
-        self.tasks.lock().take().into_iter().flatten().for_each(|task| task.abort());
+        self.stopped.cancel();
     }
 
     pub(super) fn of_slot(&self, slot: u16) -> Arc<Shard> {

@@ -4,7 +4,7 @@
 use std::io::{Read, Write};
 
 use sluice_storage::{DataFormat, StorageError, Table};
-use sluice_storage_media::Space;
+use sluice_storage_io::Space;
 use sluice_telemetry::clock::wall_ms;
 
 use super::file::{BackupError, BackupInfo, BlockKind, BlockWriter, FORMAT_VERSION, put_row};

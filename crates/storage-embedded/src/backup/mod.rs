@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sluice_storage::{DataFormat, StorageError};
-use sluice_storage_media::{Rows, Space};
+use sluice_storage_io::{Rows, Space};
 use sluice_telemetry::clock::wall_ms;
 
 use self::file::{BlockKind, BlockWriter, FIRST_VERSION, put_row};

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use sluice_storage::{FieldReader, Table};
-use sluice_storage_media::Space;
+use sluice_storage_io::Space;
 
 use super::file::{BackupError, BackupInfo, BlockKind, BlockReader, FIRST_VERSION, read_row};
 use crate::fjall_state::space_of;

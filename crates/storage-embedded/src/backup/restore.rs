@@ -12,7 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
-use sluice_storage_media::{Database, Space, WriteBatch};
+use sluice_storage_io::{Database, Space, WriteBatch};
 
 use super::file::BackupError;
 use super::read::{BackupReader, Contents, Target};

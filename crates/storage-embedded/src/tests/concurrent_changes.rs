@@ -14,8 +14,8 @@ use crate::Embedded;
 use crate::durable_queues::log_range;
 use crate::start::build;
 use crate::startup_progress::StartupProgress;
-use sluice_storage_media::{Database, Rows, Space, Visit, WriteBatch};
-use sluice_storage_testing::media::{MemoryDatabase, SimDisk};
+use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
+use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 type Hook = Box<dyn FnOnce() + Send>;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sluice_storage::{BoxFuture, Stores};
 use sluice_storage_testing::contract::{Backend, Factory, Options};
-use sluice_storage_testing::media::{MemoryDatabase, SimDisk};
+use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use crate::{Embedded, EmbeddedSettings};
 

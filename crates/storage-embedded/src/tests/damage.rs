@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sluice_storage::{AppendOutcome, Durability, PacketIdRange, Row, Table};
-use sluice_storage_media::{Database, Space, WriteBatch};
+use sluice_storage_io::{Database, Space, WriteBatch};
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 

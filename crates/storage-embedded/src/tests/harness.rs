@@ -13,8 +13,8 @@ use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
 use crate::chunks::visit_chunk;
 use crate::records::entry_seq;
 use crate::{Embedded, EmbeddedSettings};
-use sluice_storage_media::{Database, Space};
-use sluice_storage_testing::media::{MemoryDatabase, SimDisk};
+use sluice_storage_io::{Database, Space};
+use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 pub(super) struct Harness {
     pub(super) disk: SimDisk,

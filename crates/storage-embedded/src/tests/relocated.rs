@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{QueueAppend, QueueKey, QueuePointer, RetentionLimits};
-use sluice_storage_media::{Database, Space};
+use sluice_storage_io::{Database, Space};
 use sluice_storage_testing::contract::{client, text};
 
 use super::harness::{Harness, entries, numbers, settings};

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sluice_storage_media::DiskFile;
+use sluice_storage_io::DiskFile;
 
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK};
 use super::types::FrameKind;

@@ -23,8 +23,6 @@ mod writer_loop;
 #[cfg(test)]
 mod tests;
 
-use sluice_storage_media::{Disk, DiskFile};
-
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +30,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{AppendSink, Durability, StorageError};
+use sluice_storage_io::{Disk, DiskFile};
 
 use self::group_commit::GroupCommit;
 use self::segments::Segments;

@@ -5,7 +5,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use sluice_storage_media::{Disk, DiskFile};
+use sluice_storage_io::{Disk, DiskFile};
 
 use super::format::{HEADER_BLOCK, SECOND_HEADER, SegmentHeader, TEMPORARY, file_name};
 use super::segments::Segments;

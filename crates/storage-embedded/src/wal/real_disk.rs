@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, fallocate};
 use sluice_storage::StorageError;
-use sluice_storage_media::{Disk, DiskFile};
+use sluice_storage_io::{Disk, DiskFile};
 
 use super::lock::FolderLock;
 

@@ -10,7 +10,7 @@ use std::io;
 use std::sync::Arc;
 
 use sluice_storage::StorageError;
-use sluice_storage_media::Disk;
+use sluice_storage_io::Disk;
 
 use super::Replay;
 use super::format::{self, SegmentHeader};
@@ -152,8 +152,8 @@ fn link_segments(
     replay_from: u64,
     damage: &mut Vec<SegmentDamage>,
 ) -> Result<(Vec<SegmentReader>, Vec<SegmentReader>), StorageError> {
-    let (mut valid, mut abandoned): (Vec<SegmentReader>, Vec<SegmentReader>) =
-        (Vec::new(), Vec::new());
+    let mut valid: Vec<SegmentReader> = Vec::new();
+    let mut abandoned = Vec::new();
     for segment in all {
         let header = segment.header;
         if header.previous_end != 0 || header.previous == 0 {

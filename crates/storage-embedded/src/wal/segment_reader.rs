@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_storage::StorageError;
-use sluice_storage_media::{Disk, DiskFile};
+use sluice_storage_io::{Disk, DiskFile};
 
 use super::format::{self, BadHeader, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::frame_reader::{FrameRead, FrameReader};

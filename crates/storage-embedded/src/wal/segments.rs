@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::StorageError;
-use sluice_storage_media::{Disk, DiskFile};
+use sluice_storage_io::{Disk, DiskFile};
 
 use super::format::{self, HEADER_BLOCK};
 use super::frame_reader::{FrameRead, FrameReader};
@@ -107,7 +107,8 @@ impl Segments {
     }
 
     pub(super) fn infos(&self) -> Vec<SegmentInfo> {
-        let (list, end) = (self.list.lock(), self.end());
+        let list = self.list.lock();
+        let end = self.end();
         let info = |segment: &Segment| SegmentInfo {
             base: segment.base,
             end: if segment.end == u64::MAX { end.max(segment.base) } else { segment.end },

@@ -5,7 +5,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 
 use bytes::Bytes;
-use sluice_storage_media::DiskFile;
+use sluice_storage_io::DiskFile;
 
 use super::format::{FRAME_HEADER, FrameHeader, padded};
 use super::types::Frame;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_storage::{AppendOutcome, AppendSink, Durability, Position};
-use sluice_storage_media::{Disk, DiskFile};
+use sluice_storage_io::{Disk, DiskFile};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 

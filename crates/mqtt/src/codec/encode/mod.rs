@@ -21,7 +21,8 @@ type Result<T> = std::result::Result<T, EncodeError>;
 /// The receiver's limits for a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EncodeLimits {
-    /// The receiver's Maximum Packet Size, or `MAX_PACKET_SIZE` if it has none.
+    /// The receiver's Maximum Packet Size, or [`MAX_PACKET_SIZE`](super::frame::MAX_PACKET_SIZE) if
+    /// it has none.
     pub maximum_packet_size: u32,
     /// The client's Request Problem Information. If it is `false`, only PUBLISH, CONNACK and
     /// DISCONNECT can contain a Reason String and User Properties (MQTT-3.1.2-29).

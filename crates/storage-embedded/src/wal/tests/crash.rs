@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sluice_storage_testing::media::Random;
+use sluice_storage_testing::simulated::Random;
 
 use super::*;
 

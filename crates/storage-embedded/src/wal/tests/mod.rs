@@ -15,8 +15,8 @@ use sluice_storage::{AppendOutcome, AppendSink, Durability, Position, StorageErr
 
 use super::{Applier, Frame, FrameKind, Wal, WalConfig};
 use crate::Driver;
-use sluice_storage_media::Disk;
-use sluice_storage_testing::media::SimDisk;
+use sluice_storage_io::Disk;
+use sluice_storage_testing::simulated::SimDisk;
 
 /// Replayed frames: offset, kind, metadata, body.
 type Replayed = Vec<(u64, FrameKind, Bytes, Bytes)>;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sluice_storage_testing::media::SimOp;
+use sluice_storage_testing::simulated::SimOp;
 
 use super::*;
 use crate::wal::SyncMode;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use sluice_storage::StorageError;
-use sluice_storage_media::{Database, Rows, Space, Visit, Write, WriteBatch};
+use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 
 /// The previous values of the keys that a batch has changed, in order.
 type Undo = Vec<(Space, Vec<u8>, Option<Vec<u8>>)>;

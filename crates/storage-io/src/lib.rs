@@ -1,4 +1,4 @@
-//! What the embedded engine stores its data on: a [`Disk`] for the log, and a [`Database`] for
+//! The embedded engine does its I/O through two traits: [`Disk`] for the log, and [`Database`] for
 //! checkpoints.
 //!
 //! `sluice-storage-embedded` implements these traits with files and fjall. `sluice-storage-testing`

@@ -12,7 +12,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_storage_media::{Disk, DiskFile};
+use sluice_storage_io::{Disk, DiskFile};
 
 const SECTOR: usize = 512;
 /// When the trace reaches this length, its older half is discarded.
