@@ -14,6 +14,8 @@ use sluice_storage_cluster::{
 };
 use sluice_storage_testing::contract::{Backend, Factory, Options, batch_of, suite};
 
+use crate::redis_helpers::{copy, texts, wait_until};
+use crate::redis_server::RedisServer;
 use crate::services::services;
 
 struct KafkaAndRedis;
@@ -146,4 +148,39 @@ async fn a_rewind_finds_messages_by_receive_time() {
     for (since_ms, seq) in [(0, 1), (start_ms + 20, 2), (start_ms + 21, 5), (start_ms + 31, 6)] {
         assert_eq!(queues.find_by_time(&queue, 1, since_ms).await.unwrap(), seq);
     }
+}
+
+/// SHR-5: after a removal has returned, the dispatcher can commit the move that caused it. A
+/// restarted node then does not repeat the removal.
+#[tokio::test]
+async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
+    let Some(services) = services() else { return };
+    let server = RedisServer::start();
+    let kafka_settings = KafkaSettings::new(KafkaConfig {
+        servers: services.kafka().to_owned(),
+        prefix: services.prefix(),
+        ..KafkaConfig::default()
+    });
+    let redis_settings = server.settings();
+    let mut backend = ClusterBackend { kafka_settings, redis_settings, open: None };
+    backend.reopen(true).await;
+    let queues = backend.stores().queues;
+    let queue = QueueKey::Application(ClientId::new("a"));
+    queues.open(&queue, 1).await.unwrap();
+    queues.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
+    server.command(&["ACL", "SETUSER", "default", "-evalsha"]);
+    let mut removal = queues.remove_entries(&queue, 1, &[2]);
+    let is_refused = async || server.command(&["INFO", "errorstats"]).contains("NOPERM");
+    tokio::select! {
+        biased;
+        result = &mut removal => panic!("the removal has returned too early: {result:?}"),
+        () = wait_until("a refused script", is_refused) => {}
+    }
+    server.command(&["ACL", "SETUSER", "default", "+evalsha"]);
+    removal.await.unwrap();
+    drop(queues);
+    backend.crash().await;
+    let queues = backend.stores().queues;
+    queues.open(&queue, 1).await.unwrap();
+    assert_eq!(texts(&*queues, &queue).await, ["0", "2"]);
 }
