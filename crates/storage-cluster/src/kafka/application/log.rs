@@ -1,8 +1,8 @@
 //! The log of one APPLICATION client or shared group: a Kafka topic with its messages.
 //!
 //! The log keeps the client's delivery state in memory and saves it in Redis. Acknowledgements are
-//! collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs and reserved packet ids are
-//! saved at once, because the caller waits for them.
+//! collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs, reserved packet ids and
+//! removals are saved at once, because the caller waits for them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -327,9 +327,14 @@ impl ApplicationLog {
         self.save(context, None);
     }
 
-    pub(super) fn remove_entries(self: &Arc<Self>, context: &LogContext, seqs: &[u64]) {
+    pub(super) fn remove_entries(
+        self: &Arc<Self>,
+        context: &LogContext,
+        seqs: &[u64],
+        waiter: Waiter,
+    ) {
         self.state.lock().remove_entries(seqs);
-        self.save(context, None);
+        self.save(context, Some(waiter));
     }
 
     pub(super) fn mark_received(

@@ -51,7 +51,7 @@ pub(super) use self::export::ApplicationExport;
 /// The number that [`DurableQueues::shard`] returns for the logs of APPLICATION clients. No Redis
 /// shard has this number.
 const APPLICATION_SHARD: usize = usize::MAX;
-/// How long a new connection waits until the state of the previous one is saved.
+/// How long a new connection or a removal waits until the delivery state is saved.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The logs of APPLICATION clients and groups on one node. Dropping it without
@@ -471,10 +471,19 @@ impl DurableQueues for ApplicationQueues {
         if !queue.is_application() {
             return self.0.other_queues.remove_entries(queue, incarnation, seqs);
         }
-        if let Some(log) = self.0.log(queue, incarnation) {
-            log.remove_entries(&self.0.context, seqs);
-        }
-        Box::pin(async { Ok(()) })
+        let Some(log) = self.0.log(queue, incarnation) else { return Box::pin(async { Ok(()) }) };
+        let (sink, mut saved) = pending_append();
+        log.remove_entries(&self.0.context, seqs, (sink, 0));
+        Box::pin(async move {
+            match tokio::time::timeout(SAVE_TIMEOUT, saved.outcome()).await {
+                // `NotStored` means that the session has ended, or that another node owns the
+                // state. Every node removes moved entries, and a retry here would never succeed.
+                Ok(AppendOutcome::Stored(_) | AppendOutcome::NotStored) => Ok(()),
+                Ok(AppendOutcome::InDoubt) | Err(_) => {
+                    Err(StorageError::Unavailable("Redis has not saved a removal yet".into()))
+                }
+            }
+        })
     }
 
     fn mark_received(
