@@ -8,14 +8,18 @@ use bytes::Bytes;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
     AppendOutcome, BatchBuilder, Durability, Kind, LogConsumer, LogItem, MessageRef, MessageView,
-    PublishLog, Table,
+    PublishLog, Row, Table,
 };
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, text};
 
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
-use super::format::{RecordHeader, RecordKind, encode_publishes_with_retained};
+use super::checkpointer::commit_key_prefix;
+use super::format::{
+    Commit, RecordHeader, RecordKind, encode_publishes_with_retained, encode_rows, encode_state,
+};
 use super::{Kafka, KafkaSettings};
 use crate::KafkaConfig;
 
@@ -34,7 +38,8 @@ impl Fixture {
         Self::with_log(Vec::new()).await
     }
 
-    /// Starts a node whose log already contains these records.
+    /// Starts a node whose log already contains these records. A `State` record goes to the state
+    /// topic instead, as the commit of node `a`.
     async fn with_log(records: Vec<(RecordHeader, Vec<u8>)>) -> Self {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         let mut config =
@@ -49,8 +54,13 @@ impl Fixture {
         }
         let open = move || {
             for (header, payload) in records {
-                let topic = settings.topic_name(&settings.config.topics.log);
-                let (key, payload) = (Bytes::new(), Some(payload));
+                let topics = &settings.config.topics;
+                let (topic, key) = if header.kind == RecordKind::State {
+                    (&topics.state, Bytes::from(format!("{}a", commit_key_prefix(&settings))))
+                } else {
+                    (&topics.log, Bytes::new())
+                };
+                let (topic, payload) = (settings.topic_name(topic), Some(payload));
                 let record = OutgoingRecord { topic, partition: 0, key, payload, header };
                 let mut writer = BlockingWriter::new(settings.state_producer(), Arc::default());
                 writer.write(&[record], &|| false)?;
@@ -208,5 +218,43 @@ async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
     let rows = fixture.kafka.log.tables.unwritten.lock().after_commit.clone();
     let positions: Vec<u64> = rows.iter().map(|(position, _)| *position).collect();
     assert_eq!(positions, [1], "the Will at position 2 has no effect");
+    fixture.stop().await;
+}
+
+/// The table topics lag behind the commit, so a starting node also recovers rows from below it.
+#[tokio::test]
+async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
+    const ALIVE: u64 = 6;
+    const DEAD: u64 = 7;
+    let header = |kind, writer| RecordHeader { kind, writer, number: 0 };
+    let example = batch_of("p", &["text"], None);
+    let retained = |kind, writer| {
+        let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), 1);
+        batch.push(&MessageView { kind, retain: true, ..example.view(0) });
+        let payload = encode_publishes_with_retained(&[0], &batch.finish());
+        (header(RecordKind::PublishesWithRetained, writer), payload)
+    };
+    let mut members = Members::default();
+    let mut membership = |position, writer, record: MembershipRecord| {
+        members.apply(position, writer, &record);
+        (header(RecordKind::Membership, writer), encode_state(&record))
+    };
+    let row = Row { table: Table::Subscriptions, key: Bytes::from("key"), value: None };
+    let mut records = vec![
+        membership(1, ALIVE, MembershipRecord::Joined { node: "a".into(), commit: 1 }),
+        membership(2, DEAD, MembershipRecord::Joined { node: "b".into(), commit: 1 }),
+        retained(Kind::Will, DEAD),
+        membership(4, ALIVE, MembershipRecord::Failed { node: "b".into(), run: DEAD }),
+        retained(Kind::Will, DEAD),
+        (header(RecordKind::Rows, DEAD), encode_rows(&[row])),
+        retained(Kind::Publish, DEAD),
+        retained(Kind::Will, ALIVE),
+    ];
+    let commit = Commit { position: 9, tables: 1, members, state: Vec::new() };
+    records.push((header(RecordKind::State, ALIVE), encode_state(&commit)));
+    let fixture = Fixture::with_log(records).await;
+    let rows = fixture.kafka.log.tables.unwritten.lock().after_commit.clone();
+    let positions: Vec<u64> = rows.iter().map(|(position, _)| *position).collect();
+    assert_eq!(positions, [3, 7, 8], "the Will at 5 and the row at 6 have no effect");
     fixture.stop().await;
 }
