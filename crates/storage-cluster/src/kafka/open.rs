@@ -424,9 +424,11 @@ impl Startup {
             let is_after_commit = at.offset >= committed.position;
             // The rows at this position may not be in their table topics yet.
             let is_unwritten = at.offset >= committed.tables;
-            // Records of dead nodes have no effect. Below the commit, it is no longer known which
-            // nodes were alive, so all records count as valid.
-            let is_valid = !is_after_commit || tail.members.is_active(record.header.writer);
+            // Records of dead nodes have no effect. The commit shows which nodes were alive since
+            // the last membership change before it. Older records all count as valid, because
+            // ignoring a valid one would lose its rows.
+            let knows_members = is_after_commit || at.offset > committed.members.last_change();
+            let is_valid = !knows_members || tail.members.is_active(record.header.writer);
             match kind {
                 RecordKind::Membership if is_after_commit => {
                     tail.members.apply(at.offset, record.header.writer, &decode_state(payload)?);
