@@ -1,12 +1,16 @@
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
 
 use crate::test_process::{Server, free_port, is_installed};
-use crate::{Message, Outcome, Permissions, Target, open};
+use crate::{BoxFuture, Inbox, Message, Outcome, Permissions, ReceivedMessage, Target, open};
 
 async fn mosquitto(settings: &str) -> Server {
     let (port, folder) = (free_port(), TempDir::new().expect("a temporary folder"));
@@ -174,4 +178,71 @@ async fn a_retained_message_is_rejected_if_the_broker_does_not_support_retain() 
     let outcomes = target(&server, json!({})).deliver(&messages).await;
     let rejected = Outcome::Rejected("the broker does not support retained messages".into());
     assert_eq!(outcomes, Ok(vec![rejected, Outcome::Delivered]));
+}
+
+#[derive(Default)]
+struct TestInbox {
+    /// The payloads of the stored messages, concatenated.
+    stored: Mutex<Vec<u8>>,
+    refuses_next: AtomicBool,
+}
+
+impl Inbox for TestInbox {
+    fn subscribed(&self) {}
+
+    fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>> {
+        let result = if self.refuses_next.swap(false, Ordering::Relaxed) {
+            Err("the quota is reached".to_owned())
+        } else {
+            self.stored.lock().extend(message.payload);
+            Ok(())
+        };
+        Box::pin(std::future::ready(result))
+    }
+}
+
+/// Acts as a broker that sends the QoS 2 messages 1 and 2, followed by `last_packet`, in one write.
+/// On the next connection, it sends both messages again.
+async fn send_two_messages_twice(inbox: &TestInbox, last_packet: &[u8]) {
+    const CONNACK_WITH_SESSION: [u8; 5] = [0x20, 3, 1, 0, 0];
+    const DUP: u8 = 0x08;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let configuration = json!({ "clientConfiguration": {
+        "host": "127.0.0.1",
+        "port": listener.local_addr().expect("an address").port(),
+        "clientId": "bridge",
+        "receiveTopicFilters": ["t"],
+    }});
+    let target = open("MQTT", &configuration, &Permissions::default());
+    let target = target.expect("the settings are valid");
+    for flags in [0, DUP] {
+        let mut packets = CONNACK_WITH_SESSION.to_vec();
+        for id in [1_u8, 2] {
+            packets.extend_from_slice(&[0x34 | flags, 7, 0, 1, b't', 0, id, 0, id]);
+        }
+        packets.extend_from_slice(last_packet);
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.expect("the bridge connects");
+            stream.write_all(&packets).await.expect("the connection is open");
+            stream.shutdown().await.expect("the connection is open");
+            stream.read_to_end(&mut Vec::new()).await.ok();
+        };
+        let receive = target.receive(inbox).expect("the bridge receives messages");
+        tokio::join!(receive, serve);
+    }
+}
+
+#[tokio::test]
+async fn a_qos_2_message_before_a_disconnect_is_published_once() {
+    const SERVER_SHUTTING_DOWN: [u8; 4] = [0xe0, 2, 0x8b, 0];
+    let inbox = TestInbox::default();
+    send_two_messages_twice(&inbox, &SERVER_SHUTTING_DOWN).await;
+    assert_eq!(*inbox.stored.lock(), [1_u8, 2]);
+}
+
+#[tokio::test]
+async fn a_qos_2_message_after_a_refused_one_is_published_once() {
+    let inbox = TestInbox { refuses_next: AtomicBool::new(true), ..TestInbox::default() };
+    send_two_messages_twice(&inbox, &[]).await;
+    assert_eq!(*inbox.stored.lock(), [2_u8, 1]);
 }
