@@ -103,15 +103,22 @@ impl Receiver {
         session.write(&[subscribe(&self.filters, RetainHandling::SendIfNew)]).await?;
         loop {
             let mut pending = Vec::new();
-            while let Some(work) =
-                session.next(|packet| self.handle(&packet, &mut unreleased, broker, inbox))?
-            {
-                pending.push(work);
-            }
+            let mut result = loop {
+                match session.next(|packet| self.handle(&packet, &mut unreleased, broker, inbox)) {
+                    Ok(Some(work)) => pending.push(work),
+                    Ok(None) => break Ok(()),
+                    Err(error) => break Err(error),
+                }
+            };
+            // The inbox already has these messages. Record every stored QoS 2 message even after an
+            // error, because the other broker sends it again on the next connection.
             let mut acks = Vec::new();
             for Pending { storing, ack } in pending {
-                if let Some(storing) = storing {
-                    storing.await.map_err(SessionError::NotStored)?;
+                if let Some(storing) = storing
+                    && let Err(reason) = storing.await
+                {
+                    result = result.and(Err(SessionError::NotStored(reason)));
+                    continue;
                 }
                 let Some((kind, id)) = ack else { continue };
                 if kind == AckKind::Pubrec {
@@ -119,6 +126,7 @@ impl Receiver {
                 }
                 acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
             }
+            result?;
             session.write(&acks).await?;
             session.read_or_ping().await?;
         }
