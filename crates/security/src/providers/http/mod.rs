@@ -407,6 +407,7 @@ fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::identity::PeerIdentity;
 
     fn decide(status: u16, body: &str) -> Decision {
         decision(&HttpResponse {
@@ -483,5 +484,40 @@ mod tests {
             provider.store([0; 32], &Decision::Success { client_type, rules, expires_at_ms });
             assert_eq!(provider.cached(&[0; 32]).is_some(), is_cached, "{expires_at_ms:?}");
         }
+    }
+
+    /// Whether a request waits for the service. The circuit breaker refuses a request at once.
+    async fn is_sent(request: impl Future) -> bool {
+        timeout(Duration::ZERO, request).await.is_err()
+    }
+
+    #[tokio::test]
+    async fn only_one_request_at_a_time_probes_a_failed_service() {
+        // This service never responds.
+        let service = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let config = HttpConfig {
+            service: HttpClientConfig {
+                url: format!("http://{}/", service.local_addr().expect("an address")),
+                timeout: Duration::from_secs(3600),
+                ..Default::default()
+            },
+            content_type: "application/json".into(),
+            max_parallel: 10,
+            ..HttpConfig::default()
+        };
+        let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
+        let peer = PeerIdentity::default();
+        let attempt =
+            ConnectAttempt { client_id: "c", username: None, password: None, peer: &peer };
+        let mut earlier = Box::pin(provider.check(&attempt));
+        assert!(is_sent(&mut earlier).await);
+        // Other requests have failed meanwhile, and the pause is over.
+        *provider.circuit_breaker.lock() = CircuitBreaker::Open(Instant::now());
+        let mut probe = Box::pin(provider.check(&attempt));
+        assert!(is_sent(&mut probe).await);
+        drop(earlier);
+        assert!(!is_sent(provider.check(&attempt)).await, "the probe is still running");
+        drop(probe);
+        assert!(is_sent(provider.check(&attempt)).await, "a cancelled probe is replaced");
     }
 }
