@@ -21,7 +21,7 @@ use sluice_outbound::{HttpClient, HttpClientConfig, HttpResponse, Pem, TlsConfig
 use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use sluice_telemetry::{Throttle, clock, metrics};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use super::{AuthOutcome, Authenticator, Provider, checked};
@@ -113,6 +113,8 @@ struct HttpAuthenticator {
     /// The random key for the hashes in `cache`.
     pepper: [u8; 32],
     circuit_breaker: Mutex<CircuitBreaker>,
+    /// One permit, for the request that tests whether a failed service has recovered.
+    probe: Semaphore,
 }
 
 /// The number of waiting clients, in total and by address.
@@ -143,24 +145,12 @@ impl Drop for WaitingClient<'_> {
 enum CircuitBreaker {
     /// Requests are sent. The value is the number of consecutive failures.
     Closed(u32),
-    /// No requests are sent before this time.
+    /// No requests are sent before this time. Afterwards, one request at a time probes the service.
     Open(Instant),
-    /// One request is testing whether the service has recovered.
-    HalfOpen,
 }
 
-/// Held during a request. If the request that probes a half-open circuit breaker is cancelled, this
-/// guard lets the next request probe the service instead.
-struct ProbeGuard<'a>(&'a HttpAuthenticator);
-
-impl Drop for ProbeGuard<'_> {
-    fn drop(&mut self) {
-        let mut circuit_breaker = self.0.circuit_breaker.lock();
-        if *circuit_breaker == CircuitBreaker::HalfOpen {
-            *circuit_breaker = CircuitBreaker::Open(Instant::now());
-        }
-    }
-}
+/// The circuit breaker has refused a request.
+struct CircuitOpen;
 
 /// The JSON body of a response. Unknown fields are ignored.
 #[derive(Deserialize)]
@@ -213,6 +203,7 @@ impl HttpAuthenticator {
             cache_ttl: config.cache_ttl,
             pepper: random(),
             circuit_breaker: Mutex::new(CircuitBreaker::Closed(0)),
+            probe: Semaphore::new(1),
         })
     }
 
@@ -230,12 +221,11 @@ impl HttpAuthenticator {
         let permit = timeout(max_wait, self.permits.acquire()).await;
         // The semaphore is never closed.
         let Ok(Ok(_permit)) = permit else { return Err(Busy) };
-        if !self.may_send() {
+        let Ok(probe_permit) = self.pass_circuit_breaker() else {
             return Ok(AuthOutcome::Unavailable("the service is unavailable".into()));
-        }
-        let probe_guard = ProbeGuard(self);
+        };
         let result = self.send(method, &path, body).await;
-        drop((probe_guard, waiting_client));
+        drop((probe_permit, waiting_client));
         Ok(match result {
             Ok(response) => {
                 let decision = decision(&response);
@@ -265,9 +255,7 @@ impl HttpAuthenticator {
                     CircuitBreaker::Closed(failed) if failed + 1 < limits::SERVICE_FAILURES => {
                         CircuitBreaker::Closed(failed + 1)
                     }
-                    CircuitBreaker::Closed(_)
-                    | CircuitBreaker::Open(_)
-                    | CircuitBreaker::HalfOpen => {
+                    CircuitBreaker::Closed(_) | CircuitBreaker::Open(_) => {
                         let pause = Duration::from_millis(limits::SERVICE_PAUSE_MS);
                         CircuitBreaker::Open(Instant::now() + pause)
                     }
@@ -280,16 +268,16 @@ impl HttpAuthenticator {
         result
     }
 
-    /// Whether the circuit breaker allows a request.
-    fn may_send(&self) -> bool {
-        let mut circuit_breaker = self.circuit_breaker.lock();
+    /// Checks that the circuit breaker allows a request. If the request is a probe, it must hold
+    /// the returned permit until it ends.
+    fn pass_circuit_breaker(&self) -> Result<Option<SemaphorePermit<'_>>, CircuitOpen> {
+        let circuit_breaker = self.circuit_breaker.lock();
         match *circuit_breaker {
-            CircuitBreaker::Closed(_) => true,
+            CircuitBreaker::Closed(_) => Ok(None),
             CircuitBreaker::Open(until) if until <= Instant::now() => {
-                *circuit_breaker = CircuitBreaker::HalfOpen;
-                true
+                self.probe.try_acquire().map(Some).map_err(|_| CircuitOpen)
             }
-            CircuitBreaker::Open(_) | CircuitBreaker::HalfOpen => false,
+            CircuitBreaker::Open(_) => Err(CircuitOpen),
         }
     }
 
