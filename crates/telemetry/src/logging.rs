@@ -6,6 +6,7 @@ use std::panic;
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
+use tracing::Subscriber;
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::reload;
@@ -66,17 +67,15 @@ pub enum LogFormat {
 pub fn init(format: LogFormat) -> Result<(), LoggingError> {
     let value = std::env::var("RUST_LOG").unwrap_or_default();
     let filter = filter(&value)?;
-    let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
     let current = |replace| CurrentFilter { text: Mutex::new(shown_filter(&value)), replace };
     let result = match format {
         LogFormat::Text => {
-            let colors = use_colors();
-            let builder = builder.with_writer(move || EscapingWriter { out: io::stderr(), colors });
             let (filter, handle) = reload::Layer::new(filter);
             FILTER.get_or_init(|| current(Box::new(move |filter| handle.reload(filter))));
-            builder.with_ansi(colors).compact().finish().with(filter).try_init()
+            text_subscriber(io::stderr, use_colors()).with(filter).try_init()
         }
         LogFormat::Json => {
+            let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
             let builder = builder.with_writer(io::stderr).json().flatten_event(true);
             let builder = builder.with_current_span(false).with_span_list(false);
             let (filter, handle) = reload::Layer::new(filter);
@@ -91,6 +90,16 @@ pub fn init(format: LogFormat) -> Result<(), LoggingError> {
         tracing::error!(at, thread, "panic: {}", panic_text(info.payload()));
     }));
     Ok(())
+}
+
+/// Formats events of all levels as text, and writes them to the writer that `out` returns.
+fn text_subscriber<W: Write + 'static>(
+    out: impl Fn() -> W + Send + Sync + 'static,
+    colors: bool,
+) -> impl Subscriber + Send + Sync + 'static {
+    let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
+    let builder = builder.with_writer(move || EscapingWriter { out: out(), colors });
+    builder.with_ansi(colors).compact().finish()
 }
 
 /// Writes the events of `emit` to standard output instead of the log. They are JSON lines like
@@ -168,7 +177,23 @@ pub(super) fn panic_text(payload: &(dyn Any + Send)) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+
+    #[derive(Clone, Default)]
+    struct Output(Arc<Mutex<Vec<u8>>>);
+
+    impl Write for Output {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().extend_from_slice(bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
 
     #[test]
     fn an_empty_filter_selects_the_default() {
@@ -182,16 +207,20 @@ mod tests {
 
     #[test]
     fn an_event_is_one_line_without_control_characters() {
-        let written = |event: &str, colors| {
-            let mut lines = EscapingWriter { out: Vec::new(), colors };
-            lines.write_all(event.as_bytes()).unwrap();
-            String::from_utf8(lines.out).unwrap()
-        };
-        assert_eq!(written("plain\n", false), "plain\n");
-        assert_eq!(written("client=a\r\nb\n", true), "client=a\\r\\nb\n");
-        let hostile = "\u{1b}[2minfo\u{1b}[0m a\u{1b}[2K\u{9b}2K\n";
-        assert_eq!(written(hostile, true), "\u{1b}[2minfo\u{1b}[0m a\\u{1b}[2K\\u{9b}2K\n");
-        assert!(!written(hostile, false).contains('\u{1b}'));
+        // `ESC [ 8 m` hides the text that follows.
+        let client_id = "a\r\nb\u{1b}[8m\u{1b}[2K\u{9b}2K";
+        for colors in [false, true] {
+            let output = Output::default();
+            let writer = output.clone();
+            let subscriber = text_subscriber(move || writer.clone(), colors);
+            tracing::subscriber::with_default(subscriber, || {
+                tracing::info!(%client_id, "two\nlines");
+            });
+            let line = String::from_utf8(output.0.lock().clone()).unwrap();
+            assert!(line.contains(r"a\r\nb\u{1b}[8m\u{1b}[2K\u{9b}2K"), "{line:?}");
+            assert_eq!(line.find('\n'), Some(line.len() - 1), "{line:?}");
+            assert_eq!(line.contains('\u{1b}'), colors, "{line:?}");
+        }
     }
 
     #[test]
