@@ -1,13 +1,16 @@
 //! Configures logging: text or JSON lines on standard error, filtered by `RUST_LOG`.
 
 use std::any::Any;
+use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::panic;
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use tracing::Subscriber;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -98,8 +101,7 @@ fn text_subscriber<W: Write + 'static>(
     colors: bool,
 ) -> impl Subscriber + Send + Sync + 'static {
     let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
-    let builder = builder.with_writer(move || EscapingWriter { out: out(), colors });
-    builder.with_ansi(colors).compact().finish()
+    builder.with_writer(out).with_ansi(colors).compact().fmt_fields(EscapedFields).finish()
 }
 
 /// Writes the events of `emit` to standard output instead of the log. They are JSON lines like
@@ -115,40 +117,28 @@ fn use_colors() -> bool {
     io::stderr().is_terminal() && !disabled
 }
 
-/// Writes each event as one line, and escapes control characters. Client ids can contain such
-/// characters, which could otherwise forge log lines or control the terminal. Expects a whole event
-/// in each call of `write`.
-struct EscapingWriter<W> {
-    out: W,
-    colors: bool,
-}
+/// Formats the message and the fields of an event without colors, and escapes all control
+/// characters. Client ids can contain such characters, which could otherwise forge log lines or
+/// control the terminal.
+struct EscapedFields;
 
-impl<W: Write> Write for EscapingWriter<W> {
-    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let text = String::from_utf8_lossy(event.strip_suffix(b"\n").unwrap_or(event));
-        let mut line = String::with_capacity(event.len() + 16);
-        for (at, char) in text.char_indices() {
-            let is_allowed = !char.is_control() || (self.colors && is_color(&text[at..]));
-            if is_allowed {
-                line.push(char);
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'writer>,
+        fields: R,
+    ) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        for char in text.chars() {
+            if char.is_control() {
+                write!(writer, "{}", char.escape_default())?;
             } else {
-                line.extend(char.escape_default());
+                writer.write_char(char)?;
             }
         }
-        line.push('\n');
-        self.out.write_all(line.as_bytes())?;
-        Ok(event.len())
+        Ok(())
     }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
-}
-
-/// Whether `text` starts with an escape sequence that changes only colors.
-fn is_color(text: &str) -> bool {
-    let parameters = text.strip_prefix("\u{1b}[").unwrap_or_default();
-    parameters.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';').starts_with('m')
 }
 
 fn filter(value: &str) -> Result<Targets, LoggingError> {
