@@ -198,19 +198,9 @@ impl TopicAdmin {
         let topic = [(name.clone(), RequiredTopic { config, kind })];
         let live_brokers = self.broker_count(settings)?;
         let replicas = self.replica_count(&settings.topic_name(&settings.config.topics.log))?;
-        match self.try_create(settings, &topic, replicas.max(live_brokers))? {
-            // Kafka can place a replica on a broker that is down in KRaft mode, but not in
-            // ZooKeeper mode.
-            Err((_, RDKafkaErrorCode::InvalidReplicationFactor)) if live_brokers < replicas => {
-                tracing::warn!(
-                    topic = name,
-                    live_brokers,
-                    "creating a topic with fewer replicas, because a Kafka broker is down"
-                );
-                self.create(settings, &topic, live_brokers)
-            }
-            created => created.map_err(|(name, code)| cannot_create(&name, code)),
-        }
+        create_with_fallback(&name, replicas, live_brokers, |brokers| {
+            self.try_create(settings, &topic, brokers)
+        })
     }
 
     /// Changes how long the topic of an integration keeps its records.
@@ -287,13 +277,12 @@ impl TopicAdmin {
         created.map_err(|(name, code)| cannot_create(&name, code))
     }
 
-    /// The inner error is the first topic that Kafka refused, and the reason.
     fn try_create(
         &self,
         settings: &KafkaSettings,
         topics: &[(String, RequiredTopic<'_>)],
         brokers: usize,
-    ) -> Result<Result<(), (String, RDKafkaErrorCode)>, StorageError> {
+    ) -> CreateResult {
         let specs: Vec<TopicSpec> = topics
             .iter()
             .map(|(_, topic)| TopicSpec::new(settings, topic, brokers))
@@ -375,6 +364,31 @@ impl TopicAdmin {
         }
         Ok(())
     }
+}
+
+/// The inner error is the first topic that Kafka refused, and the reason.
+type CreateResult = Result<Result<(), (String, RDKafkaErrorCode)>, StorageError>;
+
+/// Calls `create` with the number of all brokers and, if Kafka refuses that, of the live ones.
+/// Kafka can place a replica on a broker that is down in KRaft mode, but not in ZooKeeper mode.
+fn create_with_fallback(
+    topic: &str,
+    replicas: usize,
+    live_brokers: usize,
+    mut create: impl FnMut(usize) -> CreateResult,
+) -> Result<(), StorageError> {
+    let created = match create(replicas.max(live_brokers))? {
+        Err((_, RDKafkaErrorCode::InvalidReplicationFactor)) if live_brokers < replicas => {
+            tracing::warn!(
+                topic,
+                live_brokers,
+                "creating a topic with fewer replicas, because a Kafka broker is down"
+            );
+            create(live_brokers)?
+        }
+        created => created,
+    };
+    created.map_err(|(name, code)| cannot_create(&name, code))
 }
 
 /// Whether a topic's setting has the expected value. The message size limit may also be higher.
@@ -550,5 +564,24 @@ mod tests {
         assert_eq!((default.partitions, default.replication), (1, 1));
         assert_eq!(default.settings["cleanup.policy"], "compact");
         assert_eq!(default.settings["min.insync.replicas"], "1");
+    }
+
+    #[test]
+    fn a_topic_gets_fewer_replicas_only_if_kafka_refuses_brokers_that_are_down() {
+        // Returns the replica counts that were requested, and whether the topic was created.
+        let create = |live_brokers: usize, max_replicas: usize, refusal: RDKafkaErrorCode| {
+            let mut requests = Vec::new();
+            let created = create_with_fallback("t", 3, live_brokers, |replicas| {
+                requests.push(replicas);
+                Ok(if replicas <= max_replicas { Ok(()) } else { Err(("t".to_owned(), refusal)) })
+            });
+            (requests, created.is_ok())
+        };
+        let too_many = RDKafkaErrorCode::InvalidReplicationFactor;
+        assert_eq!(create(2, 3, too_many), (vec![3], true), "KRaft");
+        assert_eq!(create(2, 2, too_many), (vec![3, 2], true), "ZooKeeper");
+        assert_eq!(create(2, 1, too_many), (vec![3, 2], false), "another broker has failed");
+        assert_eq!(create(3, 2, too_many), (vec![3], false), "no broker is known to be down");
+        assert_eq!(create(2, 2, RDKafkaErrorCode::PolicyViolation), (vec![3], false));
     }
 }
