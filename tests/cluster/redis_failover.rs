@@ -9,7 +9,7 @@ use sluice_storage_cluster::{Redis, RedisSettings};
 use sluice_storage_testing::contract::AppendOutcomes;
 
 use crate::redis_helpers::{
-    all, append, client, copy, expected, id_range, records, retry, texts, wait_until,
+    TIMEOUT, all, append, client, copy, expected, id_range, records, retry, texts, wait_until,
 };
 use crate::redis_server::{RedisCluster, RedisServer, Sentinel, send_command};
 
@@ -142,6 +142,32 @@ async fn queues_move_with_their_slots() {
     for (number, queue) in (0_u64..).zip(&keys) {
         let found = retry("a queue", async || Ok(texts(&*queues, queue).await)).await;
         assert_eq!(found, expected(number, 30, 600), "queue {number}");
+    }
+}
+
+/// A shutdown flushes the masters in turn. Calls can move to a master that was already flushed.
+#[tokio::test]
+async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
+    let cluster = RedisCluster::start();
+    let settings = RedisSettings { read_timeout: TIMEOUT, ..cluster.settings() };
+    let redis = Redis::connect(settings).await.unwrap();
+    let queues = redis.queues();
+    // The first master has no queues of its own, so its first flush does not wait.
+    let keys = (0..60).map(|n| client(&format!("c{n}")));
+    let keys: Vec<QueueKey> = keys.filter(|queue| queues.shard(queue) != 0).collect();
+    for queue in &keys {
+        queues.open(queue, 1).await.unwrap();
+    }
+    append(&*queues, &records(&keys, 0, 60)).await;
+    // This blocks the runtime, so the node does not notice that the slots move.
+    cluster.reshard(1, 0, 2000);
+    assert_ne!(cluster.nodes[0].command(&["DBSIZE"]), "0", "some queues have moved");
+    // Delay the moved calls, so that a shutdown that does not wait for them ends first.
+    assert_eq!(cluster.nodes[0].command(&["CLIENT", "PAUSE", "2000", "WRITE"]), "OK");
+    keys.iter().for_each(|queue| queues.remove(queue, 1));
+    redis.stop(TIMEOUT).await.unwrap();
+    for master in &cluster.nodes[..3] {
+        assert_eq!(master.command(&["DBSIZE"]), "0");
     }
 }
 
