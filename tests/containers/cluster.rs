@@ -112,7 +112,8 @@ fn each_node_can_be_reached(token: &str) {
     for (name, address) in nodes.lines().map(|line| line.split_once(' ').unwrap()) {
         run(&format!("curl --fail --silent --show-error http://{address}:8083/"));
         let show_client = documented("In this case, run `sluice ctl`").replace("NAME", name);
-        assert!(run(&format!("TOKEN={token}; {show_client}")).contains("sensor-17"));
+        // Only the history contains the client ID, and it reaches other nodes after a moment.
+        run_until_it_succeeds(&format!("TOKEN={token}; {show_client} | grep sensor-17"), TIMEOUT);
     }
 }
 
