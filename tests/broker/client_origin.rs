@@ -194,6 +194,22 @@ fn web_pages_of_other_hosts_need_credentials() {
     }
 }
 
+/// A proxy can pass on headers that the client has forged, so no header makes a client local.
+#[test]
+fn clients_of_a_trusted_http_proxy_need_credentials() {
+    let start = Start::new().allow_log("anonymous access").allow_log("rejecting remote client");
+    let listeners = Listeners::start(start.env("LISTENER_WS_FORWARDED_ENABLED", true));
+    for (header, expected) in [
+        ("X-Other: no proxy", 0),
+        ("Forwarded: for=192.0.2.1", 0x87),
+        ("X-Forwarded-For: 127.0.0.1\r\nX-Real-IP: 192.0.2.1", 0x87),
+    ] {
+        let mut stream = listeners.socket(Transport::Ws);
+        assert_eq!(upgrade(&mut stream, header), "101", "{header}");
+        assert_eq!(connack(&mut stream, &Connect::v5("anonymous")), expected, "{header}");
+    }
+}
+
 /// A listener can allow or forbid anonymous access for itself, with and without an authentication
 /// provider.
 #[test]

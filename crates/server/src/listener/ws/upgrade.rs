@@ -67,8 +67,8 @@ pub(super) struct Upgraded {
     /// The client's address: from a trusted proxy, or otherwise from the socket.
     pub(super) address: Option<SocketAddr>,
     /// Whether the client may be remote even though `address` is local. This is the case if a web
-    /// page from another machine has opened the connection, or if it was forwarded by an untrusted
-    /// proxy or by a proxy on another machine.
+    /// page from another machine has opened the connection, or if a proxy has forwarded it. Even a
+    /// trusted proxy may pass on a loopback address that the client has forged.
     pub(super) may_be_remote: bool,
     /// Bytes after the end of the request that were read together with it.
     pub(super) early: Vec<u8>,
@@ -98,13 +98,12 @@ pub(super) async fn upgrade(
     io.write_all(response.as_bytes()).await?;
     io.flush().await?;
     let proxy = socket_address.filter(|proxy| config.forwarded && trusted.contains(proxy.ip()));
-    let Some(proxy) = proxy else {
-        let may_be_remote = is_from_remote_page || is_forwarded;
-        return Ok(Upgraded { address: socket_address, may_be_remote, early });
-    };
-    let address = client_address(&forwarded, trusted).map_or(proxy, |ip| (ip, 0).into());
-    let may_be_remote = is_from_remote_page || !is_from_this_machine(proxy, &forwarded);
-    Ok(Upgraded { address: Some(address), may_be_remote, early })
+    let client = proxy.and_then(|_| client_address(&forwarded, trusted));
+    Ok(Upgraded {
+        address: client.map_or(socket_address, |ip| Some((ip, 0).into())),
+        may_be_remote: is_from_remote_page || is_forwarded,
+        early,
+    })
 }
 
 /// Returns the head of the request and the bytes after it, or `None` if the head is too large.
@@ -229,13 +228,6 @@ fn client_address(forwarded: &[String], trusted: &Networks) -> Option<IpAddr> {
     client
 }
 
-/// Whether only this machine has handled the request. The client's address alone does not prove
-/// this, because any host in a trusted network could put a loopback address into the header.
-fn is_from_this_machine(proxy: SocketAddr, forwarded: &[String]) -> bool {
-    let is_loopback = |text: &String| address(text).is_some_and(|ip| ip.is_loopback());
-    proxy.ip().is_loopback() && forwarded.iter().all(is_loopback)
-}
-
 /// Parses an address with or without a port, such as `192.0.2.7:80` or `[2001:db8::7]:80`.
 fn address(text: &str) -> Option<IpAddr> {
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
@@ -327,18 +319,6 @@ mod tests {
         assert_eq!(of(&["203.0.113.5:99"]).as_deref(), Some("203.0.113.5"));
         assert_eq!(of(&["[2001:db8::7]:99"]).as_deref(), Some("2001:db8::7"));
         assert_eq!(of(&[]), None);
-    }
-
-    #[test]
-    fn a_forwarded_client_is_local_if_all_its_proxies_are() {
-        let is_local = |proxy: &str, forwarded: &[&str]| {
-            let forwarded: Vec<String> = forwarded.iter().map(|text| (*text).to_owned()).collect();
-            is_from_this_machine((proxy.parse::<IpAddr>().unwrap(), 80).into(), &forwarded)
-        };
-        assert!(is_local("127.0.0.1", &["127.0.0.1", "[::1]:5"]));
-        assert!(!is_local("10.0.0.9", &["127.0.0.1"]));
-        assert!(!is_local("127.0.0.1", &["127.0.0.1", "10.0.0.9"]));
-        assert!(!is_local("127.0.0.1", &["invalid"]));
     }
 
     /// A request may be remote if it comes from another host's web page, or through a proxy.
