@@ -120,6 +120,10 @@ impl<'a> Fields<'a> {
     fn check_names(&mut self, values: &Map<String, Value>, parent: &str) {
         for (name, value) in values {
             let path = format!("{parent}{name}");
+            if name.contains('.') {
+                self.error(&path, "a name cannot contain dots: use nested objects");
+                continue;
+            }
             if self.known.contains(&path.as_str()) {
                 continue;
             }
@@ -181,6 +185,15 @@ mod tests {
             ),
         ];
         assert_eq!(errors, expected);
+    }
+
+    #[test]
+    fn a_dotted_name_is_reported() {
+        let configuration = json!({ "client.number": 7 });
+        let mut fields = Fields::new(&configuration, &[]);
+        fields.number("client.number", 5, 1..=10);
+        let errors = fields.finish().expect_err("the setting would have no effect");
+        assert_eq!(errors[0].field, "client.number");
     }
 
     #[test]
