@@ -10,7 +10,8 @@ use super::Policy;
 pub struct Config {
     /// Messages of a shared group go only to writable members, as long as there are any (SHR-1).
     pub shared_skip_non_writable: bool,
-    /// Shared groups exclude APPLICATION members that are not writable (SHR-4).
+    /// An APPLICATION member gets no new messages from its shared groups while it is not writable,
+    /// or while too many messages are waiting for it (SHR-4).
     pub shared_skip_non_writable_apps: bool,
     /// How a shared group distributes messages among its members, unless it has its own policy.
     pub shared_policy: Policy,

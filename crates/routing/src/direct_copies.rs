@@ -56,8 +56,7 @@ impl Dispatcher {
     ) -> DirectWork {
         let mut result = DirectWork::default();
         for (position, log_item) in &batch.items[range] {
-            let LogItem::Direct { to, incarnation, batch: messages, deliveries: copies } = log_item
-            else {
+            let LogItem::Direct { to, incarnation, batch: messages, copies } = log_item else {
                 continue;
             };
             if is_refusals_key(to) {
@@ -76,6 +75,7 @@ impl Dispatcher {
                 continue;
             }
             let mut entries = Vec::with_capacity(messages.len());
+            // `false` if all copies are retained messages for a new subscription.
             let mut live = false;
             let mut removals = Removals::new();
             for (index, copy) in copies.iter().enumerate() {

@@ -42,12 +42,12 @@ pub(super) fn log_item(
     if kind == FrameKind::Publishes {
         return Ok(LogItem::Publishes(Arc::new(Batch::parse(body)?)));
     }
-    let (to, incarnation, deliveries) = read_direct_frame(metadata)?;
+    let (to, incarnation, copies) = read_direct_frame(metadata)?;
     let batch = Arc::new(Batch::parse(body)?);
-    if deliveries.len() != batch.len() {
+    if copies.len() != batch.len() {
         return Err(StorageError::Damaged("direct frame: the number of messages is wrong".into()));
     }
-    Ok(LogItem::Direct { to, incarnation, batch, deliveries })
+    Ok(LogItem::Direct { to, incarnation, batch, copies })
 }
 
 fn only_retained(rows: &Arc<[Row]>) -> Arc<[Row]> {

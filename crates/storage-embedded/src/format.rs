@@ -210,10 +210,10 @@ pub(super) fn read_id_range_frame(
 
 // === direct copies ===
 
-pub(super) fn direct_frame(to: &QueueKey, incarnation: u64, deliveries: &[DirectCopy]) -> Bytes {
-    let mut out = queue_metadata(to, incarnation, 29 * deliveries.len());
+pub(super) fn direct_frame(to: &QueueKey, incarnation: u64, copies: &[DirectCopy]) -> Bytes {
+    let mut out = queue_metadata(to, incarnation, 29 * copies.len());
     let mut previous: Option<&Arc<SourceQueue>> = None;
-    for copy in deliveries {
+    for copy in copies {
         put_delivery(&mut out, copy.delivery);
         put_ids(&mut out, &copy.subscription_ids);
         match &copy.origin {

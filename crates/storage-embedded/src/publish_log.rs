@@ -58,13 +58,13 @@ impl PublishLog for EmbeddedLog {
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        deliveries: Arc<[DirectCopy]>,
+        copies: Arc<[DirectCopy]>,
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        let metadata = direct_frame(&to, incarnation, &deliveries);
+        let metadata = direct_frame(&to, incarnation, &copies);
         let body = batch.body().clone();
-        let decoded = Some(Decoded::Direct(LogItem::Direct { to, incarnation, batch, deliveries }));
+        let decoded = Some(Decoded::Direct(LogItem::Direct { to, incarnation, batch, copies }));
         let frame = Frame { kind: FrameKind::Direct, metadata, body, decoded };
         self.wal.submit(frame, Durability::Durable, sink, ticket);
     }

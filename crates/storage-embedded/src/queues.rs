@@ -426,7 +426,7 @@ impl Queues {
 
     /// The size of the largest integration queue, including its history: the messages that it keeps
     /// after they have been sent.
-    pub(super) fn largest_history_bytes(&self) -> u64 {
+    pub(super) fn largest_integration_queue_bytes(&self) -> u64 {
         let keys = self.integrations.lock().clone();
         let bytes = |key| Some(self.shard(key).queues.get(key)?.meta.extents.bytes());
         keys.iter().filter_map(bytes).max().unwrap_or(0)

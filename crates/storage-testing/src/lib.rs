@@ -1,12 +1,14 @@
-//! Test support for storage: the tests that every engine must pass ([`contract`]), in-memory
-//! engines that can inject faults, for a single node ([`memory`]) and for a cluster ([`cluster`]),
-//! and a simulated disk and database for the embedded engine ([`simulated`]).
-//! This crate is not part of the broker binary.
+//! Test support for storage. This crate is not part of the broker binary.
+//!
+//! * [`contract`]: the tests that every engine must pass.
+//! * [`memory`] and [`cluster`]: in-memory engines that can inject faults.
+//! * [`simulated`]: a disk and a database on which tests run the embedded engine.
+//! * [`compatibility`]: checks that the records of earlier releases can still be read.
 
 pub mod cluster;
+pub mod compatibility;
 pub mod contract;
 pub mod memory;
 pub mod simulated;
-pub mod stored;
 
 pub use memory::{Faults, Memory, MemoryConfig};

@@ -99,7 +99,7 @@ pub enum LogItem {
     /// Copies that a node has created and addressed to one queue or session: retained messages, and
     /// messages of a shared group for the selected member. `incarnation` is that of the queue or
     /// session.
-    Direct { to: QueueKey, incarnation: u64, batch: Arc<Batch>, deliveries: Arc<[DirectCopy]> },
+    Direct { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[DirectCopy]> },
 }
 
 impl LogItem {
@@ -205,7 +205,7 @@ pub trait PublishLog: Send + Sync {
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        deliveries: Arc<[DirectCopy]>,
+        copies: Arc<[DirectCopy]>,
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     );

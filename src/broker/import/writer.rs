@@ -432,7 +432,7 @@ fn direct_copy(queued: &QueuedMessage) -> DirectCopy {
 fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
     let mut appends = Vec::new();
     for (position, item) in &batch.items {
-        let LogItem::Direct { to, incarnation, batch: messages, deliveries } = item else {
+        let LogItem::Direct { to, incarnation, batch: messages, copies } = item else {
             return Err(
                 "the last run of the broker has not delivered all messages: start and stop \
                         it before the import"
@@ -452,7 +452,7 @@ fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
                 group: None,
             }
         };
-        let entries = deliveries.iter().enumerate().map(entry).collect();
+        let entries = copies.iter().enumerate().map(entry).collect();
         appends.push(QueueAppend { queue: to.clone(), incarnation: *incarnation, entries });
     }
     Ok(appends)

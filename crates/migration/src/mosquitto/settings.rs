@@ -14,7 +14,7 @@ const FIXED: [(&str, &str); 3] = [
     ("upgrade_outgoing_qos", "false"),
 ];
 
-/// Settings that need no counterpart: Sluice logs to standard output, persists every change
+/// Settings that need no counterpart: Sluice logs to standard error, persists every change
 /// immediately, and leaves process management to systemd.
 const NOT_NEEDED: [&str; 16] = [
     "autosave_interval",
@@ -97,7 +97,8 @@ fn read_listeners(config: &Config, import: &mut Import) -> Vec<Listener> {
     let mut listeners = vec![Listener::default_on(if is_local { "127.0.0.1" } else { "" })];
     listeners[0].access.allows_anonymous = is_local;
     let per_listener = config.last("per_listener_settings") == Some("true");
-    // Each file starts at the default listener, which has the index 0.
+    // In each file, settings before the first `listener` line belong to the default listener, which
+    // has the index 0.
     let mut current: HashMap<&Path, usize> = HashMap::new();
     for setting in &config.settings {
         let index = current.get(setting.path.as_path()).copied().unwrap_or(0);

@@ -107,7 +107,10 @@ impl Users {
         let unknown: Vec<_> = names_in_acl().filter(|name| !self.names.contains(*name)).collect();
         if !unknown.is_empty() && import.other_credentials.is_empty() {
             let names = unknown.join(", ");
-            import.notes.push(format!("rules for users without a password, not imported: {names}"));
+            import.notes.push(format!(
+                "the ACL rules of these users are not imported, because they are not in a \
+                 password file: {names}"
+            ));
         }
         Ok(())
     }

@@ -42,11 +42,11 @@ impl PublishLog for RecordingLog {
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        deliveries: Arc<[DirectCopy]>,
+        copies: Arc<[DirectCopy]>,
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        self.log.append_direct(to, incarnation, batch, deliveries, sink, ticket);
+        self.log.append_direct(to, incarnation, batch, copies, sink, ticket);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {

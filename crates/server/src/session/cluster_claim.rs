@@ -17,7 +17,8 @@ use super::request::ConnectRequest;
 use super::rows::{ClientDetails, SessionRow};
 use super::{groups, lifecycle, wills};
 
-/// No connection has this epoch, so it blocks all appends while a claim is being stored.
+/// No connection has this epoch. Setting it stops the session's older connection from appending to
+/// the log while a claim is being stored.
 const NO_EPOCH: u64 = u64::MAX;
 
 /// How often to check whether the client has disconnected from another node.
@@ -102,7 +103,9 @@ pub(super) async fn claim_offline(
     Some(())
 }
 
-/// Stores the claim. Returns its position and its result, or `None` if the claim has no effect.
+/// Stores the claim. Returns its position and its result, or `None` if the append fails, the
+/// deadline passes, or the session belongs to another user. A claim that timed out may still take
+/// effect (see [`finish_abandoned`]).
 ///
 /// A claim has no effect if the log contains an earlier claim for the session that this node did
 /// not know of. It is then retried, unless its CONNECT has been refused by then. So the claim of a
@@ -125,7 +128,8 @@ async fn store_claim(
         if Instant::now() >= deadlines.claim {
             return None;
         }
-        // `Some` if the claim would end a group member that has not returned its messages yet.
+        // `Some` if the claim would end a shared group member's session, and its messages have not
+        // been returned to the group yet.
         let member_row = known.as_ref().filter(|known| {
             (row.is_clean_start() || known.expiry_s == 0)
                 && context

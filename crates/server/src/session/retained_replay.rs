@@ -315,12 +315,12 @@ impl Replay {
             subscription_ids: Arc::clone(ids),
             origin: CopyOrigin::Retained,
         };
-        let deliveries = copies.iter().map(direct).collect();
+        let copies = copies.iter().map(direct).collect();
         // When the dispatcher reaches the copy in the log, it checks that this is still the topic's
         // retained message. The copy must therefore not be written between a newer retained PUBLISH
         // and the table row that stores it.
         self.context.retained.append_in_order(|| {
-            self.context.log.append_direct(to, self.conn.incarnation, batch, deliveries, sink, 0);
+            self.context.log.append_direct(to, self.conn.incarnation, batch, copies, sink, 0);
         });
         pending
     }

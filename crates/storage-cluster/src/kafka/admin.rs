@@ -27,8 +27,8 @@ use crate::TopicConfig;
 
 /// The timeout of the first request to Kafka. It doubles with each attempt.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// An attempt to open the storage fails if no Kafka broker responds within this time. The starting
-/// node logs the error, and tries again.
+/// After this time without a response from Kafka, no further request is sent, and the attempt to
+/// open the storage fails. The starting node logs the error, and tries again.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

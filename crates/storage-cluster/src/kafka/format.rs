@@ -169,7 +169,7 @@ pub(super) fn encode_direct(
     to: &QueueKey,
     incarnation: u64,
     batch: &Batch,
-    deliveries: &[DirectCopy],
+    copies: &[DirectCopy],
 ) -> (RecordKind, Vec<u8>) {
     let copy_fields = |copy: &DirectCopy| {
         let Delivery { qos, retain } = copy.delivery;
@@ -186,10 +186,10 @@ pub(super) fn encode_direct(
         queue_kind: queue_kind(to),
         queue: to.name(),
         incarnation,
-        copies: deliveries.iter().map(copy_fields).collect(),
+        copies: copies.iter().map(copy_fields).collect(),
     };
-    let (kind, metadata) = if deliveries.iter().any(|copy| moved_from(copy).is_some()) {
-        (RecordKind::Moved, encode(&moved_metadata(direct, deliveries)))
+    let (kind, metadata) = if copies.iter().any(|copy| moved_from(copy).is_some()) {
+        (RecordKind::Moved, encode(&moved_metadata(direct, copies)))
     } else {
         (RecordKind::Direct, encode(&direct))
     };
@@ -207,13 +207,10 @@ fn moved_from(copy: &DirectCopy) -> Option<&MovedFrom> {
     }
 }
 
-fn moved_metadata<'a>(
-    direct: DirectMetadata<'a>,
-    deliveries: &'a [DirectCopy],
-) -> MovedMetadata<'a> {
+fn moved_metadata<'a>(direct: DirectMetadata<'a>, copies: &'a [DirectCopy]) -> MovedMetadata<'a> {
     let mut sources: Vec<&SourceQueue> = Vec::new();
-    let mut entries = Vec::with_capacity(deliveries.len());
-    for copy in deliveries {
+    let mut entries = Vec::with_capacity(copies.len());
+    for copy in copies {
         entries.push(moved_from(copy).map(|MovedFrom { from, seq, .. }| {
             let known = sources.iter().position(|source| **source == **from);
             let index = known.unwrap_or_else(|| {
@@ -258,7 +255,7 @@ fn decode_direct(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError
         (decode(metadata, "a direct record")?, Vec::new())
     };
     let mut entries = entries.into_iter();
-    let mut deliveries = Vec::with_capacity(metadata.copies.len());
+    let mut copies = Vec::with_capacity(metadata.copies.len());
     for (qos, retain, subscription_ids, decision) in metadata.copies {
         let qos = QoS::from_bits(qos).ok_or_else(|| damaged("a direct copy has no valid QoS"))?;
         let origin = match (decision, entries.next().flatten()) {
@@ -272,7 +269,7 @@ fn decode_direct(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError
             }
             (None, Some(_)) => return Err(damaged("a moved copy has no group")),
         };
-        deliveries.push(DirectCopy {
+        copies.push(DirectCopy {
             delivery: Delivery { qos, retain },
             subscription_ids: Arc::from(subscription_ids),
             origin,
@@ -280,11 +277,11 @@ fn decode_direct(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError
     }
     let to = queue_key(metadata.queue_kind, metadata.queue)?;
     let batch = Arc::new(Batch::parse(Bytes::copy_from_slice(body))?);
-    if batch.len() != deliveries.len() {
+    if batch.len() != copies.len() {
         return Err(damaged("a direct record's delivery and message counts differ"));
     }
-    let deliveries = Arc::from(deliveries);
-    Ok(LogItem::Direct { to, incarnation: metadata.incarnation, batch, deliveries })
+    let copies = Arc::from(copies);
+    Ok(LogItem::Direct { to, incarnation: metadata.incarnation, batch, copies })
 }
 
 /// Decodes a record of messages.
@@ -451,16 +448,16 @@ mod tests {
             (moved, RecordKind::Moved),
         ] {
             let subscription_ids = Arc::clone(&subscription_ids);
-            let deliveries: Arc<[DirectCopy]> =
+            let copies: Arc<[DirectCopy]> =
                 Arc::from([DirectCopy { delivery, subscription_ids, origin }]);
-            let (kind, payload) = encode_direct(&to, 7, &batch, &deliveries);
+            let (kind, payload) = encode_direct(&to, 7, &batch, &copies);
             assert_eq!(kind, expected_kind);
             let item = decode_messages(kind, &payload).expect("decodes");
-            let LogItem::Direct { to: found, incarnation, batch: read, deliveries: copies } = item
+            let LogItem::Direct { to: found, incarnation, batch: read, copies: decoded } = item
             else {
                 panic!("{item:?} is not a direct record");
             };
-            assert_eq!((found, incarnation, copies), (to.clone(), 7, deliveries));
+            assert_eq!((found, incarnation, decoded), (to.clone(), 7, copies));
             assert_eq!(read.body(), batch.body());
             for cut in 0..payload.len() - batch.body().len() {
                 assert!(decode_messages(kind, &payload[..cut]).is_err(), "cut at {cut}");

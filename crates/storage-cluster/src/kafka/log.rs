@@ -70,11 +70,11 @@ impl PublishLog for KafkaLog {
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        deliveries: Arc<[DirectCopy]>,
+        copies: Arc<[DirectCopy]>,
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        let (kind, payload) = encode_direct(&to, incarnation, &batch, &deliveries);
+        let (kind, payload) = encode_direct(&to, incarnation, &batch, &copies);
         let content = Content::Encoded { key: to.name().into(), payload };
         self.writer.append(kind, content, sink, ticket);
     }

@@ -444,8 +444,8 @@ impl Startup {
                     }
                 }
                 RecordKind::Direct | RecordKind::Moved if is_after_commit && is_valid => {
-                    if let LogItem::Direct { deliveries, .. } = decode_messages(kind, payload)? {
-                        let decisions = deliveries.iter().filter_map(DirectCopy::decision);
+                    if let LogItem::Direct { copies, .. } = decode_messages(kind, payload)? {
+                        let decisions = copies.iter().filter_map(DirectCopy::decision);
                         let new = decisions
                             .filter(|decision| decision.position.offset >= committed.position);
                         tail.decided.extend(new.map(|decision| (at, decision)));

@@ -12,8 +12,8 @@ use sluice_storage::{
     Batch, CopyOrigin, DataFormat, DirectCopy, GroupDecision, LogItem, MovedFrom, Position,
     QueueKey, Row, SourceQueue, Table,
 };
+use sluice_storage_testing::compatibility;
 use sluice_storage_testing::contract::batch_of;
-use sluice_storage_testing::stored;
 
 use super::format::{
     Commit, PinnedProperties, RecordHeader, RecordKind, decode_messages, decode_rows, decode_state,
@@ -125,7 +125,7 @@ fn read(name: &str, bytes: &[u8]) -> String {
 /// STO-14: every kind of record in the log, the state topic and the table topics.
 #[test]
 fn stored_records_can_be_read() {
-    stored::check(Path::new("src/kafka/stored_records"), &samples(), |name, bytes| {
+    compatibility::check(Path::new("src/kafka/stored_records"), &samples(), |name, bytes| {
         let text = read(name, bytes);
         assert!(!text.contains("Err("), "{name}: {text}");
         text

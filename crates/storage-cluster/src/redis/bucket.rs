@@ -37,7 +37,7 @@ impl RedisBucket {
             call.arg(window.capacity).arg(u64::try_from(micros).unwrap_or(u64::MAX));
         }
         call.ignore_errors();
-        match self.shards.run_script(self.slot, Purpose::Session, &call).await? {
+        match self.shards.run_script(self.slot, Purpose::General, &call).await? {
             (Value::Int(taken), _) => Ok(taken as u64),
             _ => Err(StorageError::Damaged(
                 "Redis sent an unexpected reply for a token bucket".into(),

@@ -75,7 +75,7 @@ impl DeliveryStateStore {
         durable: bool,
     ) -> Result<Option<Vec<u8>>, StorageError> {
         let keys = RedisKeys::new(&self.shards.settings.prefix, &session.queue);
-        let purpose = if durable { Purpose::Durable } else { Purpose::Session };
+        let purpose = if durable { Purpose::Durable } else { Purpose::General };
         let mut call = Pipeline::new();
         call.cmd("EVALSHA").arg(Script::DeliveryState.sha()).arg(1).arg(keys.key(KeyKind::Meta));
         call.arg(&keys.identity).arg(&session.incarnation.to_le_bytes());

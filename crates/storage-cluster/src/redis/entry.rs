@@ -166,8 +166,8 @@ mod tests {
     use std::path::Path;
 
     use sluice_storage::{Position, SourceId};
+    use sluice_storage_testing::compatibility;
     use sluice_storage_testing::contract::batch_of;
-    use sluice_storage_testing::stored;
 
     use super::*;
 
@@ -187,7 +187,7 @@ mod tests {
             ("plain", encode(&entry(None, None, &[]), 1_800_000_000_000)),
             ("all_fields", encode(&entry(Some(9), Some(u64::MAX), &[7, 268_435_455]), U48)),
         ];
-        stored::check(Path::new("src/redis/stored_entries"), &samples, |_, bytes| {
+        compatibility::check(Path::new("src/redis/stored_entries"), &samples, |_, bytes| {
             let entry = Decoder::default().decode(3, bytes).expect("can be read");
             let publisher = entry.message.batch().publisher().client_id.clone();
             let received_at_ms = entry.message.batch().received_at_ms();

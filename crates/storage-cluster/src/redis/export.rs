@@ -69,7 +69,7 @@ impl RedisExport {
         }
         call.arg(&keys.identity).arg(&incarnation.to_le_bytes());
         call.arg(after).arg(PAGE_BYTES).ignore_errors();
-        let mut fields = match self.0.run_script(keys.slot, Purpose::Session, &call).await?.0 {
+        let mut fields = match self.0.run_script(keys.slot, Purpose::General, &call).await?.0 {
             Value::Array(fields) => fields.into_iter(),
             Value::Int(0) => return Ok((QueueState::default(), Vec::new())),
             _ => return Err(unexpected()),

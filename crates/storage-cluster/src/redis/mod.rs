@@ -78,7 +78,7 @@ impl Redis {
     pub async fn connect_to_masters(&self) -> Result<(), StorageError> {
         self.shards.refresh_slots().await;
         for shard in self.shards.masters() {
-            self.shards.connection(&shard, Purpose::Session).await?;
+            self.shards.connection(&shard, Purpose::General).await?;
         }
         self.shards.health.set_started();
         Ok(())
@@ -147,7 +147,7 @@ impl Redis {
             || StorageError::Unavailable("Redis did not execute all calls before shutdown".into());
         // Two passes, because a call can move to a master that was already flushed.
         for shard in (0..2).flat_map(|_| self.shards.masters()) {
-            for pipeline in [&shard.session, &shard.durable] {
+            for pipeline in [&shard.general, &shard.durable] {
                 let (reply, executed) = oneshot::channel();
                 pipeline.push(Call {
                     keys: Arc::clone(&keys),
@@ -179,7 +179,7 @@ impl Redis {
             };
             let incarnation = position.incarnation;
             let waiter = Waiter::None;
-            shard.session.push(Call { keys, incarnation, epoch, operation, waiter });
+            shard.general.push(Call { keys, incarnation, epoch, operation, waiter });
         }
     }
 }

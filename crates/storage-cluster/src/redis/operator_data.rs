@@ -113,7 +113,7 @@ impl ClusterNodeReports {
     async fn memory_of_masters(&self) -> Result<StorageUse, StorageError> {
         let mut masters = Vec::new();
         for shard in self.shards.masters() {
-            masters.push(self.shards.connection(&shard, Purpose::Session).await?.memory().await?);
+            masters.push(self.shards.connection(&shard, Purpose::General).await?.memory().await?);
         }
         Ok(StorageUse {
             used_bytes: masters.iter().map(|master| master.used_bytes).sum(),

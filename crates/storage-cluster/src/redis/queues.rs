@@ -46,7 +46,7 @@ impl RedisQueues {
         let shard = self.shards.of_slot(call.keys.slot);
         match call.operation {
             Operation::Received { .. } | Operation::Reserve { .. } => shard.durable.push(call),
-            _ => shard.session.push(call),
+            _ => shard.general.push(call),
         }
     }
 

@@ -43,9 +43,9 @@ const REPLAY_BATCH: usize = 256;
 pub(super) enum Purpose {
     /// Large batches of new messages.
     Append,
-    /// Calls from sessions.
-    Session,
-    /// Session calls that complete only once a replica has the write.
+    /// Most other calls, for example those from sessions.
+    General,
+    /// Calls that complete only once a replica has the write.
     Durable,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct Shard {
     recent_writes: RecentWrites,
     /// Held while recent writes are replayed. The master is not used until the replay is complete.
     replay_lock: tokio::sync::Mutex<()>,
-    pub(super) session: CallPipeline,
+    pub(super) general: CallPipeline,
     pub(super) durable: CallPipeline,
 }
 
@@ -112,7 +112,7 @@ impl Shard {
             master: Mutex::default(),
             recent_writes: RecentWrites::new(settings.replica_lag),
             replay_lock: tokio::sync::Mutex::default(),
-            session: CallPipeline::new(Purpose::Session),
+            general: CallPipeline::new(Purpose::General),
             durable: CallPipeline::new(Purpose::Durable),
         })
     }
@@ -126,12 +126,12 @@ impl Shard {
     pub(super) fn pipeline(&self, purpose: Purpose) -> &CallPipeline {
         match purpose {
             Purpose::Durable => &self.durable,
-            Purpose::Session | Purpose::Append => &self.session,
+            Purpose::General | Purpose::Append => &self.general,
         }
     }
 
     fn open_connections(&self) -> Vec<(Purpose, Arc<MasterConnection>)> {
-        [Purpose::Append, Purpose::Session, Purpose::Durable]
+        [Purpose::Append, Purpose::General, Purpose::Durable]
             .into_iter()
             .filter_map(|purpose| {
                 let connection = self.connections[purpose as usize].current.lock().clone()?;
@@ -172,7 +172,7 @@ impl Shards {
 
     /// Starts the tasks that send the calls of a shard.
     pub(super) fn start_pipelines(self: &Arc<Self>, shard: &Arc<Shard>) {
-        for purpose in [Purpose::Session, Purpose::Durable] {
+        for purpose in [Purpose::General, Purpose::Durable] {
             let run = run_pipeline(Arc::clone(self), Arc::clone(shard), purpose);
             self.spawn("redis pipeline", run);
         }
@@ -371,8 +371,8 @@ impl Shards {
     async fn check(&self, shard: &Shard) -> bool {
         let mut connections = shard.open_connections();
         if connections.is_empty() {
-            match self.connection(shard, Purpose::Session).await {
-                Ok(connection) => connections.push((Purpose::Session, connection)),
+            match self.connection(shard, Purpose::General).await {
+                Ok(connection) => connections.push((Purpose::General, connection)),
                 Err(_) => return false,
             }
         }

@@ -29,12 +29,12 @@ impl SharedKeys {
         commands: &Pipeline,
     ) -> Result<T, StorageError> {
         let shard = self.shards.of_slot(slot(b"sluice"));
-        let connection = self.shards.connection(&shard, Purpose::Session).await?;
+        let connection = self.shards.connection(&shard, Purpose::General).await?;
         match connection.query(commands).await {
             Ok(replies) => Ok(replies),
             Err(error) => {
                 if error.is_io_error() {
-                    shard.drop_connection(Purpose::Session, &connection);
+                    shard.drop_connection(Purpose::General, &connection);
                 }
                 // The hash slot may have moved to another master. The caller tries again later.
                 self.shards.refresh_slots().await;

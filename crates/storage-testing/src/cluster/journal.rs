@@ -50,8 +50,8 @@ fn messages(batch: &Batch) -> String {
 pub(super) fn describe_record(position: u64, record: &Record, is_void: bool) -> Option<String> {
     let text = match record {
         Record::Messages { item: LogItem::Publishes(batch), .. } => messages(batch),
-        Record::Messages { item: LogItem::Direct { to, batch, deliveries, .. }, .. } => {
-            let origins: Vec<_> = deliveries.iter().map(|copy| &copy.origin).collect();
+        Record::Messages { item: LogItem::Direct { to, batch, copies, .. }, .. } => {
+            let origins: Vec<_> = copies.iter().map(|copy| &copy.origin).collect();
             format!("for {to}: {} {origins:?}", messages(batch))
         }
         Record::Rows { rows, .. } => {

@@ -183,10 +183,10 @@ impl NodeLog {
         let mut decided = Vec::new();
         for position in from..self.end_at_start {
             let logged = self.shared.get(position).filter(|logged| !logged.is_void);
-            if let Some(Record::Messages { item: LogItem::Direct { deliveries, .. }, .. }) =
+            if let Some(Record::Messages { item: LogItem::Direct { copies, .. }, .. }) =
                 logged.as_ref().map(|logged| &logged.record)
             {
-                let decisions = deliveries.iter().filter_map(DirectCopy::decision);
+                let decisions = copies.iter().filter_map(DirectCopy::decision);
                 let new = decisions.filter(|decision| decision.position.offset >= from);
                 decided.extend(new.map(|decision| (at(position), decision)));
             }
@@ -347,11 +347,11 @@ impl PublishLog for LogStores {
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        deliveries: Arc<[DirectCopy]>,
+        copies: Arc<[DirectCopy]>,
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        let item = LogItem::Direct { to, incarnation, batch, deliveries };
+        let item = LogItem::Direct { to, incarnation, batch, copies };
         self.0.submit(Record::Messages { item, retained: Vec::new() }, sink, ticket);
     }
 

@@ -133,12 +133,12 @@ pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
     };
     let moved_from = MovedFrom { from: Arc::new(from), seq: 1 << 40, group: u64::MAX };
     let moved = DirectCopy { origin: CopyOrigin::Moved(moved_from), ..copy(&[1, 268_435_455]) };
-    let deliveries: Arc<[DirectCopy]> = Arc::from([copy(&[]), moved]);
+    let copies: Arc<[DirectCopy]> = Arc::from([copy(&[]), moved]);
     let before = harness.append(&["before"], Durability::Durable);
     let ticket = harness.ticket();
     let batch = batch_of("node", &["a", "b"], Some(9));
     let (to, sink) = (client("c"), harness.sink());
-    harness.stores.log.append_direct(to, 5, batch, Arc::clone(&deliveries), sink, ticket);
+    harness.stores.log.append_direct(to, 5, batch, Arc::clone(&copies), sink, ticket);
     harness.outcomes.stored(ticket).await;
     harness.outcomes.stored(before).await;
     for round in 0..2 {
@@ -147,10 +147,10 @@ pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
             items.extend(harness.next().await.items);
         }
         assert!(matches!(items[0].1, LogItem::Publishes(_)));
-        let LogItem::Direct { to, incarnation, batch, deliveries: found } = &items[1].1 else {
+        let LogItem::Direct { to, incarnation, batch, copies: found } = &items[1].1 else {
             panic!("round {round}: {:?} is not a direct copy", items[1].1);
         };
-        assert_eq!((to, *incarnation, found), (&client("c"), 5, &deliveries));
+        assert_eq!((to, *incarnation, found), (&client("c"), 5, &copies));
         let payloads: Vec<&[u8]> = batch.views().map(|view| view.payload).collect();
         assert_eq!(payloads, [b"a", b"b"]);
         harness.crash().await;

@@ -45,11 +45,11 @@ impl PublishLog for MemoryLog {
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        deliveries: Arc<[DirectCopy]>,
+        copies: Arc<[DirectCopy]>,
         sink: Arc<dyn AppendSink>,
         ticket: u64,
     ) {
-        let item = LogItem::Direct { to, incarnation, batch, deliveries };
+        let item = LogItem::Direct { to, incarnation, batch, copies };
         self.engine.submit(Record::Item(item), Durability::Durable, sink, ticket);
     }
 
@@ -100,10 +100,10 @@ fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
 }
 
 fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, GroupDecision)> {
-    let Record::Item(LogItem::Direct { deliveries, .. }) = &logged.record else {
+    let Record::Item(LogItem::Direct { copies, .. }) = &logged.record else {
         return Vec::new();
     };
-    deliveries.iter().filter_map(|copy| Some((at(logged.offset), copy.decision()?))).collect()
+    copies.iter().filter_map(|copy| Some((at(logged.offset), copy.decision()?))).collect()
 }
 
 enum Read {
