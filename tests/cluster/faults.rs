@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::metadata::{Metadata, MetadataTopic};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -25,6 +26,8 @@ const PUBLISHERS: usize = 3;
 const SUBSCRIBERS: [(Level, u8); 3] = [(Level::V311, 1), (Level::V5, 2), (Level::V5, 1)];
 /// After the last fault, deliveries must not stall for longer than this.
 const TIMEOUT: Duration = Duration::from_secs(90);
+/// Kafka needs 5 s of CPU time to start. With a load average of 110 on two cores, this takes 200 s.
+const KAFKA_START_TIMEOUT: Duration = Duration::from_secs(900);
 /// Restarted Kafka brokers and Redis servers must be in sync within this time.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -82,7 +85,11 @@ fn seed() -> u64 {
 }
 
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + SYNC_TIMEOUT;
+    wait_at_most(SYNC_TIMEOUT, what, condition);
+}
+
+fn wait_at_most(timeout: Duration, what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + timeout;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         std::thread::sleep(Duration::from_millis(200));
@@ -111,13 +118,19 @@ impl FaultyServices {
         FaultyServices { redis_ports: services.redis_ports(), services, masters: 3, replicas: 1 }
     }
 
-    /// Whether all replicas of all partitions are in sync.
-    fn kafka_is_in_sync(&self) -> bool {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", self.services.kafka());
-        let client: BaseConsumer = config.create().unwrap();
-        let Ok(seen) = client.fetch_metadata(None, Duration::from_secs(5)) else { return false };
-        let is_in_sync = |topic: &rdkafka::metadata::MetadataTopic| {
+    /// What the Kafka broker with this index reports, or `None` if it does not answer.
+    fn kafka_metadata(&self, index: usize) -> Option<Metadata> {
+        let address = self.services.kafka().split(',').nth(index).unwrap();
+        let client: BaseConsumer =
+            ClientConfig::new().set("bootstrap.servers", address).create().unwrap();
+        client.fetch_metadata(None, Duration::from_secs(5)).ok()
+    }
+
+    /// Whether all replicas of all partitions are in sync. Asks the restarted broker, because the
+    /// others may not have noticed yet that it was killed.
+    fn kafka_is_in_sync(&self, restarted: usize) -> bool {
+        let Some(seen) = self.kafka_metadata(restarted) else { return false };
+        let is_in_sync = |topic: &MetadataTopic| {
             topic.partitions().iter().all(|one| one.isr().len() == one.replicas().len())
         };
         seen.brokers().len() == 3 && seen.topics().iter().all(is_in_sync)
@@ -148,12 +161,13 @@ impl FaultyServices {
     fn inject(&self, fault: Fault, random: &mut Random) {
         let min_ms = if fault == Fault::KillKafka { 1000 } else { 3000 };
         let pause = Duration::from_millis(min_ms + random.below(6000) as u64);
-        let name = if fault == Fault::KillKafka {
-            format!("kafka{}", 1 + random.below(3))
+        let (kind, index) = if fault == Fault::KillKafka {
+            ("kafka", random.below(3))
         } else {
             wait_until("all Redis replicas are in sync", || self.redis_is_in_sync());
-            format!("redis{}", 1 + random.pick(&self.redis_masters()))
+            ("redis", *random.pick(&self.redis_masters()))
         };
+        let name = format!("{kind}{}", index + 1);
         eprintln!("{fault:?}: {name} for {pause:?}");
         self.services.control("kill", &name);
         std::thread::sleep(pause);
@@ -161,7 +175,9 @@ impl FaultyServices {
         // A second failure before the first one is repaired could lose the only copy of a message.
         match fault {
             Fault::KillKafka => {
-                wait_until("all Kafka replicas are in sync", || self.kafka_is_in_sync())
+                let answers = || self.kafka_metadata(index).is_some();
+                wait_at_most(KAFKA_START_TIMEOUT, "Kafka has started again", answers);
+                wait_until("all Kafka replicas are in sync", || self.kafka_is_in_sync(index));
             }
             _ => wait_until("all Redis replicas are in sync", || self.redis_is_in_sync()),
         }
