@@ -125,7 +125,8 @@ impl Activity {
         *current = (change(current.0), Instant::now());
     }
 
-    /// The time at which the connection times out, unless its activity changes.
+    /// The time at which an idle connection times out. While a request is being handled, the
+    /// connection does not time out, and this returns the time at which to check again.
     fn deadline(&self) -> Instant {
         let (requests, since) = self.get();
         if requests > 0 { Instant::now() + REQUEST_TIMEOUT } else { since + REQUEST_TIMEOUT }

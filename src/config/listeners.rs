@@ -62,7 +62,7 @@ fn connection_rate(r: &mut Reader<'_>) -> ConnectionRateConfig {
 fn listener(r: &mut Reader<'_>, name: &str, proxy: bool) -> Option<TcpListenerConfig> {
     let key = |setting: &str| format!("listener.{name}.{setting}");
     let is_enabled = r.flag(&key("enabled"));
-    // This TBMQ setting has no effect. It is read only so that an invalid value is reported.
+    // This TBMQ setting has no effect. Sluice still validates its value.
     r.seconds(&key("netty.shutdown_timeout"), 0..=600);
     let config = TcpListenerConfig {
         bind: r.socket(&key("bind_address"), &key("bind_port")),

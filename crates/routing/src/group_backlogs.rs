@@ -30,14 +30,15 @@ const APPENDING: u64 = u64::MAX;
 /// The first byte of the stored state. Versions without backlogs stored only the state of the
 /// deduplicator, which begins with a different byte.
 const STATE: u8 = 0x80;
-/// The first byte if the state also contains unacknowledged messages.
+/// The first byte if the state also contains the unacknowledged messages of members that have no
+/// durable queue.
 const STATE_WITH_MESSAGES: u8 = 0x81;
 
 /// The backlogs of all shared groups. There is at most one per group, and the backlog of a group
 /// without members is removed.
 ///
 /// This also holds the remaining state of shared groups: queue fences, appends that move messages
-/// between queues, and members that are busy or may not receive a topic.
+/// between queues, and members that are busy or are not allowed to read a topic.
 #[derive(Debug, Default)]
 pub struct GroupBacklogs {
     /// Keyed by the group's topic filter.
@@ -48,7 +49,8 @@ pub struct GroupBacklogs {
     /// Some backlogs contain messages that no connected member is allowed to receive.
     has_denied: AtomicBool,
     pub(super) fences: Mutex<QueueFences>,
-    /// Restored from the previous run and held until the dispatcher starts.
+    /// The recent routing decisions of the previous run, such as which member got a message. Held
+    /// until the dispatcher starts.
     pub(super) stored_decisions: Mutex<StoredDecisions>,
     pub(super) move_appends: MoveAppends,
     pub(super) replaced_members: Mutex<ReplacedMembers>,
@@ -108,7 +110,7 @@ struct StateWithMessages<'a> {
 
 /// The state that lets a node recognize late and duplicate log records after a restart. It is
 /// encoded after the [`State`]: always in a cluster, and on a single node only if the log may still
-/// contain a repeated move.
+/// contain a duplicate of a record that moves a message between queues.
 #[derive(Serialize, Deserialize)]
 struct ReplayState {
     fences: QueueFences,

@@ -221,7 +221,7 @@ impl Feed {
         let idle =
             state.ring.is_empty() && state.next >= state.front && state.processed >= state.next;
         if idle {
-            // Frames above `end` were applied a moment ago, and are about to be pushed.
+            // Frames above `end` were just written to the log, and are about to be pushed.
             return (applied.saturating_sub(state.end), 0);
         }
         let end = state.end.max(applied);
@@ -274,7 +274,7 @@ mod tests {
         feed
     }
 
-    /// The log applies frames shortly before it pushes their items.
+    /// The end of the log advances shortly before the new items are pushed to the feed.
     #[test]
     fn idle_time_is_not_lag() {
         assert_eq!(idle_feed().lag(100), (100, 0));

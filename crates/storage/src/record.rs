@@ -86,7 +86,7 @@ pub struct MessageView<'a> {
     pub kind: Kind,
     pub qos: QoS,
     pub retain: bool,
-    /// Set for QoS 2 messages and for PUBRELs.
+    /// The publisher's packet id. Set for its QoS 1 and 2 messages, and for PUBRELs.
     pub packet_id: Option<PacketId>,
     /// The Message Expiry Interval in seconds, counted from `received_at_ms`.
     pub expiry_s: Option<u32>,

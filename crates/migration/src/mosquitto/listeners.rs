@@ -189,8 +189,8 @@ impl Listener {
         host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
     }
 
-    /// Whether it listens on all addresses of one IP version: the `socket_domain` with this
-    /// `wildcard` address.
+    /// Whether it listens on all addresses of one IP version: either its host is `wildcard`, or it
+    /// has no host and is restricted to `socket_domain` (`ipv4` or `ipv6`).
     fn listens_on_all(&self, socket_domain: &str, wildcard: &str) -> bool {
         matches!(&self.address, Address::Tcp { host, .. }
             if host == wildcard || (host.is_empty() && self.socket_domain == socket_domain))

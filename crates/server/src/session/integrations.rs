@@ -55,7 +55,8 @@ impl Sessions {
         &self.context.queues
     }
 
-    /// Waits while the dispatcher lags behind the log, as publishing clients do. Cancel safe: yes.
+    /// Waits while the dispatcher lags behind the log. This is the same backpressure that pauses
+    /// publishers. Cancel safe: yes.
     pub(crate) async fn routing_caught_up(&self) {
         self.context.dispatch_caught_up().await;
     }

@@ -1,4 +1,4 @@
-//! Tests sessions with storage that rejects appends, is slow, or reports uncertain results.
+//! Tests sessions with storage that rejects appends or is slow.
 
 use std::sync::Arc;
 use std::time::Duration;

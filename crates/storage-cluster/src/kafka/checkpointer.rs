@@ -380,6 +380,7 @@ impl Checkpointer {
             delete_below = Some(*position);
             thread.unneeded_below.pop_front();
         }
+        // Positions begin at 1, so the Kafka offset is `position - 1`.
         if let Some(position) = delete_below
             && position > 1
             && self.peers.is_table_writer()

@@ -34,8 +34,8 @@ enum Entry {
         /// The rows of retained messages. They take effect once the messages have been routed.
         retained: Vec<Row>,
     },
-    /// Retained rows without messages. They take effect once everything before them has been
-    /// routed.
+    /// Changes to the table of retained messages, from a record that contains no messages to route.
+    /// They take effect once everything before them has been routed.
     Retained(Vec<Row>),
     /// A change that the dispatcher must apply before the records after it.
     Change(ClusterChange, NewBatch),

@@ -140,12 +140,12 @@ impl Redis {
         self.restore_send_positions();
         let deadline = Instant::now() + timeout;
         let prefix = &self.shards.settings.prefix;
-        // Every call needs keys, but a flush does not access them.
+        // Every call needs keys, but this one is only a PING that waits for all earlier calls.
         let any_queue = QueueKey::Device(ClientId::new(""));
         let keys = Arc::new(RedisKeys::new(prefix, &any_queue));
         let incomplete =
             || StorageError::Unavailable("Redis did not execute all calls before shutdown".into());
-        // Two passes, because a call can move to a master that was already flushed.
+        // Two passes, because a call can move to a master whose pipelines were already drained.
         for shard in (0..2).flat_map(|_| self.shards.masters()) {
             for pipeline in [&shard.general, &shard.durable] {
                 let (reply, executed) = oneshot::channel();

@@ -251,7 +251,8 @@ async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
     engine.outcomes.stored(engine.tickets).await;
     engine.publish(&["3", "4"]).await;
     engine.route().await;
-    // Do not read here: a read from the start means that nothing is in flight.
+    // Do not call `engine.read()` here: it tells the queue that nothing has been sent, so the
+    // trimmed entries would count as dropped.
     engine.stores.queues.ack(&engine.queue, 1, &[1], 3);
     // Querying the backlog must not count entry 2 as dropped.
     engine.stores.queues.backlog(&engine.queue, 1).await.expect("the queue exists");

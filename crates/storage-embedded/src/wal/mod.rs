@@ -76,7 +76,8 @@ struct Inner {
 }
 
 impl Wal {
-    /// Recovers the log and passes all frames from `replay_from` on to `replay`. Blocks.
+    /// Recovers the log, and calls `replay` for each frame, starting at offset `replay_from`.
+    /// Blocks.
     ///
     /// A torn tail (a write that a crash has interrupted) is removed. All replayed frames are
     /// durable when this function returns. Fails if a segment that must be replayed is damaged, is

@@ -1,8 +1,8 @@
 //! Handles PUBLISH and PUBREL: resolves the topic alias, checks permissions and limits, adds the
 //! message to a batch for the log, and acknowledges it when it is stored.
 //!
-//! Each PUBLISH ends in one of three ways: it is acknowledged after it is stored durably, it is
-//! rejected with a reason code, or the connection ends.
+//! Each QoS 1 or 2 PUBLISH ends in one of three ways: it is acknowledged after it is stored
+//! durably, it is rejected with a reason code, or the connection ends.
 
 mod ack_window;
 mod publish_limiter;

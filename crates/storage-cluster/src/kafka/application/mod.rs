@@ -1,9 +1,9 @@
 //! The logs of APPLICATION clients and of their shared subscription groups: one Kafka topic per
 //! session or group (docs/decisions/009). Integrations store their messages in such logs, too.
 //!
-//! [`ApplicationLogs`] implements `DurableQueues` for them, and forwards the calls for all other
-//! queues to the store that it wraps. Messages stay in Kafka: a connection reads them in pages. The
-//! client's acknowledgements are stored in Redis ([`DeliveryStateStore`]).
+//! [`ApplicationLogs::queues`] returns a `DurableQueues` that serves these logs, and forwards the
+//! calls for all other queues to the store that it wraps. Messages stay in Kafka: a connection
+//! reads them in pages. The client's acknowledgements are stored in Redis ([`DeliveryStateStore`]).
 //!
 //! A topic belongs to one session and has its incarnation in the name, so a new session never finds
 //! messages of an earlier one, even if the old topic is deleted late. After a failover, another
@@ -477,7 +477,8 @@ impl DurableQueues for ApplicationQueues {
         Box::pin(async move {
             match tokio::time::timeout(SAVE_TIMEOUT, saved.outcome()).await {
                 // `NotStored` means that the session has ended, or that another node owns the
-                // state. Every node removes moved entries, and a retry here would never succeed.
+                // state. When entries of a shared subscription move to another queue, every node
+                // makes this call, so the owner removes them. A retry here would never succeed.
                 Ok(AppendOutcome::Stored(_) | AppendOutcome::NotStored) => Ok(()),
                 Ok(AppendOutcome::InDoubt) | Err(_) => {
                     Err(StorageError::Unavailable("Redis has not saved a removal yet".into()))
