@@ -21,7 +21,7 @@ use sluice_telemetry::task;
 use tokio::sync::Semaphore;
 
 use super::Api;
-use super::connection::Origin;
+use super::connection::ConnectionInfo;
 use super::error::ApiError;
 
 /// The header in which clients of TBMQ's REST API send the token. It takes precedence over
@@ -83,7 +83,7 @@ pub(super) struct QueryParams<T>(pub(super) T);
 /// Reads the whole request before it is handled. The connection then counts as busy: at the
 /// connection limit, it is closed to make room for a new one only if all others are busy, too.
 pub(super) async fn buffer_request(
-    ConnectInfo(origin): ConnectInfo<Origin>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -93,7 +93,7 @@ pub(super) async fn buffer_request(
         Ok(body) => body,
         Err(error) => return ApiError::new(error.status(), error.body_text()).into_response(),
     };
-    let _guard = origin.start_request();
+    let _guard = connection.start_request();
     // A login is cancelled if its client disconnects. Otherwise, anybody could fill the queue for
     // password hashing with abandoned logins.
     let is_change = !head.method.is_safe() && head.uri.path() != "/api/auth/login";
@@ -159,8 +159,8 @@ impl<S: Send + Sync> FromRequestParts<S> for ClientAddress {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
-        let origin = parts.extract::<ConnectInfo<Origin>>().await;
-        Ok(Self(origin.ok().map(|ConnectInfo(origin)| origin.address.ip())))
+        let connection = parts.extract::<ConnectInfo<ConnectionInfo>>().await;
+        Ok(Self(connection.ok().map(|ConnectInfo(connection)| connection.address.ip())))
     }
 }
 

@@ -20,7 +20,7 @@ use utoipa_axum::routes;
 
 use super::Api;
 use super::access::Administrator;
-use super::connection::{Origin, RequestGuard};
+use super::connection::{ConnectionInfo, RequestGuard};
 use super::error::{ApiError, ErrorBody};
 use crate::cluster_backup::ClusterBackups;
 
@@ -51,7 +51,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 async fn create(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    ConnectInfo(origin): ConnectInfo<Origin>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
 ) -> Result<Response, ApiError> {
     let write = match api.backups.clone() {
         BackupSource::Embedded(backups) => {
@@ -68,7 +68,7 @@ async fn create(
     let out = BodyWriter { sender, runtime: Handle::current(), stop: api.stop.clone() };
     // If the connection is closed, the next write fails, which ends the thread.
     drop(tokio::task::spawn_blocking(move || run(write, out)));
-    let chunks = chunks(receiver, origin.start_request());
+    let chunks = chunks(receiver, connection.start_request());
     let chunks = chunks.take_until(api.stop.clone().cancelled_owned());
     let headers = [(header::CONTENT_TYPE, "application/octet-stream")];
     Ok((headers, Body::from_stream(chunks)).into_response())

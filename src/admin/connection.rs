@@ -142,15 +142,14 @@ impl Drop for RequestGuard {
     }
 }
 
-/// The connection on which a request arrived, and its remote address. This is unrelated to the HTTP
-/// `Origin` header.
+/// The connection on which a request arrived, and its remote address.
 #[derive(Clone)]
-pub(super) struct Origin {
+pub(super) struct ConnectionInfo {
     pub(super) address: SocketAddr,
     activity: Arc<Activity>,
 }
 
-impl Origin {
+impl ConnectionInfo {
     /// Counts a complete request as being handled, until the guard is dropped.
     pub(super) fn start_request(&self) -> RequestGuard {
         self.activity.change(|requests| requests + 1);
@@ -158,7 +157,7 @@ impl Origin {
     }
 }
 
-impl Connected<IncomingStream<'_, LimitedListener>> for Origin {
+impl Connected<IncomingStream<'_, LimitedListener>> for ConnectionInfo {
     fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Self {
         let activity = Arc::clone(&stream.io().guard.activity);
         Self { address: *stream.remote_addr(), activity }
@@ -256,9 +255,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_stays_open_until_its_last_request_has_ended() {
         let activity = Arc::new(Activity::default());
-        let origin =
-            Origin { address: ([127, 0, 0, 1], 1).into(), activity: Arc::clone(&activity) };
-        let (request, stream) = (origin.start_request(), origin.start_request());
+        let connection =
+            ConnectionInfo { address: ([127, 0, 0, 1], 1).into(), activity: Arc::clone(&activity) };
+        let (request, stream) = (connection.start_request(), connection.start_request());
         drop(request);
         tokio::time::advance(2 * REQUEST_TIMEOUT).await;
         assert_eq!(activity.deadline(), Instant::now() + REQUEST_TIMEOUT);

@@ -26,7 +26,7 @@ use utoipa_axum::routes;
 
 use super::Api;
 use super::access::{Administrator, JsonBody, QueryParams, StreamViewer};
-use super::connection::{Origin, RequestGuard};
+use super::connection::{ConnectionInfo, RequestGuard};
 use super::error::{ApiError, ErrorBody};
 
 /// Maximum number of live messages that are streamed per second. Further ones are only counted.
@@ -203,7 +203,7 @@ struct LiveQuery {
 async fn live(
     State(api): State<Arc<Api>>,
     viewer: StreamViewer,
-    ConnectInfo(origin): ConnectInfo<Origin>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     QueryParams(query): QueryParams<LiveQuery>,
 ) -> Result<Response, ApiError> {
     let filter = TopicFilter::new(query.topic_filter.as_deref().unwrap_or("#"));
@@ -212,7 +212,7 @@ async fn live(
         return Err(ApiError::invalid("topicFilter must not be a shared subscription"));
     }
     let messages = api.sessions.live_messages(filter, query.client_id);
-    let events = live_events(messages, origin.start_request()).take_until(viewer.ended(api));
+    let events = live_events(messages, connection.start_request()).take_until(viewer.ended(api));
     Ok(Sse::new(events).keep_alive(KeepAlive::default()).into_response())
 }
 

@@ -180,7 +180,8 @@ impl Admin {
     /// limited time.
     pub async fn run(self, stop: CancellationToken) {
         let listener = connection::LimitedListener::new(self.listener, self.tls_server);
-        let service = self.router.into_make_service_with_connect_info::<connection::Origin>();
+        let service =
+            self.router.into_make_service_with_connect_info::<connection::ConnectionInfo>();
         let serve =
             axum::serve(listener, service).with_graceful_shutdown(stop.clone().cancelled_owned());
         let timeout = async {

@@ -20,7 +20,7 @@ use utoipa_axum::routes;
 
 use super::Api;
 use super::access::{QueryParams, StreamViewer, Viewer};
-use super::connection::Origin;
+use super::connection::ConnectionInfo;
 use super::integrations::without_response_body;
 
 /// A week, in seconds.
@@ -94,10 +94,10 @@ async fn overview(State(api): State<Arc<Api>>, _: Viewer) -> Json<OverviewBody> 
 async fn live(
     State(api): State<Arc<Api>>,
     viewer: StreamViewer,
-    ConnectInfo(origin): ConnectInfo<Origin>,
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
 ) -> Response {
     // Without the request guard, the connection would be closed as idle.
-    let start = (Arc::clone(&api), origin.start_request(), Instant::now());
+    let start = (Arc::clone(&api), connection.start_request(), Instant::now());
     let events = unfold(start, |(api, request, due)| async move {
         sleep_until(due).await;
         let event = Event::default().event("metrics").json_data(build_overview(&api));

@@ -103,7 +103,7 @@ impl Dispatcher {
                 && self.cluster.is_none()
                 && let Some(outbox) = &view.outbox
             {
-                self.backlogs.unqueued_members.add(view.incarnation, outbox);
+                self.backlogs.unacknowledged_without_queue.add_member(view.incarnation, outbox);
             }
             if view.persistent && recipient.copies.iter().all(MessageCopy::is_queued) {
                 continue;

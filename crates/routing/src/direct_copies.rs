@@ -225,7 +225,7 @@ impl Dispatcher {
         });
         if let Some(outbox) = outbox.filter(|_| !unqueued.is_empty()) {
             if self.cluster.is_none() {
-                self.backlogs.unqueued_members.add(incarnation, &outbox);
+                self.backlogs.unacknowledged_without_queue.add_member(incarnation, &outbox);
             }
             let from_backlog = !removals.is_empty();
             let outgoing = unqueued.iter().map(|entry| Outgoing {

@@ -96,7 +96,7 @@ impl Dispatcher {
         loop {
             let next = consumer.next();
             let is_idle = end.is_some_and(|end: Position| end >= self.log.end(end.partition));
-            let needs_commit = is_idle && self.backlogs.unqueued_members.needs_commit();
+            let needs_commit = is_idle && self.backlogs.unacknowledged_without_queue.needs_commit();
             let next = match end.filter(|_| needs_commit) {
                 None => next.await,
                 Some(end) => match timeout(IDLE_COMMIT_INTERVAL, next).await {

@@ -23,7 +23,7 @@ use super::queue_fences::QueueFences;
 use super::recent_moves::MoveAppends;
 use super::replaced_members::ReplacedMembers;
 use super::rows::{decode_leading_row, decode_row, encode_row};
-use super::unqueued_members::UnqueuedMembers;
+use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
 
 /// The value of [`Backlog::end`] while an append is in progress.
 const APPENDING: u64 = u64::MAX;
@@ -56,7 +56,7 @@ pub struct GroupBacklogs {
     pub(super) replaced_members: Mutex<ReplacedMembers>,
     pub(super) busy_members: BusyMembers,
     pub(super) denied_topics: DeniedTopics,
-    pub(super) unqueued_members: UnqueuedMembers,
+    pub(super) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
     /// Notified when a backlog has received a message, or when a member may have capacity for one.
     pub(super) changed: Notify,
 }
@@ -301,7 +301,7 @@ impl GroupBacklogs {
             Some((&**filter, backlog.incarnation?, backlog.application))
         });
         let state = State { dedup: &dedup, backlogs: created.collect() };
-        let unacknowledged = self.unqueued_members.encode();
+        let unacknowledged = self.unacknowledged_without_queue.encode();
         let mut encoded = if unacknowledged.is_empty() {
             [&[STATE], &encode_row(&state)[..]].concat()
         } else {
@@ -329,7 +329,7 @@ impl GroupBacklogs {
             Some((&STATE, state)) => decode_leading_row::<State<'_>>(state, WHAT)?,
             Some((&STATE_WITH_MESSAGES, state)) => {
                 let (all, rest) = decode_leading_row::<StateWithMessages<'_>>(state, WHAT)?;
-                backlogs.unqueued_members.decode(all.unacknowledged)?;
+                backlogs.unacknowledged_without_queue.decode(all.unacknowledged)?;
                 (all.state, rest)
             }
             _ => return Ok((Deduplicator::decode(&committed.state)?, backlogs)),
@@ -431,14 +431,14 @@ mod tests {
         let message = builder.finish();
         let backlogs = GroupBacklogs::default();
         let encoded = vec![(7, &**message.body()); 2];
-        backlogs.unqueued_members.decode(encoded).expect("decodes");
+        backlogs.unacknowledged_without_queue.decode(encoded).expect("decodes");
         let state = backlogs.encode(&Deduplicator::default(), &Decisions::default());
         let committed = Committed { state, ..Committed::default() };
         let (_, restored) = GroupBacklogs::decode(&committed, 30).expect("decodes");
-        let recovered = restored.unqueued_members.recovered();
+        let recovered = restored.unacknowledged_without_queue.recovered();
         let bodies = recovered.iter().map(|(message, group)| (message.batch().body(), *group));
         assert!(bodies.eq([(message.body(), 7); 2]));
-        restored.unqueued_members.forget_recovered();
+        restored.unacknowledged_without_queue.forget_recovered();
         assert_eq!(restored.encode(&Deduplicator::default(), &Decisions::default())[0], STATE);
     }
 

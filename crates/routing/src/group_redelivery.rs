@@ -108,8 +108,8 @@ impl GroupRedelivery {
     /// Moves messages back to their groups if members without a queue had not acknowledged them
     /// when the previous run ended. `committed` is the last commit of that run.
     pub async fn return_after_crash(&self, committed: Position) {
-        let members = &self.dispatcher.backlogs.unqueued_members;
-        let messages = members.recovered();
+        let unacknowledged = &self.dispatcher.backlogs.unacknowledged_without_queue;
+        let messages = unacknowledged.recovered();
         if messages.is_empty() {
             return;
         }
@@ -117,16 +117,16 @@ impl GroupRedelivery {
         // They get the same sequence numbers, so the dispatcher ignores the duplicates.
         let returned = self.prepare_return(&ClientId::new(""), committed.offset, &messages);
         self.store_returned(returned).await;
-        members.forget_recovered();
+        unacknowledged.forget_recovered();
     }
 
     /// Must be called after all connections have ended. Waits until the committed state no longer
     /// lists their unacknowledged messages. Otherwise, those messages would return to the groups
     /// again after a restart.
     pub async fn wait_for_commit(&self) {
-        let members = &self.dispatcher.backlogs.unqueued_members;
+        let unacknowledged = &self.dispatcher.backlogs.unacknowledged_without_queue;
         let committed = async {
-            while members.needs_commit() {
+            while unacknowledged.needs_commit() {
                 tokio::time::sleep(COMMIT_POLL).await;
             }
         };

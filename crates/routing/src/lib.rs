@@ -55,8 +55,8 @@ mod slab;
 mod subscribers;
 mod subscriptions;
 mod trie;
+mod unacknowledged_without_queue;
 mod unlogged;
-mod unqueued_members;
 
 pub use cluster::ClusterRouting;
 pub use config::Config;

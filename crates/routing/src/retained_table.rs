@@ -29,7 +29,7 @@ pub struct RetainedTable {
     pending: Mutex<PendingMessages>,
     publishers: Mutex<Publishers>,
     /// Keeps certain records from coming between a retained PUBLISH and its row in the log. See
-    /// [`Self::append_message`] and [`Self::append_in_order`].
+    /// [`Self::with_shared_order_lock`] and [`Self::with_exclusive_order_lock`].
     log_order: RwLock<()>,
     max_count: Option<DataLimit>,
     max_bytes: Option<DataLimit>,
@@ -206,8 +206,8 @@ impl RetainedTable {
     }
 
     /// Runs `append`, which writes a retained PUBLISH and then its row in the table. Nothing that
-    /// is written through [`Self::append_in_order`] comes between the two in the log.
-    pub fn append_message<T>(&self, append: impl FnOnce() -> T) -> T {
+    /// is written through [`Self::with_exclusive_order_lock`] comes between the two in the log.
+    pub fn with_shared_order_lock<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.read();
         append()
     }
@@ -215,7 +215,7 @@ impl RetainedTable {
     /// Runs `append`, which writes records that must not come between a retained PUBLISH and its
     /// row: subscriptions, copies of retained messages, and deletions. So if a retained PUBLISH
     /// precedes such a record in the log, its row also precedes that record.
-    pub fn append_in_order<T>(&self, append: impl FnOnce() -> T) -> T {
+    pub fn with_exclusive_order_lock<T>(&self, append: impl FnOnce() -> T) -> T {
         let _order = self.log_order.write();
         append()
     }
@@ -265,9 +265,9 @@ impl RetainedTable {
     }
 
     /// Removes expired messages, and returns the rows that delete them from the table. Call this
-    /// and append the rows within one call of [`Self::append_in_order`]. An expired message is kept
-    /// while a new message for its topic is pending. Otherwise, the deletion would follow the new
-    /// message in the log, and delete it as well.
+    /// and append the rows within one call of [`Self::with_exclusive_order_lock`]. An expired
+    /// message is kept while a new message for its topic is pending. Otherwise, the deletion would
+    /// follow the new message in the log, and delete it as well.
     pub fn expire(&self) -> Vec<Row> {
         let mut inner = self.inner.write();
         let pending = self.pending.lock();

@@ -212,7 +212,9 @@ impl Security {
     fn purge(&self) {
         let now_ms = clock::wall_ms();
         self.unauthorized.purge(now_ms);
-        let rows = self.blocked.purge(now_ms, self.config.expired_blocks_ttl.as_millis() as u64);
+        let rows = self
+            .blocked
+            .expired_tombstones(now_ms, self.config.expired_blocks_ttl.as_millis() as u64);
         if !rows.is_empty() {
             let sink = Arc::new(WarnOnFailure("the deletion of expired blocks"));
             self.tables.put(rows, Durability::Durable, sink, 0);

@@ -134,9 +134,9 @@ impl LogConsumer for Consumer {
 
     fn commit(&mut self, position: Position, state: &mut dyn FnMut() -> Vec<u8>) {
         let interval = LARGE_STATE_INTERVAL * self.state_len.div_ceil(STATE_PART_BYTES) as u32;
-        let is_cheap =
+        let may_encode =
             self.state_len <= LARGE_STATE_BYTES || self.state_encoded_at.elapsed() >= interval;
-        if self.feed.wants_state(position.offset, is_cheap) {
+        if self.feed.wants_state(position.offset, may_encode) {
             let encoded = state();
             self.state_len = encoded.len();
             self.state_encoded_at = Instant::now();

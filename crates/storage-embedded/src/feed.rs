@@ -181,15 +181,15 @@ impl Feed {
     }
 
     /// Whether the caller should encode the dispatcher's state and call [`Self::commit`].
-    /// Otherwise, the commit at `position` is skipped. `is_cheap` tells whether the caller can
+    /// Otherwise, the commit at `position` is skipped. `may_encode` tells whether the caller can
     /// afford to encode the state now.
-    pub(super) fn wants_state(&self, position: u64, is_cheap: bool) -> bool {
+    pub(super) fn wants_state(&self, position: u64, may_encode: bool) -> bool {
         let mut state = self.state.lock();
         // A checkpoint may have moved the commit to the end of the log.
         let position = position.max(state.commit.0);
         state.processed = state.processed.max(position);
         let idle = state.ring.is_empty() && state.next >= state.front && position >= state.next;
-        state.state_wanted || (idle && is_cheap)
+        state.state_wanted || (idle && may_encode)
     }
 
     pub(super) fn commit(&self, position: u64, encoded: Vec<u8>) {

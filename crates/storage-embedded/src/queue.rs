@@ -75,7 +75,7 @@ const HOT_BYTES_UNDER_PRESSURE: usize = 16 << 10;
 /// If an integration is more than this many messages behind, new ones are evicted from memory at
 /// once. They would be evicted anyway before the integration reads them, and evicting many of them
 /// together would delay the dispatcher.
-const HOT_INTEGRATION_LAG: u64 = 20_000;
+const MAX_INTEGRATION_LAG_IN_MEMORY: u64 = 20_000;
 
 fn hot_cost(entry: &QueueEntry) -> usize {
     let batch = entry.message.batch();
@@ -360,7 +360,8 @@ impl Queue {
 
     fn is_lagging_integration(&self) -> bool {
         self.retention_bytes.is_some()
-            && self.meta.next_seq.saturating_sub(self.meta.sent_below) > HOT_INTEGRATION_LAG
+            && self.meta.next_seq.saturating_sub(self.meta.sent_below)
+                > MAX_INTEGRATION_LAG_IN_MEMORY
     }
 
     /// A faster [`Self::append`] for the queue of a lagging integration: adds the messages directly

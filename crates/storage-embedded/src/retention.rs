@@ -93,14 +93,14 @@ fn bytes(segments: &[SegmentInfo]) -> u64 {
 }
 
 impl Checkpointer {
-    /// Removes segments below `retention.floor` that are no longer needed. `synced` is true if this
-    /// checkpoint has just written all queues to the database and synced it.
+    /// Removes segments below `retention.floor` that are no longer needed. `checkpoint_synced` is
+    /// true if this checkpoint has just written all queues to the database and synced it.
     pub(super) fn remove_segments(
         &self,
         retention: &mut Retention,
-        synced: bool,
+        checkpoint_synced: bool,
     ) -> Result<(), StorageError> {
-        let mut is_synced = synced;
+        let mut database_synced = checkpoint_synced;
         // Raise the limit by the size of the largest integration queue. Such a queue often contains
         // most of the messages in the log, so relocating them would free no space.
         let max_bytes =
@@ -108,20 +108,20 @@ impl Checkpointer {
         loop {
             let segments = self.wal.segments();
             let excess = bytes(&segments).saturating_sub(max_bytes);
-            if excess == 0 && !synced {
+            if excess == 0 && !checkpoint_synced {
                 break;
             }
             // The first segment ends where the second one starts.
             let next = segments.get(1).filter(|next| next.base <= retention.removable_below());
             let Some(end) = next.map(|next| next.base) else { break };
             let range = segments[0].base..end;
-            if !self.prepare_removal(range, excess, retention, &mut is_synced)? {
+            if !self.prepare_removal(range, excess, retention, &mut database_synced)? {
                 break;
             }
             // Sync first, or a crash could restore entries that point into the removed segment.
-            if !is_synced {
+            if !database_synced {
                 self.database.sync()?;
-                is_synced = true;
+                database_synced = true;
             }
             self.wal.remove_before(end)?;
             retention.copying = None;
@@ -129,7 +129,7 @@ impl Checkpointer {
                 break;
             }
         }
-        if synced {
+        if checkpoint_synced {
             self.delete_oldest_relocated(&mut retention.relocated)?;
         }
         self.sweep_relocated(&mut retention.relocated)
@@ -142,7 +142,7 @@ impl Checkpointer {
         range: Range<u64>,
         excess: u64,
         retention: &mut Retention,
-        is_synced: &mut bool,
+        database_synced: &mut bool,
     ) -> Result<bool, StorageError> {
         if retention.copying.as_ref().is_none_or(|copying| copying.end != range.end) {
             if !self.may_point_into(&range) {
@@ -159,7 +159,7 @@ impl Checkpointer {
         let max_bytes = COPY_BYTES.max(excess / EXCESS_DIVISOR);
         let copied = self.copy(&mut copying.left, max_bytes)?;
         retention.relocated.added += copied;
-        *is_synced &= copied == 0;
+        *database_synced &= copied == 0;
         Ok(copying.left.is_empty())
     }
 

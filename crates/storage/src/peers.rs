@@ -192,7 +192,7 @@ impl Peers {
         MembershipRecord::Heartbeat {
             node: self.node.to_string(),
             commit: self.commit.load(Ordering::Acquire),
-            tables: match self.is_table_writer() {
+            tables_written_below: match self.is_table_writer() {
                 true => self.tables_written_below.load(Ordering::Acquire),
                 false => 0,
             },

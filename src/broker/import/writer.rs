@@ -115,7 +115,9 @@ impl Writer {
         let end = self.stores.log.end(0).offset;
         self.skip_until(|| {
             let members = peers.members();
-            members.get(peers.node()).is_some_and(|own| own.commit.min(own.tables) >= end)
+            members
+                .get(peers.node())
+                .is_some_and(|own| own.commit.min(own.tables_written_below) >= end)
         })
         .await
     }

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use super::report::Load;
 
-const FINE: Step = Step { ms: 5_000, kept: 181 };
-const COARSE: Step = Step { ms: 60_000, kept: 7 * 24 * 60 + 1 };
+const FINE: Resolution = Resolution { step_ms: 5_000, steps_kept: 181 };
+const COARSE: Resolution = Resolution { step_ms: 60_000, steps_kept: 7 * 24 * 60 + 1 };
 /// Consecutive steps are averaged so that a series has at most this many values. It can have one
 /// more, because its start is rounded down to a multiple of the resulting step length.
 const VALUES_MAX: u64 = 500;
 
 /// The resolution and the length of a recorded series.
 #[derive(Clone, Copy, Debug)]
-struct Step {
+struct Resolution {
     /// The duration of one step.
-    ms: u64,
+    step_ms: u64,
     /// How many steps are kept.
-    kept: usize,
+    steps_kept: usize,
 }
 
 /// A quantity that is recorded as a time series.
@@ -108,12 +108,13 @@ impl Recorder {
 
     pub(super) fn series(&self, period: Duration, now_ms: u64) -> TimeSeries {
         let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
-        let is_short = period_ms <= FINE.ms * (FINE.kept as u64 - 1);
-        let (samples, step) = if is_short { (&self.fine, FINE) } else { (&self.coarse, COARSE) };
-        let steps = (period_ms / step.ms).clamp(1, step.kept as u64 - 1);
+        let is_short = period_ms <= FINE.step_ms * (FINE.steps_kept as u64 - 1);
+        let (samples, resolution) =
+            if is_short { (&self.fine, FINE) } else { (&self.coarse, COARSE) };
+        let steps = (period_ms / resolution.step_ms).clamp(1, resolution.steps_kept as u64 - 1);
         let steps_per_value = steps.div_ceil(VALUES_MAX);
         // The current step is incomplete, so it is left out.
-        let end = now_ms / step.ms;
+        let end = now_ms / resolution.step_ms;
         let start = (end - steps) / steps_per_value * steps_per_value;
         let count = (end - start).div_ceil(steps_per_value) as usize;
         let mut sums = vec![(0_u32, Values::default()); count];
@@ -129,14 +130,18 @@ impl Recorder {
             (measure, sums.iter().map(average).collect())
         };
         let series = Measure::ALL.into_iter().enumerate().map(series_of).collect();
-        TimeSeries { from: start * step.ms, step_ms: steps_per_value * step.ms, series }
+        TimeSeries {
+            from: start * resolution.step_ms,
+            step_ms: steps_per_value * resolution.step_ms,
+            series,
+        }
     }
 }
 
 impl Samples {
     /// Adds a sample to the average of its step.
-    fn add(&mut self, now_ms: u64, step: Step, values: Values) {
-        let at = now_ms / step.ms;
+    fn add(&mut self, now_ms: u64, resolution: Resolution, values: Values) {
+        let at = now_ms / resolution.step_ms;
         match self.0.back_mut().filter(|last| last.0 == at) {
             Some((_, count, average)) => {
                 *count += 1;
@@ -145,7 +150,7 @@ impl Samples {
             }
             None => self.0.push_back((at, 1, values)),
         }
-        if self.0.len() > step.kept {
+        if self.0.len() > resolution.steps_kept {
             self.0.pop_front();
         }
     }
@@ -180,6 +185,6 @@ mod tests {
         let week = recorder.series(Duration::from_secs(7 * 24 * 3600), now_ms);
         assert!(connections(&week).len() <= VALUES_MAX as usize + 1);
         assert_eq!(connections(&week)[0], None, "the broker was not running");
-        assert!(recorder.fine.0.len() <= FINE.kept);
+        assert!(recorder.fine.0.len() <= FINE.steps_kept);
     }
 }

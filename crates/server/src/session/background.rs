@@ -217,7 +217,7 @@ async fn expire_retained(context: Arc<Context>) {
     loop {
         tokio::time::sleep(period).await;
         loop {
-            let expired = context.retained.append_in_order(|| {
+            let expired = context.retained.with_exclusive_order_lock(|| {
                 let rows = context.retained.expire();
                 let has_expired = !rows.is_empty();
                 if has_expired {

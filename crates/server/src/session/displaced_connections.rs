@@ -66,8 +66,11 @@ mod tests {
     #[test]
     fn a_connection_is_lost_if_its_node_fails_before_reading_the_claim() {
         let joined = |node: &str| MembershipRecord::Joined { node: node.into(), commit: 0 };
-        let heartbeat =
-            |commit| MembershipRecord::Heartbeat { node: "old".into(), commit, tables: 0 };
+        let heartbeat = |commit| MembershipRecord::Heartbeat {
+            node: "old".into(),
+            commit,
+            tables_written_below: 0,
+        };
         let failed = MembershipRecord::Failed { node: "old".into(), run: 2 };
         let left = MembershipRecord::Left { node: "old".into() };
         // The claim is at position 20.

@@ -160,7 +160,7 @@ impl Sessions {
         }
         let (sink, mut settled) = pending_append();
         // In the log, these rows must not come between a retained PUBLISH and its table row.
-        context.retained.append_in_order(|| {
+        context.retained.with_exclusive_order_lock(|| {
             context.tables.put(rows, Durability::Durable, sink, 0);
         });
         match tokio::time::timeout(context.config.append_timeout, settled.outcome()).await {

@@ -404,7 +404,7 @@ impl Sessions {
         let row = Row { table: Table::Retained, key, value: None };
         let (sink, mut settled) = pending_append();
         // In the log, the deletion must not come between a retained PUBLISH and its table row.
-        self.context.retained.append_in_order(|| {
+        self.context.retained.with_exclusive_order_lock(|| {
             self.context.tables.put(vec![row], Durability::Durable, sink, 0);
         });
         let wait = tokio::time::timeout(self.context.config.append_timeout, settled.outcome());

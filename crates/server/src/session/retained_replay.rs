@@ -319,7 +319,7 @@ impl Replay {
         // When the dispatcher reaches the copy in the log, it checks that this is still the topic's
         // retained message. The copy must therefore not be written between a newer retained PUBLISH
         // and the table row that stores it.
-        self.context.retained.append_in_order(|| {
+        self.context.retained.with_exclusive_order_lock(|| {
             self.context.log.append_direct(to, self.conn.incarnation, batch, copies, sink, 0);
         });
         pending

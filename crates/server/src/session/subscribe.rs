@@ -247,7 +247,7 @@ impl Subscriber<'_> {
         let (sink, mut settled) = pending_append();
         // In the log, a subscription must not come between a retained PUBLISH and its table row: it
         // would be too late to receive the message live, and its replay would miss the row.
-        self.context.retained.append_in_order(|| {
+        self.context.retained.with_exclusive_order_lock(|| {
             self.context.tables.put(rows, self.durability(), sink, 0);
         });
         let wait = tokio::time::timeout(self.context.config.append_timeout, settled.outcome());

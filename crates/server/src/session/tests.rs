@@ -21,7 +21,7 @@ use super::{
 };
 use crate::system_topics::SystemTopics;
 
-const PUBLISH: u8 = 0x34;
+const PUBLISH_QOS2: u8 = 0x34;
 const PUBREC: u8 = 0x50;
 const PUBREL: u8 = 0x62;
 const PUBCOMP: u8 = 0x70;
@@ -232,7 +232,7 @@ impl Client {
         let mut body = vec![0, 1, b't', 0, id];
         body.extend((self.level == 5).then_some(0));
         body.extend(payload);
-        self.send(PUBLISH | u8::from(dup) << 3, &body).await;
+        self.send(PUBLISH_QOS2 | u8::from(dup) << 3, &body).await;
     }
 
     pub(super) async fn subscribe(&mut self) {
@@ -383,7 +383,7 @@ async fn acknowledgements_keep_their_order() {
     client.publish(false, 7, b"m").await;
     tokio::time::sleep(Duration::from_millis(1)).await;
     // Clients cannot publish to topics that begin with `$`. This is decided without the log.
-    client.send(PUBLISH, &[0, 2, b'$', b'x', 0, 8, 0, b'm']).await;
+    client.send(PUBLISH_QOS2, &[0, 2, b'$', b'x', 0, 8, 0, b'm']).await;
     assert_eq!(client.expect(PUBREC).await[..2], [0, 7], "the first packet is acknowledged first");
     assert_eq!(client.expect(PUBREC).await, [0, 8, 0x90]);
 }
@@ -526,7 +526,7 @@ async fn an_outdated_retained_message_is_not_delivered() {
     let context = &node.sessions.context;
     let mut values = Vec::new();
     for id in [1, 2] {
-        publisher.send(PUBLISH | 1, &[0, 1, b't', 0, id, 0, id]).await;
+        publisher.send(PUBLISH_QOS2 | 1, &[0, 1, b't', 0, id, 0, id]).await;
         publisher.complete_exchange(id).await;
         assert_eq!(subscriber.receive().await, id);
         values.push(context.retained.get("t").expect("a retained message"));

@@ -141,7 +141,7 @@ pub(super) fn append(
         return appends;
     }
     let (row_sink, pending) = pending_append();
-    context.retained.append_message(|| {
+    context.retained.with_shared_order_lock(|| {
         context.log.append(batch, Durability::Durable, sink, 0);
         context.tables.put(vec![row.clone()], Durability::Durable, wrap_row_sink(row_sink), 0);
     });

@@ -94,7 +94,8 @@ impl Checkpointer {
         let mut pending = self.pending.lock();
         pending.state_bytes = state.len();
         pending.state_encoded_at = Some(Instant::now());
-        pending.commit = Some(Commit { position, tables: 0, members: members.clone(), state });
+        pending.commit =
+            Some(Commit { position, tables_written_below: 0, members: members.clone(), state });
         pending.is_woken = true;
         drop(pending);
         self.wakeup.notify_one();
@@ -181,7 +182,7 @@ impl Checkpointer {
         mut commit: Commit,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<(), StorageError> {
-        commit.tables = self.tables_written_below();
+        commit.tables_written_below = self.tables_written_below();
         if self.peers.is_fenced() {
             return Ok(());
         }
@@ -204,7 +205,7 @@ impl Checkpointer {
         }
         fail_point::hit("commit.written");
         *self.tables.committed.lock() = commit.position;
-        self.peers.record_commit(commit.position, commit.tables);
+        self.peers.record_commit(commit.position, commit.tables_written_below);
         thread.committed = commit;
         Ok(())
     }
@@ -232,7 +233,7 @@ impl Checkpointer {
             // Another node is the table writer, so discard the rows that it has already written.
             let members = self.peers.members();
             let writer = members.table_writer().and_then(|node| members.get(node));
-            tables.discard_written_below(writer.map_or(0, |writer| writer.tables));
+            tables.discard_written_below(writer.map_or(0, |writer| writer.tables_written_below));
             return Ok(());
         }
         let Some(row_writer) = &mut thread.row_writer else { return Ok(()) };
@@ -366,7 +367,8 @@ impl Checkpointer {
 
     /// Deletes the log records that no node has needed for the configured time.
     fn delete_old_log_records(&self, thread: &mut ThreadState) {
-        let mut unneeded_below = thread.committed.position.min(thread.committed.tables);
+        let mut unneeded_below =
+            thread.committed.position.min(thread.committed.tables_written_below);
         if let Some(needed) = self.peers.members().min_commit_except(self.peers.node()) {
             unneeded_below = unneeded_below.min(needed);
         }

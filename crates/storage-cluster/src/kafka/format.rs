@@ -389,7 +389,7 @@ pub(super) struct Commit {
     /// The dispatcher has processed all records below this position.
     pub(super) position: u64,
     /// All rows below this position are in their table topics.
-    pub(super) tables: u64,
+    pub(super) tables_written_below: u64,
     /// The cluster members at `position`.
     pub(super) members: Members,
     /// The dispatcher's state at `position`.

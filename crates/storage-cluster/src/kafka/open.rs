@@ -84,15 +84,15 @@ impl StoredState {
     fn start_commit(&self) -> Commit {
         let newest = self.commits.values().max_by_key(|commit| commit.position);
         let Some(newest) = newest else {
-            return Commit { position: 1, tables: 1, ..Commit::default() };
+            return Commit { position: 1, tables_written_below: 1, ..Commit::default() };
         };
         let is_member = |(node, _): &(&String, &Commit)| newest.members.contains(node);
         let members = self.commits.iter().filter(is_member).map(|(_, commit)| commit);
         let oldest = members.min_by_key(|commit| commit.position).unwrap_or(newest);
         // All nodes share the table topics, so use the highest position up to which any node knows
         // them to be written.
-        let tables = self.commits.values().map(|commit| commit.tables).max();
-        Commit { tables: tables.unwrap_or(1), ..oldest.clone() }
+        let written_below = self.commits.values().map(|commit| commit.tables_written_below).max();
+        Commit { tables_written_below: written_below.unwrap_or(1), ..oldest.clone() }
     }
 }
 
@@ -192,7 +192,7 @@ impl Startup {
         let node = &self.settings.node;
         let members = committed.members.clone();
         let peers = Arc::new(Peers::new(node, self.run, members, own_position, timeout_ms));
-        peers.record_commit(committed.position, committed.tables);
+        peers.record_commit(committed.position, committed.tables_written_below);
         self.join(&committed)?;
         if !stored.commits.contains_key(&self.settings.node) {
             self.write_first_commit(&committed)?;
@@ -376,8 +376,8 @@ impl Startup {
         let (low, high) = self.admin.watermarks(&self.log_topic)?;
         let low = position(low).offset;
         let end = position(high).offset;
-        let needed_from = committed.position.min(committed.tables);
-        let needed_to = committed.position.max(committed.tables);
+        let needed_from = committed.position.min(committed.tables_written_below);
+        let needed_to = committed.position.max(committed.tables_written_below);
         if low <= needed_from && needed_to <= end {
             return Ok(end);
         }
@@ -423,7 +423,7 @@ impl Startup {
             tail.end = tail.end.max(at.offset + 1);
             let is_after_commit = at.offset >= committed.position;
             // The rows at this position may not be in their table topics yet.
-            let is_unwritten = at.offset >= committed.tables;
+            let is_unwritten = at.offset >= committed.tables_written_below;
             // Rows and direct copies that a node wrote after it was declared dead have no effect.
             // The commit shows which nodes were alive since the last membership change before it.
             // Older records all count as valid, because ignoring a valid one would lose its rows.
@@ -464,7 +464,7 @@ impl Startup {
             Ok(())
         };
         let config = self.settings.consumer(&self.settings.config.topics.log);
-        let from = kafka_offset(committed.position.min(committed.tables));
+        let from = kafka_offset(committed.position.min(committed.tables_written_below));
         let timeout = self.settings.config.command_timeout;
         scan_topic(&config, &self.health, &self.log_topic, 1, from, timeout, &mut visit)?;
         Ok(tail)

@@ -52,7 +52,7 @@ fn rows() -> Vec<Row> {
 fn commit() -> Commit {
     let mut members = Members::default();
     members.apply(9, 5, &MembershipRecord::Joined { node: "a".into(), commit: 3 });
-    Commit { position: 12, tables: 11, members, state: vec![1, 2, 3] }
+    Commit { position: 12, tables_written_below: 11, members, state: vec![1, 2, 3] }
 }
 
 fn samples() -> Vec<(&'static str, Vec<u8>)> {
@@ -84,7 +84,11 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("failed", encode_state(&MembershipRecord::Failed { node: node(), run: 5 })),
         (
             "heartbeat",
-            encode_state(&MembershipRecord::Heartbeat { node: node(), commit: 6, tables: 7 }),
+            encode_state(&MembershipRecord::Heartbeat {
+                node: node(),
+                commit: 6,
+                tables_written_below: 7,
+            }),
         ),
     ]
 }

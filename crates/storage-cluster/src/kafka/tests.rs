@@ -250,7 +250,7 @@ async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
         retained(Kind::Publish, DEAD),
         retained(Kind::Will, ALIVE),
     ];
-    let commit = Commit { position: 9, tables: 1, members, state: Vec::new() };
+    let commit = Commit { position: 9, tables_written_below: 1, members, state: Vec::new() };
     records.push((header(RecordKind::State, ALIVE), encode_state(&commit)));
     let fixture = Fixture::with_log(records).await;
     let rows = fixture.kafka.log.tables.unwritten.lock().after_commit.clone();

@@ -153,7 +153,7 @@ impl Redis {
                     keys: Arc::clone(&keys),
                     incarnation: 0,
                     epoch: 0,
-                    operation: Operation::Flush,
+                    operation: Operation::BarrierAll,
                     waiter: Waiter::Task { reply, deadline },
                 });
                 tokio::time::timeout_at(deadline, executed)

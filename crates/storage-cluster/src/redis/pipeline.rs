@@ -100,7 +100,7 @@ pub(super) enum Operation {
     /// Does nothing. The reply arrives once all earlier calls for the same queue have been executed.
     Barrier,
     /// Like `Barrier`, but for all queues. It stays on its master even if earlier calls move.
-    Flush,
+    BarrierAll,
 }
 
 /// The queued calls for one master and one [`Purpose`].
@@ -182,7 +182,7 @@ impl Call {
         if matches!(self.operation, Operation::Barrier) {
             return earlier.iter().any(|call| call.keys.tag == self.keys.tag);
         }
-        matches!(self.operation, Operation::Flush) && !earlier.is_empty()
+        matches!(self.operation, Operation::BarrierAll) && !earlier.is_empty()
     }
 
     fn deadline(&self) -> Option<Instant> {
@@ -216,7 +216,7 @@ impl Call {
             Operation::Remove => Script::Remove,
             Operation::Restore { .. } => Script::Restore,
             Operation::Backlog => Script::Backlog,
-            Operation::Barrier | Operation::Flush => return redis::cmd("PING"),
+            Operation::Barrier | Operation::BarrierAll => return redis::cmd("PING"),
         };
         let keys = &self.keys;
         let mut cmd = script_call(script, keys);
@@ -254,7 +254,8 @@ impl Call {
             Operation::Restore { next_seq } => {
                 cmd.arg(*next_seq).arg(keys.long_id.as_deref().unwrap_or_default());
             }
-            Operation::Remove | Operation::Backlog | Operation::Barrier | Operation::Flush => {}
+            Operation::Remove | Operation::Backlog | Operation::Barrier | Operation::BarrierAll => {
+            }
         }
         cmd
     }
@@ -262,7 +263,10 @@ impl Call {
     /// Returns the write to replay after a failover, or `None` if the call only reads.
     fn as_recent_write(&self, command: &Cmd) -> Option<RecentWrite> {
         let bytes = match &self.operation {
-            Operation::Read { .. } | Operation::Backlog | Operation::Barrier | Operation::Flush => {
+            Operation::Read { .. }
+            | Operation::Backlog
+            | Operation::Barrier
+            | Operation::BarrierAll => {
                 return None;
             }
             Operation::Ack { seqs, .. } | Operation::Received { seqs } => 6 * seqs.len(),
@@ -554,7 +558,7 @@ async fn redistribute(
         let mut remaining = Vec::new();
         for call in waiting.take(usize::MAX) {
             let owner = shards.of_slot(call.keys.slot);
-            if Arc::ptr_eq(&owner, shard) || matches!(call.operation, Operation::Flush) {
+            if Arc::ptr_eq(&owner, shard) || matches!(call.operation, Operation::BarrierAll) {
                 remaining.push(call);
             } else {
                 moved.push((owner, call));

@@ -129,7 +129,7 @@ impl Wal {
         let writer = inner.writer.lock().take();
         let mut writer = writer.expect("a log is started once");
         if driver == Driver::Thread {
-            writer.enable_background_creation();
+            writer.create_segments_in_background();
         }
         let queue = Arc::clone(&inner.queue);
         // Waiting for more frames blocks the thread, which a task must not do.

@@ -105,7 +105,7 @@ impl NextSegment {
         Self { disk, segments, in_background: false, state: State::Nothing }
     }
 
-    pub(super) fn enable_background_creation(&mut self) {
+    pub(super) fn create_segments_in_background(&mut self) {
         self.in_background = true;
     }
 

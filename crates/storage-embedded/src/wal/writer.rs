@@ -132,8 +132,8 @@ impl Writer {
     }
 
     /// From now on, a background thread creates the next segment in advance.
-    pub(super) fn enable_background_creation(&mut self) {
-        self.next.enable_background_creation();
+    pub(super) fn create_segments_in_background(&mut self) {
+        self.next.create_segments_in_background();
         self.next.request(self.next_header());
     }
 

@@ -34,7 +34,7 @@ pub(super) enum Change {
         sent_below: u64,
         /// The master's term (the number of failovers), as the node knew it when it sent this
         /// acknowledgement.
-        used_term: u64,
+        term_when_sent: u64,
     },
     RemoveEntries(Vec<u64>),
     /// The client has sent PUBREC for these entries.
@@ -99,7 +99,7 @@ impl QueueServer {
             _ => {}
         }
         let Some(queue) = state.queue(&key, incarnation) else { return Reply::Fenced };
-        if queue.check_fenced(epoch) {
+        if queue.record_epoch_and_check_fenced(epoch) {
             return Reply::Fenced;
         }
         match change {
@@ -107,12 +107,12 @@ impl QueueServer {
                 let limit = if key.is_application() { u64::MAX } else { QUEUE_LIMIT };
                 return Reply::Appended(queue.append(entries, limit));
             }
-            Change::Ack { seqs, sent_below, used_term } => {
+            Change::Ack { seqs, sent_below, term_when_sent } => {
                 queue.ack(&seqs, sent_below);
                 // After a failover, do not treat `sent_below` as exact: the new master may not know
                 // that a later connection sent more messages.
-                if used_term != term {
-                    queue.mark_in_use();
+                if term_when_sent != term {
+                    queue.mark_sent_below_inexact();
                 }
             }
             Change::RemoveEntries(seqs) => queue.remove_entries(&seqs),
@@ -131,7 +131,7 @@ impl QueueServer {
         let mut state = self.state.lock();
         let Some(queue) = state.queue(key, incarnation) else { return Reply::Fenced };
         match *read {
-            Read::Page { epoch, .. } if queue.check_fenced(epoch) => Reply::Fenced,
+            Read::Page { epoch, .. } if queue.record_epoch_and_check_fenced(epoch) => Reply::Fenced,
             Read::Page { after, max_messages, max_bytes, .. } => {
                 Reply::Page(queue.page(after, max_messages, max_bytes))
             }
@@ -198,17 +198,17 @@ impl State {
         let queue =
             self.queues.entry(key).or_insert_with(|| Arc::new(MemoryQueue::new(incarnation)));
         let queue = Arc::make_mut(queue);
-        if queue.check_fenced(epoch) {
+        if queue.record_epoch_and_check_fenced(epoch) {
             return Reply::Fenced;
         }
         if queue.incarnation != incarnation {
             queue.count_discarded();
             *queue = MemoryQueue::new(incarnation);
-            queue.check_fenced(epoch);
+            queue.record_epoch_and_check_fenced(epoch);
         }
         let reported = queue.sent_below;
         let opened = queue.attach();
-        queue.mark_in_use();
+        queue.mark_sent_below_inexact();
         Reply::Opened(opened, reported)
     }
 

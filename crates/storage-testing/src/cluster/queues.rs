@@ -372,8 +372,8 @@ impl DurableQueues for NodeQueues {
             // An empty acknowledgement means that the connection has ended.
             self.open.lock().remove(queue);
         }
-        let used_term = self.master.lock().term;
-        let ack = Change::Ack { seqs: seqs.to_vec(), sent_below, used_term };
+        let term_when_sent = self.master.lock().term;
+        let ack = Change::Ack { seqs: seqs.to_vec(), sent_below, term_when_sent };
         self.send(self.write_request(queue, incarnation, epoch, ack));
     }
 

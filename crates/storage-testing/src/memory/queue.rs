@@ -56,7 +56,7 @@ impl MemoryQueue {
 
     /// Returns whether a newer connection has replaced the one with this epoch, and records the
     /// highest epoch seen. Epoch 0 means that the caller is not a connection, and is never fenced.
-    pub(crate) fn check_fenced(&mut self, epoch: u64) -> bool {
+    pub(crate) fn record_epoch_and_check_fenced(&mut self, epoch: u64) -> bool {
         let is_fenced = epoch != 0 && epoch < self.epoch;
         self.epoch = self.epoch.max(epoch);
         is_fenced
@@ -64,7 +64,7 @@ impl MemoryQueue {
 
     /// Stops treating `sent_below` as exact, because a connection may send any entry with a
     /// reserved packet id without reporting it.
-    pub(crate) fn mark_in_use(&mut self) {
+    pub(crate) fn mark_sent_below_inexact(&mut self) {
         self.sent_below_exact = false;
     }
 

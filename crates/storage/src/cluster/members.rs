@@ -17,8 +17,9 @@ pub enum MembershipRecord {
     /// The node has sent no heartbeat for too long. Only the first such record for a run counts.
     Failed { node: String, run: u64 },
     /// The node is alive. It has routed everything below `commit`. If it is the
-    /// [`Members::table_writer`], the table topics contain all rows below the offset `tables`.
-    Heartbeat { node: String, commit: u64, tables: u64 },
+    /// [`Members::table_writer`], the table topics contain all rows below the offset
+    /// `tables_written_below`.
+    Heartbeat { node: String, commit: u64, tables_written_below: u64 },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +27,10 @@ pub struct Member {
     pub run: u64,
     /// The position of the node's `Joined` record.
     pub joined: u64,
-    /// `commit` and `tables` are the offsets reported in [`MembershipRecord::Heartbeat`].
+    /// `commit` and `tables_written_below` are the offsets reported in
+    /// [`MembershipRecord::Heartbeat`].
     pub commit: u64,
-    pub tables: u64,
+    pub tables_written_below: u64,
     /// The position at which the node left or failed.
     pub left_at: Option<u64>,
     /// Whether the node failed. This is not stored, so nodes that start later do not see it.
@@ -54,8 +56,15 @@ impl Members {
                 // not route.
                 let commit = self.nodes.get(node).map_or(*commit, |old| old.commit.min(*commit));
                 let joined = position;
-                let tables = 0;
-                let member = Member { run, joined, commit, tables, left_at: None, failed: false };
+                let tables_written_below = 0;
+                let member = Member {
+                    run,
+                    joined,
+                    commit,
+                    tables_written_below,
+                    left_at: None,
+                    failed: false,
+                };
                 self.nodes.insert(node.clone(), member);
                 true
             }
@@ -63,10 +72,11 @@ impl Members {
             MembershipRecord::Failed { node, run: failed } => {
                 self.is_active(run) && self.mark_left(position, node, *failed, true)
             }
-            MembershipRecord::Heartbeat { node, commit, tables } => {
+            MembershipRecord::Heartbeat { node, commit, tables_written_below } => {
                 if let Some(member) = self.alive_mut(node).filter(|member| member.run == run) {
                     member.commit = member.commit.max(*commit);
-                    member.tables = member.tables.max(*tables);
+                    member.tables_written_below =
+                        member.tables_written_below.max(*tables_written_below);
                 }
                 false
             }
@@ -195,7 +205,7 @@ mod tests {
     }
 
     fn heartbeat(node: &str, commit: u64) -> MembershipRecord {
-        MembershipRecord::Heartbeat { node: node.into(), commit, tables: 0 }
+        MembershipRecord::Heartbeat { node: node.into(), commit, tables_written_below: 0 }
     }
 
     fn three_nodes() -> Members {

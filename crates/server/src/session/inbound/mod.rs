@@ -479,7 +479,7 @@ impl Inbound {
         }
         let rows: Vec<Row> =
             messages_at(&batch, retained).map(|message| retained_row(&message)).collect();
-        context.retained.append_message(|| {
+        context.retained.with_shared_order_lock(|| {
             context.log.append(batch, Durability::Durable, Arc::clone(&sink), ticket);
             context.tables.put(rows, Durability::Durable, sink, ticket);
         });

@@ -19,7 +19,7 @@ use sluice_storage::{Batch, MessageRef, StorageError};
 const MAX_STORED_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct UnqueuedMembers(Mutex<Inner>);
+pub(super) struct UnacknowledgedWithoutQueue(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -30,9 +30,9 @@ struct Inner {
     recovered: Vec<ReturnedMessage>,
 }
 
-impl UnqueuedMembers {
+impl UnacknowledgedWithoutQueue {
     /// Must be called before a member without a queue gets messages.
-    pub(super) fn add(&self, incarnation: u64, outbox: &Arc<Outbox>) {
+    pub(super) fn add_member(&self, incarnation: u64, outbox: &Arc<Outbox>) {
         self.0.lock().outboxes.entry(incarnation).or_insert_with(|| Arc::downgrade(outbox));
     }
 
