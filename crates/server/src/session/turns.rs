@@ -19,16 +19,17 @@ pub(super) struct ClaimOrder(Mutex<HashMap<ClientId, Arc<AsyncMutex<()>>, ahash:
 pub(super) struct Turn<'a> {
     claim_order: &'a ClaimOrder,
     client_id: &'a ClientId,
-    mutex: Arc<AsyncMutex<()>>,
     held: Option<OwnedMutexGuard<()>>,
 }
 
 impl ClaimOrder {
     /// Waits for the claims before this one. Cancel safe: yes.
     pub(super) async fn next<'a>(&'a self, client_id: &'a ClientId) -> Turn<'a> {
+        // Create the turn first. If the wait is cancelled, the turn is then dropped after the
+        // reference to the mutex, and can remove the entry.
+        let mut turn = Turn { claim_order: self, client_id, held: None };
         let mutex = Arc::clone(self.0.lock().entry(client_id.clone()).or_default());
-        let mut turn = Turn { claim_order: self, client_id, mutex, held: None };
-        turn.held = Some(Arc::clone(&turn.mutex).lock_owned().await);
+        turn.held = Some(mutex.lock_owned().await);
         turn
     }
 }
@@ -36,9 +37,11 @@ impl ClaimOrder {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let mut mutexes = self.claim_order.0.lock();
+        // Release the reference before counting. Otherwise, two turns that end at the same time
+        // could each count the other, and neither would remove the entry.
         self.held = None;
-        // Only the map and this turn refer to the mutex, so nobody is waiting.
-        if Arc::strong_count(&self.mutex) == 2 {
+        // If only the map refers to the mutex, nobody is waiting.
+        if mutexes.get(self.client_id).is_some_and(|mutex| Arc::strong_count(mutex) == 1) {
             mutexes.remove(self.client_id);
         }
     }
@@ -69,6 +72,18 @@ mod tests {
         let release = async { drop(first) };
         tokio::join!(biased; wait(1), wait(2), wait(3), release);
         assert_eq!(*order.lock(), [1, 2, 3]);
+        assert!(claim_order.0.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cancelled_claim_removes_the_entry_if_it_is_the_last() {
+        let (claim_order, client_id) = (ClaimOrder::default(), ClientId::new("c"));
+        let first = claim_order.next(&client_id).await;
+        let mut waiting = Box::pin(claim_order.next(&client_id));
+        assert!(timeout(Duration::from_millis(1), &mut waiting).await.is_err());
+        drop(first);
+        assert_eq!(claim_order.0.lock().len(), 1);
+        drop(waiting);
         assert!(claim_order.0.lock().is_empty());
     }
 }
