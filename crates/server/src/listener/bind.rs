@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use sluice_limits::LISTEN_BACKLOG;
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use super::Config;
@@ -68,10 +68,15 @@ impl ListeningSocket {
                 Ok(_) | Err(_) => return Err(io::ErrorKind::AddrInUse.into()),
             }
         }
-        let listener = UnixListener::bind(path)?;
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&SockAddr::unix(path)?)?;
         let file = SocketFile(path.to_owned());
+        // Set the mode before `listen`. Otherwise, a user whom only the umask allows could connect
+        // in between, and would stay connected.
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
-        Ok(Self::Unix(listener, file))
+        socket.listen(LISTEN_BACKLOG as i32)?;
+        Ok(Self::Unix(UnixListener::from_std(socket.into())?, file))
     }
 
     /// The IP address and the actual port, even if the configured port is 0, or the path of the
