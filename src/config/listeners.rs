@@ -1,7 +1,7 @@
 //! Reads the `listener` section. Its `tcp`, `ssl`, `ws` and `wss` subsections use the same setting
 //! names.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use sluice_limits::{KB, RateWindows};
@@ -212,6 +212,33 @@ pub(super) fn check(r: &mut Reader<'_>, config: &Config, http: SocketAddr) {
 }
 
 fn is_same_port(a: SocketAddr, b: SocketAddr) -> bool {
-    let is_same_address = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
-    a.port() == b.port() && a.port() != 0 && is_same_address
+    let (a_ip, b_ip) = (a.ip().to_canonical(), b.ip().to_canonical());
+    a.port() == b.port() && a.port() != 0 && (includes(a_ip, b_ip) || includes(b_ip, a_ip))
+}
+
+/// Whether a socket that is bound to `bound` accepts connections to `other`. `::` includes the
+/// addresses of both IP versions, but `0.0.0.0` only those of IPv4.
+fn includes(bound: IpAddr, other: IpAddr) -> bool {
+    bound == other || (bound.is_unspecified() && (bound.is_ipv6() || other.is_ipv4()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_conflict_only_if_their_addresses_overlap() {
+        for (a, b, conflict) in [
+            ("0.0.0.0:1883", "[::1]:1883", false),
+            ("127.0.0.1:1883", "[::1]:1883", false),
+            ("0.0.0.0:1883", "127.0.0.1:1883", true),
+            ("0.0.0.0:1883", "[::ffff:127.0.0.1]:1883", true),
+            ("[::]:1883", "0.0.0.0:1883", true),
+            ("[::]:1883", "127.0.0.1:1883", true),
+            ("[::]:1883", "[::1]:1883", true),
+        ] {
+            let [a, b] = [a, b].map(|text| text.parse::<SocketAddr>().unwrap());
+            assert_eq!([is_same_port(a, b), is_same_port(b, a)], [conflict; 2], "{a} and {b}");
+        }
+    }
 }
