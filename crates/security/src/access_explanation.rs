@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event};
+use sluice_telemetry::ListenerKind;
 
 use super::Security;
 use super::config::Anonymous;
@@ -12,6 +13,7 @@ use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues,
 /// Client events are the connect and disconnect events that the broker publishes under `$SYS`.
 const NEEDS_SYS_RULE: &str =
     "Client events need a rule that contains `$SYS`, and no such rule allows this topic.";
+const DEPENDS_ON_CERTIFICATE: &str = "The rules depend on the client's certificate.";
 
 /// The client, operation and topic to check. `operation` is not [`Operation::All`].
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +48,7 @@ impl Security {
             let explanation = explanation.to_owned();
             Ok(AccessDecision { allowed, credential: None, rule: None, explanation })
         };
-        let without_rules = |explanation| match is_client_event(query.topic) {
+        let without_rules = |explanation: &str| match is_client_event(query.topic) {
             true => answer(false, NEEDS_SYS_RULE),
             false => answer(true, explanation),
         };
@@ -54,8 +56,10 @@ impl Security {
             return without_rules("No authentication provider is enabled, so there are no rules.");
         }
         let Some(credential) = self.credential_of(query) else {
-            if query.username.is_none() && self.config.anonymous == Anonymous::Allowed {
-                return without_rules("Clients without credentials can use all topics.");
+            if query.username.is_none()
+                && let Some(explanation) = self.explain_anonymous_access()
+            {
+                return without_rules(&explanation);
             }
             return answer(
                 false,
@@ -66,11 +70,32 @@ impl Security {
         let (CredentialValue::Basic(super::Basic { rules, .. })
         | CredentialValue::Scram(super::Scram { rules, .. })) = &credential.value
         else {
-            return answer(false, "The rules depend on the client's certificate.");
+            return answer(false, DEPENDS_ON_CERTIFICATE);
         };
         let mut answer = rules.explain(query)?;
         answer.credential = Some(credential.name.clone());
         Ok(answer)
+    }
+
+    /// Returns `None` if no listener accepts clients without credentials. A query does not name a
+    /// listener, so the explanation lists the listeners if their settings differ.
+    fn explain_anonymous_access(&self) -> Option<String> {
+        let listeners: Vec<&str> = ListenerKind::ALL
+            .into_iter()
+            .filter(|listener| self.config.anonymous_access(*listener) == Anonymous::Allowed)
+            .map(ListenerKind::text)
+            .collect();
+        if listeners.is_empty() {
+            return None;
+        }
+        if listeners.len() == ListenerKind::ALL.len() {
+            return Some("Clients without credentials can use all topics.".to_owned());
+        }
+        Some(format!(
+            "Clients without credentials can use all topics, but only on these listeners (if \
+             enabled): {}.",
+            listeners.join(", ")
+        ))
     }
 
     /// The stored credential that this client would use. Candidates are tried in the order of
@@ -101,6 +126,17 @@ impl AuthRules {
         let answer = |allowed, rule: Option<String>, explanation: String| {
             Ok(AccessDecision { allowed, credential: None, rule, explanation })
         };
+        // A client cannot connect unless all of its rules compile, even those that do not match.
+        let values =
+            PlaceholderValues { client_id: query.client_id, username: query.username, cn: None };
+        if let Err(error) = Permissions::compile(self, &values) {
+            let with_certificate = PlaceholderValues { cn: Some("cn"), ..values };
+            let explanation = match Permissions::compile(self, &with_certificate) {
+                Ok(_) => DEPENDS_ON_CERTIFICATE.to_owned(),
+                Err(_) => format!("The client cannot connect: {error}."),
+            };
+            return answer(false, None, explanation);
+        }
         // To test whether a rule matches, evaluate it on its own as an allow rule.
         for rule in self.rules.iter().flatten() {
             let alone = Rule { action: Action::Allow, ..rule.clone() };
@@ -148,7 +184,13 @@ impl AuthRules {
 
 #[cfg(test)]
 mod tests {
+    use sluice_storage_testing::memory::{Memory, MemoryConfig};
+
     use super::*;
+    use crate::Config;
+
+    const WITHOUT_USERNAME: AccessQuery<'static> =
+        AccessQuery { client_id: "c", username: None, operation: Operation::Publish, topic: "t" };
 
     #[test]
     fn the_first_matching_rule_is_named() {
@@ -175,5 +217,36 @@ mod tests {
         assert_eq!(publish("s/d/secret/x"), (true, Some("allow s/#".into())));
         assert_eq!(publish("logs/1"), (true, Some("logs/.*".into())));
         assert_eq!(publish("other"), (false, None));
+    }
+
+    #[test]
+    fn access_is_denied_if_any_rule_does_not_compile() {
+        let explain = |pattern: &str| {
+            let publish = Some(vec!["t".to_owned(), pattern.to_owned()]);
+            AuthRules { publish, ..AuthRules::default() }.explain(&WITHOUT_USERNAME).unwrap()
+        };
+        assert!(explain("${clientId}/.*").allowed);
+        let answer = explain("${username}/.*");
+        assert!(!answer.allowed && answer.explanation.contains("user name"), "{answer:?}");
+        let answer = explain("${cn}/.*");
+        assert!(!answer.allowed && answer.explanation == DEPENDS_ON_CERTIFICATE, "{answer:?}");
+    }
+
+    #[tokio::test]
+    async fn anonymous_access_depends_on_the_listeners() {
+        let explain = |anonymous: Anonymous, overrides: &[(ListenerKind, Anonymous)]| {
+            let anonymous_by_listener = overrides.iter().copied().collect();
+            let config =
+                Config { scram: true, anonymous, anonymous_by_listener, ..Config::default() };
+            let storage = Memory::new(MemoryConfig::default());
+            let security = Security::new(config, storage.stores().tables);
+            security.explain_access(&WITHOUT_USERNAME).unwrap()
+        };
+        assert!(explain(Anonymous::Allowed, &[]).allowed);
+        assert!(!explain(Anonymous::Refused, &[]).allowed);
+        let answer = explain(Anonymous::Refused, &[(ListenerKind::Ws, Anonymous::Allowed)]);
+        assert!(answer.allowed && answer.explanation.ends_with(": ws."), "{answer:?}");
+        let all_refuse = ListenerKind::ALL.map(|listener| (listener, Anonymous::Refused));
+        assert!(!explain(Anonymous::Allowed, &all_refuse).allowed);
     }
 }
