@@ -99,10 +99,15 @@ impl KeySet {
     pub(super) async fn keys_for(&self, token: &str) -> Arc<Vec<JwksKey>> {
         let keys = Arc::clone(&self.keys.read());
         let Ok(header) = decode_header(token) else { return keys };
-        if keys.iter().any(|key| key.matches(&header)) || !self.may_refresh() {
+        if keys.iter().any(|key| key.matches(&header)) {
             return keys;
         }
+        // Subscribe first. If a load ends after the check, `refresh` ignores the notification, so
+        // that load must end the wait.
         let mut attempts = self.attempts.subscribe();
+        if !self.may_refresh() {
+            return Arc::clone(&self.keys.read());
+        }
         self.refresh_requested.notify_one();
         let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
         // If the request has failed, the previous keys are used.
@@ -133,7 +138,18 @@ impl KeySet {
             } else {
                 pause.min(self.refresh_interval)
             };
-            drop(timeout(next, self.refresh_requested.notified()).await);
+            drop(timeout(next, self.wait_for_request()).await);
+        }
+    }
+
+    /// Waits until a token needs a reload. Ignores a notification that arrived during the last
+    /// load, because that load has already served it. Cancel safe: yes.
+    async fn wait_for_request(&self) {
+        loop {
+            self.refresh_requested.notified().await;
+            if self.may_refresh() {
+                return;
+            }
         }
     }
 
@@ -157,5 +173,25 @@ impl KeySet {
         }
         *self.keys.write() = Arc::new(keys);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nothing listens on the port. A failed load counts as an attempt, too.
+    #[tokio::test(start_paused = true)]
+    async fn a_request_during_a_load_does_not_cause_another_load() {
+        let config = HttpClientConfig {
+            url: "http://127.0.0.1:1/keys".to_owned(),
+            timeout: Duration::from_millis(100),
+            ..HttpClientConfig::default()
+        };
+        let set = KeySet::new(&config, Duration::from_secs(3600)).unwrap();
+        set.refresh_requested.notify_one();
+        let within_pause = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS / 2);
+        assert!(timeout(within_pause, set.refresh()).await.is_err());
+        assert_eq!(*set.attempts.borrow(), 1);
     }
 }
