@@ -52,6 +52,11 @@ pub(super) struct PacketIds {
 
 const MIN_ENTRIES: usize = 16;
 
+// The documented worst case for the memory of a connection includes the largest table.
+const _: () = assert!(
+    65_536 * size_of::<Option<(PacketId, InFlight)>>() <= sluice_limits::PACKET_ID_TABLE_BYTES
+);
+
 impl PacketIds {
     pub(super) fn len(&self) -> usize {
         self.len

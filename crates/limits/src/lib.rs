@@ -18,7 +18,8 @@
 //! | acknowledgements, PINGRESP, DISCONNECT | 65 536 | [`CONTROL_PACKET_BYTES`] |
 //! | one page of its durable queue | 524 288 | [`QUEUE_PAGE_BYTES`] |
 //! | topic aliases, 10 topics of 65 535 bytes per direction | 1 310 700 | [`TOPIC_ALIAS_BYTES`] |
-//! | **worst case** | **24 444 908** | [`CONNECTION_WORST_CASE_BYTES`] |
+//! | the table of outbound packet ids in flight | 1 572 864 | [`PACKET_ID_TABLE_BYTES`] |
+//! | **worst case** | **26 017 772** | [`CONNECTION_WORST_CASE_BYTES`] |
 //!
 //! TLS adds up to 64 KiB of outbound and 34 KiB of inbound records.
 //!
@@ -136,6 +137,9 @@ pub const FILTERS_PER_PACKET: usize = 4096;
 pub const PENDING_REPLAYS: usize = 4096;
 /// Maximum memory for the topic aliases of one connection, both directions.
 pub const TOPIC_ALIAS_BYTES: usize = 2 * DEFAULT_TOPIC_ALIASES * 65_535;
+/// Maximum memory for the table of one connection's outbound packet ids. The table reaches this
+/// size if a client leaves one message unacknowledged while it acknowledges 32 768 later ones.
+pub const PACKET_ID_TABLE_BYTES: usize = 65_536 * 24;
 /// Memory used by a retained message, excluding its topic, properties and payload. The default of
 /// `mqtt.retain-msg.max-count` is derived from it.
 pub const RETAINED_MESSAGE_BYTES: u64 = 512;
@@ -288,7 +292,8 @@ pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES
     + DEFAULT_MAX_PACKET_BYTES
     + CONTROL_PACKET_BYTES
     + QUEUE_PAGE_BYTES
-    + TOPIC_ALIAS_BYTES;
+    + TOPIC_ALIAS_BYTES
+    + PACKET_ID_TABLE_BYTES;
 
 // === relations ===
 
@@ -320,4 +325,4 @@ const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_APPEND_TIMEOUT_MS);
 const _: () = assert!(4 * ADMIN_CONNECTIONS_PER_ADDRESS <= ADMIN_CONNECTIONS);
 // The total in the crate's documentation is up to date.
-const _: () = assert!(CONNECTION_WORST_CASE_BYTES == 24_444_908);
+const _: () = assert!(CONNECTION_WORST_CASE_BYTES == 26_017_772);
