@@ -303,12 +303,16 @@ impl Dispatcher {
             self.queue_writer.push(self, writes).await;
             return Vec::new();
         }
-        loop {
+        let appended = loop {
             match self.append(&writes).await {
-                Ok(appended) => return self.offer_stored(writes, appended).await,
+                Ok(appended) => break appended,
                 Err(error) => wait_for_retry(&error).await,
             }
+        };
+        while let Err(error) = self.remove_moved(&writes).await {
+            wait_for_retry(&error).await;
         }
+        self.offer_stored(writes, appended).await
     }
 
     /// Makes one attempt to store the writes in their queues. The results are in the same order.
@@ -323,7 +327,6 @@ impl Dispatcher {
         let mut appended = self.queues.append(appends).await?;
         self.recreate_lost_queues(writes, &mut appended).await?;
         self.check_backlogs(writes, &appended)?;
-        self.remove_moved(writes).await?;
         fail_point::hit("queue.appended");
         metrics::DEVICE_BATCH_TIME.observe(started.elapsed());
         Ok(appended)

@@ -356,8 +356,13 @@ impl Dispatcher {
     /// Removes moved entries from their old queues. The copies must be stored in the new queues
     /// first.
     pub(super) async fn remove_moved(&self, writes: &[QueueWrite]) -> Result<(), StorageError> {
-        for (from, seqs) in writes.iter().flat_map(|write| &write.removals) {
-            self.queues.remove_entries(&from.queue, from.incarnation, seqs).await?;
+        // Start all removals first, so that those from one queue can be saved together.
+        let removals = writes.iter().flat_map(|write| &write.removals);
+        let started: Vec<_> = removals
+            .map(|(from, seqs)| self.queues.remove_entries(&from.queue, from.incarnation, seqs))
+            .collect();
+        for removal in started {
+            removal.await?;
         }
         Ok(())
     }

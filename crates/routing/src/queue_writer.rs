@@ -3,7 +3,9 @@
 //!
 //! The dispatcher hands its messages to the writer and continues. Each shard of the store (a Redis
 //! master, or Kafka as a whole) has one task. While a request is in progress, new messages collect
-//! for the next one, so requests grow with the round-trip time, and no shard waits for another.
+//! for the next one, so requests grow with the round-trip time, and no shard waits for another. The
+//! exception is a message that moves between queues: its write also waits until the removal from
+//! the old queue is saved.
 //!
 //! Messages of one queue are written in log order. A client that resumes its session waits only for
 //! the pending writes to its own queue. The dispatcher's committed log position never passes a
@@ -16,7 +18,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_limits::QUEUE_WRITER_BYTES;
-use sluice_storage::{Batch, QueueEntry, QueueKey};
+use sluice_storage::{Batch, QueueEntry, QueueKey, StorageError};
 use sluice_telemetry::{Throttle, metrics, task};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -183,37 +185,11 @@ impl QueueWriter {
 
     /// Writes the pending messages of one shard, then returns.
     async fn write(&self, dispatcher: &Dispatcher, shard: usize) {
-        let mut unavailable_since: Option<Instant> = None;
         loop {
             let Some(request) = self.state.lock().next_request(shard) else { return };
-            let mut pause = RETRY_MIN;
-            let stored = loop {
-                match dispatcher.append(&request.writes).await {
-                    Ok(stored) => break stored,
-                    Err(error) => {
-                        if unavailable_since.is_none() {
-                            unavailable_since = Some(Instant::now());
-                            self.unavailable_shards.fetch_add(1, Ordering::Relaxed);
-                            // The buffer limit is higher during an outage, so wake the dispatcher.
-                            self.space_available.notify_one();
-                        }
-                        if let Some(suppressed) = UNAVAILABLE.ready() {
-                            tracing::warn!(
-                                %error,
-                                suppressed,
-                                "queues are unavailable; holding messages until they recover"
-                            );
-                        }
-                        tokio::time::sleep(pause).await;
-                        pause = (pause * 2).min(RETRY_MAX);
-                    }
-                }
-            };
-            if let Some(since) = unavailable_since.take() {
-                self.unavailable_shards.fetch_sub(1, Ordering::Relaxed);
-                let seconds = since.elapsed().as_secs_f64();
-                tracing::info!(seconds, "queues are available again");
-            }
+            // Retry the steps separately. Kafka would store the messages again for each append.
+            let stored = self.retry(|| dispatcher.append(&request.writes)).await;
+            self.retry(|| dispatcher.remove_moved(&request.writes)).await;
             let Request { writes, batches, .. } = request;
             let queues = writes.iter().map(|write| write.append.queue.clone());
             let written: Vec<_> = queues.zip(batches).collect();
@@ -228,6 +204,42 @@ impl QueueWriter {
             drop(state);
             self.space_available.notify_one();
         }
+    }
+
+    /// Repeats a request until it succeeds. Meanwhile, its shard counts as unavailable.
+    async fn retry<T, F>(&self, request: impl Fn() -> F) -> T
+    where
+        F: Future<Output = Result<T, StorageError>>,
+    {
+        let mut unavailable_since: Option<Instant> = None;
+        let mut pause = RETRY_MIN;
+        let result = loop {
+            let error = match request().await {
+                Ok(result) => break result,
+                Err(error) => error,
+            };
+            if unavailable_since.is_none() {
+                unavailable_since = Some(Instant::now());
+                self.unavailable_shards.fetch_add(1, Ordering::Relaxed);
+                // The buffer limit is higher during an outage, so wake the dispatcher.
+                self.space_available.notify_one();
+            }
+            if let Some(suppressed) = UNAVAILABLE.ready() {
+                tracing::warn!(
+                    %error,
+                    suppressed,
+                    "queues are unavailable; holding messages until they recover"
+                );
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MAX);
+        };
+        if let Some(since) = unavailable_since {
+            self.unavailable_shards.fetch_sub(1, Ordering::Relaxed);
+            let seconds = since.elapsed().as_secs_f64();
+            tracing::info!(seconds, "queues are available again");
+        }
+        result
     }
 }
 

@@ -1,13 +1,14 @@
 //! Tests the queue writer with in-memory queues that block until the test lets them continue.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
     AppendSink, Appended, Backlog, BoxFuture, DurableQueues, MessageRef, PacketIdRange, Page,
-    Position, QueueAppend, QueueEntry, QueueKey, QueueState, SourceId, StorageError,
+    Position, QueueAppend, QueueEntry, QueueKey, QueueState, SourceId, SourceQueue, StorageError,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::sync::Semaphore;
@@ -23,6 +24,7 @@ struct SlowQueues {
     permits: [Semaphore; 2],
     /// The number of messages in each write.
     writes: Mutex<Vec<usize>>,
+    next_removal_fails: AtomicBool,
 }
 
 impl DurableQueues for SlowQueues {
@@ -68,6 +70,9 @@ impl DurableQueues for SlowQueues {
         incarnation: u64,
         seqs: &[u64],
     ) -> BoxFuture<'_, Result<(), StorageError>> {
+        if self.next_removal_fails.swap(false, Ordering::Relaxed) {
+            return Box::pin(async { Err(StorageError::Unavailable("no answer".into())) });
+        }
         self.queues.remove_entries(queue, incarnation, seqs)
     }
 
@@ -120,8 +125,12 @@ async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Dispatcher, Arc<SlowQueue
     for name in ["a", "b", "c"] {
         stores.queues.open(&client(name), 1).await.unwrap();
     }
-    let (permits, writes) = ([Semaphore::new(0), Semaphore::new(0)], Mutex::default());
-    let slow = Arc::new(SlowQueues { queues: Arc::clone(&stores.queues), permits, writes });
+    let slow = Arc::new(SlowQueues {
+        queues: Arc::clone(&stores.queues),
+        permits: [Semaphore::new(0), Semaphore::new(0)],
+        writes: Mutex::default(),
+        next_removal_fails: AtomicBool::new(false),
+    });
     let dispatcher = Dispatcher { queues: Arc::clone(&slow) as _, ..Dispatcher::for_test(&stores) };
     (Arc::clone(&dispatcher.queue_writer), dispatcher, slow)
 }
@@ -171,6 +180,22 @@ async fn a_slow_shard_holds_up_only_its_own_queues() {
     slow.permits[0].add_permits(1);
     writer.wait_stored(&client("a")).await;
     dispatcher.progress.wait_stored(2).await;
+}
+
+/// Kafka would store the messages a second time, and the duplicates count towards its retention.
+#[tokio::test(start_paused = true)]
+async fn a_failed_removal_does_not_repeat_the_append() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    slow.queues.append(vec![copy("a", 1).append]).await.unwrap();
+    slow.permits[1].add_permits(2);
+    slow.next_removal_fails.store(true, Ordering::Relaxed);
+    let from = Arc::new(SourceQueue { queue: client("a"), incarnation: 1, epoch: None });
+    let moved = QueueWrite { removals: vec![(from, vec![1])], ..copy("b", 2) };
+    writer.push(&dispatcher, vec![moved]).await;
+    writer.wait_stored(&client("b")).await;
+    assert_eq!(*slow.writes.lock(), [1]);
+    assert_eq!(slow.depth(&client("a")), 0);
 }
 
 /// SHR-15: a group's backlog does not count as empty while a message for it is still being written.
