@@ -145,14 +145,15 @@ async fn queues_move_with_their_slots() {
     }
 }
 
-/// A shutdown flushes the masters in turn. Calls can move to a master that was already flushed.
+/// A shutdown drains the pipelines of the masters in turn. Calls can move to a master that was
+/// already drained.
 #[tokio::test]
 async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
     let cluster = RedisCluster::start();
     let settings = RedisSettings { read_timeout: TIMEOUT, ..cluster.settings() };
     let redis = Redis::connect(settings).await.unwrap();
     let queues = redis.queues();
-    // The first master has no queues of its own, so its first flush does not wait.
+    // The first master has no queues of its own, so its first barrier does not wait.
     let keys = (0..60).map(|n| client(&format!("c{n}")));
     let keys: Vec<QueueKey> = keys.filter(|queue| queues.shard(queue) != 0).collect();
     for queue in &keys {

@@ -425,8 +425,9 @@ impl Startup {
             // The rows at this position may not be in their table topics yet.
             let is_unwritten = at.offset >= committed.tables_written_below;
             // Rows and direct copies that a node wrote after it was declared dead have no effect.
-            // The commit shows which nodes were alive since the last membership change before it.
-            // Older records all count as valid, because ignoring a valid one would lose its rows.
+            // The commit lists the live nodes. This list is valid back to the last membership
+            // change. Older records all count as valid, because ignoring a valid one would lose its
+            // rows.
             let knows_members = is_after_commit || at.offset > committed.members.last_change();
             let is_valid = !knows_members || tail.members.is_active(record.header.writer);
             match kind {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_storage::{Durability, LogBatch, QueueAppend, Row, StorageError, Stores, Table};
+use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
+use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use super::harness::{entries, settings};
 use crate::Driver;
@@ -14,8 +16,6 @@ use crate::Embedded;
 use crate::durable_queues::log_range;
 use crate::start::build;
 use crate::startup_progress::StartupProgress;
-use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
-use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 type Hook = Box<dyn FnOnce() + Send>;
 

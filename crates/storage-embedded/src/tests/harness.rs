@@ -8,13 +8,13 @@ use sluice_storage::{
     AppendOutcome, Durability, LogBatch, LogConsumer, LogItem, MessageRef, Position, QueueAppend,
     QueueEntry, QueueKey, SourceId, Stores,
 };
+use sluice_storage_io::{Database, Space};
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
+use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use crate::chunks::visit_chunk;
 use crate::records::entry_seq;
 use crate::{Embedded, EmbeddedSettings};
-use sluice_storage_io::{Database, Space};
-use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 pub(super) struct Harness {
     pub(super) disk: SimDisk,

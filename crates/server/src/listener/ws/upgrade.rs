@@ -97,8 +97,9 @@ pub(super) async fn upgrade(
     );
     io.write_all(response.as_bytes()).await?;
     io.flush().await?;
-    let proxy = socket_address.filter(|proxy| config.forwarded && trusted.contains(proxy.ip()));
-    let client = proxy.and_then(|_| client_address(&forwarded, trusted));
+    let is_trusted_proxy =
+        config.forwarded && socket_address.is_some_and(|peer| trusted.contains(peer.ip()));
+    let client = if is_trusted_proxy { client_address(&forwarded, trusted) } else { None };
     Ok(Upgraded {
         address: client.map_or(socket_address, |ip| Some((ip, 0).into())),
         may_be_remote: is_from_remote_page || is_forwarded,

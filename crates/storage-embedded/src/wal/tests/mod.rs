@@ -12,11 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{AppendOutcome, AppendSink, Durability, Position, StorageError};
+use sluice_storage_io::Disk;
+use sluice_storage_testing::simulated::SimDisk;
 
 use super::{Applier, Frame, FrameKind, Wal, WalConfig};
 use crate::Driver;
-use sluice_storage_io::Disk;
-use sluice_storage_testing::simulated::SimDisk;
 
 /// Replayed frames: offset, kind, metadata, body.
 type Replayed = Vec<(u64, FrameKind, Bytes, Bytes)>;
