@@ -250,7 +250,57 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
     use super::*;
+
+    struct Client {
+        info: ConnectionInfo,
+        evicted: oneshot::Receiver<()>,
+        _guard: ConnectionGuard,
+    }
+
+    impl Client {
+        /// Connects from 10.0.0.`host`, later than all previous clients.
+        async fn connect(all: &Arc<Connections>, host: usize) -> Client {
+            tokio::time::advance(Duration::from_millis(1)).await;
+            let address = SocketAddr::from(([10, 0, 0, host as u8], 1));
+            let (guard, evicted) = Connections::add(all, address.ip());
+            let info = ConnectionInfo { address, activity: Arc::clone(&guard.activity) };
+            Client { info, evicted, _guard: guard }
+        }
+
+        fn is_open(&mut self) -> bool {
+            self.evicted.try_recv() == Err(TryRecvError::Empty)
+        }
+    }
+
+    /// Opens connections from this many addresses, each with an anonymous request that never ends.
+    async fn flood(
+        all: &Arc<Connections>,
+        addresses: usize,
+        connections: usize,
+    ) -> Vec<(RequestGuard, Client)> {
+        let mut logins = Vec::new();
+        for number in 0..connections {
+            let client = Client::connect(all, 1 + number % addresses).await;
+            logins.push((client.info.start_request(), client));
+        }
+        logins
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_logins_do_not_evict_a_new_connection_of_another_address() {
+        const LIMIT: usize = limits::ADMIN_CONNECTIONS;
+        for (addresses, later_logins) in [(16, 2 * LIMIT), (LIMIT, LIMIT / 2)] {
+            let all = Arc::new(Connections::default());
+            let _earlier = flood(&all, addresses, LIMIT).await;
+            let mut health_check = Client::connect(&all, 0).await;
+            let _later = flood(&all, addresses, later_logins).await;
+            assert!(health_check.is_open(), "{addresses} addresses");
+            assert_eq!(all.open.lock().len(), LIMIT);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_stays_open_until_its_last_request_has_ended() {
