@@ -81,7 +81,7 @@ pub(super) struct JsonBody<T>(pub(super) T);
 pub(super) struct QueryParams<T>(pub(super) T);
 
 /// Reads the whole request before it is handled. The connection then counts as busy: at the
-/// connection limit, it is closed to make room for a new one only if all others are busy, too.
+/// connection limit, the idle connections of its address are closed first.
 pub(super) async fn buffer_request(
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     request: Request,
@@ -123,7 +123,11 @@ fn token(parts: &Parts) -> &str {
 }
 
 fn account(parts: &Parts, api: &Api) -> Result<Arc<Account>, ApiError> {
-    api.security.account_of(token(parts)).ok_or_else(ApiError::unauthorized)
+    let account = api.security.account_of(token(parts)).ok_or_else(ApiError::unauthorized)?;
+    if let Some(ConnectInfo(connection)) = parts.extensions.get::<ConnectInfo<ConnectionInfo>>() {
+        connection.mark_authenticated();
+    }
+    Ok(account)
 }
 
 impl FromRequestParts<Arc<Api>> for StreamViewer {

@@ -2,6 +2,8 @@
 //! limit, an older connection is closed to make room for the new one, so that health and metrics
 //! are always available.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -76,9 +78,10 @@ struct ConnectionGuard {
 }
 
 impl Connections {
-    /// Adds a connection. If its address or the node has too many, one is closed: the one that has
-    /// been idle the longest, or, if all of them are handling requests, the one with the oldest
-    /// request. A connection that has sent only part of a request counts as idle.
+    /// Adds a connection. If its address has too many, one of them is closed. If the node has too
+    /// many, one of [`busiest_source`] is closed. Idle connections are closed first, then those
+    /// with an anonymous request, then those with an authenticated request, and the oldest of each
+    /// kind first. A connection that has sent only part of a request counts as idle.
     fn add(all: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
         let source = source_of(address);
         let (_evict_on_drop, evicted) = oneshot::channel();
@@ -87,9 +90,12 @@ impl Connections {
         let source_connections = open.iter().filter(|one| one.source == source).count();
         let source_is_full = source_connections >= limits::ADMIN_CONNECTIONS_PER_ADDRESS;
         if source_is_full || open.len() >= limits::ADMIN_CONNECTIONS {
-            let candidates =
-                open.iter().enumerate().filter(|(_, o)| !source_is_full || o.source == source);
-            let oldest = candidates.min_by_key(|(_, one)| one.activity.get());
+            let crowded = if source_is_full { Some(source) } else { busiest_source(&open) };
+            let candidates = open.iter().enumerate().filter(|(_, one)| Some(one.source) == crowded);
+            let oldest = candidates.min_by_key(|(_, one)| {
+                let state = one.activity.get();
+                (state.is_authenticated, state.requests, state.since)
+            });
             if let Some((at, _)) = oldest {
                 open.swap_remove(at);
             }
@@ -99,36 +105,64 @@ impl Connections {
     }
 }
 
+/// The source with the most connections that are idle or handle an anonymous request. Anonymous
+/// requests get no protection here, because anybody can keep connections busy with logins. Among
+/// equal sources, this returns the one with the oldest connection.
+fn busiest_source(open: &[OpenConnection]) -> Option<IpAddr> {
+    let mut counts = BTreeMap::<IpAddr, usize>::new();
+    for one in open.iter().filter(|one| !one.activity.get().is_authenticated) {
+        *counts.entry(one.source).or_default() += 1;
+    }
+    let oldest = open.iter().min_by_key(|one| {
+        let state = one.activity.get();
+        (state.is_authenticated, Reverse(counts.get(&one.source).copied()), state.since)
+    });
+    oldest.map(|one| one.source)
+}
+
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.connections.open.lock().retain(|one| !Arc::ptr_eq(&one.activity, &self.activity));
     }
 }
 
-/// The number of complete requests that are being handled, and when that number last changed. A
-/// streaming response counts until the client closes it.
-pub(super) struct Activity(Mutex<(u32, Instant)>);
+/// What a connection is doing.
+pub(super) struct Activity(Mutex<ActivityState>);
+
+#[derive(Clone, Copy)]
+struct ActivityState {
+    /// The number of complete requests that are being handled. A streaming response counts until
+    /// the client closes it.
+    requests: u32,
+    /// When `requests` last changed.
+    since: Instant,
+    /// Whether the current request has a valid token.
+    is_authenticated: bool,
+}
 
 impl Default for Activity {
     fn default() -> Self {
-        Self(Mutex::new((0, Instant::now())))
+        let since = Instant::now();
+        Self(Mutex::new(ActivityState { requests: 0, since, is_authenticated: false }))
     }
 }
 
 impl Activity {
-    fn get(&self) -> (u32, Instant) {
+    fn get(&self) -> ActivityState {
         *self.0.lock()
     }
 
     fn change(&self, change: impl FnOnce(u32) -> u32) {
-        let mut current = self.0.lock();
-        *current = (change(current.0), Instant::now());
+        let mut state = self.0.lock();
+        state.requests = change(state.requests);
+        state.since = Instant::now();
+        state.is_authenticated &= state.requests > 0;
     }
 
     /// The time at which an idle connection times out. While a request is being handled, the
     /// connection does not time out, and this returns the time at which to check again.
     fn deadline(&self) -> Instant {
-        let (requests, since) = self.get();
+        let ActivityState { requests, since, .. } = self.get();
         if requests > 0 { Instant::now() + REQUEST_TIMEOUT } else { since + REQUEST_TIMEOUT }
     }
 }
@@ -154,6 +188,13 @@ impl ConnectionInfo {
     pub(super) fn start_request(&self) -> RequestGuard {
         self.activity.change(|requests| requests + 1);
         RequestGuard(Arc::clone(&self.activity))
+    }
+
+    /// Protects the connection until its current request ends: other addresses can evict it only if
+    /// all connections are protected.
+    pub(super) fn mark_authenticated(&self) {
+        let mut state = self.activity.0.lock();
+        state.is_authenticated = state.requests > 0;
     }
 }
 
@@ -299,6 +340,23 @@ mod tests {
             let _later = flood(&all, addresses, later_logins).await;
             assert!(health_check.is_open(), "{addresses} addresses");
             assert_eq!(all.open.lock().len(), LIMIT);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_authenticated_request_is_protected_until_it_ends() {
+        const LIMIT: usize = limits::ADMIN_CONNECTIONS;
+        for addresses in [1, 16, LIMIT] {
+            let all = Arc::new(Connections::default());
+            // The flood also comes from this address.
+            let mut backup = Client::connect(&all, 1).await;
+            let request = backup.info.start_request();
+            backup.info.mark_authenticated();
+            let _earlier = flood(&all, addresses, 2 * LIMIT).await;
+            assert!(backup.is_open(), "{addresses} addresses");
+            drop(request);
+            let _later = flood(&all, addresses, 2 * LIMIT).await;
+            assert!(!backup.is_open(), "{addresses} addresses");
         }
     }
 
