@@ -118,6 +118,31 @@ fn the_log_can_be_json() {
     assert!(events.iter().any(|event| event["message"] == "ready to accept connections"), "{log}");
 }
 
+/// Connects and disconnects a client, and returns the log line about it.
+fn disconnect_line(format: &str, client_id: &str) -> String {
+    let broker = Start::new().env("LOGGING_FORMAT", format).start();
+    Client::connect(&broker, &Connect::v5(client_id)).disconnect();
+    broker.eventually("the disconnect is logged", |broker| {
+        broker.log().contains("client disconnected")
+    });
+    broker.log().lines().find(|line| line.contains("client disconnected")).unwrap().to_owned()
+}
+
+/// A client cannot fill the disk with long log lines. The fields after the client id are kept.
+#[test]
+fn a_long_client_id_is_truncated_in_the_log() {
+    let client_id = "\u{1b}\"\\é".repeat(13_000);
+    let text = disconnect_line("text", &client_id);
+    assert!(text.len() < 2000, "{} bytes", text.len());
+    assert!(text.contains("é… peer="), "{text}");
+
+    let json = disconnect_line("json", &client_id);
+    assert!(json.len() < 2000, "{} bytes", json.len());
+    let event: Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(event["client_id"], format!("{}…", "\u{1b}\"\\é".repeat(64)));
+    assert!(event["peer"].is_string(), "{event}");
+}
+
 /// The generated password is shown only once, so no log filter may hide it.
 #[test]
 fn the_first_password_is_json_at_every_log_level() {
