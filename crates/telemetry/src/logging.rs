@@ -4,20 +4,31 @@ use std::any::Any;
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::panic;
+use std::str::Chars;
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
-use tracing::Subscriber;
-use tracing_subscriber::field::RecordFields;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::field::{RecordFields, VisitOutput};
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
-use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::fmt::FmtContext;
+use tracing_subscriber::fmt::format::{DefaultVisitor, FormatEvent, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// The filter if `RUST_LOG` is not set. fjall, the storage engine, logs details about its files at
 /// the level INFO.
 pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
+
+/// The fields whose values clients choose. Such a value can be 64 KiB long.
+const CLIENT_FIELDS: [&str; 6] = ["client", "client_id", "filter", "queue", "topic", "username"];
+/// The values of [`CLIENT_FIELDS`] are truncated to this many characters.
+const MAX_CLIENT_FIELD_CHARS: usize = 256;
+/// The message and all other values are truncated to this many characters.
+const MAX_FIELD_CHARS: usize = 8192;
 
 /// Logging could not be configured.
 #[derive(Debug, thiserror::Error)]
@@ -78,12 +89,9 @@ pub fn init(format: LogFormat) -> Result<(), LoggingError> {
             text_subscriber(io::stderr, use_colors()).with(filter).try_init()
         }
         LogFormat::Json => {
-            let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
-            let builder = builder.with_writer(io::stderr).json().flatten_event(true);
-            let builder = builder.with_current_span(false).with_span_list(false);
             let (filter, handle) = reload::Layer::new(filter);
             FILTER.get_or_init(|| current(Box::new(move |filter| handle.reload(filter))));
-            builder.finish().with(filter).try_init()
+            json_subscriber(io::stderr).with(filter).try_init()
         }
     };
     result.map_err(|_| LoggingError::AlreadyConfigured)?;
@@ -102,6 +110,16 @@ fn text_subscriber<W: Write + 'static>(
 ) -> impl Subscriber + Send + Sync + 'static {
     let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
     builder.with_writer(out).with_ansi(colors).compact().fmt_fields(EscapedFields).finish()
+}
+
+/// Formats events of all levels as JSON, and writes them to the writer that `out` returns.
+fn json_subscriber<W: Write + 'static>(
+    out: impl Fn() -> W + Send + Sync + 'static,
+) -> impl Subscriber + Send + Sync + 'static {
+    let builder = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE);
+    let builder = builder.with_writer(out).json().flatten_event(true);
+    let builder = builder.with_current_span(false).with_span_list(false);
+    builder.map_event_format(SanitizedJson).finish()
 }
 
 /// Writes the events of `emit` to standard output instead of the log. They are JSON lines like
@@ -129,7 +147,9 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
         fields: R,
     ) -> fmt::Result {
         let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        let mut visitor = TruncatingVisitor(DefaultVisitor::new(Writer::new(&mut text), true));
+        fields.record(&mut visitor);
+        visitor.0.finish()?;
         for char in text.chars() {
             if char.is_control() {
                 write!(writer, "{}", char.escape_default())?;
@@ -139,6 +159,83 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
         }
         Ok(())
     }
+}
+
+fn max_chars(field: &str) -> usize {
+    if CLIENT_FIELDS.contains(&field) { MAX_CLIENT_FIELD_CHARS } else { MAX_FIELD_CHARS }
+}
+
+fn truncated(field: &Field, value: &str) -> String {
+    match value.char_indices().nth(max_chars(field.name())) {
+        Some((end, _)) => format!("{}…", &value[..end]),
+        None => value.to_owned(),
+    }
+}
+
+/// Truncates the values of the text format.
+struct TruncatingVisitor<'a>(DefaultVisitor<'a>);
+
+impl Visit for TruncatingVisitor<'_> {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.0.record_str(field, &truncated(field, value));
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        let value = truncated(field, &format!("{value:?}"));
+        self.0.record_debug(field, &format_args!("{value}"));
+    }
+}
+
+/// Truncates the values of the JSON format. It rewrites the finished line, because the JSON
+/// formatter does not accept a custom visitor.
+struct SanitizedJson<F>(F);
+
+impl<S, N, F> FormatEvent<S, N> for SanitizedJson<F>
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+    F: FormatEvent<S, N>,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let mut line = String::new();
+        self.0.format_event(context, Writer::new(&mut line), event)?;
+        let mut chars = line.chars();
+        // The object is flat, so the string before a value is its key.
+        let mut last_string = String::new();
+        while let Some(char) = chars.next() {
+            writer.write_char(char)?;
+            if char == '"' {
+                last_string = read_json_string(&mut chars, max_chars(&last_string));
+                write!(writer, "{last_string}\"")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads a JSON string up to and including its closing quote. Returns its first `limit` characters,
+/// still encoded. An escape sequence counts as one character.
+fn read_json_string(chars: &mut Chars<'_>, limit: usize) -> String {
+    let mut text = String::new();
+    for count in 0_usize.. {
+        let rest = chars.as_str();
+        let Some(char) = chars.next().filter(|char| *char != '"') else { break };
+        if char == '\\' && chars.next() == Some('u') {
+            // Skips the four hexadecimal digits.
+            chars.nth(3);
+        }
+        if count >= limit {
+            text.push_str(if count == limit { "…" } else { "" });
+        } else {
+            text.push_str(&rest[..rest.len() - chars.as_str().len()]);
+        }
+    }
+    text
 }
 
 fn filter(value: &str) -> Result<Targets, LoggingError> {
@@ -211,6 +308,20 @@ mod tests {
             assert_eq!(line.find('\n'), Some(line.len() - 1), "{line:?}");
             assert_eq!(line.contains('\u{1b}'), colors, "{line:?}");
         }
+    }
+
+    #[test]
+    fn long_messages_are_kept_up_to_a_limit() {
+        let (kept, error) = ("k".repeat(MAX_FIELD_CHARS), "e".repeat(MAX_FIELD_CHARS + 1));
+        let emit = || tracing::info!(error = error.as_str(), "{kept}");
+        let output = Output::default();
+        let (text, json) = (output.clone(), output.clone());
+        tracing::subscriber::with_default(text_subscriber(move || text.clone(), false), emit);
+        tracing::subscriber::with_default(json_subscriber(move || json.clone()), emit);
+        let log = String::from_utf8(output.0.lock().clone()).unwrap();
+        assert_eq!(log.matches(kept.as_str()).count(), 2);
+        assert_eq!(log.matches(format!("\"{}…\"", &error[1..]).as_str()).count(), 2);
+        assert_eq!(log.matches('…').count(), 2);
     }
 
     #[test]
