@@ -143,6 +143,20 @@ fn a_long_client_id_is_truncated_in_the_log() {
     assert!(event["peer"].is_string(), "{event}");
 }
 
+/// Terminals and log viewers interpret these characters: they start an escape sequence, break the
+/// line, or reorder the text.
+#[test]
+fn the_log_escapes_controls_line_separators_and_bidi_overrides() {
+    let special = "\u{7f}\u{85}\u{9b}\u{61c}\u{200f}\u{2028}\u{2029}\u{202e}\u{2066}";
+    let client_id = format!("é{special}");
+    let (text, json) = (disconnect_line("text", &client_id), disconnect_line("json", &client_id));
+    for line in [&text, &json] {
+        assert!(line.contains('é') && !line.chars().any(|c| special.contains(c)), "{line:?}");
+    }
+    assert!(text.contains(r"\u{2028}\u{2029}\u{202e}"), "{text:?}");
+    assert_eq!(serde_json::from_str::<Value>(&json).unwrap()["client_id"], client_id);
+}
+
 /// The generated password is shown only once, so no log filter may hide it.
 #[test]
 fn the_first_password_is_json_at_every_log_level() {
