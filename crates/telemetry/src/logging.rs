@@ -135,9 +135,16 @@ fn use_colors() -> bool {
     io::stderr().is_terminal() && !disabled
 }
 
-/// Formats the message and the fields of an event without colors, and escapes all control
-/// characters. Client ids can contain such characters, which could otherwise forge log lines or
-/// control the terminal.
+/// Whether a character could forge a log line, control the terminal, or reorder the text around it.
+/// Client ids can contain such characters.
+fn needs_escape(char: char) -> bool {
+    let is_line_separator = matches!(char, '\u{2028}' | '\u{2029}');
+    let is_bidi_mark = matches!(char, '\u{61c}' | '\u{200e}' | '\u{200f}');
+    let is_bidi_override = matches!(char, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    char.is_control() || is_line_separator || is_bidi_mark || is_bidi_override
+}
+
+/// Formats the message and the fields of an event without colors, truncated and escaped.
 struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
@@ -151,7 +158,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
         fields.record(&mut visitor);
         visitor.0.finish()?;
         for char in text.chars() {
-            if char.is_control() {
+            if needs_escape(char) {
                 write!(writer, "{}", char.escape_default())?;
             } else {
                 writer.write_char(char)?;
@@ -186,8 +193,8 @@ impl Visit for TruncatingVisitor<'_> {
     }
 }
 
-/// Truncates the values of the JSON format. It rewrites the finished line, because the JSON
-/// formatter does not accept a custom visitor.
+/// Truncates and escapes the values of the JSON format. It rewrites the finished line, because the
+/// JSON formatter does not accept a custom visitor.
 struct SanitizedJson<F>(F);
 
 impl<S, N, F> FormatEvent<S, N> for SanitizedJson<F>
@@ -231,6 +238,8 @@ fn read_json_string(chars: &mut Chars<'_>, limit: usize) -> String {
         }
         if count >= limit {
             text.push_str(if count == limit { "…" } else { "" });
+        } else if needs_escape(char) {
+            text.push_str(&format!("\\u{:04x}", u32::from(char)));
         } else {
             text.push_str(&rest[..rest.len() - chars.as_str().len()]);
         }
