@@ -14,7 +14,7 @@ const QUIET: Duration = Duration::from_millis(300);
 /// Starts a broker in which the credential `u` has the given rules. Returns the broker, its
 /// administrator, and the ID of that credential. The credential `all` has no restrictions.
 fn with_rules(rules: &Value) -> (Broker, Operator, String) {
-    let broker = operator::start_basic().start();
+    let broker = operator::start_basic().allow_log("its Will topic is not allowed").start();
     let operator = Operator::login(&broker);
     operator.credential("all", &json!({ "userName": "all" }));
     let id = operator.credential("u", &json!({ "userName": "u", "authRules": rules }));
@@ -247,6 +247,7 @@ fn rules_apply_to_wills() {
     denied.send(&with_will("denied").bytes());
     assert!(matches!(denied.recv(), Packet::Connack { code: 0x87, .. }));
     denied.expect_close();
+    broker.eventually("the topic is logged", |broker| broker.log().contains("topic=\"denied\""));
     let client = Client::connect(&broker, &with_will("ok/1"));
     client.reset();
     assert_eq!(subscriber.take().topic(), "ok/1");

@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::support::{Broker, Client, Connect, Level, Will, prop, wire};
+use crate::support::{Broker, Client, Connect, Level, Start, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// A delay or expiry in seconds that never ends during a test.
@@ -270,7 +270,7 @@ fn a_will_is_queued_for_an_offline_session() {
 /// and creates no session.
 #[test]
 fn a_will_to_a_forbidden_topic_is_refused() {
-    let broker = Broker::start();
+    let broker = Start::new().allow_log("its Will topic is not allowed").start();
     let mut watcher = watcher(&broker);
     watcher.subscribe("$SYS/x", 1);
     watcher.subscribe("#", 1);
@@ -285,6 +285,10 @@ fn a_will_to_a_forbidden_topic_is_refused() {
     }
     watcher.expect_silence(SECOND / 2);
     broker.await_metric("allClientSessions", 1.0);
+    broker.eventually("the topic and a remedy are logged", |broker| {
+        let log = broker.log();
+        log.lines().any(|line| line.contains("$SYS/x") && line.contains("notification_topic"))
+    });
 }
 
 /// WIL-12, MQTT-3.1.2-10: the Will of a half-open connection is published when the client

@@ -170,13 +170,19 @@ mod tests {
     /// PAR-9: clients can publish to only one kind of topic that starts with `$`.
     #[test]
     fn dollar_topics_are_reserved_except_for_bridge_state() {
-        for topic in ["a", "a/$SYS", "$SYS/broker/connection/site.cloud/state"] {
+        for topic in [
+            "a",
+            "a/$SYS",
+            "$SYS/broker/connection/site.cloud/state",
+            "$SYS/broker/connection/site/gw1/state",
+        ] {
             assert!(!is_reserved(topic), "{topic}");
         }
         let reserved = [
             "$SYS",
             "$SYS/broker/connection//state",
-            "$SYS/broker/connection/a/b/state",
+            "$SYS/broker/connection/state",
+            "$SYS/brokers/n/clients/a/state",
             "$SYS/broker/connection/a/state/x",
             "$SYS/broker/connection/a",
             "$share/g/a",
