@@ -56,10 +56,11 @@ pub fn is_client_event(topic_or_filter: &str) -> bool {
     topic_or_filter.starts_with("$SYS/brokers/")
 }
 
+/// The name is a client id, so it can contain `/`. Sluice publishes nothing below this prefix.
 fn is_bridge_state(topic: &str) -> bool {
     let bridge = topic.strip_prefix("$SYS/broker/connection/");
     let bridge = bridge.and_then(|rest| rest.strip_suffix("/state"));
-    bridge.is_some_and(|name| !name.is_empty() && !name.contains('/'))
+    bridge.is_some_and(|name| !name.is_empty())
 }
 
 /// A topic filter, including `$share/<group>/` for a shared subscription. Comparisons are exact

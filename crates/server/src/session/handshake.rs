@@ -11,7 +11,7 @@ use sluice_mqtt::codec::{
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode, is_reserved};
 use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity};
 use sluice_storage::is_integration;
-use sluice_telemetry::{Direction, DropReason, RejectReason, clock, metrics};
+use sluice_telemetry::{Direction, DropReason, RejectReason, Throttle, clock, metrics};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout_at;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -26,6 +26,8 @@ use super::read_buffer::ReadBuffer;
 use super::request::ConnectRequest;
 use super::rows::{NEVER, WillRow};
 use crate::history::{ClientEvent, ClientEventKind};
+
+static REFUSED_WILL_LOG: Throttle = Throttle::per_minute();
 
 /// Accepts a client. When this returns a connection, CONNACK is in its outbox. Returns `None` if
 /// the client was rejected and its connection closed.
@@ -104,7 +106,7 @@ where
     let identity = peer_identity(&peer);
     let attempt = connect_attempt(&client_id, &connect, &identity);
     let authenticated = authenticate(&context.security, &connect, &attempt, stream).await?;
-    check_will_permission(will.as_ref(), &authenticated)?;
+    check_will_permission(&client_id, will.as_ref(), &authenticated)?;
 
     // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.
     let request = connect_request(context, &connect, &client_id, will, peer, &authenticated);
@@ -132,14 +134,33 @@ fn connect_attempt<'a>(
 }
 
 /// A client must be allowed to publish to the topic of its Will.
-fn check_will_permission(will: Option<&Will>, client: &Authenticated) -> Result<(), ReasonCode> {
+fn check_will_permission(
+    client_id: &ClientId,
+    will: Option<&Will>,
+    client: &Authenticated,
+) -> Result<(), ReasonCode> {
     if let (Some(grant), Some(will)) = (&client.grant, will)
         && !grant.may_publish(&will.topic)
     {
         metrics::AUTHORIZATION_PUBLISH.inc();
+        log_refused_will(client_id.as_str(), &will.topic, "the client's topic rules deny it");
         return Err(ReasonCode::NotAuthorized);
     }
     Ok(())
+}
+
+/// An MQTT 3.x client cannot learn the reason from CONNACK, and a bridge sets its Will implicitly.
+fn log_refused_will(client_id: &str, topic: &str, reason: &str) {
+    if let Some(suppressed) = REFUSED_WILL_LOG.ready() {
+        tracing::warn!(
+            client_id,
+            topic,
+            reason,
+            suppressed,
+            "refusing a client because its Will topic is not allowed; change the topic (for a \
+             Mosquitto bridge, set notification_topic or `notifications false`)"
+        );
+    }
 }
 
 fn connect_request(
@@ -300,9 +321,16 @@ fn check_limits(context: &Context, connect: &Connect) -> Result<(), ReasonCode> 
         return Err(ReasonCode::ClientIdentifierNotValid);
     }
     let levels = context.config.max_topic_segments.map_or(usize::MAX, usize::from);
-    let is_invalid = |topic: &str| is_reserved(topic) || topic.split('/').count() > levels;
-    if connect.will.as_ref().is_some_and(|will| is_invalid(&will.topic)) {
-        return Err(ReasonCode::TopicNameInvalid);
+    if let Some(Will { topic, .. }) = &connect.will {
+        if is_reserved(topic) {
+            log_refused_will(&connect.client_id, topic, "topics that start with $ are reserved");
+            return Err(ReasonCode::TopicNameInvalid);
+        }
+        if topic.split('/').count() > levels {
+            let reason = "it has more levels than MQTT_TOPIC_MAX_SEGMENTS_COUNT";
+            log_refused_will(&connect.client_id, topic, reason);
+            return Err(ReasonCode::TopicNameInvalid);
+        }
     }
     Ok(())
 }
