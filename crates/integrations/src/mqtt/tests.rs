@@ -201,11 +201,25 @@ impl Inbox for TestInbox {
     }
 }
 
+const DUP: u8 = 0x08;
+
+/// A QoS 2 PUBLISH for the topic `t`.
+fn publish_packet(flags: u8, id: u8, payload: u8) -> Vec<u8> {
+    vec![0x34 | flags, 7, 0, 1, b't', 0, id, 0, payload]
+}
+
 /// Acts as a broker that sends the QoS 2 messages 1 and 2, followed by `last_packet`, in one write.
 /// On the next connection, it sends both messages again.
 async fn send_two_messages_twice(inbox: &TestInbox, last_packet: &[u8]) {
+    let batch = |flags| {
+        [publish_packet(flags, 1, 1), publish_packet(flags, 2, 2), last_packet.to_vec()].concat()
+    };
+    send_batches(inbox, &[batch(0), batch(DUP)]).await;
+}
+
+/// Acts as a broker that keeps the session, and sends each batch in one write on a new connection.
+async fn send_batches(inbox: &TestInbox, batches: &[Vec<u8>]) {
     const CONNACK_WITH_SESSION: [u8; 5] = [0x20, 3, 1, 0, 0];
-    const DUP: u8 = 0x08;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let configuration = json!({ "clientConfiguration": {
         "host": "127.0.0.1",
@@ -215,12 +229,9 @@ async fn send_two_messages_twice(inbox: &TestInbox, last_packet: &[u8]) {
     }});
     let target = open("MQTT", &configuration, &Permissions::default());
     let target = target.expect("the settings are valid");
-    for flags in [0, DUP] {
+    for batch in batches {
         let mut packets = CONNACK_WITH_SESSION.to_vec();
-        for id in [1_u8, 2] {
-            packets.extend_from_slice(&[0x34 | flags, 7, 0, 1, b't', 0, id, 0, id]);
-        }
-        packets.extend_from_slice(last_packet);
+        packets.extend_from_slice(batch);
         let serve = async {
             let (mut stream, _) = listener.accept().await.expect("the bridge connects");
             stream.write_all(&packets).await.expect("the connection is open");
@@ -245,4 +256,20 @@ async fn a_qos_2_message_after_a_refused_one_is_published_once() {
     let inbox = TestInbox { refuses_next: AtomicBool::new(true), ..TestInbox::default() };
     send_two_messages_twice(&inbox, &[]).await;
     assert_eq!(*inbox.stored.lock(), [2_u8, 1]);
+}
+
+#[tokio::test]
+async fn a_qos_2_message_repeated_in_one_read_is_published_once() {
+    let inbox = TestInbox::default();
+    send_batches(&inbox, &[[publish_packet(0, 1, 7), publish_packet(DUP, 1, 7)].concat()]).await;
+    assert_eq!(*inbox.stored.lock(), [7_u8]);
+}
+
+#[tokio::test]
+async fn a_qos_2_packet_id_released_in_the_same_read_can_be_reused() {
+    let inbox = TestInbox::default();
+    let pubrel = vec![0x62, 2, 0, 1];
+    let batches = [[publish_packet(0, 1, 7), pubrel].concat(), publish_packet(0, 1, 8)];
+    send_batches(&inbox, &batches).await;
+    assert_eq!(*inbox.stored.lock(), [7_u8, 8]);
 }
