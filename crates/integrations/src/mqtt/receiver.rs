@@ -45,8 +45,9 @@ pub(super) struct Receiver {
     filters: Vec<TopicFilter>,
     /// If `None`, each message keeps the topic that it has on the other broker.
     topic: Option<Template>,
-    /// The packet IDs of QoS 2 messages that are stored, but whose PUBREL has not arrived. The
-    /// other broker may send these messages again after a connection failure.
+    /// The packet IDs of QoS 2 messages that the inbox has, but whose PUBREL has not arrived. The
+    /// other broker may send these messages again after a connection failure. The IDs are only in
+    /// memory, so such a message is published twice if Sluice restarts in between.
     unreleased: Mutex<HashSet<PacketId>>,
 }
 
@@ -84,7 +85,7 @@ impl Receiver {
         broker: &Broker,
         inbox: &dyn Inbox,
     ) -> Result<Infallible, SessionError> {
-        let mut unreleased = self.unreleased.lock().await;
+        let mut saved_ids = self.unreleased.lock().await;
         let connect = Connect {
             clean_start: false,
             client_id: format!("{}-receiver", broker.connect.client_id),
@@ -98,10 +99,13 @@ impl Receiver {
         };
         let mut session = broker.connect_as(&connect).await?;
         if !session.session_present {
-            unreleased.clear();
+            saved_ids.clear();
         }
         session.write(&[subscribe(&self.filters, RetainHandling::SendIfNew)]).await?;
         loop {
+            // Take the IDs until the batch is stored. If this future is cancelled in between, the
+            // ID of a message that was not stored must not remain, or the message would be lost.
+            let mut unreleased = std::mem::take(&mut *saved_ids);
             let mut pending = Vec::new();
             let mut result = loop {
                 match session.next(|packet| self.handle(&packet, &mut unreleased, broker, inbox)) {
@@ -110,22 +114,23 @@ impl Receiver {
                     Err(error) => break Err(error),
                 }
             };
-            // The inbox already has these messages. Record every stored QoS 2 message even after an
-            // error, because the other broker sends it again on the next connection.
+            // Wait for every message even after an error. The other broker sends them again on the
+            // next connection, and those that were not stored must not count as duplicates then.
             let mut acks = Vec::new();
             for Pending { storing, ack } in pending {
                 if let Some(storing) = storing
                     && let Err(reason) = storing.await
                 {
                     result = result.and(Err(SessionError::NotStored(reason)));
+                    if let Some((AckKind::Pubrec, id)) = ack {
+                        unreleased.remove(&id);
+                    }
                     continue;
                 }
                 let Some((kind, id)) = ack else { continue };
-                if kind == AckKind::Pubrec {
-                    unreleased.insert(id);
-                }
                 acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
             }
+            *saved_ids = unreleased;
             result?;
             session.write(&acks).await?;
             session.read_or_ping().await?;
@@ -169,7 +174,7 @@ impl Receiver {
         let (storing, ack) = match packet {
             Packet::Publish(publish) => {
                 let is_duplicate = publish.qos == QoS::ExactlyOnce
-                    && publish.packet_id.is_some_and(|id| unreleased.contains(&id));
+                    && publish.packet_id.is_some_and(|id| !unreleased.insert(id));
                 let message = if is_duplicate { None } else { self.message(publish, broker) };
                 let kind = match publish.qos {
                     QoS::ExactlyOnce => AckKind::Pubrec,
