@@ -231,6 +231,34 @@ fn all_keys_of_a_section_can_be_commented_out() {
 }
 
 #[test]
+fn yaml_tags_are_errors() {
+    let section = "security: !override\n  mqtt.basic.enabled: true\n";
+    assert_error(section, &[], &["security: expected no YAML tag"]);
+    assert_error("redis: !override\n  password: a\n", &[], &["redis: expected no YAML tag"]);
+    assert_error("redis:\n  password: !abc\n", &[], &["redis.password: expected no YAML tag"]);
+}
+
+#[test]
+fn yaml_lists_must_contain_only_values() {
+    for item in ["https://a.com:", "{}", "[]", "!tag", ""] {
+        let yaml = format!("listener.ws.allowed_origins:\n  - {item}\n");
+        assert_error(&yaml, &[], &["listener.ws.allowed_origins: expected a value or a list"]);
+    }
+    valid("listener.ws.allowed_origins:\n  - https://a.com\n", &[]);
+    valid("spring.profiles:\n  - name: unused\n", &[]);
+}
+
+#[test]
+fn yaml_mappings_can_be_empty_only_for_sections() {
+    assert_error("server: {port: {}}", &[], &["server.port: expected a value"]);
+    assert_error("redis.password: {}", &[], &["redis.password: expected a value"]);
+    assert_error("listenr: {}", &[], &["listenr: unknown key"]);
+    for yaml in ["{}", "server: {}", "listener: {tcp: {}}", "rate-limits: {}", "spring: {}"] {
+        assert!(valid(yaml, &[]).changed().is_empty(), "{yaml}");
+    }
+}
+
+#[test]
 fn all_errors_are_reported_together() {
     let yaml = "mqtt:\n  nonsense-key: 1\n  max-in-flight-msgs: 0\n\
                 listener:\n  write_buffer_low_water_mark: 2000\n  read_ahead: many\n";
