@@ -23,6 +23,9 @@ the environment variable.
 Unknown keys, misspelled environment variables and invalid values abort startup with exit code 2.
 All errors are reported at once. `sluice check-config --config FILE` only checks the configuration.
 
+A setting takes a value or a list of values. YAML tags, such as `!override`, are errors. Quote a
+value that starts with `!` or ends with `:`.
+
 Keys and variables have the same names as in TBMQ, where TBMQ has the same setting. A TBMQ file
 works as it is: one warning lists the keys that have no effect in Sluice.
 

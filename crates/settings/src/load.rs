@@ -11,7 +11,7 @@ use super::environment::{Env, TYPO_DISTANCE, hint, misspelled, nearest};
 use super::placeholders::{resolve, variables};
 use super::setting::{Origin, Setting, redact};
 use super::tbmq_compat;
-use super::yaml::{self, Entry};
+use super::yaml::{self, Content, Entry};
 
 const BUILT_IN: &str = include_str!("../../../config/sluice.yml");
 
@@ -78,8 +78,9 @@ impl Schema {
         let defaults = self.defaults();
         let parse = |path| yaml::entries(text).map_err(|error| file_error(path, error));
         let entries = file.map_or(Ok(Vec::new()), parse)?;
-        let texts = defaults.values().chain(entries.iter().filter_map(|(_, text)| text.as_ref()));
-        let errors = misspelled(env, &texts.flat_map(|text| variables(text)).collect());
+        let file_texts = entries.iter().map(|(_, content)| content.text());
+        let texts = defaults.values().map(String::as_str).chain(file_texts);
+        let errors = misspelled(env, &texts.flat_map(variables).collect());
 
         let mut settings = Settings { errors, ..Settings::default() };
         let overrides = match file {
@@ -104,7 +105,7 @@ impl Schema {
     fn defaults(&self) -> Layer {
         let parse = |yaml: &&str| yaml::entries(yaml).expect("the defaults are valid");
         let entries = self.documents.iter().flat_map(parse);
-        entries.map(|(key, text)| (key, text.unwrap_or_default())).collect()
+        entries.map(|(key, content)| (key, content.text().to_owned())).collect()
     }
 }
 
@@ -135,17 +136,26 @@ impl Settings {
         let mut overrides = Layer::new();
         let mut names_by_key: BTreeMap<String, String> = BTreeMap::new();
         let mut unused = Vec::new();
-        for (name, text) in entries {
+        for (name, content) in entries {
             // TBMQ's documentation uses both `rate-limits` and `mqtt.rate-limits` for this section.
-            let needs_prefix = name.starts_with("rate-limits.");
+            let needs_prefix = name.split('.').next() == Some("rate-limits");
             let key = if needs_prefix { format!("mqtt.{name}") } else { name.clone() };
             let section = format!("{key}.");
             let key_below = defaults.keys().find(|known| known.starts_with(&section));
-            // A section whose keys are all commented out looks like a key without a value.
-            if text.is_none() && (key_below.is_some() || tbmq_compat::is_unused(&key)) {
-                continue;
-            }
-            let text = text.unwrap_or_default();
+            let may_be_empty = key_below.is_some() || tbmq_compat::is_unused(&key);
+            let text = match content {
+                Content::Text(text) => text,
+                Content::EmptyMapping | Content::InvalidList if defaults.contains_key(&key) => {
+                    self.errors.push(format!(
+                        "{key}: expected a value or a list of values, without mappings, nested \
+                         lists, tags or empty items"
+                    ));
+                    continue;
+                }
+                // A section whose keys are all commented out looks like a key without a value.
+                Content::Nothing | Content::EmptyMapping if may_be_empty => continue,
+                Content::Nothing | Content::EmptyMapping | Content::InvalidList => String::new(),
+            };
             if let Some(earlier) = names_by_key.insert(key.clone(), name.clone()) {
                 let other_name = (earlier != name).then(|| format!(", also as {earlier}"));
                 self.errors.push(format!("{name}: given twice{}", other_name.unwrap_or_default()));

@@ -1,11 +1,30 @@
 //! Reads a YAML document as a list of dotted keys and strings. The YAML format of the `config` crate
 //! would read `password: 0123456` as the number 123456.
 
-use serde_yaml_ng::Value;
+use serde_yaml_ng::{Mapping, Value};
 
-/// A dotted key and its text: `None` if the key has no value. The items of a YAML list are joined
-/// with commas.
-pub(super) type Entry = (String, Option<String>);
+/// A dotted key and its content.
+pub(super) type Entry = (String, Content);
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    /// A value, or the values of a list joined with commas.
+    Text(String),
+    /// The key has no value.
+    Nothing,
+    EmptyMapping,
+    /// A list with an item that is not a plain value.
+    InvalidList,
+}
+
+impl Content {
+    pub(super) fn text(&self) -> &str {
+        match self {
+            Self::Text(text) => text,
+            Self::Nothing | Self::EmptyMapping | Self::InvalidList => "",
+        }
+    }
+}
 
 pub(super) fn entries(yaml: &str) -> Result<Vec<Entry>, String> {
     // The parser counts a byte order mark as indentation of the first key.
@@ -14,34 +33,48 @@ pub(super) fn entries(yaml: &str) -> Result<Vec<Entry>, String> {
     let mut entries = Vec::new();
     match root {
         Value::Null => {}
-        Value::Mapping(_) => flatten("", root, &mut entries),
+        Value::Mapping(section) => flatten("", section, &mut entries)?,
         _ => return Err("expected keys with values, like `server: ...`".into()),
     }
     Ok(entries)
 }
 
-fn flatten(key: &str, value: Value, entries: &mut Vec<Entry>) {
-    let Value::Mapping(section) = value else {
-        return entries.push((key.to_owned(), text(value)));
-    };
+fn flatten(prefix: &str, section: Mapping, entries: &mut Vec<Entry>) -> Result<(), String> {
     for (name, value) in section {
-        let name = text(name).unwrap_or_default();
-        let key = if key.is_empty() { name } else { format!("{key}.{name}") };
-        flatten(&key, value, entries);
+        // A name that is not a plain value is reported as an unknown key.
+        let key = format!("{prefix}{}", scalar(name).as_deref().unwrap_or("?"));
+        let content = match value {
+            Value::Mapping(section) if section.is_empty() => Content::EmptyMapping,
+            Value::Mapping(section) => {
+                flatten(&format!("{key}."), section, entries)?;
+                continue;
+            }
+            Value::Sequence(items) => {
+                let texts: Option<Vec<String>> = items.into_iter().map(scalar).collect();
+                texts.map_or(Content::InvalidList, |texts| Content::Text(texts.join(",")))
+            }
+            // Do not show the tag: it may be a password that starts with `!`.
+            Value::Tagged(_) => {
+                return Err(format!(
+                    "{key}: expected no YAML tag; remove the tag, or quote a value that starts \
+                     with `!`"
+                ));
+            }
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+                scalar(value).map_or(Content::Nothing, Content::Text)
+            }
+        };
+        entries.push((key, content));
     }
+    Ok(())
 }
 
-fn text(value: Value) -> Option<String> {
+fn scalar(value: Value) -> Option<String> {
     match value {
-        Value::Null | Value::Mapping(_) => None,
         Value::Bool(flag) => Some(flag.to_string()),
         Value::Number(number) => Some(number.to_string()),
         Value::String(text) => Some(text),
-        Value::Sequence(items) => {
-            let texts = items.into_iter().map(|item| text(item).unwrap_or_default());
-            Some(texts.collect::<Vec<String>>().join(","))
-        }
-        Value::Tagged(tagged) => text(tagged.value),
+        Value::Null | Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_) => None,
     }
 }
 
@@ -55,14 +88,17 @@ mod tests {
         let entries = entries(yaml).unwrap();
         let texts = [("a.b", "5"), ("a.c.d", "true"), ("a.f", "x,1"), ("7", "${X:y}")];
         for (key, text) in texts {
-            assert!(entries.contains(&(key.into(), Some(text.into()))), "{key}: {entries:?}");
+            assert!(
+                entries.contains(&(key.into(), Content::Text(text.into()))),
+                "{key}: {entries:?}"
+            );
         }
-        assert!(entries.contains(&("a.e".into(), None)));
+        assert!(entries.contains(&("a.e".into(), Content::Nothing)));
     }
 
     #[test]
     fn leading_zeros_are_kept() {
-        assert_eq!(entries("a: 0123456"), Ok(vec![("a".into(), Some("0123456".into()))]));
+        assert_eq!(entries("a: 0123456"), Ok(vec![("a".into(), Content::Text("0123456".into()))]));
     }
 
     #[test]
