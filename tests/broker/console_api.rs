@@ -322,6 +322,27 @@ fn topics_show_their_subscribers_and_rules() {
     check("PUBLISH", "a/#").refused(400);
 }
 
+#[test]
+fn the_access_check_ignores_credentials_of_disabled_providers() {
+    for (variable, accepted) in
+        [("SECURITY_MQTT_BASIC_ENABLED", "basic"), ("SECURITY_MQTT_SCRAM_ENABLED", "scram")]
+    {
+        let broker = operator::start().env(variable, "true").start();
+        let operator = Operator::login(&broker);
+        operator.credential("basic", &json!({ "userName": "basic" }));
+        let value = json!({ "userName": "scram", "password": "s3cret", "algorithm": "SHA-256" });
+        let scram =
+            json!({ "name": "scram", "credentialsType": "SCRAM", "credentialsValue": value });
+        operator.post("/api/mqtt/client/credentials", &scram).ok();
+        for user in ["basic", "scram"] {
+            let question =
+                json!({ "clientId": "c", "username": user, "operation": "PUBLISH", "topic": "t" });
+            let response = operator.post("/api/access-check", &question).ok();
+            assert_eq!(response["allowed"], user == accepted, "{variable}, {user}: {response}");
+        }
+    }
+}
+
 /// The broker looks up the subscription count or the QoS of every entry only when the list is
 /// sorted by that value, so these sort keys need their own test.
 #[test]

@@ -249,4 +249,30 @@ mod tests {
         let all_refuse = ListenerKind::ALL.map(|listener| (listener, Anonymous::Refused));
         assert!(!explain(Anonymous::Allowed, &all_refuse).allowed);
     }
+
+    fn explain_with(config: Config, query: &AccessQuery<'_>) -> AccessDecision {
+        let storage = Memory::new(MemoryConfig::default());
+        Security::new(config, storage.stores().tables).explain_access(query).unwrap()
+    }
+
+    #[tokio::test]
+    async fn without_a_provider_a_listener_must_accept_anonymous_clients() {
+        let mut config = Config { anonymous: Anonymous::Refused, ..Config::default() };
+        assert!(!explain_with(config.clone(), &WITHOUT_USERNAME).allowed);
+        config.anonymous_by_listener.insert(ListenerKind::Ws, Anonymous::Loopback);
+        assert!(explain_with(config, &WITHOUT_USERNAME).allowed);
+    }
+
+    #[tokio::test]
+    async fn publishing_to_a_reserved_topic_is_denied() {
+        let allows = |operation, topic| {
+            let query = AccessQuery { operation, topic, ..WITHOUT_USERNAME };
+            explain_with(Config::default(), &query).allowed
+        };
+        for topic in ["$SYS/broker/uptime", "$share/g/a/b", "$other"] {
+            assert!(!allows(Operation::Publish, topic), "{topic}");
+            assert!(allows(Operation::Subscribe, topic), "{topic}");
+        }
+        assert!(allows(Operation::Publish, "$SYS/broker/connection/bridge/state"));
+    }
 }
