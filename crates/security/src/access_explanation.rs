@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event};
+use sluice_mqtt::{TopicFilter, check_topic_name, is_client_event, is_reserved};
 use sluice_telemetry::ListenerKind;
 
 use super::Security;
 use super::config::Anonymous;
 use super::credential::{Credential, CredentialKey, CredentialValue, ScramHash};
+use super::provider_selection::SCRAM;
+use super::providers::BASIC;
 use super::rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule};
 
 /// Client events are the connect and disconnect events that the broker publishes under `$SYS`.
@@ -39,20 +41,32 @@ impl Security {
     /// invalid.
     pub fn explain_access(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         let invalid = |error| format!("topic {error}");
-        if query.operation == Operation::Publish {
-            check_topic_name(query.topic).map_err(invalid)?;
-        }
-        let filter = TopicFilter::new(query.topic).map_err(invalid)?;
-        let query = &AccessQuery { topic: filter.plain(), ..*query };
         let answer = |allowed, explanation: &str| {
             let explanation = explanation.to_owned();
             Ok(AccessDecision { allowed, credential: None, rule: None, explanation })
         };
+        if query.operation == Operation::Publish {
+            check_topic_name(query.topic).map_err(invalid)?;
+            if is_reserved(query.topic) {
+                return answer(false, "Topics that start with `$` are reserved for the broker.");
+            }
+        }
+        // `$share/` is reserved, so `plain` changes only the filter of a subscription.
+        let filter = TopicFilter::new(query.topic).map_err(invalid)?;
+        let query = &AccessQuery { topic: filter.plain(), ..*query };
         let without_rules = |explanation: &str| match is_client_event(query.topic) {
             true => answer(false, NEEDS_SYS_RULE),
             false => answer(true, explanation),
         };
         if !self.is_authentication_enabled() {
+            let refuses = |listener| self.config.anonymous_access(listener) == Anonymous::Refused;
+            if ListenerKind::ALL.into_iter().all(refuses) {
+                return answer(
+                    false,
+                    "No client can connect: no authentication provider is enabled, and anonymous \
+                     access is disabled.",
+                );
+            }
             return without_rules("No authentication provider is enabled, so there are no rules.");
         }
         let Some(credential) = self.credential_of(query) else {
@@ -63,8 +77,8 @@ impl Security {
             }
             return answer(
                 false,
-                "No stored credential matches this client. Tokens, certificates and the HTTP \
-                 service have their own rules.",
+                "No stored credential of an enabled provider matches this client. Tokens, \
+                 certificates and the HTTP service have their own rules.",
             );
         };
         let (CredentialValue::Basic(super::Basic { rules, .. })
@@ -99,7 +113,7 @@ impl Security {
     }
 
     /// The stored credential that this client would use. Candidates are tried in the order of
-    /// `providers/basic.rs`, followed by SCRAM credentials.
+    /// `providers/basic.rs`, followed by SCRAM credentials. Disabled providers are skipped.
     fn credential_of(&self, query: &AccessQuery<'_>) -> Option<Arc<Credential>> {
         let client_id = query.client_id.to_owned();
         let username = query.username.map(str::to_owned);
@@ -110,13 +124,15 @@ impl Security {
         let scram = |hash: ScramHash| {
             username.clone().map(|name| CredentialKey::Scram(name, hash.name().to_owned()))
         };
-        let keys = [
-            both,
-            username.clone().map(CredentialKey::Username),
-            Some(CredentialKey::ClientId(client_id)),
-            scram(ScramHash::Sha256),
-            scram(ScramHash::Sha512),
-        ];
+        let providers = self.enabled_providers();
+        let mut keys = Vec::new();
+        if providers.contains(BASIC) {
+            let by_username = username.clone().map(CredentialKey::Username);
+            keys.extend([both, by_username, Some(CredentialKey::ClientId(client_id))]);
+        }
+        if providers.contains(SCRAM) {
+            keys.extend([scram(ScramHash::Sha256), scram(ScramHash::Sha512)]);
+        }
         keys.into_iter().flatten().find_map(|key| self.credentials.find(&key))
     }
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use sluice_storage::BoxFuture;
 
-use super::{AuthOutcome, Authenticator, Provider};
+use super::{AuthOutcome, Authenticator, BASIC, Provider};
 use crate::Security;
 use crate::credential::{CredentialKey, CredentialValue};
 use crate::hashing::Busy;
 use crate::identity::{ConnectAttempt, Identity, owner_of_user};
 
 inventory::submit!(Provider {
-    name: "MQTT_BASIC",
+    name: BASIC,
     order_name: "basic",
     enabled_by: "security.mqtt.basic.enabled",
     settings: None,

@@ -25,6 +25,8 @@ use super::credential::Credential;
 use super::hashing::Busy;
 use super::identity::{ConnectAttempt, Identity};
 
+/// The name of the provider in `basic.rs`.
+pub(super) const BASIC: &str = "MQTT_BASIC";
 const ORDER: &str = "security.mqtt.auth-order";
 
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.
