@@ -347,29 +347,23 @@ async fn a_repeated_pubrel_is_stored_if_the_first_one_was_not() {
 /// connection repeats it, and it is delivered once.
 #[tokio::test(start_paused = true)]
 async fn a_message_interrupted_by_a_takeover_is_delivered_once() {
-    let node = Node::new(1024);
+    const BUDGET_BYTES: usize = 1024;
+    let node = Node::new(BUDGET_BYTES);
     let mut subscriber = node.connect(5, b's').await;
     subscriber.subscribe().await;
-    let mut hog = node.connect(5, b'h').await;
     let mut client = node.connect(5, b'p').await;
-    node.delay_appends(Duration::from_millis(500));
-    // These messages use up the node's inbound memory budget.
-    for id in 1..=9 {
-        hog.publish(false, id, &[b'h'; 100]).await;
-    }
-    tokio::time::sleep(Duration::from_millis(1)).await;
+    let budget = &node.sessions.context.budget;
+    budget.take(BUDGET_BYTES).await;
     client.publish(false, 7, b"m").await;
     tokio::time::sleep(Duration::from_millis(1)).await;
     let mut new = node.connect(5, b'p').await;
     client.expect_end().await;
+    budget.give_back(BUDGET_BYTES);
+    // The old connection has not stored the message.
+    subscriber.expect_silence().await;
     new.publish(true, 7, b"m").await;
     new.complete_exchange(7).await;
-    let mut got: Vec<u8> = Vec::new();
-    for _ in 0..10 {
-        got.push(subscriber.receive().await);
-    }
-    got.sort_unstable();
-    assert_eq!(got, b"hhhhhhhhhm");
+    assert_eq!(subscriber.receive().await, b'm');
     subscriber.expect_silence().await;
 }
 
