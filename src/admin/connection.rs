@@ -79,9 +79,9 @@ struct ConnectionGuard {
 
 impl Connections {
     /// Adds a connection. If its address has too many, one of them is closed. If the node has too
-    /// many, one of [`busiest_source`] is closed. Idle connections are closed first, then those
-    /// with an anonymous request, then those with an authenticated request, and the oldest of each
-    /// kind first. A connection that has sent only part of a request counts as idle.
+    /// many, a connection from [`busiest_source`] is closed. Idle connections are closed first,
+    /// then those with an anonymous request, then those with an authenticated request, and the
+    /// oldest of each kind first. A connection that has sent only part of a request counts as idle.
     fn add(all: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
         let source = source_of(address);
         let (_evict_on_drop, evicted) = oneshot::channel();
@@ -113,11 +113,11 @@ fn busiest_source(open: &[OpenConnection]) -> Option<IpAddr> {
     for one in open.iter().filter(|one| !one.activity.get().is_authenticated) {
         *counts.entry(one.source).or_default() += 1;
     }
-    let oldest = open.iter().min_by_key(|one| {
+    let candidate = open.iter().min_by_key(|one| {
         let state = one.activity.get();
         (state.is_authenticated, Reverse(counts.get(&one.source).copied()), state.since)
     });
-    oldest.map(|one| one.source)
+    candidate.map(|one| one.source)
 }
 
 impl Drop for ConnectionGuard {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::operator::{self, Operator};
 use crate::shared_backlog::{Received, publish};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Will, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, Will, wire};
 
 /// How long a test waits for messages that must not arrive.
 const QUIET: Duration = Duration::from_millis(300);
@@ -14,7 +14,11 @@ const QUIET: Duration = Duration::from_millis(300);
 /// Starts a broker in which the credential `u` has the given rules. Returns the broker, its
 /// administrator, and the ID of that credential. The credential `all` has no restrictions.
 fn with_rules(rules: &Value) -> (Broker, Operator, String) {
-    let broker = operator::start_basic().allow_log("its Will topic is not allowed").start();
+    start_with_rules(operator::start_basic(), rules)
+}
+
+fn start_with_rules(start: Start, rules: &Value) -> (Broker, Operator, String) {
+    let broker = start.start();
     let operator = Operator::login(&broker);
     operator.credential("all", &json!({ "userName": "all" }));
     let id = operator.credential("u", &json!({ "userName": "u", "authRules": rules }));
@@ -239,7 +243,8 @@ fn changed_rules_apply_to_connected_clients() {
 /// The broker checks the rules for a Will at CONNECT, and again when it publishes the Will.
 #[test]
 fn rules_apply_to_wills() {
-    let (broker, operator, id) = with_rules(&allow(&["ok/#"]));
+    let start = operator::start_basic().allow_log("its Will topic is not allowed");
+    let (broker, operator, id) = start_with_rules(start, &allow(&["ok/#"]));
     let mut subscriber = Client::connect(&broker, &all("subscriber"));
     subscriber.subscribe("#", 1);
     let with_will = |topic: &str| as_u(Level::V5, "c").will(Will::new(topic, "gone").qos(1));

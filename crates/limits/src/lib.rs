@@ -173,8 +173,9 @@ pub const WS_FRAME_OUT_BYTES: usize = 64 * KB;
 /// process may not open more files than `listener.max_connections` plus these, that setting is
 /// lowered.
 pub const RESERVED_FILES: usize = 512;
-/// Concurrent HTTP connections. At the limit, a new connection replaces one of the address that has
-/// the most. Connections with an authenticated request are replaced last.
+/// Concurrent HTTP connections. At the limit, a new connection replaces one from the address with
+/// the most idle or anonymous connections. Connections with an authenticated request are replaced
+/// last.
 pub const ADMIN_CONNECTIONS: usize = 128;
 /// Concurrent HTTP connections from one IPv4 address or IPv6 /64 network. Enforced like
 /// [`ADMIN_CONNECTIONS`].

@@ -56,7 +56,8 @@ pub fn is_client_event(topic_or_filter: &str) -> bool {
     topic_or_filter.starts_with("$SYS/brokers/")
 }
 
-/// The name is a client id, so it can contain `/`. Sluice publishes nothing below this prefix.
+/// Whether the topic is `$SYS/broker/connection/<client id>/state`. The client id can contain `/`.
+/// Sluice itself publishes nothing below `$SYS/broker/connection/`.
 fn is_bridge_state(topic: &str) -> bool {
     let bridge = topic.strip_prefix("$SYS/broker/connection/");
     let bridge = bridge.and_then(|rest| rest.strip_suffix("/state"));

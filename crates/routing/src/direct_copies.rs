@@ -356,7 +356,8 @@ impl Dispatcher {
     /// Removes moved entries from their old queues. The copies must be stored in the new queues
     /// first.
     pub(super) async fn remove_moved(&self, writes: &[QueueWrite]) -> Result<(), StorageError> {
-        // Start all removals first, so that those from one queue can be saved together.
+        // Request all removals before awaiting any, so that an APPLICATION queue can save its
+        // removals together.
         let removals = writes.iter().flat_map(|write| &write.removals);
         let started: Vec<_> = removals
             .map(|(from, seqs)| self.queues.remove_entries(&from.queue, from.incarnation, seqs))

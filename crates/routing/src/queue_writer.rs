@@ -187,7 +187,8 @@ impl QueueWriter {
     async fn write(&self, dispatcher: &Dispatcher, shard: usize) {
         loop {
             let Some(request) = self.state.lock().next_request(shard) else { return };
-            // Retry the steps separately. Kafka would store the messages again for each append.
+            // Retry the steps separately: repeating the append after a failed removal would store
+            // the messages in Kafka twice.
             let stored = self.retry(|| dispatcher.append(&request.writes)).await;
             self.retry(|| dispatcher.remove_moved(&request.writes)).await;
             let Request { writes, batches, .. } = request;

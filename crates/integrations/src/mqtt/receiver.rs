@@ -45,9 +45,9 @@ pub(super) struct Receiver {
     filters: Vec<TopicFilter>,
     /// If `None`, each message keeps the topic that it has on the other broker.
     topic: Option<Template>,
-    /// The packet IDs of QoS 2 messages that the inbox has, but whose PUBREL has not arrived. The
-    /// other broker may send these messages again after a connection failure. The IDs are only in
-    /// memory, so such a message is published twice if Sluice restarts in between.
+    /// The packet IDs of QoS 2 messages that were passed to the inbox, but whose PUBREL has not
+    /// arrived. The other broker may send these messages again after a connection failure. The IDs
+    /// are only in memory, so such a message is published twice if Sluice restarts in between.
     unreleased: Mutex<HashSet<PacketId>>,
 }
 
@@ -103,8 +103,8 @@ impl Receiver {
         }
         session.write(&[subscribe(&self.filters, RetainHandling::SendIfNew)]).await?;
         loop {
-            // Take the IDs until the batch is stored. If this future is cancelled in between, the
-            // ID of a message that was not stored must not remain, or the message would be lost.
+            // Move the IDs out until the batch is stored. Cancellation then forgets all of them,
+            // which can cause duplicates. Keeping the ID of an unstored message would lose it.
             let mut unreleased = std::mem::take(&mut *saved_ids);
             let mut pending = Vec::new();
             let mut result = loop {

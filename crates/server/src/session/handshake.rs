@@ -149,7 +149,8 @@ fn check_will_permission(
     Ok(())
 }
 
-/// An MQTT 3.x client cannot learn the reason from CONNACK, and a bridge sets its Will implicitly.
+/// Logs a warning, because an MQTT 3.x CONNACK cannot carry the reason, and a bridge sets its Will
+/// without being configured to.
 fn log_refused_will(client_id: &str, topic: &str, reason: &str) {
     if let Some(suppressed) = REFUSED_WILL_LOG.ready() {
         tracing::warn!(
@@ -157,8 +158,8 @@ fn log_refused_will(client_id: &str, topic: &str, reason: &str) {
             topic,
             reason,
             suppressed,
-            "refusing a client because its Will topic is not allowed; change the topic (for a \
-             Mosquitto bridge, set notification_topic or `notifications false`)"
+            "refusing a client because its Will topic is not allowed; change the topic or the \
+             client's topic rules (for a Mosquitto bridge, see notification_topic)"
         );
     }
 }
