@@ -14,20 +14,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use sluice_allocator as _;
-use sluice_storage::{AppendOutcome, AppendSink, Durability};
+use sluice_storage::{AppendCallback, AppendOutcome, Durability};
 use sluice_storage_embedded::Driver;
 use sluice_storage_embedded::wal::{Applier, Frame, FrameKind, RealDisk, SyncMode, Wal, WalConfig};
 use tokio::time::Instant;
 
 const MESSAGE: usize = 300;
 
-struct Settled {
+struct CompletionCounter {
     count: AtomicU64,
     submitter: Thread,
 }
 
-impl AppendSink for Settled {
-    fn settled(&self, _ticket: u64, outcome: AppendOutcome) {
+impl AppendCallback for CompletionCounter {
+    fn on_complete(&self, _append_id: u64, outcome: AppendOutcome) {
         assert!(matches!(outcome, AppendOutcome::Stored(_)), "the disk failed");
         self.count.fetch_add(1, Ordering::Release);
         self.submitter.unpark();
@@ -48,18 +48,18 @@ impl Applier for Groups {
 /// Appends `frames` frames, with at most `in_flight` at a time.
 fn append(wal: &Wal, body: &Bytes, frames: u64, in_flight: u64) -> Duration {
     let submitter = std::thread::current();
-    let sink = Arc::new(Settled { count: AtomicU64::new(0), submitter });
+    let callback = Arc::new(CompletionCounter { count: AtomicU64::new(0), submitter });
     let started = Instant::now();
-    for ticket in 0..frames {
-        while ticket - sink.count.load(Ordering::Acquire) >= in_flight {
+    for append_id in 0..frames {
+        while append_id - callback.count.load(Ordering::Acquire) >= in_flight {
             std::thread::park();
         }
         let metadata = Bytes::new();
         let frame =
             Frame { kind: FrameKind::Publishes, metadata, body: body.clone(), decoded: None };
-        wal.submit(frame, Durability::Durable, Arc::clone(&sink) as _, ticket);
+        wal.submit(frame, Durability::Durable, Arc::clone(&callback) as _, append_id);
     }
-    while sink.count.load(Ordering::Acquire) < frames {
+    while callback.count.load(Ordering::Acquire) < frames {
         std::thread::park();
     }
     started.elapsed()

@@ -47,8 +47,8 @@ fn load(criterion: &mut Criterion) {
         let outcomes = Arc::new(AppendOutcomes::default());
         for chunk in 0..ROWS / 1000 {
             let rows = (chunk * 1000..(chunk + 1) * 1000).map(subscription).collect();
-            let sink = Arc::<AppendOutcomes>::clone(&outcomes);
-            stores.tables.put(rows, Durability::Durable, sink, chunk as u64);
+            let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+            stores.tables.put(rows, Durability::Durable, callback, chunk as u64);
         }
         outcomes.stored(ROWS as u64 / 1000 - 1).await;
         embedded.stop().expect("stops");
@@ -165,7 +165,7 @@ fn consumer(criterion: &mut Criterion) {
     let (_, mut consumer) = stores.log.consumer(0);
     let batch = batch(8);
     let warm = batch_of("publisher", &["warm"], None);
-    let mut ticket = 0;
+    let mut append_id = 0;
     const BATCHES: u64 = 2000;
     let mut group = criterion.benchmark_group("store_state");
     group.sample_size(20).throughput(Throughput::Elements(BATCHES * 8));
@@ -176,9 +176,9 @@ fn consumer(criterion: &mut Criterion) {
                 let first = Arc::<AppendOutcomes>::clone(&outcomes);
                 stores.log.append(Arc::clone(&warm), Durability::Durable, first, 0);
                 for _ in 0..BATCHES {
-                    ticket += 1;
-                    let sink = Arc::<AppendOutcomes>::clone(&outcomes);
-                    stores.log.append(Arc::clone(&batch), Durability::Relaxed, sink, ticket);
+                    append_id += 1;
+                    let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+                    stores.log.append(Arc::clone(&batch), Durability::Relaxed, callback, append_id);
                 }
                 let mut got = 0;
                 while got < BATCHES + 1 {

@@ -60,10 +60,10 @@ fn the_trace_log_shows_every_step_of_a_message() {
     at = next(&log, at, 3, &[publisher_field, "packet=\"PUBLISH\""]);
     at = next(&log, at, 4, &[publisher_field, topic]);
     at = next(&log, at, 5, &[publisher_field, "messages=1"]);
-    let ticket = format!("ticket={}", field(log[at].1, "ticket"));
+    let append_id = format!("append_id={}", field(log[at].1, "append_id"));
     at = next(&log, at, 6, &["durable=true"]);
     let written = at;
-    at = next(&log, at, 7, &[publisher_field, &ticket]);
+    at = next(&log, at, 7, &[publisher_field, &append_id]);
     at = next(&log, at, 8, &[publisher_field, topic, "copies=1"]);
     assert_eq!(field(log[at].1, "position"), field(log[written].1, "position"));
     at = next(&log, at, 9, &["queue=\"client subscriber\"", "copies=1"]);

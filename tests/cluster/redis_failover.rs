@@ -106,13 +106,13 @@ async fn no_message_is_lost_when_a_cluster_master_fails() {
         cluster.nodes[..3].iter().map(|node| node.command(&["DBSIZE"])).collect();
     assert!(held.iter().all(|count| count != "0"), "every master has queues: {held:?}");
     cluster.nodes[0].kill();
-    for (ticket, queue) in (0_u64..).zip(&keys) {
+    for (append_id, queue) in (0_u64..).zip(&keys) {
         queues.ack(queue, 1, &[1], 2);
-        queues.reserve_ids(queue, 1, id_range(2, 1, 16), Arc::clone(&outcomes) as _, ticket);
+        queues.reserve_ids(queue, 1, id_range(2, 1, 16), Arc::clone(&outcomes) as _, append_id);
     }
     append(&*queues, &records(&keys, 300, 600)).await;
-    for ticket in 0..30 {
-        outcomes.stored(ticket).await;
+    for append_id in 0..30 {
+        outcomes.stored(append_id).await;
     }
     for (number, queue) in (0_u64..).zip(&keys) {
         let expected = expected(number, 30, 600)[1..].to_vec();

@@ -89,12 +89,12 @@ async fn log_records_are_deleted_when_no_node_needs_them() {
         KafkaSettings { node: "late".into(), consumer_name: "late".into(), ..settings.clone() };
     let deadline = Instant::now() + 3 * TIMEOUT;
     let mut last = Instant::now();
-    let mut ticket = 0;
+    let mut append_id = 0;
     let refused = loop {
-        ticket += 1;
+        append_id += 1;
         let batch = batch_of("p", &["x"], None);
-        log.append(batch, Durability::Durable, Arc::<AppendOutcomes>::clone(&outcomes), ticket);
-        let stored = outcomes.stored(ticket).await;
+        log.append(batch, Durability::Durable, Arc::<AppendOutcomes>::clone(&outcomes), append_id);
+        let stored = outcomes.stored(append_id).await;
         let mut end = Position::default();
         while end <= stored {
             end = consumer.next().await.unwrap().end;

@@ -17,7 +17,7 @@ use crate::wire::{Connect, Level, Packet, wire};
 
 const NAME: &str = "end";
 /// If the node crashes this soon after a Will becomes due, the Will may be lost.
-const WILL_SETTLES_MS: u64 = 3000;
+const WILL_STORED_WITHIN_MS: u64 = 3000;
 
 pub(crate) async fn check(sim: &Simulation, dropped: u64, rng: Rng) {
     check_received(sim);
@@ -129,7 +129,8 @@ fn check_wills(sim: &Simulation) {
     // DISCONNECT. If storage is slow, the takeover can come first and publish the Will.
     let may_overtake = sim.plan.nodes > 1 && sim.plan.faults.storage_errors;
     for (key, expected, at_ms) in sim.wills.lock().iter() {
-        let near_outage = outages.iter().any(|out| (*at_ms..at_ms + WILL_SETTLES_MS).contains(out));
+        let near_outage =
+            outages.iter().any(|out| (*at_ms..at_ms + WILL_STORED_WITHIN_MS).contains(out));
         let received_count = collector.counts.get(key).map_or(0, |count| count.all);
         let allowed = match expected {
             _ if near_outage => received_count <= 1,

@@ -5,16 +5,16 @@ use std::collections::VecDeque;
 
 use sluice_mqtt::codec::{self, AckKind};
 use sluice_mqtt::{PacketId, ReasonCode};
-use sluice_storage::{AppendOutcome, AppendSink, QueueKey};
+use sluice_storage::{AppendCallback, AppendOutcome, QueueKey};
 use sluice_telemetry::{fail_point, metrics};
 
 use super::Outbox;
 use super::packet_ids::{InFlight, Stage};
 use super::write_state::WriteState;
 
-/// The ticket for storing a reservation of packet ids. The tickets for storing PUBRECs are higher,
-/// so `settled` can tell the two apart.
-pub(super) const RESERVE_IDS_TICKET: u64 = 0;
+/// The append ID for a reservation of packet ids. Appends of PUBRECs have higher IDs, so
+/// `on_complete` can tell the two apart.
+pub(super) const RESERVATION_APPEND_ID: u64 = 0;
 
 /// An acknowledgement from the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,22 +31,22 @@ pub struct WrongAck;
 /// PUBRECs that are being stored, oldest first. Bounded by the ids in flight.
 #[derive(Debug)]
 pub(super) struct PendingPubrecs {
-    next_ticket: u64,
+    next_append_id: u64,
     pending: VecDeque<(u64, Vec<PacketId>)>,
 }
 
 impl Default for PendingPubrecs {
     fn default() -> Self {
-        Self { next_ticket: RESERVE_IDS_TICKET + 1, pending: VecDeque::new() }
+        Self { next_append_id: RESERVATION_APPEND_ID + 1, pending: VecDeque::new() }
     }
 }
 
 impl PendingPubrecs {
     fn add(&mut self, ids: Vec<PacketId>) -> u64 {
-        let ticket = self.next_ticket;
-        self.next_ticket += 1;
-        self.pending.push_back((ticket, ids));
-        ticket
+        let append_id = self.next_append_id;
+        self.next_append_id += 1;
+        self.pending.push_back((append_id, ids));
+        append_id
     }
 }
 
@@ -179,15 +179,17 @@ impl Outbox {
         let Some(this) = self.this.upgrade() else { return };
         let ids = received.iter().map(|(id, _)| *id).collect();
         let seqs: Vec<u64> = received.iter().map(|(_, seq)| *seq).collect();
-        let ticket = self.pubrecs.lock().get_or_insert_default().add(ids);
-        self.queues.mark_received(queue, incarnation, &seqs, this, ticket);
+        let append_id = self.pubrecs.lock().get_or_insert_default().add(ids);
+        self.queues.mark_received(queue, incarnation, &seqs, this, append_id);
     }
 
-    /// Sends a PUBREL for each PUBREC up to this ticket, now that they are stored.
-    fn pubrecs_stored(&self, state: &mut WriteState, ticket: u64) {
+    /// Sends a PUBREL for each PUBREC up to this append ID, now that they are stored.
+    fn pubrecs_stored(&self, state: &mut WriteState, append_id: u64) {
         let mut pubrecs = self.pubrecs.lock();
         let Some(pubrecs) = pubrecs.as_mut() else { return };
-        while let Some((_, ids)) = pubrecs.pending.pop_front_if(|(pending, _)| *pending <= ticket) {
+        while let Some((_, ids)) =
+            pubrecs.pending.pop_front_if(|(pending, _)| *pending <= append_id)
+        {
             for id in ids {
                 if state.ids.get(id).is_some_and(|entry| entry.stage == Stage::StoringPubrec) {
                     state.ids.set_stage(id, Stage::Pubcomp);
@@ -205,8 +207,8 @@ pub(super) fn send_pubrel(state: &mut WriteState, id: PacketId, reason: ReasonCo
     state.control(|out| codec::encode_ack(AckKind::Pubrel, id, reason, version, out));
 }
 
-impl AppendSink for Outbox {
-    fn settled(&self, ticket: u64, outcome: AppendOutcome) {
+impl AppendCallback for Outbox {
+    fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
         if !matches!(outcome, AppendOutcome::Stored(_)) {
             // The session cannot continue safely. The client may connect again.
             tracing::warn!(?outcome, "cannot store delivery state; closing connection");
@@ -217,17 +219,17 @@ impl AppendSink for Outbox {
             // Nothing may follow a DISCONNECT. The next connection reads what was stored.
             return;
         }
-        if ticket == RESERVE_IDS_TICKET {
+        if append_id == RESERVATION_APPEND_ID {
             if let Some(queue) = state.queue.as_deref_mut() {
                 queue.reservation_stored();
             }
         } else {
-            self.pubrecs_stored(&mut state, ticket);
+            self.pubrecs_stored(&mut state, append_id);
         }
         self.flush(state);
     }
 
-    fn may_settle_in_parallel(&self) -> bool {
+    fn may_run_in_parallel(&self) -> bool {
         true
     }
 }

@@ -10,7 +10,7 @@ use sluice_storage::{DurableQueues, Page, QueueEntry, QueueKey, QueuedMessage, S
 use sluice_telemetry::{clock, metrics};
 use tokio::time::Instant;
 
-use super::client_acks::{RESERVE_IDS_TICKET, send_pubrel};
+use super::client_acks::{RESERVATION_APPEND_ID, send_pubrel};
 use super::out_buffer::{OutBuffer, Released};
 use super::packet_ids::{InFlight, Stage};
 use super::write_state::{IdReservation, Sent, WriteState};
@@ -123,7 +123,7 @@ impl Outbox {
     pub(super) fn store_reservation(&self, reservation: Option<IdReservation>) {
         let Some(IdReservation { queue, incarnation, range }) = reservation else { return };
         let Some(this) = self.this.upgrade() else { return };
-        self.queues.reserve_ids(&queue, incarnation, range, this, RESERVE_IDS_TICKET);
+        self.queues.reserve_ids(&queue, incarnation, range, this, RESERVATION_APPEND_ID);
     }
 
     // === called by the writer task ===

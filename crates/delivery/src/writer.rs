@@ -132,8 +132,8 @@ async fn read_queue(
     let received = page.messages.iter().filter(|message| message.received);
     let seqs: Vec<u64> = received.map(|message| message.seq).collect();
     if !seqs.is_empty() {
-        let (sink, mut pending) = pending_append();
-        queues.mark_received(queue, incarnation, &seqs, sink, 0);
+        let (callback, mut pending) = pending_append();
+        queues.mark_received(queue, incarnation, &seqs, callback, 0);
         if !matches!(pending.outcome().await, AppendOutcome::Stored(_)) {
             return Err(StorageError::Unavailable("cannot store PUBRECs".into()));
         }

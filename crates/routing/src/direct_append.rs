@@ -96,11 +96,11 @@ impl DirectAppend {
     }
 
     fn start(&self, log: &dyn PublishLog) -> PendingAppend {
-        let (sink, pending) = pending_append();
+        let (callback, pending) = pending_append();
         let batch = Arc::clone(&self.batch);
         let copies = Arc::clone(&self.copies);
         let Destination { queue, incarnation } = self.to.clone();
-        log.append_direct(queue, incarnation, batch, copies, sink, 0);
+        log.append_direct(queue, incarnation, batch, copies, callback, 0);
         pending
     }
 }

@@ -14,7 +14,7 @@ use sluice_mqtt::{
 };
 use sluice_storage::cluster::Members;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Batch, BatchBuilder, CopyOrigin, DirectCopy, Durability, Kind,
+    AppendCallback, AppendOutcome, Batch, BatchBuilder, CopyOrigin, DirectCopy, Durability, Kind,
     LogBatch, LogItem, MessageRef, MessageView, Peers, Position, Publisher, QueueKey, Row, Stores,
     Table, TableObserver, retained_row,
 };
@@ -28,8 +28,8 @@ use super::{ClusterRouting, Dispatcher, RetainedTable, SubscriptionRow, Subscrip
 
 struct IgnoreOutcome;
 
-impl AppendSink for IgnoreOutcome {
-    fn settled(&self, _ticket: u64, _outcome: AppendOutcome) {}
+impl AppendCallback for IgnoreOutcome {
+    fn on_complete(&self, _append_id: u64, _outcome: AppendOutcome) {}
 }
 
 pub(super) fn batch(payload: &str) -> Arc<Batch> {
@@ -60,8 +60,8 @@ fn append_direct(stores: &Stores, queue: &QueueKey, payload: &str) {
         subscription_ids: Arc::from([]),
         origin: CopyOrigin::Retained,
     }]);
-    let (to, sink) = (queue.clone(), Arc::new(IgnoreOutcome));
-    stores.log.append_direct(to, 1, batch(payload), copies, sink, 0);
+    let (to, callback) = (queue.clone(), Arc::new(IgnoreOutcome));
+    stores.log.append_direct(to, 1, batch(payload), copies, callback, 0);
 }
 
 fn dispatcher(stores: &Stores, retained: RetainedTable) -> Dispatcher {

@@ -351,11 +351,11 @@ impl Dispatcher {
     async fn delete_backlog(&self, backlog: &BacklogSnapshot, incarnation: u64) {
         let no_publisher = Publisher { client_id: ClientId::new(""), incarnation: 0, epoch: 0 };
         let batch = BatchBuilder::new(Arc::new(no_publisher), clock::wall_ms()).finish();
-        let (sink, mut settled) = pending_append();
+        let (callback, mut pending) = pending_append();
         let queue = backlog.queue.clone();
-        self.log.append_direct(queue, incarnation, batch, Arc::from([]), sink, 0);
+        self.log.append_direct(queue, incarnation, batch, Arc::from([]), callback, 0);
         // If this fails, the next call of `remove_unused_backlogs` repeats it.
-        settled.outcome().await;
+        pending.outcome().await;
     }
 
     /// Returns whether any message was moved, or `None` if no message waits for a connected member.

@@ -33,9 +33,9 @@ async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
     let first_seq = queues.open_with_epoch(queue, 1, 1).await.expect("the queue opens").next_seq;
     let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] };
     queues.append(vec![append]).await.expect("the message is stored");
-    let (sink, mut reserved) = pending_append();
+    let (callback, mut reserved) = pending_append();
     let range = PacketIdRange { first_seq, first_id: PacketId::MIN, count: 1 };
-    queues.reserve_ids(queue, 1, range, sink, 0);
+    queues.reserve_ids(queue, 1, range, callback, 0);
     reserved.outcome().await;
     queues.ack(queue, 1, &[], first_seq);
 }
@@ -62,9 +62,9 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
     let returned = tokio::time::timeout(Duration::from_secs(1), groups.return_messages(&member));
     returned.await.expect_err("the log rejects the move");
-    // The log settles appends in order, so after this, it has also rejected the last attempt.
-    let (sink, mut rejected) = pending_append();
-    stores.log.append(batch("later"), Durability::Durable, sink, 0);
+    // Appends complete in order, so after this, the log has also rejected the last attempt.
+    let (callback, mut rejected) = pending_append();
+    stores.log.append(batch("later"), Durability::Durable, callback, 0);
     rejected.outcome().await;
     memory.set_faults(Faults::default());
     assert!(groups.return_messages(&member).await.expect("the queues are available"));

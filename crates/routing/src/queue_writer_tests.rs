@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    AppendSink, Appended, Backlog, BoxFuture, DurableQueues, MessageRef, PacketIdRange, Page,
+    AppendCallback, Appended, Backlog, BoxFuture, DurableQueues, MessageRef, PacketIdRange, Page,
     Position, QueueAppend, QueueEntry, QueueKey, QueueState, SourceId, SourceQueue, StorageError,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
@@ -86,9 +86,17 @@ impl DurableQueues for SlowQueues {
 
     fn ack(&self, _: &QueueKey, _: u64, _: &[u64], _: u64) {}
 
-    fn mark_received(&self, _: &QueueKey, _: u64, _: &[u64], _: Arc<dyn AppendSink>, _: u64) {}
+    fn mark_received(&self, _: &QueueKey, _: u64, _: &[u64], _: Arc<dyn AppendCallback>, _: u64) {}
 
-    fn reserve_ids(&self, _: &QueueKey, _: u64, _: PacketIdRange, _: Arc<dyn AppendSink>, _: u64) {}
+    fn reserve_ids(
+        &self,
+        _: &QueueKey,
+        _: u64,
+        _: PacketIdRange,
+        _: Arc<dyn AppendCallback>,
+        _: u64,
+    ) {
+    }
 
     fn remove(&self, _: &QueueKey, _: u64) {}
 

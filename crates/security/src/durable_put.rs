@@ -10,8 +10,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Stores the rows durably. Returns `true` when they are stored, and every `TableObserver` on this
 /// node has received them.
 pub(super) async fn put_durably(tables: &dyn TableStore, rows: Vec<Row>) -> bool {
-    let (sink, mut settled) = pending_append();
-    tables.put(rows, Durability::Durable, sink, 0);
-    let settled = tokio::time::timeout(TIMEOUT, settled.outcome()).await;
-    matches!(settled, Ok(AppendOutcome::Stored(_)))
+    let (callback, mut pending) = pending_append();
+    tables.put(rows, Durability::Durable, callback, 0);
+    let outcome = tokio::time::timeout(TIMEOUT, pending.outcome()).await;
+    matches!(outcome, Ok(AppendOutcome::Stored(_)))
 }

@@ -216,8 +216,8 @@ impl Security {
             .blocked
             .expired_tombstones(now_ms, self.config.expired_blocks_ttl.as_millis() as u64);
         if !rows.is_empty() {
-            let sink = Arc::new(WarnOnFailure("the deletion of expired blocks"));
-            self.tables.put(rows, Durability::Durable, sink, 0);
+            let callback = Arc::new(WarnOnFailure("the deletion of expired blocks"));
+            self.tables.put(rows, Durability::Durable, callback, 0);
         }
     }
 

@@ -21,7 +21,7 @@ pub(super) struct FrameApplier {
     pub(super) feed: Arc<Feed>,
     /// All frames below this offset are applied.
     pub(super) applied: Arc<AtomicU64>,
-    /// Items of applied frames. They go to the feed once their appends have settled.
+    /// Items of applied frames. They go to the feed once their appends have completed.
     pub(super) new_items: Vec<PendingItem>,
     pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
 }
@@ -120,7 +120,7 @@ impl Applier for FrameApplier {
         }
     }
 
-    fn group_settled(&mut self, end: u64) {
+    fn group_completed(&mut self, end: u64) {
         self.feed.push(&mut self.new_items, end);
     }
 }

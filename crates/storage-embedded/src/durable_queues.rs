@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, Durability, DurableQueues,
+    AppendCallback, AppendOutcome, Appended, Backlog, BoxFuture, Durability, DurableQueues,
     IntegrationProgress, LogBatch, PacketIdRange, Page, QueueAppend, QueueKey, QueuePointer,
     QueueState, QueuedMessage, RetentionLimits, StorageError, pending_append,
 };
@@ -46,21 +46,27 @@ pub(super) fn log_range(wal: &Wal) -> LogRange {
     LogRange { log: wal.incarnation(), offsets: wal.first()..wal.end() }
 }
 
-/// A sink that discards the outcome.
+/// A callback that discards the outcome.
 struct IgnoreOutcome;
 
-impl AppendSink for IgnoreOutcome {
-    fn settled(&self, _ticket: u64, _outcome: AppendOutcome) {}
+impl AppendCallback for IgnoreOutcome {
+    fn on_complete(&self, _append_id: u64, _outcome: AppendOutcome) {}
 
-    fn may_settle_in_parallel(&self) -> bool {
+    fn may_run_in_parallel(&self) -> bool {
         true
     }
 }
 
 impl EmbeddedQueues {
-    fn submit(&self, kind: FrameKind, metadata: Bytes, sink: Arc<dyn AppendSink>, ticket: u64) {
+    fn submit(
+        &self,
+        kind: FrameKind,
+        metadata: Bytes,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
         let frame = Frame { kind, metadata, body: Bytes::new(), decoded: None };
-        self.wal.submit(frame, Durability::Durable, sink, ticket);
+        self.wal.submit(frame, Durability::Durable, callback, append_id);
     }
 
     async fn open_queue(
@@ -71,8 +77,8 @@ impl EmbeddedQueues {
         if let Some(state) = self.queues.attach(&key, incarnation) {
             return Ok(state);
         }
-        let (sink, mut opened) = pending_append();
-        self.submit(FrameKind::QueueOpen, queue_frame(&key, incarnation), sink, 0);
+        let (callback, mut opened) = pending_append();
+        self.submit(FrameKind::QueueOpen, queue_frame(&key, incarnation), callback, 0);
         match opened.outcome().await {
             AppendOutcome::Stored(_) => {
                 self.queues.attach(&key, incarnation).ok_or(StorageError::Fenced)
@@ -305,11 +311,11 @@ impl DurableQueues for EmbeddedQueues {
         queue: &QueueKey,
         incarnation: u64,
         seqs: &[u64],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let metadata = pubrec_frame(queue, incarnation, seqs);
-        self.submit(FrameKind::Pubrec, metadata, sink, ticket);
+        self.submit(FrameKind::Pubrec, metadata, callback, append_id);
     }
 
     fn reserve_ids(
@@ -317,14 +323,14 @@ impl DurableQueues for EmbeddedQueues {
         queue: &QueueKey,
         incarnation: u64,
         range: PacketIdRange,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         self.submit(
             FrameKind::PacketIdRange,
             id_range_frame(queue, incarnation, &range),
-            sink,
-            ticket,
+            callback,
+            append_id,
         );
     }
 

@@ -70,7 +70,7 @@ pub struct Embedded {
 }
 
 impl Embedded {
-    /// Settles all pending appends, writes a last checkpoint and unlocks the folder. Blocks.
+    /// Completes all pending appends, writes a last checkpoint and unlocks the folder. Blocks.
     pub fn stop(&self) -> Result<(), StorageError> {
         let Some(checkpoint_loop) = self.checkpoint_loop.lock().take() else { return Ok(()) };
         self.checkpointer.wal.stop();

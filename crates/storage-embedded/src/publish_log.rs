@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::traits::DirectCopy;
 use sluice_storage::{
-    AppendSink, Batch, Committed, Durability, GroupDecision, LogConsumer, LogItem, Position,
+    AppendCallback, Batch, Committed, Durability, GroupDecision, LogConsumer, LogItem, Position,
     PublishLog, QueueKey,
 };
 use tokio::time::Instant;
@@ -44,13 +44,13 @@ impl PublishLog for EmbeddedLog {
         &self,
         batch: Arc<Batch>,
         durability: Durability,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let body = batch.body().clone();
         let decoded = Some(Decoded::Batch(batch));
         let frame = Frame { kind: FrameKind::Publishes, metadata: Bytes::new(), body, decoded };
-        self.wal.submit(frame, durability, sink, ticket);
+        self.wal.submit(frame, durability, callback, append_id);
     }
 
     fn append_direct(
@@ -59,14 +59,14 @@ impl PublishLog for EmbeddedLog {
         incarnation: u64,
         batch: Arc<Batch>,
         copies: Arc<[DirectCopy]>,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let metadata = direct_frame(&to, incarnation, &copies);
         let body = batch.body().clone();
         let decoded = Some(Decoded::Direct(LogItem::Direct { to, incarnation, batch, copies }));
         let frame = Frame { kind: FrameKind::Direct, metadata, body, decoded };
-        self.wal.submit(frame, Durability::Durable, sink, ticket);
+        self.wal.submit(frame, Durability::Durable, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Durability, Position, Row, StorageError, Table, TableObserver,
+    AppendCallback, AppendOutcome, Durability, Position, Row, StorageError, Table, TableObserver,
     TableStore,
 };
 use sluice_storage_io::{Database, Space, WriteBatch};
@@ -207,16 +207,22 @@ pub(super) struct EmbeddedTables {
 impl TableStore for EmbeddedTables {
     /// Relaxed rows are written to the log too, so their positions are unique and ordered with
     /// durable rows of the same key. Recovery ignores them.
-    fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64) {
+    fn put(
+        &self,
+        rows: Vec<Row>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
         let relaxed = durability == Durability::Relaxed;
         if !relaxed && self.tables.dirty_bytes() > self.max_dirty_bytes {
-            sink.settled(ticket, AppendOutcome::NotStored);
+            callback.on_complete(append_id, AppendOutcome::NotStored);
             return;
         }
         let (metadata, body) = rows_frame(&rows, relaxed);
         let decoded = Some(Decoded::Rows(rows.into()));
         let frame = Frame { kind: FrameKind::Rows, metadata, body, decoded };
-        self.wal.submit(frame, durability, sink, ticket);
+        self.wal.submit(frame, durability, callback, append_id);
     }
 
     fn load(

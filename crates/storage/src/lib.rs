@@ -31,7 +31,7 @@ pub use record::{Batch, BatchBuilder, Kind, MessageRef, MessageView, Publisher};
 pub use replay_start::ReplayStart;
 pub use retained::{retained_message, retained_row};
 pub use traits::{
-    AppendOutcome, AppendSink, Appended, ApplicationTopics, Backlog, BoxFuture, ClusterChange,
+    AppendCallback, AppendOutcome, Appended, ApplicationTopics, Backlog, BoxFuture, ClusterChange,
     Committed, DirectCopy, DropStats, DropStatsRow, Durability, DurableQueues, IntegrationProgress,
     LogBatch, LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position, PublishLog, QueueAppend,
     QueueEntry, QueuePointer, QueueState, QueuedMessage, ResolvedRow, Resolver, RetentionLimits,

@@ -1,16 +1,16 @@
-//! Waits for the outcome of a single append. For frequent appends, implement [`AppendSink`].
+//! Waits for the outcome of a single append. For frequent appends, implement [`AppendCallback`].
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::traits::{AppendOutcome, AppendSink};
+use super::traits::{AppendCallback, AppendOutcome};
 
-struct OnceSink(Mutex<Option<oneshot::Sender<AppendOutcome>>>);
+struct OneshotCallback(Mutex<Option<oneshot::Sender<AppendOutcome>>>);
 
-impl AppendSink for OnceSink {
-    fn settled(&self, _ticket: u64, outcome: AppendOutcome) {
+impl AppendCallback for OneshotCallback {
+    fn on_complete(&self, _append_id: u64, outcome: AppendOutcome) {
         if let Some(sender) = self.0.lock().take() {
             // If the receiver was dropped, nobody needs the outcome.
             sender.send(outcome).ok();
@@ -18,7 +18,7 @@ impl AppendSink for OnceSink {
     }
 }
 
-/// The pending outcome of one append. It is in doubt if the storage engine drops the sink.
+/// The pending outcome of one append. It is in doubt if the storage engine drops the callback.
 #[derive(Debug)]
 pub struct PendingAppend {
     receiver: oneshot::Receiver<AppendOutcome>,
@@ -38,18 +38,18 @@ impl PendingAppend {
     }
 }
 
-/// A sink for one append, and its pending outcome.
-pub fn pending_append() -> (Arc<dyn AppendSink>, PendingAppend) {
+/// A callback for one append, and its pending outcome.
+pub fn pending_append() -> (Arc<dyn AppendCallback>, PendingAppend) {
     let (sender, receiver) = oneshot::channel();
-    (Arc::new(OnceSink(Mutex::new(Some(sender)))), PendingAppend { receiver, known: None })
+    (Arc::new(OneshotCallback(Mutex::new(Some(sender)))), PendingAppend { receiver, known: None })
 }
 
-/// A sink that only logs failures. The string says what was to be stored.
+/// A callback that only logs failures. The string says what was to be stored.
 #[derive(Debug)]
 pub struct WarnOnFailure(pub &'static str);
 
-impl AppendSink for WarnOnFailure {
-    fn settled(&self, _ticket: u64, outcome: AppendOutcome) {
+impl AppendCallback for WarnOnFailure {
+    fn on_complete(&self, _append_id: u64, outcome: AppendOutcome) {
         match outcome {
             AppendOutcome::Stored(_) => {}
             AppendOutcome::NotStored | AppendOutcome::InDoubt => {
@@ -58,7 +58,7 @@ impl AppendSink for WarnOnFailure {
         }
     }
 
-    fn may_settle_in_parallel(&self) -> bool {
+    fn may_run_in_parallel(&self) -> bool {
         true
     }
 }

@@ -63,10 +63,10 @@ pub struct SourceId {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// Settles once the record would survive a power failure (embedded engine: `fdatasync`; Kafka:
-    /// `acks=all`).
+    /// The append completes once the record would survive a power failure (embedded engine:
+    /// `fdatasync`; Kafka: `acks=all`).
     Durable,
-    /// Settles when the position of the record is known. A crash may lose it (QoS 0).
+    /// The append completes when its position is known. A crash may lose the record (QoS 0).
     Relaxed,
 }
 
@@ -82,18 +82,18 @@ pub enum AppendOutcome {
     InDoubt,
 }
 
-/// Receives the outcomes of appends. An append *settles* when its sink receives the outcome.
+/// Receives the outcomes of appends. An append is complete when its callback has been called.
 ///
-/// The engine calls the sink from one of its own threads, or directly if it rejects the append at
-/// once. The sink must not block, and must not call back into the store that invoked it. One sink
-/// serves many appends, which are distinguished by their tickets, so an append does not allocate
-/// memory for its outcome.
-pub trait AppendSink: Send + Sync {
-    fn settled(&self, ticket: u64, outcome: AppendOutcome);
+/// The engine runs the callback on one of its own threads, or directly if it rejects the append at
+/// once. The callback must not block, and must not use the store that invoked it. One callback
+/// serves many appends, which are distinguished by an ID that the caller chooses, so an append does
+/// not allocate memory for its outcome.
+pub trait AppendCallback: Send + Sync {
+    fn on_complete(&self, append_id: u64, outcome: AppendOutcome);
 
-    /// Whether the engine may call this sink at the same time as other sinks that allow it. The
-    /// appends of each sink still settle in order.
-    fn may_settle_in_parallel(&self) -> bool {
+    /// Whether the engine may run this callback at the same time as other callbacks that allow it.
+    /// The appends of each callback still complete in order.
+    fn may_run_in_parallel(&self) -> bool {
         false
     }
 }
@@ -161,23 +161,23 @@ pub struct Committed {
 /// The log of all received PUBLISH packets. Each packet is written to the log before it is routed
 /// (IN-1).
 ///
-/// * Appends of one publisher are stored, settled and consumed in the order of the calls. `append`
-///   never blocks, so the caller must limit the number of pending appends.
-/// * `Durable` appends settle once the record would survive a crash, and `Relaxed` ones when its
-///   position is known. The consumer sees a batch only after it has settled as `Stored`.
-/// * After a crash, the log contains every `Durable` record that was settled as `Stored`. It may
+/// * Appends of one publisher are stored, completed and consumed in the order of the calls.
+///   `append` never blocks, so the caller must limit the number of pending appends.
+/// * `Durable` appends complete once the record would survive a crash, and `Relaxed` ones when its
+///   position is known. The consumer sees a batch only after its append has completed as `Stored`.
+/// * After a crash, the log contains every `Durable` record that was reported as `Stored`. It may
 ///   contain others.
 /// * A record is kept until every consumer has committed it and no queue points to it (IN-8).
-/// * If the storage medium fails, a record settles as `NotStored` if it was definitely not written,
-///   and otherwise as `InDoubt`. A failed sync is not repeated for the same data. Later appends are
-///   still settled, and the log recovers without a restart.
+/// * If the storage medium fails, an append completes as `NotStored` if it was definitely not
+///   written, and otherwise as `InDoubt`. A failed sync is not repeated for the same data. Later
+///   appends are still completed, and the log recovers without a restart.
 pub trait PublishLog: Send + Sync {
     fn append(
         &self,
         batch: Arc<Batch>,
         durability: Durability,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     );
 
     /// Whether [`Self::append_retaining`] is supported. If it is not, a retained message and its
@@ -199,8 +199,8 @@ pub trait PublishLog: Send + Sync {
         &self,
         _batch: Arc<Batch>,
         _retained: &[u32],
-        _sink: Arc<dyn AppendSink>,
-        _ticket: u64,
+        _callback: Arc<dyn AppendCallback>,
+        _append_id: u64,
     ) {
         unreachable!("the caller must check `supports_append_retaining` first")
     }
@@ -212,8 +212,8 @@ pub trait PublishLog: Send + Sync {
         incarnation: u64,
         batch: Arc<Batch>,
         copies: Arc<[DirectCopy]>,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     );
 
     /// Opens the consumer of a partition, which continues after its last commit.
@@ -223,7 +223,7 @@ pub trait PublishLog: Send + Sync {
     /// Panics if the partition already has a consumer.
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>);
 
-    /// The position of the next record. All settled records are below it.
+    /// The position of the next record. The records of all completed appends are below it.
     fn end(&self, partition: u32) -> Position;
 
     /// The size in bytes of the records awaiting dispatch, and the age of the oldest one in
@@ -301,9 +301,9 @@ pub struct Row {
 /// Receives the rows of one table.
 ///
 /// `apply` is called in the order of positions, after the row has the requested durability and
-/// before the put settles. So the row is applied when the caller sees the outcome. Rows of retained
-/// messages are different: they are applied when the dispatcher has processed everything before
-/// them.
+/// before the put completes. So the row is applied when the caller sees the outcome. Rows of
+/// retained messages are different: they are applied when the dispatcher has processed everything
+/// before them.
 pub trait TableObserver: Send + Sync {
     fn apply(&self, position: Position, row: &Row);
 
@@ -356,9 +356,15 @@ pub struct Resolver {
 ///   consumer's last commit. Later durable rows follow in order: subscriptions when `observe` is
 ///   called, and retained messages when the consumer reaches them. This ensures that the records
 ///   after the commit are routed as they were the first time.
-/// * The rows of one `put` are applied together. For each key, rows settle in order.
+/// * The rows of one `put` are applied together. For each key, puts complete in order.
 pub trait TableStore: Send + Sync {
-    fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64);
+    fn put(
+        &self,
+        rows: Vec<Row>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    );
 
     fn load(
         &self,
@@ -521,9 +527,9 @@ pub struct IntegrationProgress {
 /// * Entries without an expiry time get the configured time to live, counted from the time of
 ///   receipt (DEV-6).
 /// * `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
-///   message is sent again with DUP=1. `mark_received` is durable when it settles, and PUBREL must
-///   not be sent earlier. `reserve_ids` is durable when it settles, and the packet ids must not be
-///   used earlier.
+///   message is sent again with DUP=1. `mark_received` is durable when it completes, and PUBREL
+///   must not be sent earlier. `reserve_ids` is durable when it completes, and the packet ids must
+///   not be used earlier.
 /// * Every call carries the session's incarnation. Calls with a different one have no effect, and
 ///   `read` returns `Fenced`, as it does if the queue does not exist.
 pub trait DurableQueues: Send + Sync {
@@ -636,8 +642,8 @@ pub trait DurableQueues: Send + Sync {
         queue: &QueueKey,
         incarnation: u64,
         seqs: &[u64],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     );
 
     fn reserve_ids(
@@ -645,8 +651,8 @@ pub trait DurableQueues: Send + Sync {
         queue: &QueueKey,
         incarnation: u64,
         range: PacketIdRange,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     );
 
     /// Removes the queue of an ended session, and counts its messages as `Session ended`. Later

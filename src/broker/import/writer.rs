@@ -179,8 +179,8 @@ impl ImportWriter {
             rows.into_iter().partition(|row| row.table == Table::Sessions);
         let mut pending = PendingAppends::default();
         for row in sessions {
-            let (sink, append) = pending_append();
-            self.stores.tables.put(vec![row], Durability::Durable, sink, 0);
+            let (callback, append) = pending_append();
+            self.stores.tables.put(vec![row], Durability::Durable, callback, 0);
             pending.appends.push(append);
         }
         pending.stored().await?;
@@ -210,8 +210,8 @@ impl ImportWriter {
 
     /// Stores rows in one record, without processing the log.
     pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
-        let (sink, append) = pending_append();
-        self.stores.tables.put(rows, Durability::Durable, sink, 0);
+        let (callback, append) = pending_append();
+        self.stores.tables.put(rows, Durability::Durable, callback, 0);
         PendingAppends { appends: vec![append], bytes: 0 }.stored().await
     }
 
@@ -252,7 +252,7 @@ impl ImportWriter {
         let mut pending = PendingAppends::default();
         for (incarnation, session) in &numbered {
             for (batch, copies) in queue_batches(&session.queue, self.now_ms) {
-                let (sink, append) = pending_append();
+                let (callback, append) = pending_append();
                 pending.bytes += batch.body().len();
                 pending.appends.push(append);
                 self.stores.log.append_direct(
@@ -260,7 +260,7 @@ impl ImportWriter {
                     *incarnation,
                     batch,
                     copies,
-                    sink,
+                    callback,
                     0,
                 );
                 if pending.bytes > PENDING_BYTES {
@@ -323,16 +323,16 @@ impl ImportWriter {
         }
         let mut pending = PendingAppends::default();
         for batch in std::mem::take(&mut self.unreleased) {
-            let (sink, append) = pending_append();
-            self.stores.log.append(Arc::clone(&batch), Durability::Durable, sink, 0);
+            let (callback, append) = pending_append();
+            self.stores.log.append(Arc::clone(&batch), Durability::Durable, callback, 0);
             pending.appends.push(append);
             // The row of a retained message directly follows the message.
             let messages = (0..batch.len()).map(|index| MessageRef::new(Arc::clone(&batch), index));
             let retained = messages.filter(|message| message.view().retain);
             let rows: Vec<Row> = retained.map(|message| retained_row(&message)).collect();
             if !rows.is_empty() {
-                let (sink, append) = pending_append();
-                self.stores.tables.put(rows, Durability::Durable, sink, 0);
+                let (callback, append) = pending_append();
+                self.stores.tables.put(rows, Durability::Durable, callback, 0);
                 pending.appends.push(append);
             }
         }
@@ -356,16 +356,16 @@ pub(super) fn restore_packet_ids(
         let first_id = run[0].packet_id;
         let count = run.len() as u16;
         let range = PacketIdRange { first_seq, first_id, count };
-        let (sink, append) = pending_append();
-        queues.reserve_ids(key, incarnation, range, sink, 0);
+        let (callback, append) = pending_append();
+        queues.reserve_ids(key, incarnation, range, callback, 0);
         pending.appends.push(append);
         first_seq += u64::from(count);
     }
     let received = (1..).zip(in_flight).filter(|(_, one)| one.received);
     let received: Vec<u64> = received.map(|(seq, _)| seq).collect();
     if !received.is_empty() {
-        let (sink, append) = pending_append();
-        queues.mark_received(key, incarnation, &received, sink, 0);
+        let (callback, append) = pending_append();
+        queues.mark_received(key, incarnation, &received, callback, 0);
         pending.appends.push(append);
     }
 }

@@ -188,9 +188,9 @@ impl Store {
     }
 
     async fn put(&self, rows: Vec<Row>) -> Result<(), StorageError> {
-        let (sink, mut settled) = pending_append();
-        self.tables.put(rows, Durability::Durable, sink, 0);
-        match tokio::time::timeout(STORE_TIMEOUT, settled.outcome()).await {
+        let (callback, mut pending) = pending_append();
+        self.tables.put(rows, Durability::Durable, callback, 0);
+        match tokio::time::timeout(STORE_TIMEOUT, pending.outcome()).await {
             Ok(AppendOutcome::Stored(_)) => Ok(()),
             Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => {
                 Err(StorageError::Unavailable("the change could not be stored".into()))

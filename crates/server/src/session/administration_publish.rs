@@ -6,7 +6,8 @@ use std::sync::Arc;
 use sluice_mqtt::{ClientId, QoS, TopicFilter, check_topic_name, is_reserved};
 use sluice_routing::{LiveSubscription, RetainedTable};
 use sluice_storage::{
-    AppendOutcome, AppendSink, BatchBuilder, Kind, MessageRef, MessageView, Publisher, retained_row,
+    AppendCallback, AppendOutcome, BatchBuilder, Kind, MessageRef, MessageView, Publisher,
+    retained_row,
 };
 use sluice_telemetry::clock;
 
@@ -43,21 +44,21 @@ pub enum PublishError {
     NotConfirmed,
 }
 
-/// Space in the table of retained messages is reserved before a message is appended. This sink
+/// Space in the table of retained messages is reserved before a message is appended. This callback
 /// releases that space if the append fails or is in doubt, even if the caller has stopped waiting.
 struct ReleaseOnFailure {
     table: Arc<RetainedTable>,
     topic: String,
-    sink: Arc<dyn AppendSink>,
+    callback: Arc<dyn AppendCallback>,
 }
 
-impl AppendSink for ReleaseOnFailure {
-    fn settled(&self, ticket: u64, outcome: AppendOutcome) {
+impl AppendCallback for ReleaseOnFailure {
+    fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
         match outcome {
             AppendOutcome::Stored(_) => {}
             AppendOutcome::NotStored | AppendOutcome::InDoubt => self.table.abandon(&self.topic),
         }
-        self.sink.settled(ticket, outcome);
+        self.callback.on_complete(append_id, outcome);
     }
 }
 
@@ -115,12 +116,12 @@ impl Sessions {
             return Err(PublishError::QuotaExceeded);
         }
         let row = retain.then(|| retained_row(&MessageRef::new(Arc::clone(&batch), 0)));
-        let mut appends = wills::append(context, &batch, row.as_ref(), |sink| {
+        let mut appends = wills::append(context, &batch, row.as_ref(), |callback| {
             if !is_retained {
-                return sink;
+                return callback;
             }
             let table = Arc::clone(&context.retained);
-            Arc::new(ReleaseOnFailure { table, topic: topic.clone(), sink })
+            Arc::new(ReleaseOnFailure { table, topic: topic.clone(), callback })
         });
         let timeout = context.config.append_timeout;
         Ok(async move {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_storage::{
-    AppendSink, Batch, Committed, DirectCopy, Durability, LogConsumer, Position, PublishLog,
+    AppendCallback, Batch, Committed, DirectCopy, Durability, LogConsumer, Position, PublishLog,
     QueueKey,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
@@ -30,11 +30,11 @@ impl PublishLog for RecordingLog {
         &self,
         batch: Arc<Batch>,
         durability: Durability,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         self.sizes.lock().push((batch.len(), batch.body().len()));
-        self.log.append(batch, durability, sink, ticket);
+        self.log.append(batch, durability, callback, append_id);
     }
 
     fn append_direct(
@@ -43,10 +43,10 @@ impl PublishLog for RecordingLog {
         incarnation: u64,
         batch: Arc<Batch>,
         copies: Arc<[DirectCopy]>,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
-        self.log.append_direct(to, incarnation, batch, copies, sink, ticket);
+        self.log.append_direct(to, incarnation, batch, copies, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {

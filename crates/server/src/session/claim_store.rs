@@ -203,9 +203,9 @@ impl<'a> ClaimStore<'a> {
         deadline: Instant,
     ) -> Result<Position, ClaimError> {
         let Self { context, client_id, .. } = self;
-        let (sink, mut settled) = pending_append();
-        context.tables.put(vec![row], durability, sink, 0);
-        let outcome = timeout_at(deadline, settled.outcome()).await;
+        let (callback, mut pending) = pending_append();
+        context.tables.put(vec![row], durability, callback, 0);
+        let outcome = timeout_at(deadline, pending.outcome()).await;
         match (outcome.unwrap_or(AppendOutcome::InDoubt), self.mode) {
             (AppendOutcome::Stored(position), _) => {
                 fail_point::hit("claim.stored");
@@ -215,7 +215,7 @@ impl<'a> ClaimStore<'a> {
                 let context = Arc::clone(context);
                 let client_id = client_id.clone();
                 task::spawn("late claim", async move {
-                    settled.outcome().await;
+                    pending.outcome().await;
                     lifecycle::restore_row(&context, &client_id).await;
                 });
             }

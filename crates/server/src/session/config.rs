@@ -25,7 +25,7 @@ pub struct Config {
     /// Bytes of all connections that may await storage (IN-4). While the limit is reached,
     /// connections are read in turn.
     pub inbound_budget_bytes: usize,
-    /// A publisher is disconnected if one of its appends has not settled within this time (IN-7).
+    /// A publisher is disconnected if one of its appends has not completed within this time (IN-7).
     pub append_timeout: Duration,
     /// Publishers are paused while more bytes than this wait to be routed (IN-8).
     pub dispatch_lag_max_bytes: u64,

@@ -33,7 +33,7 @@ use super::rows::SessionRow;
 use super::session_counter::SessionCounter;
 use super::timers::Timers;
 use super::turns::ClaimOrder;
-use super::unstored_sessions::{SessionRowSink, UnstoredRow, UnstoredSessions};
+use super::unstored_sessions::{SessionRowCallback, UnstoredRow, UnstoredSessions};
 use crate::history::{ClientEvent, ClientEventKind, History};
 use crate::system_topics::SystemTopics;
 
@@ -214,15 +214,16 @@ impl Context {
             return self.put(vec![row], "a session's row");
         }
         let unstored = Arc::clone(&self.unstored_sessions);
-        let sink = SessionRowSink { unstored, client_id: client_id.clone(), row: retry_info };
-        self.tables.put(vec![row], Durability::Durable, Arc::new(sink), 0);
+        let callback =
+            SessionRowCallback { unstored, client_id: client_id.clone(), row: retry_info };
+        self.tables.put(vec![row], Durability::Durable, Arc::new(callback), 0);
     }
 
     /// Stores a row. Returns its position, or `None` if it is not stored or if that is unknown.
     pub(super) async fn put_durably(&self, row: Row) -> Option<Position> {
-        let (sink, mut settled) = pending_append();
-        self.tables.put(vec![row], Durability::Durable, sink, 0);
-        let outcome = tokio::time::timeout(self.config.append_timeout, settled.outcome());
+        let (callback, mut pending) = pending_append();
+        self.tables.put(vec![row], Durability::Durable, callback, 0);
+        let outcome = tokio::time::timeout(self.config.append_timeout, pending.outcome());
         match outcome.await {
             Ok(AppendOutcome::Stored(position)) => Some(position),
             Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => None,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
 use sluice_storage::{
-    AppendSink, Batch, Committed, DirectCopy, Durability, LogConsumer, Position, PublishLog,
+    AppendCallback, Batch, Committed, DirectCopy, Durability, LogConsumer, Position, PublishLog,
     QueueKey,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
@@ -39,10 +39,10 @@ impl PublishLog for SlowCopies {
         &self,
         batch: Arc<Batch>,
         durability: Durability,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
-        self.log.append(batch, durability, sink, ticket);
+        self.log.append(batch, durability, callback, append_id);
     }
 
     fn append_direct(
@@ -51,14 +51,14 @@ impl PublishLog for SlowCopies {
         incarnation: u64,
         batch: Arc<Batch>,
         copies: Arc<[DirectCopy]>,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let delay = if copies.iter().any(self.is_slow) { self.delay } else { Duration::ZERO };
         let log = Arc::clone(&self.log);
         task::spawn("slow copy", async move {
             tokio::time::sleep(delay).await;
-            log.append_direct(to, incarnation, batch, copies, sink, ticket);
+            log.append_direct(to, incarnation, batch, copies, callback, append_id);
         });
     }
 

@@ -144,12 +144,12 @@ impl Sessions {
         if rows.is_empty() {
             return Ok(());
         }
-        let (sink, mut settled) = pending_append();
+        let (callback, mut pending) = pending_append();
         // In the log, these rows must not come between a retained PUBLISH and its table row.
         context.retained.with_exclusive_order_lock(|| {
-            context.tables.put(rows, Durability::Durable, sink, 0);
+            context.tables.put(rows, Durability::Durable, callback, 0);
         });
-        match tokio::time::timeout(context.config.append_timeout, settled.outcome()).await {
+        match tokio::time::timeout(context.config.append_timeout, pending.outcome()).await {
             Ok(AppendOutcome::Stored(_)) => Ok(()),
             Ok(AppendOutcome::NotStored | AppendOutcome::InDoubt) | Err(_) => {
                 Err(StorageError::Unavailable("the change could not be stored".into()))

@@ -285,8 +285,8 @@ fn close_exchanges(context: &Context, client_id: &ClientId, session: &Session) {
     let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch };
     let mut batch = BatchBuilder::new(Arc::new(publisher), clock::wall_ms());
     open.into_iter().for_each(|id| batch.push_release(id));
-    let sink = Arc::new(WarnOnFailure("the end of a session's QoS 2 exchanges"));
-    context.log.append(batch.finish(), Durability::Relaxed, sink, 0);
+    let callback = Arc::new(WarnOnFailure("the end of a session's QoS 2 exchanges"));
+    context.log.append(batch.finish(), Durability::Relaxed, callback, 0);
 }
 
 /// Closes the session's connection to this node, if there is one, because a newer connection takes
@@ -382,8 +382,8 @@ async fn store_current_row(context: &Context, client_id: &ClientId) -> bool {
         }
         None => rows::tombstone(client_id),
     };
-    let (sink, mut settled) = pending_append();
-    context.tables.put(vec![row], Durability::Durable, sink, 0);
+    let (callback, mut append) = pending_append();
+    context.tables.put(vec![row], Durability::Durable, callback, 0);
     drop(locked);
-    matches!(settled.outcome().await, AppendOutcome::Stored(_))
+    matches!(append.outcome().await, AppendOutcome::Stored(_))
 }

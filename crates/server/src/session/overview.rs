@@ -407,12 +407,12 @@ impl Sessions {
         }
         let key = bytes::Bytes::copy_from_slice(topic.as_bytes());
         let row = Row { table: Table::Retained, key, value: None };
-        let (sink, mut settled) = pending_append();
+        let (callback, mut pending) = pending_append();
         // In the log, the deletion must not come between a retained PUBLISH and its table row.
         self.context.retained.with_exclusive_order_lock(|| {
-            self.context.tables.put(vec![row], Durability::Durable, sink, 0);
+            self.context.tables.put(vec![row], Durability::Durable, callback, 0);
         });
-        let wait = tokio::time::timeout(self.context.config.append_timeout, settled.outcome());
+        let wait = tokio::time::timeout(self.context.config.append_timeout, pending.outcome());
         let Ok(AppendOutcome::Stored(at)) = wait.await else { return false };
         // The deletion takes effect for all clients when the dispatcher has reached it.
         let passed = self.context.progress.wait_routed(at.offset + 1);

@@ -308,7 +308,7 @@ impl Replay {
         copies: &[&RetainedCopy],
         ids: &Arc<[u32]>,
     ) -> PendingAppend {
-        let (sink, pending) = pending_append();
+        let (callback, pending) = pending_append();
         let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
         let direct = |(_, delivery): &&RetainedCopy| DirectCopy {
             delivery: *delivery,
@@ -320,7 +320,7 @@ impl Replay {
         // retained message. The copy must therefore not be written between a newer retained PUBLISH
         // and the table row that stores it.
         self.context.retained.with_exclusive_order_lock(|| {
-            self.context.log.append_direct(to, self.conn.incarnation, batch, copies, sink, 0);
+            self.context.log.append_direct(to, self.conn.incarnation, batch, copies, callback, 0);
         });
         pending
     }

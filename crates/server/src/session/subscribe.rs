@@ -243,13 +243,13 @@ impl SubscribeHandler<'_> {
         if directory.is_some() {
             rows = rows.into_iter().map(|row| SubscriptionRow::with_epoch(row, epoch)).collect();
         }
-        let (sink, mut settled) = pending_append();
+        let (callback, mut pending) = pending_append();
         // In the log, a subscription must not come between a retained PUBLISH and its table row: it
         // would be too late to receive the message live, and its replay would miss the row.
         self.context.retained.with_exclusive_order_lock(|| {
-            self.context.tables.put(rows, self.durability(), sink, 0);
+            self.context.tables.put(rows, self.durability(), callback, 0);
         });
-        let wait = tokio::time::timeout(self.context.config.append_timeout, settled.outcome());
+        let wait = tokio::time::timeout(self.context.config.append_timeout, pending.outcome());
         matches!(wait.await, Ok(AppendOutcome::Stored(_)))
             && directory.is_none_or(|directory| directory.epoch(self.client_id()) == Some(epoch))
     }

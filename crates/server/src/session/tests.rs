@@ -570,8 +570,8 @@ async fn an_outdated_retained_message_is_not_delivered() {
         let copy = DirectCopy { delivery, subscription_ids, origin: CopyOrigin::Retained };
         let copies = Arc::from([copy]);
         let (to, batch) = (QueueKey::Device(client_id.clone()), Arc::clone(value.batch()));
-        let (sink, mut pending) = pending_append();
-        context.log.append_direct(to, incarnation, batch, copies, sink, 0);
+        let (callback, mut pending) = pending_append();
+        context.log.append_direct(to, incarnation, batch, copies, callback, 0);
         pending.outcome().await;
     }
     let retained = subscriber.expect(0x33).await;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
-use sluice_storage::{AppendOutcome, AppendSink};
+use sluice_storage::{AppendCallback, AppendOutcome};
 use sluice_telemetry::Throttle;
 use tokio::sync::Notify;
 
@@ -42,14 +42,14 @@ impl UnstoredSessions {
 }
 
 /// Receives the outcome of writing a session's row.
-pub(super) struct SessionRowSink {
+pub(super) struct SessionRowCallback {
     pub(super) unstored: Arc<UnstoredSessions>,
     pub(super) client_id: ClientId,
     pub(super) row: UnstoredRow,
 }
 
-impl AppendSink for SessionRowSink {
-    fn settled(&self, _ticket: u64, outcome: AppendOutcome) {
+impl AppendCallback for SessionRowCallback {
+    fn on_complete(&self, _append_id: u64, outcome: AppendOutcome) {
         if let AppendOutcome::Stored(_) = outcome {
             return;
         }

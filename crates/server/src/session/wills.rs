@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Batch, Durability, PendingAppend, Publisher, Row, pending_append,
+    AppendCallback, AppendOutcome, Batch, Durability, PendingAppend, Publisher, Row, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, metrics};
 
@@ -122,28 +122,33 @@ pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
 }
 
 /// Appends a message and, if it is retained, its row in the table of retained messages. To learn
-/// whether that row was stored, the caller can wrap its sink with `wrap_row_sink`.
+/// whether that row was stored, the caller can wrap its callback with `wrap_row_callback`.
 pub(super) fn append(
     context: &Context,
     batch: &Arc<Batch>,
     retained: Option<&Row>,
-    wrap_row_sink: impl FnOnce(Arc<dyn AppendSink>) -> Arc<dyn AppendSink>,
+    wrap_row_callback: impl FnOnce(Arc<dyn AppendCallback>) -> Arc<dyn AppendCallback>,
 ) -> Vec<PendingAppend> {
-    let (sink, pending) = pending_append();
+    let (callback, pending) = pending_append();
     let mut appends = vec![pending];
     let batch = Arc::clone(batch);
     let Some(row) = retained else {
-        context.log.append(batch, Durability::Durable, sink, 0);
+        context.log.append(batch, Durability::Durable, callback, 0);
         return appends;
     };
     if context.log.supports_append_retaining() {
-        context.log.append_retaining(batch, &[0], wrap_row_sink(sink), 0);
+        context.log.append_retaining(batch, &[0], wrap_row_callback(callback), 0);
         return appends;
     }
-    let (row_sink, pending) = pending_append();
+    let (row_callback, pending) = pending_append();
     context.retained.with_shared_order_lock(|| {
-        context.log.append(batch, Durability::Durable, sink, 0);
-        context.tables.put(vec![row.clone()], Durability::Durable, wrap_row_sink(row_sink), 0);
+        context.log.append(batch, Durability::Durable, callback, 0);
+        context.tables.put(
+            vec![row.clone()],
+            Durability::Durable,
+            wrap_row_callback(row_callback),
+            0,
+        );
     });
     appends.push(pending);
     appends

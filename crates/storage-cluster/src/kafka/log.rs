@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendSink, Batch, Committed, DirectCopy, Durability, GroupDecision, LogConsumer, Position,
+    AppendCallback, Batch, Committed, DirectCopy, Durability, GroupDecision, LogConsumer, Position,
     PublishLog, QueueKey, ReturnedMessages,
 };
 
@@ -42,10 +42,10 @@ impl PublishLog for KafkaLog {
         &self,
         batch: Arc<Batch>,
         _durability: Durability,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
-        self.writer.append(RecordKind::Publishes, RecordContent::Batch(batch), sink, ticket);
+        self.writer.append(RecordKind::Publishes, RecordContent::Batch(batch), callback, append_id);
     }
 
     fn supports_append_retaining(&self) -> bool {
@@ -56,13 +56,13 @@ impl PublishLog for KafkaLog {
         &self,
         batch: Arc<Batch>,
         retained: &[u32],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let key = batch.publisher().client_id.as_str().into();
         let payload = encode_publishes_with_retained(retained, &batch);
         let content = RecordContent::Encoded { key, payload };
-        self.writer.append(RecordKind::PublishesWithRetained, content, sink, ticket);
+        self.writer.append(RecordKind::PublishesWithRetained, content, callback, append_id);
     }
 
     fn append_direct(
@@ -71,12 +71,12 @@ impl PublishLog for KafkaLog {
         incarnation: u64,
         batch: Arc<Batch>,
         copies: Arc<[DirectCopy]>,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let (kind, payload) = encode_direct(&to, incarnation, &batch, &copies);
         let content = RecordContent::Encoded { key: to.name().into(), payload };
-        self.writer.append(kind, content, sink, ticket);
+        self.writer.append(kind, content, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use sluice_storage::{AppendOutcome, AppendSink};
+use sluice_storage::{AppendCallback, AppendOutcome};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
 struct PendingAppend {
-    sink: Arc<dyn AppendSink>,
-    ticket: u64,
+    callback: Arc<dyn AppendCallback>,
+    append_id: u64,
     bytes: u64,
     started: Instant,
     outcome: Option<AppendOutcome>,
@@ -36,20 +36,21 @@ struct Inner {
 #[derive(Default)]
 pub(super) struct PendingAppends {
     inner: Mutex<Inner>,
-    /// Held while sinks are called, so that outcomes stay in order across threads. Appending does
+    /// Held while callbacks run, so that outcomes stay in order across threads. Appending does
     /// not need it.
-    settling: Mutex<()>,
+    callback_order: Mutex<()>,
     /// One past the highest position that was reported to a caller.
     end: AtomicU64,
 }
 
 impl PendingAppends {
     /// Assigns the next number and calls `send` with it, under one lock. If `send` fails, its error
-    /// is the outcome, which the next [`Self::settle`] reports after those of earlier appends.
+    /// is the outcome, which the next [`Self::run_callbacks`] reports after those of earlier
+    /// appends.
     pub(super) fn push(
         &self,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
         bytes: u64,
         send: impl FnOnce(u64) -> Result<(), AppendOutcome>,
     ) {
@@ -58,8 +59,8 @@ impl PendingAppends {
         let outcome = send(number).err();
         let started = Instant::now();
         inner.appends.push_back(PendingAppend {
-            sink,
-            ticket,
+            callback,
+            append_id,
             bytes,
             started,
             outcome,
@@ -68,7 +69,7 @@ impl PendingAppends {
     }
 
     /// Sets the outcome of an append, unless it is already known.
-    pub(super) fn complete(&self, number: u64, outcome: AppendOutcome) {
+    pub(super) fn set_outcome(&self, number: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         if let Some(append) = inner.get_mut(number) {
             append.outcome.get_or_insert(outcome);
@@ -76,7 +77,7 @@ impl PendingAppends {
     }
 
     /// Sets the outcome of an append that the reader has read back.
-    pub(super) fn complete_read(&self, number: u64, bytes: u64, outcome: AppendOutcome) {
+    pub(super) fn set_read_outcome(&self, number: u64, bytes: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         match inner.get_mut(number) {
             Some(append) => {
@@ -88,15 +89,15 @@ impl PendingAppends {
     }
 
     /// Sets the outcome of every append that does not have one yet.
-    pub(super) fn complete_all(&self, outcome: AppendOutcome) {
+    pub(super) fn set_all_outcomes(&self, outcome: AppendOutcome) {
         for append in &mut self.inner.lock().appends {
             append.outcome.get_or_insert(outcome);
         }
     }
 
     /// Reports outcomes to callers, up to the first append that has none.
-    pub(super) fn settle(&self) {
-        let _settling = self.settling.lock();
+    pub(super) fn run_callbacks(&self) {
+        let _in_order = self.callback_order.lock();
         loop {
             let mut inner = self.inner.lock();
             let Some(outcome) = inner.appends.front().and_then(|append| append.outcome) else {
@@ -113,7 +114,7 @@ impl PendingAppends {
                 metrics::LOG_APPENDED_BYTES.add(append.bytes);
             }
             drop(inner);
-            append.sink.settled(append.ticket, outcome);
+            append.callback.on_complete(append.append_id, outcome);
         }
     }
 
@@ -153,26 +154,26 @@ mod tests {
     fn outcomes_are_reported_once_and_in_order() {
         let appends = PendingAppends::default();
         let outcomes = Arc::new(AppendOutcomes::default());
-        for ticket in 0..4 {
-            let sink = Arc::<AppendOutcomes>::clone(&outcomes);
-            let is_refused = ticket == 2;
-            appends.push(sink, ticket, 10, |_| {
+        for append_id in 0..4 {
+            let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+            let is_refused = append_id == 2;
+            appends.push(callback, append_id, 10, |_| {
                 if is_refused { Err(AppendOutcome::NotStored) } else { Ok(()) }
             });
         }
-        appends.complete(1, stored(8));
-        appends.settle();
+        appends.set_outcome(1, stored(8));
+        appends.run_callbacks();
         assert!(outcomes.all().is_empty(), "the first append is still pending");
-        appends.complete_read(0, 10, stored(7));
-        appends.complete(0, AppendOutcome::InDoubt);
-        appends.settle();
+        appends.set_read_outcome(0, 10, stored(7));
+        appends.set_outcome(0, AppendOutcome::InDoubt);
+        appends.run_callbacks();
         let expected = [(0, stored(7)), (1, stored(8)), (2, AppendOutcome::NotStored)];
         assert_eq!(outcomes.all(), expected);
         assert_eq!(appends.unread_bytes(), 10, "the reader has not reached the second record");
-        appends.complete_read(1, 10, stored(8));
+        appends.set_read_outcome(1, 10, stored(8));
         assert_eq!(appends.unread_bytes(), 0);
-        appends.complete_all(AppendOutcome::InDoubt);
-        appends.settle();
+        appends.set_all_outcomes(AppendOutcome::InDoubt);
+        appends.run_callbacks();
         assert!(appends.is_empty());
         assert_eq!(outcomes.all().len(), 4);
     }

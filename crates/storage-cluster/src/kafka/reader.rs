@@ -1,7 +1,8 @@
 //! The thread that reads the log.
 //!
 //! It passes messages to the dispatcher through the `ConsumerQueue`, and applies rows to the
-//! tables. When it reads a record that this node has written, it settles the corresponding append.
+//! tables. When it reads a record that this node has written, it completes the corresponding
+//! append.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -129,7 +130,7 @@ impl LogReader {
         self.queue.skip(position(record.offset).offset);
     }
 
-    /// Settles the append of a record, if this node wrote it.
+    /// Completes the append of a record, if this node wrote it.
     fn complete_append(&self, record: &StoredRecord<'_>, outcome: AppendOutcome) {
         if record.header.writer != self.writer.run {
             return;
@@ -139,8 +140,8 @@ impl LogReader {
             RecordKind::Rows | RecordKind::RelaxedRows => (&pending.rows, 0),
             _ => (&pending.messages, record.payload.unwrap_or_default().len() as u64),
         };
-        appends.complete_read(record.header.number, bytes, outcome);
-        appends.settle();
+        appends.set_read_outcome(record.header.number, bytes, outcome);
+        appends.run_callbacks();
     }
 
     fn read_messages(&self, at: Position, record: &StoredRecord<'_>) -> Result<(), StorageError> {

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use rdkafka::topic_partition_list::Offset;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendSink, Durability, Position, ResolvedRow, Resolver, Row, StorageError, Table,
+    AppendCallback, Durability, Position, ResolvedRow, Resolver, Row, StorageError, Table,
     TableObserver, TableStore, retained_message,
 };
 
@@ -351,7 +351,13 @@ impl Tables {
 
 impl TableStore for Tables {
     /// Relaxed rows are records of the log, too, but are not copied to their table's topic.
-    fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64) {
+    fn put(
+        &self,
+        rows: Vec<Row>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
         if !self.is_startup_over.swap(true, Ordering::AcqRel) {
             self.observers.lock().backlog.clear();
             self.set_loaded();
@@ -361,7 +367,7 @@ impl TableStore for Tables {
             Durability::Relaxed => RecordKind::RelaxedRows,
         };
         let content = RecordContent::Encoded { key: Vec::new(), payload: encode_rows(&rows) };
-        self.writer.append(kind, content, sink, ticket);
+        self.writer.append(kind, content, callback, append_id);
     }
 
     fn load(

@@ -30,7 +30,7 @@ struct Fixture {
     kafka: Kafka,
     log: Arc<dyn PublishLog>,
     outcomes: Arc<AppendOutcomes>,
-    last_ticket: u64,
+    last_append_id: u64,
 }
 
 impl Fixture {
@@ -70,15 +70,15 @@ impl Fixture {
         let opened = tokio::task::spawn_blocking(open).await;
         let kafka = opened.expect("no panic").expect("opens");
         let log = kafka.log();
-        Self { mock, kafka, log, outcomes: Arc::default(), last_ticket: 0 }
+        Self { mock, kafka, log, outcomes: Arc::default(), last_append_id: 0 }
     }
 
     fn append(&mut self, text: &str) -> u64 {
-        self.last_ticket += 1;
-        let sink = Arc::<AppendOutcomes>::clone(&self.outcomes);
+        self.last_append_id += 1;
+        let callback = Arc::<AppendOutcomes>::clone(&self.outcomes);
         let batch = batch_of("p", &[text], None);
-        self.log.append(batch, Durability::Durable, sink, self.last_ticket);
-        self.last_ticket
+        self.log.append(batch, Durability::Durable, callback, self.last_append_id);
+        self.last_append_id
     }
 
     async fn stop(self) {
@@ -119,7 +119,7 @@ async fn appends_during_an_outage_are_stored_afterwards() {
     let first = fixture.append("0");
     fixture.outcomes.stored(first).await;
     fixture.mock.broker_down(1).expect("goes down");
-    let tickets: Vec<u64> = (1..20).map(|n| fixture.append(&n.to_string())).collect();
+    let append_ids: Vec<u64> = (1..20).map(|n| fixture.append(&n.to_string())).collect();
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while fixture.log.problem().is_none() {
         assert!(tokio::time::Instant::now() < deadline, "health check did not fail");
@@ -127,8 +127,8 @@ async fn appends_during_an_outage_are_stored_afterwards() {
     }
     assert_eq!(fixture.outcomes.all().len(), 1, "nothing is acknowledged");
     fixture.mock.broker_up(1).expect("comes back");
-    for ticket in &tickets {
-        fixture.outcomes.stored(*ticket).await;
+    for append_id in &append_ids {
+        fixture.outcomes.stored(*append_id).await;
     }
     let expected: Vec<String> = (0..20).map(|n| n.to_string()).collect();
     assert_eq!(read_payloads(&mut *consumer, 20).await, expected);
@@ -147,10 +147,10 @@ async fn a_broken_connection_causes_no_duplicates() {
     let (_, mut consumer) = fixture.log.consumer(0);
     let connection_errors = [RDKafkaRespErr::RD_KAFKA_RESP_ERR__TRANSPORT; 3];
     fixture.mock.request_errors(RDKafkaApiKey::Produce, &connection_errors);
-    let tickets: Vec<u64> = (0..50).map(|n| fixture.append(&n.to_string())).collect();
+    let append_ids: Vec<u64> = (0..50).map(|n| fixture.append(&n.to_string())).collect();
     let mut last = None;
-    for ticket in &tickets {
-        let position = fixture.outcomes.stored(*ticket).await;
+    for append_id in &append_ids {
+        let position = fixture.outcomes.stored(*append_id).await;
         assert!(Some(position) > last, "positions are in the order of the calls");
         last = Some(position);
     }

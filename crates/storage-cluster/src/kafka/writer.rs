@@ -12,7 +12,7 @@ use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel}
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Message};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext, PurgeConfig};
-use sluice_storage::{AppendOutcome, AppendSink, Batch, StorageError};
+use sluice_storage::{AppendCallback, AppendOutcome, Batch, StorageError};
 use tokio::time::Instant;
 
 use super::accumulator::RecordAccumulator;
@@ -38,23 +38,23 @@ const RECORD_OVERHEAD: usize = 128;
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Appends that wait for their outcome.
-pub(super) struct UnsettledAppends {
-    /// An append of messages settles when its delivery report arrives.
+pub(super) struct AllPendingAppends {
+    /// An append of messages completes when its delivery report arrives.
     pub(super) messages: PendingAppends,
-    /// An append of table rows settles when the log reader has applied them. Its delivery report is
-    /// used only to detect a failure.
+    /// An append of table rows completes when the log reader has applied them. Its delivery report
+    /// is used only to detect a failure.
     pub(super) rows: PendingAppends,
 }
 
-impl UnsettledAppends {
-    fn complete_all(&self, outcome: AppendOutcome) {
-        self.messages.complete_all(outcome);
-        self.rows.complete_all(outcome);
+impl AllPendingAppends {
+    fn set_all_outcomes(&self, outcome: AppendOutcome) {
+        self.messages.set_all_outcomes(outcome);
+        self.rows.set_all_outcomes(outcome);
     }
 
-    fn settle(&self) {
-        self.messages.settle();
-        self.rows.settle();
+    fn run_callbacks(&self) {
+        self.messages.run_callbacks();
+        self.rows.run_callbacks();
     }
 }
 
@@ -92,7 +92,7 @@ struct QueuedRecord {
 }
 
 struct DeliveryReports {
-    pending: Arc<UnsettledAppends>,
+    pending: Arc<AllPendingAppends>,
     accumulator: Arc<RecordAccumulator<QueuedRecord>>,
     health: Arc<KafkaHealth>,
 }
@@ -126,12 +126,12 @@ impl ProducerContext for DeliveryReports {
                 // If the report has no offset, the append completes when the reader sees the
                 // record.
                 if !is_rows && let Ok(offset) = u64::try_from(message.offset()) {
-                    appends.complete(number, AppendOutcome::Stored(position(offset)));
+                    appends.set_outcome(number, AppendOutcome::Stored(position(offset)));
                 }
             }
-            Err((error, _)) => appends.complete(number, outcome_of(error)),
+            Err((error, _)) => appends.set_outcome(number, outcome_of(error)),
         }
-        appends.settle();
+        appends.run_callbacks();
         self.accumulator.answered();
     }
 }
@@ -157,7 +157,7 @@ pub(super) struct LogWriter {
     /// Identifies this run of the node process. The reader uses it to recognize this node's
     /// records.
     pub(super) run: u64,
-    pub(super) pending: Arc<UnsettledAppends>,
+    pub(super) pending: Arc<AllPendingAppends>,
     accumulator: Arc<RecordAccumulator<QueuedRecord>>,
     health: Arc<KafkaHealth>,
     max_record_bytes: usize,
@@ -185,7 +185,7 @@ impl LogWriter {
             config,
             topic,
             run,
-            pending: Arc::new(UnsettledAppends {
+            pending: Arc::new(AllPendingAppends {
                 messages: PendingAppends::default(),
                 rows: PendingAppends::default(),
             }),
@@ -208,13 +208,13 @@ impl LogWriter {
             .map_err(|error| unavailable("cannot create a Kafka producer", &error))
     }
 
-    /// Queues one record. The sink gets the outcome.
+    /// Queues one record. The callback gets the outcome.
     pub(super) fn append(
         &self,
         kind: RecordKind,
         content: RecordContent,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let is_rows = matches!(kind, RecordKind::Rows | RecordKind::RelaxedRows);
         let length = content.payload().len();
@@ -224,7 +224,7 @@ impl LogWriter {
         // producer lock while it waits for the last delivery reports, which lock the pending
         // appends.
         let producer = self.producer.read();
-        appends.push(sink, ticket, bytes, |number| {
+        appends.push(callback, append_id, bytes, |number| {
             // Reject an oversized record here, because a rejection by Kafka is fatal for the
             // producer.
             if producer.is_none() || length > self.max_record_bytes {
@@ -272,7 +272,7 @@ impl LogWriter {
                 tracing::debug!(%error, topic = self.topic, "the producer rejected a record");
                 let appends =
                     if record.is_rows { &self.pending.rows } else { &self.pending.messages };
-                appends.complete(number, AppendOutcome::NotStored);
+                appends.set_outcome(number, AppendOutcome::NotStored);
                 self.accumulator.answered();
             }
         }
@@ -308,8 +308,9 @@ impl LogWriter {
                 producer.poll(POLL_TIMEOUT);
                 producer.client().fatal_error()
             };
-            // Settle the appends that `append` has rejected. They get no delivery report.
-            self.pending.settle();
+            // Run the callbacks of the appends that `append` has rejected. They get no delivery
+            // report.
+            self.pending.run_callbacks();
             if let Some((code, reason)) = fatal_error {
                 tracing::warn!(topic = self.topic, %code, reason, "replacing a failed producer");
                 self.replace_producer();
@@ -318,8 +319,8 @@ impl LogWriter {
     }
 
     /// Replaces the producer after a fatal error. No record of the old producer may be sent again
-    /// (docs/decisions/020). Unconfirmed records are in doubt, and settle before anything new is
-    /// sent.
+    /// (docs/decisions/020). Unconfirmed records are in doubt, and are reported before anything new
+    /// is sent.
     fn replace_producer(&self) {
         let mut producer = self.producer.write();
         if let Some(old) = producer.take() {
@@ -329,8 +330,8 @@ impl LogWriter {
             }
         }
         self.accumulator.clear();
-        self.pending.complete_all(AppendOutcome::InDoubt);
-        self.pending.settle();
+        self.pending.set_all_outcomes(AppendOutcome::InDoubt);
+        self.pending.run_callbacks();
         match self.create_producer() {
             Ok(new) => *producer = Some(new),
             Err(error) => tracing::warn!(%error, "cannot replace the producer, will retry"),
@@ -342,7 +343,7 @@ impl LogWriter {
         drop(self.producer.write().take());
     }
 
-    /// Waits until all appends have settled. Returns `false` after the timeout.
+    /// Waits until all appends have completed. Returns `false` after the timeout.
     pub(super) fn drain(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while !(self.pending.messages.is_empty() && self.pending.rows.is_empty()) {

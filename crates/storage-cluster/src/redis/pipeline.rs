@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::{Cmd, Pipeline, ServerErrorKind, Value};
-use sluice_storage::{AppendOutcome, AppendSink, PacketIdRange, Position, StorageError};
+use sluice_storage::{AppendCallback, AppendOutcome, PacketIdRange, Position, StorageError};
 use sluice_telemetry::{DropReason, metrics};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -51,8 +51,8 @@ pub(super) enum Waiter {
         reply: oneshot::Sender<Result<Value, StorageError>>,
         deadline: Instant,
     },
-    /// The sink of a session, with its ticket.
-    Sink(Arc<dyn AppendSink>, u64),
+    /// The callback of a session, and the append ID to pass to it.
+    Callback(Arc<dyn AppendCallback>, u64),
 }
 
 /// How to interpret the send position (`sent_below`) in an acknowledgement.
@@ -192,7 +192,7 @@ impl Call {
     fn deadline(&self) -> Option<Instant> {
         match &self.waiter {
             Waiter::Task { deadline, .. } => Some(*deadline),
-            Waiter::Sink(..) | Waiter::None => None,
+            Waiter::Callback(..) | Waiter::None => None,
         }
     }
 
@@ -200,9 +200,9 @@ impl Call {
         match self.waiter {
             // Sending fails only if the task is no longer waiting.
             Waiter::Task { reply, .. } => drop(reply.send(Err(error))),
-            Waiter::Sink(sink, ticket) => {
+            Waiter::Callback(callback, append_id) => {
                 tracing::error!(%error, "cannot store a PUBREC or packet ids in Redis");
-                sink.settled(ticket, AppendOutcome::InDoubt);
+                callback.on_complete(append_id, AppendOutcome::InDoubt);
             }
             Waiter::None => {
                 tracing::error!(%error, "cannot remove messages from a queue in Redis");
@@ -302,8 +302,8 @@ impl Call {
         match (self.waiter, value) {
             // Sending fails only if the task is no longer waiting.
             (Waiter::Task { reply, .. }, value) => drop(reply.send(Ok(value))),
-            (Waiter::Sink(sink, ticket), _) => {
-                sink.settled(ticket, AppendOutcome::Stored(Position::default()));
+            (Waiter::Callback(callback, append_id), _) => {
+                callback.on_complete(append_id, AppendOutcome::Stored(Position::default()));
             }
             (Waiter::None, Value::Int(dropped @ 1..)) if is_removal => {
                 self.keys.count_dropped(DropReason::SessionEnded, dropped as u64);

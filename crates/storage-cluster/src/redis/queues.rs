@@ -5,7 +5,7 @@ use std::sync::Arc;
 use redis::Value;
 use sluice_mqtt::PacketId;
 use sluice_storage::{
-    AppendSink, Appended, Backlog, BoxFuture, DurableQueues, PacketIdRange, Page, QueueAppend,
+    AppendCallback, Appended, Backlog, BoxFuture, DurableQueues, PacketIdRange, Page, QueueAppend,
     QueueKey, QueueState, QueuedMessage, StorageError,
 };
 use sluice_telemetry::DropReason;
@@ -329,13 +329,19 @@ impl DurableQueues for RedisQueues {
         queue: &QueueKey,
         incarnation: u64,
         seqs: &[u64],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let keys = self.keys(queue);
         let epoch = self.shards.open_queues.epoch(keys.tag);
         let operation = QueueOperation::Received { seqs: seqs.to_vec() };
-        self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::Sink(sink, ticket) });
+        self.push(Call {
+            keys,
+            incarnation,
+            epoch,
+            operation,
+            waiter: Waiter::Callback(callback, append_id),
+        });
     }
 
     fn reserve_ids(
@@ -343,14 +349,20 @@ impl DurableQueues for RedisQueues {
         queue: &QueueKey,
         incarnation: u64,
         range: PacketIdRange,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let keys = self.keys(queue);
         let epoch = self.shards.open_queues.epoch(keys.tag);
         self.shards.open_queues.discard_previous_position(keys.tag);
         let operation = QueueOperation::Reserve { range };
-        self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::Sink(sink, ticket) });
+        self.push(Call {
+            keys,
+            incarnation,
+            epoch,
+            operation,
+            waiter: Waiter::Callback(callback, append_id),
+        });
     }
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {

@@ -100,8 +100,8 @@ impl Node {
 
     async fn publish(&self, texts: &[&str]) {
         let outcomes = Arc::new(AppendOutcomes::default());
-        let sink = Arc::<AppendOutcomes>::clone(&outcomes);
-        self.stores.log.append(batch_of("p", texts, None), Durability::Durable, sink, 1);
+        let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+        self.stores.log.append(batch_of("p", texts, None), Durability::Durable, callback, 1);
         outcomes.stored(1).await;
     }
 
@@ -164,8 +164,8 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     node.stores.queues.open(&client("c"), 7).await.expect("opens");
     let rows = vec![Row { table: Table::Settings, key: "k".into(), value: None }];
     let outcomes = Arc::new(AppendOutcomes::default());
-    let sink = Arc::<AppendOutcomes>::clone(&outcomes);
-    node.stores.tables.put(rows, Durability::Durable, sink, 1);
+    let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+    node.stores.tables.put(rows, Durability::Durable, callback, 1);
     outcomes.stored(1).await;
     node.publish(&["1"]).await;
     let (_, mut consumer) = node.stores.log.consumer(0);
@@ -184,10 +184,10 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     };
     let checkpointer = Arc::clone(&node.embedded.checkpointer);
     let offset = checkpointer.wal.end();
-    let sink = Arc::<AppendOutcomes>::clone(&outcomes);
+    let callback = Arc::<AppendOutcomes>::clone(&outcomes);
     let hook: Hook = Box::new(move || {
         let kind = frame.kind;
-        checkpointer.wal.submit(frame, Durability::Durable, sink, 2);
+        checkpointer.wal.submit(frame, Durability::Durable, callback, 2);
         checkpointer.queues.apply(offset, kind, &metadata).expect("applies");
         checkpointer.queues.append(append(&batch), &log_range(&checkpointer.wal), 0);
     });

@@ -16,8 +16,8 @@ use crate::{Embedded, EmbeddedSettings};
 async fn create_folder(path: &Path) {
     let (embedded, stores) = Embedded::open(path, EmbeddedSettings::default()).expect("opens");
     let outcomes = Arc::new(AppendOutcomes::default());
-    let sink = Arc::<AppendOutcomes>::clone(&outcomes);
-    stores.log.append(batch_of("p", &["one"], None), Durability::Durable, sink, 1);
+    let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+    stores.log.append(batch_of("p", &["one"], None), Durability::Durable, callback, 1);
     outcomes.stored(1).await;
     stores.queues.open(&client("c"), 1).await.expect("opens");
     embedded.stop().expect("stops");
@@ -128,23 +128,23 @@ async fn rows_are_rejected_while_too_many_are_unsaved() {
     settings.row_bytes = 10_000;
     let engine = Harness::new(settings);
     engine.database.fail(true);
-    let put = |ticket: u64| {
+    let put = |append_id: u64| {
         let row = Row {
             table: Table::Settings,
-            key: ticket.to_string().into(),
+            key: append_id.to_string().into(),
             value: Some("v".repeat(500).into()),
         };
-        let sink = Arc::<AppendOutcomes>::clone(&engine.outcomes);
-        engine.stores.tables.put(vec![row], Durability::Durable, sink, ticket);
+        let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
+        engine.stores.tables.put(vec![row], Durability::Durable, callback, append_id);
     };
-    let mut ticket = 0;
+    let mut append_id = 0;
     loop {
-        ticket += 1;
-        put(ticket);
-        if engine.outcomes.outcome(ticket).await == AppendOutcome::NotStored {
+        append_id += 1;
+        put(append_id);
+        if engine.outcomes.outcome(append_id).await == AppendOutcome::NotStored {
             break;
         }
-        assert!(ticket < 50, "the limit was exceeded");
+        assert!(append_id < 50, "the limit was exceeded");
     }
     assert!(engine.embedded.checkpoint().is_err());
     put(100);
@@ -209,8 +209,8 @@ async fn the_sent_position_is_ignored_after_a_crash() {
     engine.publish(&["1", "2", "3"]).await;
     engine.route().await;
     let range = PacketIdRange { first_seq: 1, first_id: sluice_mqtt::PacketId::MIN, count: 9 };
-    let sink = Arc::<AppendOutcomes>::clone(&engine.outcomes);
-    engine.stores.queues.reserve_ids(&engine.queue, 1, range, sink, 100);
+    let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
+    engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, 100);
     engine.outcomes.stored(100).await;
     engine.stores.queues.ack(&engine.queue, 1, &[], 2);
     engine.checkpoint();

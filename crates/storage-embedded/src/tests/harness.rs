@@ -24,8 +24,8 @@ pub(super) struct Harness {
     pub(super) stores: Stores,
     pub(super) consumer: Box<dyn LogConsumer>,
     pub(super) outcomes: Arc<AppendOutcomes>,
-    /// The last ticket that was used.
-    pub(super) tickets: u64,
+    /// The last append ID that was used.
+    pub(super) last_append_id: u64,
     pub(super) queue: QueueKey,
 }
 
@@ -54,8 +54,18 @@ impl Harness {
         let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings.clone());
         let (embedded, stores) = opened.expect("opens");
         let (_, consumer) = stores.log.consumer(0);
-        let (outcomes, queue, tickets) = (Arc::default(), client("c"), 0);
-        Self { disk, database, settings, embedded, stores, consumer, outcomes, tickets, queue }
+        let (outcomes, queue, last_append_id) = (Arc::default(), client("c"), 0);
+        Self {
+            disk,
+            database,
+            settings,
+            embedded,
+            stores,
+            consumer,
+            outcomes,
+            last_append_id,
+            queue,
+        }
     }
 
     /// Simulates a power failure, and opens the engine again.
@@ -67,11 +77,11 @@ impl Harness {
     }
 
     pub(super) async fn append(&mut self, texts: &[&str]) -> AppendOutcome {
-        self.tickets += 1;
-        let (sink, batch) =
+        self.last_append_id += 1;
+        let (callback, batch) =
             (Arc::<AppendOutcomes>::clone(&self.outcomes), batch_of("p", texts, None));
-        self.stores.log.append(batch, Durability::Durable, sink, self.tickets);
-        self.outcomes.outcome(self.tickets).await
+        self.stores.log.append(batch, Durability::Durable, callback, self.last_append_id);
+        self.outcomes.outcome(self.last_append_id).await
     }
 
     pub(super) async fn publish(&mut self, texts: &[&str]) -> Position {

@@ -28,11 +28,11 @@ async fn a_slow_consumer_reads_older_items_from_the_log() {
         if n % 50 == 0 {
             let (key, value) = ("t".into(), Some(n.to_string().into()));
             let rows = vec![Row { table: Table::Retained, key, value }];
-            engine.tickets += 1;
-            let sink =
+            engine.last_append_id += 1;
+            let callback =
                 Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
-            engine.stores.tables.put(rows, Durability::Durable, sink, engine.tickets);
-            engine.outcomes.stored(engine.tickets).await;
+            engine.stores.tables.put(rows, Durability::Durable, callback, engine.last_append_id);
+            engine.outcomes.stored(engine.last_append_id).await;
         }
         let (bytes, items) = engine.embedded.checkpointer.feed.buffered();
         assert!(bytes <= 4096 && items <= 1000, "{bytes} bytes, {items} items in memory");
@@ -219,10 +219,10 @@ async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() 
     engine.publish(&["1", "2", "3"]).await;
     engine.route().await;
     let range = PacketIdRange { first_seq: 1, first_id: sluice_mqtt::PacketId::MIN, count: 100 };
-    engine.tickets += 1;
-    let sink = Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
-    engine.stores.queues.reserve_ids(&engine.queue, 1, range, sink, engine.tickets);
-    engine.outcomes.stored(engine.tickets).await;
+    engine.last_append_id += 1;
+    let callback = Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
+    engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, engine.last_append_id);
+    engine.outcomes.stored(engine.last_append_id).await;
     engine.checkpoint();
     let mut engine = engine.crash();
     engine.publish(&["4", "5", "6", "7"]).await;
@@ -245,10 +245,10 @@ async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
     engine.route().await;
     let first_id = sluice_mqtt::PacketId::MIN;
     let range = PacketIdRange { first_seq: 1, first_id, count: 2 };
-    engine.tickets += 1;
-    let sink = Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
-    engine.stores.queues.reserve_ids(&engine.queue, 1, range, sink, engine.tickets);
-    engine.outcomes.stored(engine.tickets).await;
+    engine.last_append_id += 1;
+    let callback = Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
+    engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, engine.last_append_id);
+    engine.outcomes.stored(engine.last_append_id).await;
     engine.publish(&["3", "4"]).await;
     engine.route().await;
     // Do not call `engine.read()` here: it tells the queue that nothing has been sent, so the
@@ -304,10 +304,11 @@ async fn a_log_of_table_rows_is_truncated() {
     for n in 0..200_u64 {
         let value = Some("v".repeat(500).into());
         let rows = vec![Row { table: Table::Settings, key: n.to_string().into(), value }];
-        engine.tickets += 1;
-        let sink = Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
-        engine.stores.tables.put(rows, Durability::Durable, sink, engine.tickets);
-        engine.outcomes.stored(engine.tickets).await;
+        engine.last_append_id += 1;
+        let callback =
+            Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
+        engine.stores.tables.put(rows, Durability::Durable, callback, engine.last_append_id);
+        engine.outcomes.stored(engine.last_append_id).await;
     }
     assert!(engine.embedded.checkpointer.wal.segments().len() > 5);
     engine.checkpoint();

@@ -2,9 +2,10 @@
 //!
 //! Any thread can submit *frames*, the records of this log. The log writes them in a single
 //! sequence, makes them durable if requested, passes them to the [`Applier`], and then reports each
-//! frame's outcome exactly once to the [`AppendSink`] that was submitted with it. It does not
+//! frame's outcome exactly once to the [`AppendCallback`] that was submitted with it. It does not
 //! interpret the contents of frames.
 
+mod completion;
 mod format;
 mod frame_reader;
 mod group_commit;
@@ -15,7 +16,6 @@ mod recover;
 mod segment_reader;
 mod segments;
 mod sequential_read;
-mod settler;
 mod staging;
 mod types;
 mod writer;
@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{AppendSink, Durability, StorageError};
+use sluice_storage::{AppendCallback, Durability, StorageError};
 use sluice_storage_io::{Disk, DiskFile};
 
 use self::group_commit::GroupCommit;
@@ -132,7 +132,7 @@ impl Wal {
         let mut writer = writer.expect("a log is started once");
         if driver == Driver::Thread {
             writer.create_segments_in_background();
-            writer.settle_in_parallel();
+            writer.enable_parallel_callbacks();
         }
         let queue = Arc::clone(&inner.queue);
         // Waiting for more frames blocks the thread, which a task must not do.
@@ -152,16 +152,16 @@ impl Wal {
     }
 
     /// Submits a frame without blocking. The checksum is computed on the caller's thread. After
-    /// `stop`, the sink immediately receives `NotStored`.
+    /// `stop`, the callback immediately receives `NotStored`.
     pub fn submit(
         &self,
         frame: Frame,
         durability: Durability,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let data_crc = format::data_crc(&frame.metadata, &frame.body);
-        let reply = AppendReply::new(sink, ticket);
+        let reply = AppendReply::new(callback, append_id);
         self.inner.queue.push(Submission { frame, durability, data_crc, reply });
     }
 
@@ -235,8 +235,8 @@ impl Wal {
         &self.inner.damage
     }
 
-    /// Writes and settles all submitted frames and ends the writer's loop. Must not be called from
-    /// a sink or the applier.
+    /// Writes all submitted frames, reports their outcomes and ends the writer's loop. Must not be
+    /// called from a callback or the applier.
     pub fn stop(&self) {
         self.inner.stop();
     }

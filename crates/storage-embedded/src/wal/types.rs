@@ -63,15 +63,15 @@ pub enum Decoded {
 /// Processes frames after they are written.
 ///
 /// The log writes frames in groups. It passes the frames of a group to the applier in order of
-/// their offsets, and then reports the outcomes to their sinks. An applier must not block.
+/// their offsets, and then reports the outcomes to their callbacks. An applier must not block.
 pub trait Applier: Send {
     fn apply(&mut self, offset: u64, frame: &Frame);
 
-    /// Called when all frames below `end` are applied, before their sinks receive the outcomes.
+    /// Called when all frames below `end` are applied, before their callbacks receive the outcomes.
     fn group_applied(&mut self, end: u64);
 
-    /// Called when the sinks of all frames below `end` have received their outcomes.
-    fn group_settled(&mut self, _end: u64) {}
+    /// Called when the callbacks of all frames below `end` have received their outcomes.
+    fn group_completed(&mut self, _end: u64) {}
 }
 
 /// When the log syncs its files.

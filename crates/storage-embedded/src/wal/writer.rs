@@ -1,5 +1,5 @@
 //! Writes groups of frames to the current segment, syncs them if requested, passes them to the
-//! `Applier`, and reports the outcome of each frame to its sink.
+//! `Applier`, and reports the outcome of each frame to its callback.
 //!
 //! ```text
 //! writing ──segment full──▶ next segment ──▶ writing
@@ -13,15 +13,15 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_storage::{AppendOutcome, AppendSink, Durability, Position};
+use sluice_storage::{AppendCallback, AppendOutcome, Durability, Position};
 use sluice_storage_io::{Disk, DiskFile};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
+use super::completion::{Completion, CompletionRunner};
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::next_segment::{self, NextSegment, PreparedSegment};
 use super::segments::Segments;
-use super::settler::{Settlement, Settler};
 use super::staging::{Staging, WriteFailed};
 use super::types::{Applier, Frame, SyncMode, WalConfig};
 
@@ -31,7 +31,7 @@ const WRITE_BYTES_MAX: u64 = 8 << 20;
 /// Space reserved at the end of a segment for the frame that ends it.
 const SEAL_BYTES: u64 = FRAME_HEADER as u64;
 
-/// A frame that was submitted, and the sink that receives its outcome.
+/// A frame that was submitted, and the callback that receives its outcome.
 #[derive(Debug)]
 pub(super) struct Submission {
     pub(super) frame: Frame,
@@ -52,40 +52,40 @@ impl Submission {
     }
 }
 
-/// Reports the outcome of an append to its sink exactly once. If it is dropped without an outcome,
-/// for example after a panic, the sink receives `outcome_on_drop`.
+/// Reports the outcome of an append to its callback exactly once. If it is dropped without an
+/// outcome, for example after a panic, the callback receives `outcome_on_drop`.
 pub(super) struct AppendReply {
-    sink: Option<Arc<dyn AppendSink>>,
-    ticket: u64,
+    callback: Option<Arc<dyn AppendCallback>>,
+    append_id: u64,
     outcome_on_drop: AppendOutcome,
 }
 
 impl AppendReply {
-    pub(super) fn new(sink: Arc<dyn AppendSink>, ticket: u64) -> Self {
-        Self { sink: Some(sink), ticket, outcome_on_drop: AppendOutcome::NotStored }
+    pub(super) fn new(callback: Arc<dyn AppendCallback>, append_id: u64) -> Self {
+        Self { callback: Some(callback), append_id, outcome_on_drop: AppendOutcome::NotStored }
     }
 
-    fn settle(&mut self, outcome: AppendOutcome) {
-        if let Some(settlement) = self.take_settlement(outcome) {
-            settlement.settle();
+    fn complete(&mut self, outcome: AppendOutcome) {
+        if let Some(completion) = self.take_completion(outcome) {
+            completion.run_callback();
         }
     }
 
     /// Leaves it to the caller to report the outcome. Returns `None` if it was already reported.
-    fn take_settlement(&mut self, outcome: AppendOutcome) -> Option<Settlement> {
-        Some(Settlement { sink: self.sink.take()?, ticket: self.ticket, outcome })
+    fn take_completion(&mut self, outcome: AppendOutcome) -> Option<Completion> {
+        Some(Completion { callback: self.callback.take()?, append_id: self.append_id, outcome })
     }
 }
 
 impl Drop for AppendReply {
     fn drop(&mut self) {
-        self.settle(self.outcome_on_drop);
+        self.complete(self.outcome_on_drop);
     }
 }
 
 impl std::fmt::Debug for AppendReply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "AppendReply({}, settled: {})", self.ticket, self.sink.is_none())
+        write!(f, "AppendReply({}, completed: {})", self.append_id, self.callback.is_none())
     }
 }
 
@@ -112,7 +112,7 @@ pub(super) struct Writer {
     /// After an error: the time of the next attempt.
     retry_at: Option<Instant>,
     staging: Staging,
-    settler: Settler,
+    completion_runner: CompletionRunner,
 }
 
 impl Writer {
@@ -134,9 +134,20 @@ impl Writer {
         };
         let next = NextSegment::new(Arc::clone(&disk), Arc::clone(&segments));
         let staging = Staging::default();
-        let settler = Settler::default();
+        let completion_runner = CompletionRunner::default();
         let retry_at = None;
-        Self { disk, config, segments, problem, active, next, synced, retry_at, staging, settler }
+        Self {
+            disk,
+            config,
+            segments,
+            problem,
+            active,
+            next,
+            synced,
+            retry_at,
+            staging,
+            completion_runner,
+        }
     }
 
     /// From now on, a background thread creates the next segment in advance.
@@ -145,12 +156,13 @@ impl Writer {
         self.next.request(self.next_header());
     }
 
-    /// From now on, the worker threads of the current runtime help to settle large groups.
-    pub(super) fn settle_in_parallel(&mut self) {
-        self.settler = Settler::with_current_runtime();
+    /// From now on, the worker threads of the current runtime help to run the callbacks of large
+    /// groups.
+    pub(super) fn enable_parallel_callbacks(&mut self) {
+        self.completion_runner = CompletionRunner::with_current_runtime();
     }
 
-    /// Writes, applies and settles all frames of `group`, and clears it.
+    /// Writes and applies all frames of `group`, reports their outcomes, and clears it.
     pub(super) fn write_group(&mut self, group: &mut Vec<Submission>, applier: &mut dyn Applier) {
         let mut from = 0;
         while from < group.len() {
@@ -159,7 +171,7 @@ impl Writer {
                 self.write_frames(&mut group[from..to], applier);
                 from = to;
             } else {
-                group[from].reply.settle(AppendOutcome::NotStored);
+                group[from].reply.complete(AppendOutcome::NotStored);
                 from += 1;
             }
         }
@@ -192,7 +204,7 @@ impl Writer {
     fn write_frames(&mut self, frames: &mut [Submission], applier: &mut dyn Applier) {
         let start = self.active.at;
         if let Err(outcome) = self.write_and_sync(frames) {
-            frames.iter_mut().for_each(|submission| submission.reply.settle(outcome));
+            frames.iter_mut().for_each(|submission| submission.reply.complete(outcome));
             return;
         }
         let end = self.active.at;
@@ -202,12 +214,14 @@ impl Writer {
         }
         applier.group_applied(end);
         // Report the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
-        self.settler.settle(with_offsets(start, frames).filter_map(|(offset, submission)| {
-            let position = Position { partition: 0, offset };
-            submission.reply.take_settlement(AppendOutcome::Stored(position))
-        }));
+        self.completion_runner.run(with_offsets(start, frames).filter_map(
+            |(offset, submission)| {
+                let position = Position { partition: 0, offset };
+                submission.reply.take_completion(AppendOutcome::Stored(position))
+            },
+        ));
         // Only now can the dispatcher read the messages.
-        applier.group_settled(end);
+        applier.group_completed(end);
     }
 
     /// Writes the staged frames, and syncs them if any of them is durable. The error is the outcome

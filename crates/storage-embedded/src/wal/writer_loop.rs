@@ -44,11 +44,11 @@ struct Waiting {
 }
 
 impl SubmissionQueue {
-    /// Never blocks. After `close`, the submission is dropped, which settles it as not stored.
+    /// Never blocks. After `close`, the submission is dropped, which reports it as not stored.
     pub(super) fn push(&self, submission: Submission) {
         let mut waiting = self.waiting.lock();
         if waiting.closed {
-            // Unlock first, because dropping the submission calls its sink.
+            // Unlock first, because dropping the submission runs its callback.
             drop(waiting);
             return;
         }
@@ -100,7 +100,7 @@ impl SubmissionQueue {
         }
     }
 
-    /// Drops all submissions, which settles them as not stored.
+    /// Drops all submissions, which reports them as not stored.
     pub(super) fn clear(&self) {
         self.take(&mut Vec::new());
     }
@@ -174,9 +174,9 @@ pub(super) async fn run(
 ) {
     let _guard = CloseOnExit { queue: Arc::clone(&queue), problem };
     loop {
-        // `state` is not locked during the step: a sink may drop the last handle of the log, which
-        // stops the log and locks `state`. If the step panics, the writer is dropped, which settles
-        // its group.
+        // `state` is not locked during the step: a callback may drop the last handle of the log,
+        // which stops the log and locks `state`. If the step panics, the writer is dropped, which
+        // completes its group.
         let Some(mut writer) = state.lock().take() else { return };
         match writer.step() {
             Step::Continue => {
@@ -198,7 +198,7 @@ pub(super) async fn run(
     }
 }
 
-/// Settles what is still queued when the loop ends, even after a panic.
+/// Fails the submissions that are still queued when the loop ends, even after a panic.
 struct CloseOnExit {
     queue: Arc<SubmissionQueue>,
     problem: Arc<Mutex<Option<String>>>,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_storage::cluster::MembershipRecord;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Batch, ClusterChange, Committed, DirectCopy, Durability,
+    AppendCallback, AppendOutcome, Batch, ClusterChange, Committed, DirectCopy, Durability,
     GroupDecision, LogConsumer, LogItem, MessageRef, Peers, Position, PublishLog, QueueKey, Table,
     retained_row,
 };
@@ -47,7 +47,7 @@ pub(super) struct NodeLog {
     unsent: Mutex<Unsent>,
     has_unsent: Notify,
     messages: PendingAppends,
-    /// An append of table rows settles only when this node has read it back from the log.
+    /// An append of table rows completes only when this node has read it back from the log.
     rows: PendingAppends,
     pub(super) observers: Mutex<Observers>,
     pub(super) unrouted: Unrouted,
@@ -107,15 +107,15 @@ impl NodeLog {
     }
 
     /// Adds a record to the next request.
-    pub(super) fn submit(&self, record: Record, sink: Arc<dyn AppendSink>, ticket: u64) {
-        // After a crash, the old process must not settle anything.
+    pub(super) fn submit(&self, record: Record, callback: Arc<dyn AppendCallback>, append_id: u64) {
+        // After a crash, the old process must not report any outcome.
         if self.link.is_closed() {
             return;
         }
         let mut unsent = self.unsent.lock();
         unsent.last_number += 1;
         let number = unsent.last_number;
-        self.pending(&record).push(number, sink, ticket);
+        self.pending(&record).push(number, callback, append_id);
         unsent.records.push_back((number, record));
         drop(unsent);
         self.has_unsent.notify_one();
@@ -321,9 +321,15 @@ pub(super) async fn write_commits(node: Arc<NodeLog>) {
 pub(super) struct LogStores(pub(super) Arc<NodeLog>);
 
 impl PublishLog for LogStores {
-    fn append(&self, batch: Arc<Batch>, _: Durability, sink: Arc<dyn AppendSink>, ticket: u64) {
+    fn append(
+        &self,
+        batch: Arc<Batch>,
+        _: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
         let item = LogItem::Publishes(batch);
-        self.0.submit(Record::Messages { item, retained: Vec::new() }, sink, ticket);
+        self.0.submit(Record::Messages { item, retained: Vec::new() }, callback, append_id);
     }
 
     fn supports_append_retaining(&self) -> bool {
@@ -334,12 +340,16 @@ impl PublishLog for LogStores {
         &self,
         batch: Arc<Batch>,
         retained: &[u32],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let row = |index: &u32| retained_row(&MessageRef::new(Arc::clone(&batch), *index as usize));
         let retained = retained.iter().map(row).collect();
-        self.0.submit(Record::Messages { item: LogItem::Publishes(batch), retained }, sink, ticket);
+        self.0.submit(
+            Record::Messages { item: LogItem::Publishes(batch), retained },
+            callback,
+            append_id,
+        );
     }
 
     fn append_direct(
@@ -348,11 +358,11 @@ impl PublishLog for LogStores {
         incarnation: u64,
         batch: Arc<Batch>,
         copies: Arc<[DirectCopy]>,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let item = LogItem::Direct { to, incarnation, batch, copies };
-        self.0.submit(Record::Messages { item, retained: Vec::new() }, sink, ticket);
+        self.0.submit(Record::Messages { item, retained: Vec::new() }, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {

@@ -1,26 +1,26 @@
-//! A node's appends that have not settled yet.
+//! A node's appends that have not completed yet.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_storage::{AppendOutcome, AppendSink};
+use sluice_storage::{AppendCallback, AppendOutcome};
 
 struct PendingAppend {
     /// The node numbers its appends consecutively. The record in the log has the same number.
     number: u64,
-    sink: Arc<dyn AppendSink>,
-    ticket: u64,
+    callback: Arc<dyn AppendCallback>,
+    append_id: u64,
     outcome: Option<AppendOutcome>,
 }
 
-/// Pending appends, in the order in which they settle.
+/// Pending appends, in the order in which they complete.
 #[derive(Default)]
 pub(super) struct PendingAppends(Mutex<VecDeque<PendingAppend>>);
 
 impl PendingAppends {
-    pub(super) fn push(&self, number: u64, sink: Arc<dyn AppendSink>, ticket: u64) {
-        self.0.lock().push_back(PendingAppend { number, sink, ticket, outcome: None });
+    pub(super) fn push(&self, number: u64, callback: Arc<dyn AppendCallback>, append_id: u64) {
+        self.0.lock().push_back(PendingAppend { number, callback, append_id, outcome: None });
     }
 
     /// Sets the outcome of an append, unless it is already known.
@@ -30,7 +30,7 @@ impl PendingAppends {
             append.outcome.get_or_insert(outcome);
         }
         drop(pending);
-        self.settle();
+        self.run_callbacks();
     }
 
     /// Sets the outcome of every append that does not have one yet.
@@ -38,16 +38,16 @@ impl PendingAppends {
         for append in &mut *self.0.lock() {
             append.outcome.get_or_insert(outcome);
         }
-        self.settle();
+        self.run_callbacks();
     }
 
-    fn settle(&self) {
+    fn run_callbacks(&self) {
         loop {
             let mut pending = self.0.lock();
             let Some(outcome) = pending.front().and_then(|append| append.outcome) else { return };
             let Some(append) = pending.pop_front() else { return };
             drop(pending);
-            append.sink.settled(append.ticket, outcome);
+            append.callback.on_complete(append.append_id, outcome);
         }
     }
 

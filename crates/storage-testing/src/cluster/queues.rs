@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, DurableQueues, PacketIdRange, Page,
-    Position, QueueAppend, QueueKey, QueueState, ReplayStart, StorageError,
+    AppendCallback, AppendOutcome, Appended, Backlog, BoxFuture, DurableQueues, PacketIdRange,
+    Page, Position, QueueAppend, QueueKey, QueueState, ReplayStart, StorageError,
 };
 use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::task;
@@ -235,10 +235,11 @@ impl NodeQueues {
         self.sessions.push(Call { request, on_reply: Box::new(drop), deadline: None });
     }
 
-    /// Sends a call, and tells the sink when a replica has the write.
-    fn send_durable(&self, request: Request, sink: Arc<dyn AppendSink>, ticket: u64) {
-        let on_reply: OnReply =
-            Box::new(move |_| sink.settled(ticket, AppendOutcome::Stored(Position::default())));
+    /// Sends a call, and runs the callback when a replica has the write.
+    fn send_durable(&self, request: Request, callback: Arc<dyn AppendCallback>, append_id: u64) {
+        let on_reply: OnReply = Box::new(move |_| {
+            callback.on_complete(append_id, AppendOutcome::Stored(Position::default()))
+        });
         self.durable.push(Call { request, on_reply, deadline: None });
     }
 
@@ -404,12 +405,12 @@ impl DurableQueues for NodeQueues {
         queue: &QueueKey,
         incarnation: u64,
         seqs: &[u64],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let received = Change::Received(seqs.to_vec());
         let change = self.write_request(queue, incarnation, self.epoch(queue), received);
-        self.send_durable(change, sink, ticket);
+        self.send_durable(change, callback, append_id);
     }
 
     fn reserve_ids(
@@ -417,12 +418,12 @@ impl DurableQueues for NodeQueues {
         queue: &QueueKey,
         incarnation: u64,
         range: PacketIdRange,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let change =
             self.write_request(queue, incarnation, self.epoch(queue), Change::Reserve(range));
-        self.send_durable(change, sink, ticket);
+        self.send_durable(change, callback, append_id);
     }
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {

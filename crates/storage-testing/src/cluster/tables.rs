@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendSink, ClusterChange, Durability, Position, ResolvedRow, Resolver, Row, StorageError,
+    AppendCallback, ClusterChange, Durability, Position, ResolvedRow, Resolver, Row, StorageError,
     Table, TableObserver, TableStore, retained_message,
 };
 
@@ -99,9 +99,15 @@ impl NodeLog {
 }
 
 impl TableStore for LogStores {
-    fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64) {
+    fn put(
+        &self,
+        rows: Vec<Row>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
         let is_durable = durability == Durability::Durable;
-        self.0.submit(Record::Rows { rows, is_durable }, sink, ticket);
+        self.0.submit(Record::Rows { rows, is_durable }, callback, append_id);
     }
 
     fn load(

@@ -1,5 +1,5 @@
-//! Helpers for the test cases: a sink that collects outcomes, message batches, and a harness that
-//! acts as the dispatcher.
+//! Helpers for the test cases: a callback that collects outcomes, message batches, and a harness
+//! that acts as the dispatcher.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    AppendOutcome, AppendSink, Appended, Batch, BatchBuilder, Committed, Durability, Kind,
+    AppendCallback, AppendOutcome, Appended, Batch, BatchBuilder, Committed, Durability, Kind,
     LogBatch, LogConsumer, LogItem, MessageRef, MessageView, PacketIdRange, Page, Position,
     Publisher, QueueAppend, QueueEntry, QueueKey, Row, SourceId, Stores, Table, TableObserver,
 };
@@ -35,9 +35,9 @@ pub struct AppendOutcomes {
     more: Notify,
 }
 
-impl AppendSink for AppendOutcomes {
-    fn settled(&self, ticket: u64, outcome: AppendOutcome) {
-        self.outcomes.lock().push((ticket, outcome));
+impl AppendCallback for AppendOutcomes {
+    fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
+        self.outcomes.lock().push((append_id, outcome));
         self.more.notify_waiters();
     }
 }
@@ -47,12 +47,12 @@ impl AppendOutcomes {
         self.outcomes.lock().clone()
     }
 
-    pub async fn outcome(&self, ticket: u64) -> AppendOutcome {
+    pub async fn outcome(&self, append_id: u64) -> AppendOutcome {
         let wait = async {
             loop {
                 let more = self.more.notified();
-                let settled = self.all().into_iter().find(|settled| settled.0 == ticket);
-                if let Some((_, outcome)) = settled {
+                let completed = self.all().into_iter().find(|completed| completed.0 == append_id);
+                if let Some((_, outcome)) = completed {
                     return outcome;
                 }
                 more.await;
@@ -62,10 +62,10 @@ impl AppendOutcomes {
     }
 
     /// Waits for an append that must succeed, and returns its position.
-    pub async fn stored(&self, ticket: u64) -> Position {
-        match self.outcome(ticket).await {
+    pub async fn stored(&self, append_id: u64) -> Position {
+        match self.outcome(append_id).await {
             AppendOutcome::Stored(position) => position,
-            other => panic!("the outcome of append {ticket} is {other:?}"),
+            other => panic!("the outcome of append {append_id} is {other:?}"),
         }
     }
 }
@@ -175,7 +175,7 @@ pub struct Harness {
     pub stores: OpenStores,
     pub outcomes: Arc<AppendOutcomes>,
     pub committed: Committed,
-    last_ticket: u64,
+    last_append_id: u64,
     /// The position of the last published batch.
     last_published: Position,
     /// The position that the consumer has reached.
@@ -199,9 +199,9 @@ impl Harness {
         let (committed, consumer) = stores.log.consumer(0);
         let read = committed.position;
         let (outcomes, last_published) = (Arc::default(), Position::default());
-        let last_ticket = 0;
+        let last_append_id = 0;
         let stores = OpenStores(Some((stores, consumer)));
-        Self { backend, stores, outcomes, committed, last_ticket, last_published, read }
+        Self { backend, stores, outcomes, committed, last_append_id, last_published, read }
     }
 
     fn reopen_stores(&mut self) {
@@ -224,34 +224,34 @@ impl Harness {
         self.reopen_stores();
     }
 
-    pub fn ticket(&mut self) -> u64 {
-        self.last_ticket += 1;
-        self.last_ticket
+    pub fn next_append_id(&mut self) -> u64 {
+        self.last_append_id += 1;
+        self.last_append_id
     }
 
-    pub fn sink(&self) -> Arc<AppendOutcomes> {
+    pub fn callback(&self) -> Arc<AppendOutcomes> {
         Arc::clone(&self.outcomes)
     }
 
-    /// Appends without waiting, and returns the ticket.
+    /// Appends without waiting, and returns the append ID.
     pub fn append(&mut self, texts: &[&str], durability: Durability) -> u64 {
-        let ticket = self.ticket();
+        let append_id = self.next_append_id();
         let batch = batch_of("publisher", texts, None);
-        self.stores.log.append(batch, durability, self.sink(), ticket);
-        ticket
+        self.stores.log.append(batch, durability, self.callback(), append_id);
+        append_id
     }
 
     /// Appends one durable batch, and waits for it.
     pub async fn publish(&mut self, texts: &[&str]) -> Position {
-        let ticket = self.append(texts, Durability::Durable);
-        self.last_published = self.outcomes.stored(ticket).await;
+        let append_id = self.append(texts, Durability::Durable);
+        self.last_published = self.outcomes.stored(append_id).await;
         self.last_published
     }
 
     pub async fn put(&mut self, rows: Vec<Row>, durability: Durability) -> Position {
-        let ticket = self.ticket();
-        self.stores.tables.put(rows, durability, self.sink(), ticket);
-        self.outcomes.stored(ticket).await
+        let append_id = self.next_append_id();
+        self.stores.tables.put(rows, durability, self.callback(), append_id);
+        self.outcomes.stored(append_id).await
     }
 
     pub fn load(&self, table: Table) -> HashMap<String, (Position, String)> {
@@ -356,15 +356,15 @@ impl Harness {
     }
 
     pub async fn mark_received(&mut self, queue: &QueueKey, incarnation: u64, seqs: &[u64]) {
-        let ticket = self.ticket();
-        self.stores.queues.mark_received(queue, incarnation, seqs, self.sink(), ticket);
-        self.outcomes.stored(ticket).await;
+        let append_id = self.next_append_id();
+        self.stores.queues.mark_received(queue, incarnation, seqs, self.callback(), append_id);
+        self.outcomes.stored(append_id).await;
     }
 
     pub async fn reserve(&mut self, queue: &QueueKey, incarnation: u64, range: PacketIdRange) {
-        let ticket = self.ticket();
-        self.stores.queues.reserve_ids(queue, incarnation, range, self.sink(), ticket);
-        self.outcomes.stored(ticket).await;
+        let append_id = self.next_append_id();
+        self.stores.queues.reserve_ids(queue, incarnation, range, self.callback(), append_id);
+        self.outcomes.stored(append_id).await;
     }
 }
 

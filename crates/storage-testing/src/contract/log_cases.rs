@@ -14,22 +14,22 @@ use super::{Factory, Harness};
 /// How long to wait before concluding that nothing arrives.
 const SHORT_WAIT: Duration = Duration::from_millis(30);
 
-/// IN-1, IN-2: appends of one publisher are stored, settled and consumed in the order of the calls.
-/// Each settles exactly once, at a position below the end of the log.
-pub async fn appends_settle_and_are_consumed_in_order(factory: &dyn Factory) {
+/// IN-1, IN-2: appends of one publisher are stored, completed and consumed in the order of the
+/// calls. Each completes exactly once, at a position below the end of the log.
+pub async fn appends_complete_and_are_consumed_in_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let texts: Vec<String> = (0..200).map(|n| n.to_string()).collect();
-    let tickets: Vec<u64> =
+    let append_ids: Vec<u64> =
         texts.iter().map(|text| harness.append(&[text], Durability::Durable)).collect();
     let mut last = None;
-    for ticket in &tickets {
-        let position = harness.outcomes.stored(*ticket).await;
+    for append_id in &append_ids {
+        let position = harness.outcomes.stored(*append_id).await;
         assert!(Some(position) > last, "positions increase in the order of the calls");
         last = Some(position);
         assert!(position < harness.stores.log.end(0), "stored records are below the end");
     }
-    let settled: Vec<u64> = harness.outcomes.all().iter().map(|settled| settled.0).collect();
-    assert_eq!(settled, tickets, "each settles once, in the order of the calls");
+    let completed: Vec<u64> = harness.outcomes.all().iter().map(|completed| completed.0).collect();
+    assert_eq!(completed, append_ids, "each completes once, in the order of the calls");
     let (mut got, mut at) = (Vec::new(), None);
     while got.len() < texts.len() {
         let batch = harness.next().await;
@@ -59,7 +59,7 @@ pub async fn relaxed_appends_keep_their_order(factory: &dyn Factory) {
     assert_eq!(got, (0..20).map(|n| n.to_string()).collect::<Vec<_>>());
 }
 
-/// Durable records that were settled as `Stored` survive a crash.
+/// Durable records that were reported as `Stored` survive a crash.
 pub async fn durable_records_survive_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     harness.publish(&["one", "two"]).await;
@@ -135,11 +135,11 @@ pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
     let moved = DirectCopy { origin: CopyOrigin::Moved(moved_from), ..copy(&[1, 268_435_455]) };
     let copies: Arc<[DirectCopy]> = Arc::from([copy(&[]), moved]);
     let before = harness.append(&["before"], Durability::Durable);
-    let ticket = harness.ticket();
+    let append_id = harness.next_append_id();
     let batch = batch_of("node", &["a", "b"], Some(9));
-    let (to, sink) = (client("c"), harness.sink());
-    harness.stores.log.append_direct(to, 5, batch, Arc::clone(&copies), sink, ticket);
-    harness.outcomes.stored(ticket).await;
+    let (to, callback) = (client("c"), harness.callback());
+    harness.stores.log.append_direct(to, 5, batch, Arc::clone(&copies), callback, append_id);
+    harness.outcomes.stored(append_id).await;
     harness.outcomes.stored(before).await;
     for round in 0..2 {
         let mut items = Vec::new();
@@ -172,10 +172,10 @@ pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory
             subscription_ids: ids,
             origin: CopyOrigin::MemberSelected(decision),
         }];
-        let (ticket, batch) = (harness.ticket(), batch_of("publisher", &["copy"], None));
-        let (to, sink) = (client("c"), harness.sink());
-        harness.stores.log.append_direct(to, 5, batch, Arc::from(copies), sink, ticket);
-        stored_decisions.push((harness.outcomes.stored(ticket).await, decision));
+        let (append_id, batch) = (harness.next_append_id(), batch_of("publisher", &["copy"], None));
+        let (to, callback) = (client("c"), harness.callback());
+        harness.stores.log.append_direct(to, 5, batch, Arc::from(copies), callback, append_id);
+        stored_decisions.push((harness.outcomes.stored(append_id).await, decision));
     }
     harness.crash().await;
     assert_eq!(harness.committed.decided, stored_decisions);

@@ -20,7 +20,7 @@ pub use application_cases::{
 pub use harness::{AppendOutcomes, Harness, RecordedRows, batch_of, client, text};
 pub use log_cases::{
     a_consumer_continues_after_its_last_commit, a_second_consumer_of_a_partition_panics,
-    appends_settle_and_are_consumed_in_order, cancelling_next_loses_nothing,
+    appends_complete_and_are_consumed_in_order, cancelling_next_loses_nothing,
     direct_copies_are_returned_unchanged, durable_records_survive_a_crash,
     group_decisions_after_the_commit_are_returned, lag_includes_unprocessed_records,
     positions_increase_across_crashes, relaxed_appends_keep_their_order,
@@ -46,7 +46,7 @@ pub use recovery_cases::{
     the_replay_restores_a_queue_lost_in_a_crash,
 };
 pub use table_cases::{
-    a_put_is_applied_before_it_settles, load_returns_the_newest_row_of_each_key,
+    a_put_is_applied_before_it_completes, load_returns_the_newest_row_of_each_key,
     relaxed_and_durable_rows_of_a_key_keep_their_order, retained_rows_wait_for_the_consumer,
     row_positions_increase_across_restarts, rows_of_one_put_are_applied_together,
     subscriptions_are_loaded_as_of_the_last_commit,
@@ -107,14 +107,14 @@ macro_rules! storage_contract {
             a_consumer_continues_after_its_last_commit
             messages_sent_before_a_crash_are_duplicates_after_a_clean_restart
             a_new_incarnation_empties_the_queue
-            a_put_is_applied_before_it_settles
+            a_put_is_applied_before_it_completes
             the_replay_restores_a_queue_lost_in_a_crash
             a_second_consumer_of_a_partition_panics
             each_message_is_added_once
             messages_can_be_acknowledged_in_any_order
             acknowledgements_survive_a_clean_restart
             unsent_messages_are_not_marked_as_duplicates
-            appends_settle_and_are_consumed_in_order
+            appends_complete_and_are_consumed_in_order
             calls_with_another_incarnation_have_no_effect
             commit_and_state_match_after_a_crash
             group_decisions_after_the_commit_are_returned

@@ -16,8 +16,8 @@ fn observe(harness: &Harness, table: Table) -> Arc<RecordedRows> {
     seen
 }
 
-/// A row is applied before its put settles.
-pub async fn a_put_is_applied_before_it_settles(factory: &dyn Factory) {
+/// A row is applied before its put completes.
+pub async fn a_put_is_applied_before_it_completes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Sessions);
     for (n, durability) in [Durability::Durable, Durability::Relaxed].into_iter().enumerate() {
@@ -131,7 +131,7 @@ pub async fn row_positions_increase_across_restarts(factory: &dyn Factory) {
     }
 }
 
-/// Rows with the same key settle and are applied in the order of their puts, even if some are
+/// Puts with the same key complete and are applied in the order of the calls, even if some are
 /// `Durable` and others `Relaxed`.
 pub async fn relaxed_and_durable_rows_of_a_key_keep_their_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
@@ -140,8 +140,8 @@ pub async fn relaxed_and_durable_rows_of_a_key_keep_their_order(factory: &dyn Fa
     for n in 0..40 {
         let durability = if n % 3 == 0 { Durability::Durable } else { Durability::Relaxed };
         let put = vec![row(Table::Sessions, "k", Some(&n.to_string()))];
-        last = harness.ticket();
-        harness.stores.tables.put(put, durability, harness.sink(), last);
+        last = harness.next_append_id();
+        harness.stores.tables.put(put, durability, harness.callback(), last);
     }
     let newest = harness.outcomes.stored(last).await;
     let rows = seen.rows();
@@ -153,9 +153,9 @@ pub async fn relaxed_and_durable_rows_of_a_key_keep_their_order(factory: &dyn Fa
     assert_eq!(values, (0..40).map(|n| n.to_string()).collect::<Vec<_>>());
     assert!(rows.windows(2).all(|pair| pair[0].0 < pair[1].0), "positions increase");
     assert_eq!(rows[39].0, newest);
-    let settled = harness.outcomes.all();
-    assert!(settled.iter().all(|(_, outcome)| matches!(outcome, AppendOutcome::Stored(_))));
-    assert!(settled.windows(2).all(|pair| pair[0].0 < pair[1].0), "rows settle in order");
+    let completed = harness.outcomes.all();
+    assert!(completed.iter().all(|(_, outcome)| matches!(outcome, AppendOutcome::Stored(_))));
+    assert!(completed.windows(2).all(|pair| pair[0].0 < pair[1].0), "puts complete in order");
 }
 
 /// Retained rows are applied when the consumer has processed everything before them, so that live

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendOutcome, AppendSink, Durability, LogItem, PacketIdRange, Position, QueueKey, Row, Table,
-    TableObserver,
+    AppendCallback, AppendOutcome, Durability, LogItem, PacketIdRange, Position, QueueKey, Row,
+    Table, TableObserver,
 };
 use tokio::sync::Notify;
 
@@ -40,8 +40,8 @@ pub(super) struct LoggedRecord {
 pub(super) struct PendingAppend {
     record: Record,
     durability: Durability,
-    sink: Arc<dyn AppendSink>,
-    ticket: u64,
+    callback: Arc<dyn AppendCallback>,
+    append_id: u64,
 }
 
 pub(super) type Rows = BTreeMap<(Table, Bytes), (u64, Bytes)>;
@@ -89,7 +89,7 @@ pub(super) struct EngineState {
     pub(super) log: VecDeque<LoggedRecord>,
     /// The offset of the next record.
     pub(super) end: u64,
-    /// The consumer sees records below this offset. Their appends have settled.
+    /// The consumer sees records below this offset. Their appends have completed.
     pub(super) visible: u64,
     pub(super) consumer_opened: bool,
     /// The offset that the consumer reads next.
@@ -120,7 +120,7 @@ impl fmt::Debug for EngineState {
 #[derive(Debug)]
 pub(super) struct Engine {
     pub(super) state: Mutex<EngineState>,
-    /// Wakes the task that settles appends.
+    /// Wakes the task that completes appends.
     work: Notify,
     /// Wakes the consumer.
     pub(super) arrived: Notify,
@@ -164,13 +164,13 @@ impl Engine {
         &self,
         record: Record,
         durability: Durability,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let mut state = self.state.lock();
-        // After a crash, the old process must not settle anything.
+        // After a crash, the old process must not report any outcome.
         if !state.stopped {
-            state.pending.push_back(PendingAppend { record, durability, sink, ticket });
+            state.pending.push_back(PendingAppend { record, durability, callback, append_id });
             drop(state);
             self.work.notify_one();
         }
@@ -183,8 +183,8 @@ impl Engine {
     }
 }
 
-/// Settles pending appends in order, after the configured delay.
-pub(super) async fn settle(engine: Arc<Engine>) {
+/// Completes pending appends in order, after the configured delay.
+pub(super) async fn complete_appends(engine: Arc<Engine>) {
     loop {
         engine.work.notified().await;
         let delay = {
@@ -195,15 +195,15 @@ pub(super) async fn settle(engine: Arc<Engine>) {
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
-        settle_now(&engine);
+        complete_now(&engine);
     }
 }
 
-pub(super) fn settle_now(engine: &Engine) {
+pub(super) fn complete_now(engine: &Engine) {
     loop {
         let mut state = engine.state.lock();
         let Some(pending) = state.pending.pop_front() else { return };
-        let PendingAppend { record, durability, sink, ticket } = pending;
+        let PendingAppend { record, durability, callback, append_id } = pending;
         let (stored, doubt) = match &record {
             Record::Item(_) if state.faults.reject_messages => (false, false),
             _ => state.draw_outcome(),
@@ -219,7 +219,7 @@ pub(super) fn settle_now(engine: &Engine) {
         for (observer, position, row) in notifications {
             observer.apply(position, &row);
         }
-        sink.settled(ticket, outcome);
+        callback.on_complete(append_id, outcome);
         engine.state.lock().visible = end;
         engine.arrived.notify_one();
     }
@@ -383,7 +383,7 @@ impl EngineState {
         self.reopen(newest, true)
     }
 
-    /// A crash can happen after an append was stored and before it was settled.
+    /// A crash can happen after an append was stored and before its outcome was reported.
     fn store_some_pending(&mut self) {
         let survive = self.rng.below(self.pending.len() as u64 + 1);
         for _ in 0..survive {

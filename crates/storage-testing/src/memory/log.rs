@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    AppendSink, Batch, BoxFuture, Committed, DirectCopy, Durability, GroupDecision, LogBatch,
+    AppendCallback, Batch, BoxFuture, Committed, DirectCopy, Durability, GroupDecision, LogBatch,
     LogConsumer, LogItem, Position, PublishLog, QueueKey, Row, StorageError, Table, TableObserver,
 };
 use sluice_telemetry::clock::wall_ms;
@@ -34,10 +34,15 @@ impl PublishLog for MemoryLog {
         &self,
         batch: Arc<Batch>,
         durability: Durability,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
-        self.engine.submit(Record::Item(LogItem::Publishes(batch)), durability, sink, ticket);
+        self.engine.submit(
+            Record::Item(LogItem::Publishes(batch)),
+            durability,
+            callback,
+            append_id,
+        );
     }
 
     fn append_direct(
@@ -46,11 +51,11 @@ impl PublishLog for MemoryLog {
         incarnation: u64,
         batch: Arc<Batch>,
         copies: Arc<[DirectCopy]>,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let item = LogItem::Direct { to, incarnation, batch, copies };
-        self.engine.submit(Record::Item(item), Durability::Durable, sink, ticket);
+        self.engine.submit(Record::Item(item), Durability::Durable, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {

@@ -26,7 +26,7 @@ use self::tables::MemoryTables;
 /// Faults to inject. By default, there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// The maximum delay before an append settles. Appends still settle in order.
+    /// The maximum delay before an append completes. Appends still complete in order.
     pub delay: Duration,
     /// How many appends per thousand are rejected (`NotStored`).
     pub not_stored_per_mille: u32,
@@ -63,7 +63,7 @@ impl Default for MemoryConfig {
 }
 
 /// A running engine. It needs a Tokio runtime. As in a crash, dropping it leaves pending appends
-/// unsettled.
+/// without an outcome.
 #[derive(Debug)]
 pub struct Memory {
     engine: Arc<Engine>,
@@ -78,7 +78,7 @@ impl Memory {
     }
 
     fn start(engine: Arc<Engine>, config: MemoryConfig) -> Self {
-        let writer = task::spawn("memory storage", engine::settle(Arc::clone(&engine)));
+        let writer = task::spawn("memory storage", engine::complete_appends(Arc::clone(&engine)));
         Self { engine, config, writer }
     }
 
@@ -105,10 +105,10 @@ impl Memory {
         self.reopen(state)
     }
 
-    /// Shuts down cleanly and opens again. Pending appends are settled first.
+    /// Shuts down cleanly and opens again. Pending appends complete first.
     #[must_use]
     pub fn restart(self) -> Self {
-        engine::settle_now(&self.engine);
+        engine::complete_now(&self.engine);
         let state = self.engine.state.lock().restart();
         self.reopen(state)
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    AppendOutcome, AppendSink, Appended, Backlog, BoxFuture, Durability, DurableQueues,
+    AppendCallback, AppendOutcome, Appended, Backlog, BoxFuture, Durability, DurableQueues,
     PacketIdRange, Page, QueueAppend, QueueKey, QueueState, StorageError, pending_append,
 };
 
@@ -33,9 +33,9 @@ impl MemoryQueues {
         if let Some(state) = self.attach(&key, incarnation) {
             return Ok(state);
         }
-        let (sink, mut pending) = pending_append();
+        let (callback, mut pending) = pending_append();
         let record = Record::Open(key.clone(), incarnation);
-        self.engine.submit(record, Durability::Durable, sink, 0);
+        self.engine.submit(record, Durability::Durable, callback, 0);
         match pending.outcome().await {
             AppendOutcome::Stored(_) => self.attach(&key, incarnation).ok_or(StorageError::Fenced),
             AppendOutcome::NotStored | AppendOutcome::InDoubt => {
@@ -142,11 +142,11 @@ impl DurableQueues for MemoryQueues {
         queue: &QueueKey,
         incarnation: u64,
         seqs: &[u64],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let record = Record::Received(queue.clone(), incarnation, seqs.to_vec());
-        self.engine.submit(record, Durability::Durable, sink, ticket);
+        self.engine.submit(record, Durability::Durable, callback, append_id);
     }
 
     fn reserve_ids(
@@ -154,11 +154,11 @@ impl DurableQueues for MemoryQueues {
         queue: &QueueKey,
         incarnation: u64,
         range: PacketIdRange,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let record = Record::PacketIdRange(queue.clone(), incarnation, range);
-        self.engine.submit(record, Durability::Durable, sink, ticket);
+        self.engine.submit(record, Durability::Durable, callback, append_id);
     }
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {
@@ -166,8 +166,8 @@ impl DurableQueues for MemoryQueues {
             found.removal_pending = true;
         }
         let record = Record::Remove(queue.clone(), incarnation);
-        let (sink, _) = pending_append();
-        self.engine.submit(record, Durability::Durable, sink, 0);
+        let (callback, _) = pending_append();
+        self.engine.submit(record, Durability::Durable, callback, 0);
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {

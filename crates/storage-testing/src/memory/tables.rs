@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    AppendSink, Durability, Position, Row, StorageError, Table, TableObserver, TableStore,
+    AppendCallback, Durability, Position, Row, StorageError, Table, TableObserver, TableStore,
 };
 
 use super::engine::{Engine, Record};
@@ -14,10 +14,16 @@ pub(super) struct MemoryTables {
 }
 
 impl TableStore for MemoryTables {
-    fn put(&self, rows: Vec<Row>, durability: Durability, sink: Arc<dyn AppendSink>, ticket: u64) {
+    fn put(
+        &self,
+        rows: Vec<Row>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
         let relaxed = durability == Durability::Relaxed;
         let record = Record::Rows { rows: rows.into(), relaxed };
-        self.engine.submit(record, durability, sink, ticket);
+        self.engine.submit(record, durability, callback, append_id);
     }
 
     fn load(

@@ -71,8 +71,8 @@ mod with_faults {
     });
 }
 
-/// IN-2: with any faults, every append settles exactly once, and the consumer receives everything
-/// that settled as `Stored`, in order.
+/// IN-2: with any faults, every append completes exactly once, and the consumer receives everything
+/// that was reported as `Stored`, in order.
 #[tokio::test(start_paused = true)]
 async fn injected_faults_never_report_a_wrong_outcome() {
     let memory = Memory::new(MemoryConfig { seed: 7, ..MemoryConfig::default() });
@@ -84,19 +84,19 @@ async fn injected_faults_never_report_a_wrong_outcome() {
         ..Faults::default()
     });
     let (stores, outcomes) = (memory.stores(), std::sync::Arc::new(AppendOutcomes::default()));
-    for ticket in 0..300 {
-        let batch = batch_of("p", &[&ticket.to_string()], None);
-        let sink = std::sync::Arc::<AppendOutcomes>::clone(&outcomes);
-        stores.log.append(batch, Durability::Durable, sink, ticket);
+    for append_id in 0..300 {
+        let batch = batch_of("p", &[&append_id.to_string()], None);
+        let callback = std::sync::Arc::<AppendOutcomes>::clone(&outcomes);
+        stores.log.append(batch, Durability::Durable, callback, append_id);
     }
     outcomes.outcome(299).await;
-    let settled = outcomes.all();
+    let completed = outcomes.all();
     assert_eq!(
-        settled.iter().map(|settled| settled.0).collect::<Vec<_>>(),
+        completed.iter().map(|completed| completed.0).collect::<Vec<_>>(),
         (0..300).collect::<Vec<_>>()
     );
     let count =
-        |kind: fn(&AppendOutcome) -> bool| settled.iter().filter(|one| kind(&one.1)).count();
+        |kind: fn(&AppendOutcome) -> bool| completed.iter().filter(|one| kind(&one.1)).count();
     assert!(count(|one| *one == AppendOutcome::NotStored) > 20);
     assert!(count(|one| *one == AppendOutcome::InDoubt) > 20);
     let (_, mut consumer) = stores.log.consumer(0);
@@ -104,9 +104,9 @@ async fn injected_faults_never_report_a_wrong_outcome() {
     while let Ok(batch) = tokio::time::timeout(delay, consumer.next()).await {
         positions.extend(batch.expect("reads").items.iter().map(|item| item.0));
     }
-    for (ticket, outcome) in settled {
+    for (append_id, outcome) in completed {
         match outcome {
-            AppendOutcome::Stored(at) => assert!(positions.contains(&at), "{ticket} is lost"),
+            AppendOutcome::Stored(at) => assert!(positions.contains(&at), "{append_id} is lost"),
             AppendOutcome::NotStored | AppendOutcome::InDoubt => {}
         }
     }

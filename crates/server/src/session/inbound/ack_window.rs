@@ -11,7 +11,7 @@ use sluice_limits::quota::{Charge, Quota};
 use sluice_mqtt::ReasonCode;
 use sluice_mqtt::codec::AckKind;
 use sluice_routing::RetainedTable;
-use sluice_storage::{AppendOutcome, AppendSink, MessageRef, MessageView};
+use sluice_storage::{AppendCallback, AppendOutcome, MessageRef, MessageView};
 use sluice_telemetry::{Direction, DropReason, fail_point, metrics};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -40,7 +40,7 @@ pub(in crate::session) struct AckWindow {
 #[derive(Debug, Default)]
 struct Inner {
     pending: VecDeque<UnackedAppend>,
-    next_ticket: u64,
+    next_append_id: u64,
     messages: usize,
     bytes: usize,
     /// QoS 1 and 2 exchanges that count towards the broker's Receive Maximum.
@@ -51,7 +51,7 @@ struct Inner {
 #[derive(Debug)]
 struct UnackedAppend {
     append: Append,
-    ticket: u64,
+    append_id: u64,
     failed: Option<AppendOutcome>,
     /// Whether the batch, its retained rows, or both have been stored.
     stored: bool,
@@ -102,19 +102,19 @@ impl AckWindow {
         })
     }
 
-    /// Adds an append before it is passed to the log. Returns its ticket.
+    /// Adds an append before it is passed to the log. Returns its ID.
     pub(super) fn push(&self, append: Append) -> u64 {
         let mut inner = self.inner.lock();
-        let ticket = inner.next_ticket;
-        inner.next_ticket += 1;
+        let append_id = inner.next_append_id;
+        inner.next_append_id += 1;
         inner.messages += append.messages;
         inner.exchanges += append.exchanges;
         inner.bytes += append.bytes;
-        let is_settled = append.pending_results == 0;
+        let is_complete = append.pending_results == 0;
         let since = Instant::now();
         inner.pending.push_back(UnackedAppend {
             append,
-            ticket,
+            append_id,
             failed: None,
             stored: false,
             since,
@@ -122,10 +122,10 @@ impl AckWindow {
         if inner.pending.len() == 1 {
             self.conn.set_oldest_append(inner.pending.front().map(|pending| pending.since));
         }
-        if is_settled && inner.pending.len() == 1 {
+        if is_complete && inner.pending.len() == 1 {
             self.send_completed(&mut inner);
         }
-        ticket
+        append_id
     }
 
     pub(super) fn pending(&self) -> PendingTotals {
@@ -233,11 +233,11 @@ impl AckWindow {
     }
 }
 
-impl AppendSink for AckWindow {
-    fn settled(&self, ticket: u64, outcome: AppendOutcome) {
+impl AppendCallback for AckWindow {
+    fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
-        let Some(first) = inner.pending.front().map(|pending| pending.ticket) else { return };
-        let Some(pending) = inner.pending.get_mut(ticket.wrapping_sub(first) as usize) else {
+        let Some(first) = inner.pending.front().map(|pending| pending.append_id) else { return };
+        let Some(pending) = inner.pending.get_mut(append_id.wrapping_sub(first) as usize) else {
             return;
         };
         let append = &mut pending.append;
@@ -260,7 +260,7 @@ impl AppendSink for AckWindow {
             pending.failed = Some(AppendOutcome::InDoubt);
         }
         self.budget.give_back(append.bytes);
-        tracing::trace!(step = 7, client = %self.conn.client_id, ticket, ?outcome, "settled");
+        tracing::trace!(step = 7, client = %self.conn.client_id, append_id, ?outcome, "append completed");
         match pending.failed {
             None => metrics::PUBLISHED_SUCCESSFUL.add(append.messages as u64),
             Some(_) => metrics::PUBLISHED_FAILED.add(append.messages as u64),
@@ -282,15 +282,15 @@ impl AppendSink for AckWindow {
             let client = self.conn.client_id.as_str();
             sluice_telemetry::record_dropped(why, Direction::Inbound, client, "", lost);
         }
-        if ticket == first {
+        if append_id == first {
             self.send_completed(&mut inner);
         }
     }
 
-    /// Two connections of a client share their QoS 2 state, so their appends must not settle at the
-    /// same time. They never do: the claim of the newer connection lies between them in the log,
-    /// and its sink does not allow parallel calls.
-    fn may_settle_in_parallel(&self) -> bool {
+    /// Two connections of a client share their QoS 2 state, so their appends must not complete at
+    /// the same time. They never do: the claim of the newer connection lies between them in the
+    /// log, and its callback does not allow parallel calls.
+    fn may_run_in_parallel(&self) -> bool {
         true
     }
 }

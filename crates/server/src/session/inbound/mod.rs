@@ -15,7 +15,7 @@ use sluice_limits::quota::Charge;
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
 use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
 use sluice_storage::{
-    AppendSink, Batch, BatchBuilder, Durability, Kind, MessageRef, MessageView, Publisher, Row,
+    AppendCallback, Batch, BatchBuilder, Durability, Kind, MessageRef, MessageView, Publisher, Row,
     retained_row,
 };
 use sluice_telemetry::{Direction, DropReason, clock, metrics};
@@ -422,14 +422,13 @@ impl Inbound {
         // A batch that contains only QoS 0 messages needs no sync.
         let durability = if current.durable { Durability::Durable } else { Durability::Relaxed };
         let retained = std::mem::take(&mut current.retained);
-        // The window holds back the acknowledgements, and sends them when the log settles this
-        // ticket.
-        let ticket = self.hold_acks(&batch, current, &retained, bytes);
-        let sink = Arc::clone(&self.window) as Arc<dyn AppendSink>;
+        // The window holds back the acknowledgements, and sends them when this append completes.
+        let append_id = self.hold_acks(&batch, current, &retained, bytes);
+        let callback = Arc::clone(&self.window) as Arc<dyn AppendCallback>;
         if retained.is_empty() {
-            self.context.log.append(batch, durability, sink, ticket);
+            self.context.log.append(batch, durability, callback, append_id);
         } else {
-            self.append_with_retained(batch, &retained, sink, ticket);
+            self.append_with_retained(batch, &retained, callback, append_id);
         }
     }
 
@@ -440,7 +439,7 @@ impl Inbound {
         }
     }
 
-    /// Adds the acknowledgements of a batch to the window, and returns the ticket for its append.
+    /// Adds the acknowledgements of a batch to the window, and returns the ID of its append.
     fn hold_acks(
         &self,
         batch: &Arc<Batch>,
@@ -450,7 +449,7 @@ impl Inbound {
     ) -> u64 {
         let has_separate_rows =
             !retained.is_empty() && !self.context.log.supports_append_retaining();
-        let ticket = self.window.push(Append {
+        let append_id = self.window.push(Append {
             acks: current.acks,
             has_duplicates: current.has_duplicates,
             messages: batch.len(),
@@ -463,8 +462,8 @@ impl Inbound {
         });
         let client = &self.publisher.client_id;
         let messages = batch.len();
-        tracing::trace!(step = 5, %client, ticket, messages, bytes, "appended to the log");
-        ticket
+        tracing::trace!(step = 5, %client, append_id, messages, bytes, "appended to the log");
+        append_id
     }
 
     /// Appends a batch, and stores its retained messages. `retained` contains their indexes.
@@ -472,19 +471,19 @@ impl Inbound {
         &self,
         batch: Arc<Batch>,
         retained: &[usize],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         let context = &self.context;
         if context.log.supports_append_retaining() {
             let indexes: Vec<u32> = retained.iter().map(|index| *index as u32).collect();
-            return context.log.append_retaining(batch, &indexes, sink, ticket);
+            return context.log.append_retaining(batch, &indexes, callback, append_id);
         }
         let rows: Vec<Row> =
             messages_at(&batch, retained).map(|message| retained_row(&message)).collect();
         context.retained.with_shared_order_lock(|| {
-            context.log.append(batch, Durability::Durable, Arc::clone(&sink), ticket);
-            context.tables.put(rows, Durability::Durable, sink, ticket);
+            context.log.append(batch, Durability::Durable, Arc::clone(&callback), append_id);
+            context.tables.put(rows, Durability::Durable, callback, append_id);
         });
     }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendOutcome, AppendSink, PacketIdRange, Page, Position, QueueEntry, QueueKey, QueuedMessage,
-    RetentionLimits, StorageError,
+    AppendCallback, AppendOutcome, PacketIdRange, Page, Position, QueueEntry, QueueKey,
+    QueuedMessage, RetentionLimits, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped, task};
 use tokio::sync::Notify;
@@ -33,8 +33,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to poll a stream, in case a notification was missed.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The sink and ticket of a caller that waits until a change is saved.
-type Waiter = (Arc<dyn AppendSink>, u64);
+/// The callback and append ID of a caller that waits until a change is saved.
+type Waiter = (Arc<dyn AppendCallback>, u64);
 
 #[derive(Default)]
 struct PendingSave {
@@ -402,7 +402,9 @@ impl ApplicationLog {
                     continue;
                 }
             };
-            waiters.into_iter().for_each(|(sink, ticket)| sink.settled(ticket, outcome));
+            waiters
+                .into_iter()
+                .for_each(|(callback, append_id)| callback.on_complete(append_id, outcome));
             self.commit_to_group(&context);
             self.save_done.notify_waiters();
             if self.pending_save.lock().waiters.is_empty() {

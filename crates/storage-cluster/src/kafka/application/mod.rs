@@ -27,7 +27,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use sluice_storage::{
-    AppendOutcome, AppendSink, Appended, ApplicationTopics, Backlog, BoxFuture, DurableQueues,
+    AppendCallback, AppendOutcome, Appended, ApplicationTopics, Backlog, BoxFuture, DurableQueues,
     IntegrationProgress, PacketIdRange, Page, QueueAppend, QueueKey, QueueState, RetentionLimits,
     StorageError, pending_append,
 };
@@ -361,8 +361,8 @@ fn hex_digest(text: &str, bytes: usize) -> String {
 struct ApplicationQueues(Arc<Inner>);
 
 /// Reports that a change was not stored, because this node does not have the log open.
-fn refuse(sink: &Arc<dyn AppendSink>, ticket: u64) {
-    sink.settled(ticket, AppendOutcome::NotStored);
+fn refuse(callback: &Arc<dyn AppendCallback>, append_id: u64) {
+    callback.on_complete(append_id, AppendOutcome::NotStored);
 }
 
 impl DurableQueues for ApplicationQueues {
@@ -482,8 +482,8 @@ impl DurableQueues for ApplicationQueues {
             return self.0.other_queues.remove_entries(queue, incarnation, seqs);
         }
         let Some(log) = self.0.log(queue, incarnation) else { return Box::pin(async { Ok(()) }) };
-        let (sink, mut saved) = pending_append();
-        log.remove_entries(&self.0.context, seqs, (sink, 0));
+        let (callback, mut saved) = pending_append();
+        log.remove_entries(&self.0.context, seqs, (callback, 0));
         Box::pin(async move {
             match tokio::time::timeout(SAVE_TIMEOUT, saved.outcome()).await {
                 // `NotStored` means that the session has ended, or that another node owns the
@@ -502,15 +502,21 @@ impl DurableQueues for ApplicationQueues {
         queue: &QueueKey,
         incarnation: u64,
         seqs: &[u64],
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         if !queue.is_application() {
-            return self.0.other_queues.mark_received(queue, incarnation, seqs, sink, ticket);
+            return self.0.other_queues.mark_received(
+                queue,
+                incarnation,
+                seqs,
+                callback,
+                append_id,
+            );
         }
         match self.0.log(queue, incarnation) {
-            Some(log) => log.mark_received(&self.0.context, seqs, (sink, ticket)),
-            None => refuse(&sink, ticket),
+            Some(log) => log.mark_received(&self.0.context, seqs, (callback, append_id)),
+            None => refuse(&callback, append_id),
         }
     }
 
@@ -519,15 +525,15 @@ impl DurableQueues for ApplicationQueues {
         queue: &QueueKey,
         incarnation: u64,
         range: PacketIdRange,
-        sink: Arc<dyn AppendSink>,
-        ticket: u64,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
     ) {
         if !queue.is_application() {
-            return self.0.other_queues.reserve_ids(queue, incarnation, range, sink, ticket);
+            return self.0.other_queues.reserve_ids(queue, incarnation, range, callback, append_id);
         }
         match self.0.log(queue, incarnation) {
-            Some(log) => log.reserve_ids(&self.0.context, range, (sink, ticket)),
-            None => refuse(&sink, ticket),
+            Some(log) => log.reserve_ids(&self.0.context, range, (callback, append_id)),
+            None => refuse(&callback, append_id),
         }
     }
 
@@ -584,8 +590,8 @@ impl DurableQueues for ApplicationQueues {
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let log = self.0.log(queue, incarnation);
         Box::pin(async move {
-            let (sink, mut saved) = pending_append();
-            log.ok_or(StorageError::Fenced)?.save(&self.0.context, Some((sink, 0)));
+            let (callback, mut saved) = pending_append();
+            log.ok_or(StorageError::Fenced)?.save(&self.0.context, Some((callback, 0)));
             match saved.outcome().await {
                 AppendOutcome::Stored(_) => Ok(()),
                 AppendOutcome::NotStored | AppendOutcome::InDoubt => Err(StorageError::Fenced),

@@ -9,16 +9,16 @@ use super::*;
 /// The frames that recovery must find in the log, and those that it must not find.
 #[derive(Default)]
 struct Model {
-    /// Durable frames by offset, with their tickets.
+    /// Durable frames by offset, with their append IDs.
     durable: BTreeMap<u64, u64>,
-    /// Tickets that must not be replayed: their frames were rejected or lost, or are below the
-    /// checkpoint.
+    /// IDs of the appends that must not be replayed: their frames were rejected or lost, or are
+    /// below the checkpoint.
     absent: BTreeSet<u64>,
-    /// The body length of each submitted frame, by ticket.
+    /// The body length of each submitted frame, by append ID.
     lens: BTreeMap<u64, usize>,
     /// The highest offset so far. New frames must be above it.
     used_up_to: u64,
-    next_ticket: u64,
+    next_append_id: u64,
     /// Frames below this offset may be removed.
     checkpoint: u64,
 }
@@ -27,7 +27,7 @@ impl Model {
     /// Records the outcomes that the log reported before the power failed.
     fn record_outcomes(&mut self, outcomes: &Outcomes, relaxed: &BTreeSet<u64>) {
         let mut last = self.used_up_to;
-        for (&ticket, &outcome) in outcomes.by_ticket.lock().iter() {
+        for (&append_id, &outcome) in outcomes.by_append_id.lock().iter() {
             match outcome {
                 AppendOutcome::Stored(position) => {
                     assert!(
@@ -35,12 +35,12 @@ impl Model {
                         "{position:?} was used before or is out of order"
                     );
                     last = position.offset;
-                    if !relaxed.contains(&ticket) {
-                        self.durable.insert(position.offset, ticket);
+                    if !relaxed.contains(&append_id) {
+                        self.durable.insert(position.offset, append_id);
                     }
                 }
                 AppendOutcome::NotStored => {
-                    self.absent.insert(ticket);
+                    self.absent.insert(append_id);
                 }
                 AppendOutcome::InDoubt => {}
             }
@@ -61,20 +61,21 @@ impl Model {
         let mut found = BTreeMap::new();
         let mut last = (0, None);
         for entry in replayed {
-            let ticket = ticket_of(&entry.2);
+            let append_id = append_id_of(&entry.2);
             assert!(entry.0 > last.0, "offsets increase");
-            assert!(Some(ticket) > last.1, "ticket {ticket} after {:?}", last.1);
-            last = (entry.0, Some(ticket));
-            assert!(!self.absent.contains(&ticket), "ticket {ticket} must not be in the log");
-            let len = *self.lens.get(&ticket).expect("the frame was submitted");
-            assert_same(entry, ticket, entry.0, len);
-            found.insert(entry.0, ticket);
+            assert!(Some(append_id) > last.1, "append {append_id} after {:?}", last.1);
+            last = (entry.0, Some(append_id));
+            assert!(!self.absent.contains(&append_id), "append {append_id} must not be in the log");
+            let len = *self.lens.get(&append_id).expect("the frame was submitted");
+            assert_same(entry, append_id, entry.0, len);
+            found.insert(entry.0, append_id);
         }
-        for (offset, ticket) in &self.durable {
-            assert_eq!(found.get(offset), Some(ticket), "the durable frame at {offset} is lost");
+        for (offset, append_id) in &self.durable {
+            assert_eq!(found.get(offset), Some(append_id), "the durable frame at {offset} is lost");
         }
-        let found_tickets: BTreeSet<u64> = found.values().copied().collect();
-        self.absent.extend((0..self.next_ticket).filter(|ticket| !found_tickets.contains(ticket)));
+        let found_ids: BTreeSet<u64> = found.values().copied().collect();
+        self.absent
+            .extend((0..self.next_append_id).filter(|append_id| !found_ids.contains(append_id)));
         self.used_up_to = self.used_up_to.max(last.0);
         self.durable = found;
     }
@@ -120,17 +121,17 @@ impl Scenario {
         let image = loop {
             for _ in 0..self.pick(6) {
                 let len = [0, 30, 500, 5000][self.pick(4) as usize] + self.pick(300) as usize;
-                let ticket = self.model.next_ticket;
-                self.model.next_ticket += 1;
-                self.model.lens.insert(ticket, len);
+                let append_id = self.model.next_append_id;
+                self.model.next_append_id += 1;
+                self.model.lens.insert(append_id, len);
                 let durability = match self.pick(3) {
                     0 => Durability::Relaxed,
                     _ => Durability::Durable,
                 };
                 if durability == Durability::Relaxed {
-                    relaxed.insert(ticket);
+                    relaxed.insert(append_id);
                 }
-                submit(&wal, &outcomes, ticket, len, durability);
+                submit(&wal, &outcomes, append_id, len, durability);
             }
             if self.faults {
                 self.inject_fault(disk);

@@ -12,25 +12,25 @@ async fn started(disk: &SimDisk) -> (Wal, Arc<Outcomes>) {
     (wal, Outcomes::traced(disk))
 }
 
-fn tickets(replayed: &Replayed) -> Vec<u64> {
-    replayed.iter().map(|entry| ticket_of(&entry.2)).collect()
+fn append_ids(replayed: &Replayed) -> Vec<u64> {
+    replayed.iter().map(|entry| append_id_of(&entry.2)).collect()
 }
 
 /// IN-2: a rejected frame is not stored. The log continues in a new segment.
 #[tokio::test(start_paused = true)]
 async fn the_log_recovers_from_a_failed_write() {
     let disk = SimDisk::new(1);
-    let (wal, sink) = started(&disk).await;
-    store(&wal, &sink, 0..2, 100).await;
+    let (wal, callback) = started(&disk).await;
+    store(&wal, &callback, 0..2, 100).await;
     disk.fail_writes(1);
-    store(&wal, &sink, 2..4, 100).await;
-    assert_eq!(sink.get(2), Some(AppendOutcome::NotStored));
-    assert_eq!(sink.get(3), Some(AppendOutcome::NotStored));
-    store(&wal, &sink, 4..5, 100).await;
-    assert!(sink.offset(4) >= wal.segments()[1].base, "written to another segment");
+    store(&wal, &callback, 2..4, 100).await;
+    assert_eq!(callback.get(2), Some(AppendOutcome::NotStored));
+    assert_eq!(callback.get(3), Some(AppendOutcome::NotStored));
+    store(&wal, &callback, 4..5, 100).await;
+    assert!(callback.offset(4) >= wal.segments()[1].base, "written to another segment");
     assert_eq!(wal.problem(), None);
     for image in [disk.crash(), disk.crash(), disk.crash()] {
-        assert_eq!(tickets(&open(&image).1), [0, 1, 4]);
+        assert_eq!(append_ids(&open(&image).1), [0, 1, 4]);
     }
 }
 
@@ -38,79 +38,83 @@ async fn the_log_recovers_from_a_failed_write() {
 #[tokio::test(start_paused = true)]
 async fn a_partial_write_is_in_doubt_and_then_removed() {
     let disk = SimDisk::new(1);
-    let (wal, sink) = started(&disk).await;
-    store(&wal, &sink, 0..1, 100).await;
+    let (wal, callback) = started(&disk).await;
+    store(&wal, &callback, 0..1, 100).await;
     disk.fail_write_after(200);
-    store(&wal, &sink, 1..4, 100).await;
-    assert!((1..4).all(|ticket| sink.get(ticket) == Some(AppendOutcome::InDoubt)));
-    store(&wal, &sink, 4..5, 100).await;
-    assert_eq!(tickets(&open(&disk).1), [0, 4], "the next write removes the frames in doubt");
+    store(&wal, &callback, 1..4, 100).await;
+    assert!((1..4).all(|append_id| callback.get(append_id) == Some(AppendOutcome::InDoubt)));
+    store(&wal, &callback, 4..5, 100).await;
+    assert_eq!(append_ids(&open(&disk).1), [0, 4], "the next write removes the frames in doubt");
 }
 
 /// A failed sync may have stored some of the data, and is never retried (docs/decisions/021).
 #[tokio::test(start_paused = true)]
 async fn after_a_failed_sync_the_segment_is_abandoned() {
     let disk = SimDisk::new(1);
-    let (wal, sink) = started(&disk).await;
-    store(&wal, &sink, 0..2, 100).await;
+    let (wal, callback) = started(&disk).await;
+    store(&wal, &callback, 0..2, 100).await;
     disk.fail_syncs(1);
-    store(&wal, &sink, 2..4, 100).await;
-    assert_eq!(sink.get(2), Some(AppendOutcome::InDoubt));
+    store(&wal, &callback, 2..4, 100).await;
+    assert_eq!(callback.get(2), Some(AppendOutcome::InDoubt));
     assert_eq!(wal.problem(), None, "the first write to a new segment succeeded");
-    store(&wal, &sink, 4..6, 100).await;
-    assert!(sink.offset(4) >= wal.segments()[1].base);
+    store(&wal, &callback, 4..6, 100).await;
+    assert!(callback.offset(4) >= wal.segments()[1].base);
     for round in 0..20 {
-        assert_eq!(tickets(&open(&disk.crash()).1), [0, 1, 4, 5], "crash {round}");
+        assert_eq!(append_ids(&open(&disk.crash()).1), [0, 1, 4, 5], "crash {round}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_log_recovers_from_failed_syncs_without_traffic() {
     let disk = SimDisk::new(1);
-    let (wal, sink) = started(&disk).await;
+    let (wal, callback) = started(&disk).await;
     disk.fail_syncs(5);
-    store(&wal, &sink, 0..1, 100).await;
-    store(&wal, &sink, 1..2, 100).await;
-    assert_eq!(sink.get(1), Some(AppendOutcome::NotStored), "the new segment cannot be used yet");
+    store(&wal, &callback, 0..1, 100).await;
+    store(&wal, &callback, 1..2, 100).await;
+    assert_eq!(
+        callback.get(1),
+        Some(AppendOutcome::NotStored),
+        "the new segment cannot be used yet"
+    );
     assert!(wal.problem().is_some_and(|text| text.contains("simulated sync error")));
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(wal.problem(), None);
-    store(&wal, &sink, 2..3, 100).await;
-    assert_eq!(tickets(&open(&disk.crash()).1).last(), Some(&2));
+    store(&wal, &callback, 2..3, 100).await;
+    assert_eq!(append_ids(&open(&disk.crash()).1).last(), Some(&2));
 }
 
 /// A full disk is reported. When there is space again, the log continues without a restart.
 #[tokio::test(start_paused = true)]
 async fn the_log_recovers_from_a_full_disk() {
     let disk = SimDisk::new(1);
-    let (wal, sink) = started(&disk).await;
-    store(&wal, &sink, 0..5, 1000).await;
+    let (wal, callback) = started(&disk).await;
+    store(&wal, &callback, 0..5, 1000).await;
     disk.limit(Some(4096 * 5));
-    store(&wal, &sink, 5..20, 1000).await;
-    assert_eq!(sink.get(19), Some(AppendOutcome::NotStored));
+    store(&wal, &callback, 5..20, 1000).await;
+    assert_eq!(callback.get(19), Some(AppendOutcome::NotStored));
     let problem = wal.problem().expect("a problem");
     assert!(problem.contains("the disk is full") && problem.contains("simulated disk"));
     let previous_end = wal.end();
     disk.limit(None);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(wal.problem(), None, "it recovers without new frames");
-    store(&wal, &sink, 20..21, 1000).await;
-    assert!(sink.offset(20) >= previous_end);
+    store(&wal, &callback, 20..21, 1000).await;
+    assert!(callback.offset(20) >= previous_end);
 }
 
 /// A damaged frame is an error if a later frame shows that it was durable.
 #[tokio::test(start_paused = true)]
 async fn damage_in_the_middle_is_reported_with_its_position() {
     let disk = SimDisk::new(1);
-    let (wal, sink) = started(&disk).await;
-    for ticket in 0..30 {
-        store(&wal, &sink, ticket..ticket + 1, 300).await;
+    let (wal, callback) = started(&disk).await;
+    for append_id in 0..30 {
+        store(&wal, &callback, append_id..append_id + 1, 300).await;
     }
     let segments = wal.segments();
     assert!(segments.len() > 2);
     // Damage the headers and bodies of frames, in the first and in the last segment.
-    for (ticket, byte) in [(0, 0), (3, 50), (5, 9), (28, 100)] {
-        let offset = sink.offset(ticket);
+    for (append_id, byte) in [(0, 0), (3, 50), (5, 9), (28, 100)] {
+        let offset = callback.offset(append_id);
         let segment = segments.iter().rfind(|segment| segment.base <= offset).expect("a segment");
         let (name, at) = (format::file_name(segment.base), offset - segment.base + 4096);
         let image = disk.crash();
@@ -119,17 +123,17 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
             Err(StorageError::Damaged(text)) => {
                 assert!(text.contains(&format!("{name} at byte {at} ")), "{text}");
             }
-            other => panic!("ticket {ticket}: {:?}", other.map(|opened| tickets(&opened.1))),
+            other => panic!("append {append_id}: {:?}", other.map(|opened| append_ids(&opened.1))),
         }
         // A replay that starts after the damage fails only if it starts in the damaged segment.
-        let after_damage = sink.offset(29);
+        let after_damage = callback.offset(29);
         let opened = open_at(&image.disk(), small(), after_damage);
         assert_eq!(opened.is_ok(), segment.base < segments[segments.len() - 1].base);
     }
     // Nothing shows that the last frame was durable, so it is discarded as a torn write.
     let image = disk.crash();
     let last = &segments[segments.len() - 1];
-    let at = sink.offset(29) - last.base + 4096;
+    let at = callback.offset(29) - last.base + 4096;
     image.damage(&format::file_name(last.base), at as usize + 40);
     assert_eq!(open(&image).1.len(), 29);
     // After a clean shutdown, the closing frame proves that the last frame was durable.
@@ -141,8 +145,8 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
 #[tokio::test(start_paused = true)]
 async fn a_missing_segment_is_an_error_if_it_is_needed() {
     let disk = SimDisk::new(1);
-    let (wal, sink) = started(&disk).await;
-    store(&wal, &sink, 0..40, 300).await;
+    let (wal, callback) = started(&disk).await;
+    store(&wal, &callback, 0..40, 300).await;
     let segments = wal.segments();
     assert!(segments.len() > 3);
     let assert_missing = |image: &SimDisk, from: u64| match open_at(&image.disk(), small(), from) {
@@ -162,7 +166,7 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
     for segment in &segments {
         image.disk().remove(&format::file_name(segment.base)).expect("removes");
     }
-    assert_missing(&image, sink.offset(39));
+    assert_missing(&image, callback.offset(39));
     assert_missing(&SimDisk::new(2), 4096);
 }
 
@@ -170,8 +174,8 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
 #[tokio::test(start_paused = true)]
 async fn unsupported_versions_and_kinds_are_rejected() {
     let disk = SimDisk::new(1);
-    let (wal, sink) = started(&disk).await;
-    store(&wal, &sink, 0..1, 16).await;
+    let (wal, callback) = started(&disk).await;
+    store(&wal, &callback, 0..1, 16).await;
     let name = format::file_name(wal.first());
     let write = |disk: &SimDisk, bytes: &[u8], at: u64| {
         let file = disk.disk().open(&name).expect("opens");
@@ -179,7 +183,7 @@ async fn unsupported_versions_and_kinds_are_rejected() {
     };
     let open_error = |disk: &SimDisk| match open_at(&disk.disk(), small(), 0) {
         Err(StorageError::Damaged(text)) => text,
-        other => panic!("{:?}", other.map(|opened| tickets(&opened.1))),
+        other => panic!("{:?}", other.map(|opened| append_ids(&opened.1))),
     };
     let image = disk.crash();
     write(&image, &9_u32.to_le_bytes(), 8);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{AppendOutcome, AppendSink, Durability, Position, StorageError};
+use sluice_storage::{AppendCallback, AppendOutcome, Durability, Position, StorageError};
 use sluice_storage_io::Disk;
 use sluice_storage_testing::simulated::SimDisk;
 
@@ -21,10 +21,10 @@ use crate::Driver;
 /// Replayed frames: offset, kind, metadata, body.
 type Replayed = Vec<(u64, FrameKind, Bytes, Bytes)>;
 
-/// Records the outcome of each ticket. A second outcome fails the test.
+/// Records the outcome of each append. A second outcome fails the test.
 #[derive(Default)]
 struct Outcomes {
-    by_ticket: Mutex<BTreeMap<u64, AppendOutcome>>,
+    by_append_id: Mutex<BTreeMap<u64, AppendOutcome>>,
     /// If set, each outcome is also recorded in this disk's trace of operations. Outcomes after a
     /// power failure are ignored.
     disk: Option<SimDisk>,
@@ -32,25 +32,25 @@ struct Outcomes {
 
 impl Outcomes {
     fn traced(disk: &SimDisk) -> Arc<Self> {
-        Arc::new(Self { by_ticket: Mutex::default(), disk: Some(disk.clone()) })
+        Arc::new(Self { by_append_id: Mutex::default(), disk: Some(disk.clone()) })
     }
 
-    fn get(&self, ticket: u64) -> Option<AppendOutcome> {
-        self.by_ticket.lock().get(&ticket).copied()
+    fn get(&self, append_id: u64) -> Option<AppendOutcome> {
+        self.by_append_id.lock().get(&append_id).copied()
     }
 
-    fn offset(&self, ticket: u64) -> u64 {
-        match self.get(ticket) {
+    fn offset(&self, append_id: u64) -> u64 {
+        match self.get(append_id) {
             Some(AppendOutcome::Stored(Position { offset, .. })) => offset,
-            other => panic!("the outcome of ticket {ticket} is {other:?}"),
+            other => panic!("the outcome of append {append_id} is {other:?}"),
         }
     }
 
     fn len(&self) -> usize {
-        self.by_ticket.lock().len()
+        self.by_append_id.lock().len()
     }
 
-    /// Waits until `count` tickets are settled. Use this only if the log runs on its own thread.
+    /// Waits until `count` appends have completed. Use this only if the log runs on its own thread.
     fn wait(&self, count: usize) {
         while self.len() < count {
             std::thread::sleep(Duration::from_millis(1));
@@ -58,16 +58,16 @@ impl Outcomes {
     }
 }
 
-impl AppendSink for Outcomes {
-    fn settled(&self, ticket: u64, outcome: AppendOutcome) {
+impl AppendCallback for Outcomes {
+    fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
         if let Some(disk) = &self.disk {
             if disk.crashed().is_some() {
                 return;
             }
-            disk.mark(ticket);
+            disk.mark(append_id);
         }
-        let before = self.by_ticket.lock().insert(ticket, outcome);
-        assert_eq!(before, None, "ticket {ticket} was settled twice");
+        let before = self.by_append_id.lock().insert(append_id, outcome);
+        assert_eq!(before, None, "append {append_id} completed twice");
     }
 }
 
@@ -92,8 +92,8 @@ fn small() -> WalConfig {
     WalConfig { segment_bytes: 4096, incarnation: Some(7), ..WalConfig::default() }
 }
 
-/// A frame with the ticket in its metadata, and a body that depends on it.
-fn frame(ticket: u64, body_len: usize) -> Frame {
+/// A frame with the append ID in its metadata, and a body that depends on it.
+fn frame(append_id: u64, body_len: usize) -> Frame {
     let kinds = [
         FrameKind::Publishes,
         FrameKind::Direct,
@@ -101,14 +101,14 @@ fn frame(ticket: u64, body_len: usize) -> Frame {
         FrameKind::Pubrec,
         FrameKind::PacketIdRange,
     ];
-    let kind = kinds[(ticket % 5) as usize];
-    let body: Vec<u8> = (0..body_len as u64).map(|at| (ticket * 31 + at * 7) as u8).collect();
-    let metadata = Bytes::copy_from_slice(&ticket.to_le_bytes());
+    let kind = kinds[(append_id % 5) as usize];
+    let body: Vec<u8> = (0..body_len as u64).map(|at| (append_id * 31 + at * 7) as u8).collect();
+    let metadata = Bytes::copy_from_slice(&append_id.to_le_bytes());
     Frame { kind, metadata, body: body.into(), decoded: None }
 }
 
-fn ticket_of(metadata: &[u8]) -> u64 {
-    u64::from_le_bytes(metadata.try_into().expect("the metadata contains a ticket"))
+fn append_id_of(metadata: &[u8]) -> u64 {
+    u64::from_le_bytes(metadata.try_into().expect("the metadata contains an append ID"))
 }
 
 fn open_at(
@@ -129,16 +129,27 @@ fn open(disk: &SimDisk) -> (Wal, Replayed) {
     open_at(&disk.disk(), small(), 0).expect("opens")
 }
 
-/// Submits durable frames and lets the log settle them.
-async fn store(wal: &Wal, sink: &Arc<Outcomes>, tickets: std::ops::Range<u64>, body_len: usize) {
-    for ticket in tickets {
-        submit(wal, sink, ticket, body_len, Durability::Durable);
+/// Submits durable frames and lets the log write them.
+async fn store(
+    wal: &Wal,
+    callback: &Arc<Outcomes>,
+    append_ids: std::ops::Range<u64>,
+    body_len: usize,
+) {
+    for append_id in append_ids {
+        submit(wal, callback, append_id, body_len, Durability::Durable);
     }
     run_until_idle().await;
 }
 
-fn submit(wal: &Wal, sink: &Arc<Outcomes>, ticket: u64, body_len: usize, durability: Durability) {
-    wal.submit(frame(ticket, body_len), durability, Arc::clone(sink) as _, ticket);
+fn submit(
+    wal: &Wal,
+    callback: &Arc<Outcomes>,
+    append_id: u64,
+    body_len: usize,
+    durability: Durability,
+) {
+    wal.submit(frame(append_id, body_len), durability, Arc::clone(callback) as _, append_id);
 }
 
 /// Lets the log's task run until it sleeps.
@@ -148,9 +159,9 @@ async fn run_until_idle() {
     }
 }
 
-fn assert_same(found: &(u64, FrameKind, Bytes, Bytes), ticket: u64, offset: u64, len: usize) {
-    let expected = frame(ticket, len);
-    assert_eq!(found.0, offset, "ticket {ticket}");
-    assert_eq!(ticket_of(&found.2), ticket);
-    assert_eq!((found.1, &found.3), (expected.kind, &expected.body), "ticket {ticket}");
+fn assert_same(found: &(u64, FrameKind, Bytes, Bytes), append_id: u64, offset: u64, len: usize) {
+    let expected = frame(append_id, len);
+    assert_eq!(found.0, offset, "append {append_id}");
+    assert_eq!(append_id_of(&found.2), append_id);
+    assert_eq!((found.1, &found.3), (expected.kind, &expected.body), "append {append_id}");
 }

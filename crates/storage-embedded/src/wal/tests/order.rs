@@ -7,17 +7,17 @@ use sluice_storage_testing::simulated::SimOp;
 use super::*;
 use crate::wal::SyncMode;
 
-/// INV-1: a durable frame is settled only after a sync.
+/// INV-1: the append of a durable frame completes only after a sync.
 #[tokio::test(start_paused = true)]
-async fn a_durable_frame_settles_after_its_sync() {
+async fn a_durable_append_completes_after_its_sync() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     run_until_idle().await;
     let before = disk.trace().len();
-    let sink = Outcomes::traced(&disk);
-    submit(&wal, &sink, 1, 100, Durability::Durable);
-    submit(&wal, &sink, 2, 100, Durability::Relaxed);
+    let callback = Outcomes::traced(&disk);
+    submit(&wal, &callback, 1, 100, Durability::Durable);
+    submit(&wal, &callback, 2, 100, Durability::Relaxed);
     run_until_idle().await;
     let trace = disk.trace().split_off(before);
     let marks = [SimOp::Sync, SimOp::Mark(1), SimOp::Mark(2)];
@@ -30,10 +30,10 @@ async fn a_group_of_relaxed_frames_is_not_synced() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    let (before, sink) = (disk.syncs(), Outcomes::traced(&disk));
-    submit(&wal, &sink, 1, 100, Durability::Relaxed);
+    let (before, callback) = (disk.syncs(), Outcomes::traced(&disk));
+    submit(&wal, &callback, 1, 100, Durability::Relaxed);
     run_until_idle().await;
-    assert_eq!((sink.len(), disk.syncs()), (1, before));
+    assert_eq!((callback.len(), disk.syncs()), (1, before));
     wal.stop();
     assert_eq!(disk.syncs(), before + 1, "a clean stop syncs relaxed frames");
 }
@@ -44,10 +44,10 @@ async fn without_syncs_a_process_restart_loses_nothing() {
     let config = WalConfig { sync: SyncMode::Never, ..small() };
     let (wal, _) = open_at(&disk.disk(), config.clone(), 0).expect("opens");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    let (before, sink) = (disk.syncs(), Outcomes::traced(&disk));
-    store(&wal, &sink, 0..20, 100).await;
-    assert_eq!((sink.len(), disk.syncs()), (20, before), "no sync within the first segment");
-    store(&wal, &sink, 20..60, 100).await;
+    let (before, callback) = (disk.syncs(), Outcomes::traced(&disk));
+    store(&wal, &callback, 0..20, 100).await;
+    assert_eq!((callback.len(), disk.syncs()), (20, before), "no sync within the first segment");
+    store(&wal, &callback, 20..60, 100).await;
     let (_wal, replayed) = open_at(&disk.disk(), config, 0).expect("opens");
     assert_eq!(replayed.len(), 60);
 }
@@ -58,25 +58,30 @@ async fn frames_are_read_and_replayed_from_any_offset() {
     let (wal, _) = open(&disk);
     let applied = Applied::default();
     wal.start(Box::new(applied.clone()), Driver::Task).expect("starts");
-    let sink = Outcomes::traced(&disk);
+    let callback = Outcomes::traced(&disk);
     // Includes frames that are empty, larger than one read, and larger than a segment.
     let lens = [10, 9000, 0, 300, 3900, 4100, 1000];
-    for ticket in 0..50 {
-        submit(&wal, &sink, ticket, lens[ticket as usize % 7], Durability::Durable);
-        if ticket % 3 == 0 {
+    for append_id in 0..50 {
+        submit(&wal, &callback, append_id, lens[append_id as usize % 7], Durability::Durable);
+        if append_id % 3 == 0 {
             run_until_idle().await;
         }
     }
     run_until_idle().await;
     assert!(wal.segments().len() > 10);
-    let offsets: Vec<u64> = (0..50).map(|ticket| sink.offset(ticket)).collect();
+    let offsets: Vec<u64> = (0..50).map(|append_id| callback.offset(append_id)).collect();
     assert!(offsets.is_sorted() && *offsets.last().expect("some") < wal.end());
     let applied_at: Vec<u64> = applied.frames.lock().iter().map(|(offset, _)| *offset).collect();
     assert_eq!((&applied_at, *applied.end.lock()), (&offsets, wal.end()));
     let read_all = |wal: &Wal| {
-        for (ticket, &offset) in offsets.iter().enumerate() {
+        for (append_id, &offset) in offsets.iter().enumerate() {
             let (kind, metadata, body) = wal.read(offset).expect("reads");
-            assert_same(&(offset, kind, metadata, body), ticket as u64, offset, lens[ticket % 7]);
+            assert_same(
+                &(offset, kind, metadata, body),
+                append_id as u64,
+                offset,
+                lens[append_id % 7],
+            );
             assert!(wal.read(offset + 8).is_err(), "no frame starts there");
         }
     };
@@ -84,7 +89,7 @@ async fn frames_are_read_and_replayed_from_any_offset() {
     let scan_all = |wal: &Wal| {
         let mut found = Vec::new();
         let end = wal.scan(0, wal.end(), &mut |offset, _, metadata, _| {
-            found.push((ticket_of(metadata), offset));
+            found.push((append_id_of(metadata), offset));
             Ok(true)
         });
         assert!(end.is_ok_and(|end| end >= wal.end()));
@@ -110,22 +115,22 @@ async fn only_unneeded_segments_are_removed() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    let sink = Outcomes::traced(&disk);
-    store(&wal, &sink, 0..60, 400).await;
-    assert_eq!(sink.len(), 60);
+    let callback = Outcomes::traced(&disk);
+    store(&wal, &callback, 0..60, 400).await;
+    assert_eq!(callback.len(), 60);
     let before = wal.segments();
     wal.remove_before(before[2].base - 8).expect("removes");
     assert_eq!(wal.segments(), before[1..], "the segment with that offset is kept");
-    wal.remove_before(sink.offset(59)).expect("removes");
+    wal.remove_before(callback.offset(59)).expect("removes");
     let left = wal.segments();
     assert!(left.len() <= 2 && left[0].base == wal.first(), "{left:?}");
-    assert!(wal.read(sink.offset(0)).is_err());
-    let found = wal.read(sink.offset(59));
-    assert_eq!(ticket_of(&found.expect("is kept").1), 59);
+    assert!(wal.read(callback.offset(0)).is_err());
+    let found = wal.read(callback.offset(59));
+    assert_eq!(append_id_of(&found.expect("is kept").1), 59);
     let (_again, replayed) =
-        open_at(&disk.crash().disk(), small(), sink.offset(59)).expect("opens");
+        open_at(&disk.crash().disk(), small(), callback.offset(59)).expect("opens");
     assert_eq!(replayed.len(), 1);
-    let too_early = open_at(&disk.crash().disk(), small(), sink.offset(3));
+    let too_early = open_at(&disk.crash().disk(), small(), callback.offset(3));
     assert!(matches!(too_early, Err(StorageError::Damaged(_))), "this frame was removed");
     wal.remove_before(u64::MAX).expect("removes");
     assert_eq!(wal.segments().len(), 1, "the current segment is kept");
@@ -136,8 +141,8 @@ async fn restarts_without_traffic_add_no_files() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    let sink = Outcomes::traced(&disk);
-    store(&wal, &sink, 0..3, 100).await;
+    let callback = Outcomes::traced(&disk);
+    store(&wal, &callback, 0..3, 100).await;
     drop(wal);
     let mut bases = Vec::new();
     for round in 0..10 {
@@ -155,23 +160,23 @@ async fn restarts_without_traffic_add_no_files() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stop_settles_submitted_frames_and_rejects_later_ones() {
+async fn stop_completes_submitted_appends_and_rejects_later_ones() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
-    let sink = Outcomes::traced(&disk);
-    submit(&wal, &sink, 1, 10, Durability::Durable);
-    assert_eq!(sink.len(), 0, "nothing is written before the log is started");
+    let callback = Outcomes::traced(&disk);
+    submit(&wal, &callback, 1, 10, Durability::Durable);
+    assert_eq!(callback.len(), 0, "nothing is written before the log is started");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
-    submit(&wal, &sink, 2, 10, Durability::Durable);
+    submit(&wal, &callback, 2, 10, Durability::Durable);
     wal.stop();
-    submit(&wal, &sink, 3, 10, Durability::Durable);
-    assert!(sink.offset(1) < sink.offset(2));
-    assert_eq!(sink.get(3), Some(AppendOutcome::NotStored));
+    submit(&wal, &callback, 3, 10, Durability::Durable);
+    assert!(callback.offset(1) < callback.offset(2));
+    assert_eq!(callback.get(3), Some(AppendOutcome::NotStored));
     let (wal, replayed) = open(&disk);
     assert_eq!(replayed.len(), 2);
-    submit(&wal, &sink, 4, 10, Durability::Durable);
+    submit(&wal, &callback, 4, 10, Durability::Durable);
     drop(wal);
-    assert_eq!(sink.get(4), Some(AppendOutcome::NotStored), "the log was never started");
+    assert_eq!(callback.get(4), Some(AppendOutcome::NotStored), "the log was never started");
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,47 +202,47 @@ impl Applier for PanickingApplier {
 
 /// The log's writer runs as a task, which ends early because it panics or its runtime is dropped.
 #[test]
-fn a_task_that_ends_early_settles_all_frames() {
+fn all_appends_complete_if_the_task_ends_early() {
     for panic in [false, true] {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().build().expect("a runtime");
         let disk = SimDisk::new(1);
         let (wal, _) = open(&disk);
-        let sink = Outcomes::traced(&disk);
+        let callback = Outcomes::traced(&disk);
         runtime.block_on(async {
             let panics = Arc::new(AtomicBool::new(panic));
             wal.start(Box::new(PanickingApplier(panics)), Driver::Task).expect("starts");
-            submit(&wal, &sink, 0, 10, Durability::Durable);
-            submit(&wal, &sink, 1, 10, Durability::Relaxed);
+            submit(&wal, &callback, 0, 10, Durability::Durable);
+            submit(&wal, &callback, 1, 10, Durability::Relaxed);
             run_until_idle().await;
         });
-        let outcome = sink.get(1).expect("settled");
+        let outcome = callback.get(1).expect("the append has completed");
         assert_eq!(outcome == AppendOutcome::InDoubt, panic);
-        submit(&wal, &sink, 2, 10, Durability::Durable);
+        submit(&wal, &callback, 2, 10, Durability::Durable);
         drop(runtime);
-        assert_eq!(sink.get(2), Some(AppendOutcome::NotStored));
+        assert_eq!(callback.get(2), Some(AppendOutcome::NotStored));
         wal.stop();
         assert_eq!(open(&disk).1.len(), 2, "the first two frames were written");
     }
 }
 
-/// All frames settle exactly once, even if the applier has a bug.
+/// All appends complete exactly once, even if the applier has a bug.
 #[test]
-fn a_panic_in_the_applier_settles_all_frames() {
+fn all_appends_complete_after_a_panic_in_the_applier() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     let panics = Arc::new(AtomicBool::new(false));
     let applier = Box::new(PanickingApplier(Arc::clone(&panics)));
     wal.start(applier, Driver::Thread).expect("starts");
-    let sink = Outcomes::traced(&disk);
-    submit(&wal, &sink, 0, 10, Durability::Durable);
-    sink.wait(1);
+    let callback = Outcomes::traced(&disk);
+    submit(&wal, &callback, 0, 10, Durability::Durable);
+    callback.wait(1);
     panics.store(true, Ordering::Relaxed);
-    for ticket in 1..100 {
-        submit(&wal, &sink, ticket, 10, Durability::Durable);
+    for append_id in 1..100 {
+        submit(&wal, &callback, append_id, 10, Durability::Durable);
     }
-    sink.wait(100);
-    assert_eq!(sink.get(1), Some(AppendOutcome::InDoubt));
+    callback.wait(100);
+    assert_eq!(callback.get(1), Some(AppendOutcome::InDoubt));
     wal.stop();
     assert!(wal.problem().is_some());
 }

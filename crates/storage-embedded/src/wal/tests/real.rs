@@ -21,18 +21,24 @@ fn frames_from_many_threads_are_totally_ordered() {
     let (wal, replayed) = open_real(&inner).expect("creates the folder");
     assert!(replayed.is_empty());
     wal.start(Box::new(Applied::default()), Driver::Thread).expect("starts");
-    let sink = Arc::new(Outcomes::default());
+    let callback = Arc::new(Outcomes::default());
     std::thread::scope(|scope| {
         for thread in 0..4_u64 {
-            let (wal, sink) = (wal.clone(), &sink);
+            let (wal, callback) = (wal.clone(), &callback);
             scope.spawn(move || {
-                for ticket in thread * 1000..thread * 1000 + 250 {
-                    submit(&wal, sink, ticket, (ticket * 37 % 6000) as usize, Durability::Durable);
+                for append_id in thread * 1000..thread * 1000 + 250 {
+                    submit(
+                        &wal,
+                        callback,
+                        append_id,
+                        (append_id * 37 % 6000) as usize,
+                        Durability::Durable,
+                    );
                 }
             });
         }
     });
-    sink.wait(1000);
+    callback.wait(1000);
     assert!(wal.segments().len() > 20, "the frames fill many segments");
     let incarnation = wal.incarnation();
     drop(wal);
@@ -40,17 +46,17 @@ fn frames_from_many_threads_are_totally_ordered() {
     assert_eq!((replayed.len(), wal.incarnation()), (1000, incarnation));
     let mut last = [None; 4];
     for entry in &replayed {
-        let ticket = ticket_of(&entry.2);
-        let previous = &mut last[ticket as usize / 1000];
-        assert!(Some(ticket) > *previous, "the frames of each thread are in order");
-        *previous = Some(ticket);
-        assert_same(entry, ticket, sink.offset(ticket), (ticket * 37 % 6000) as usize);
+        let append_id = append_id_of(&entry.2);
+        let previous = &mut last[append_id as usize / 1000];
+        assert!(Some(append_id) > *previous, "the frames of each thread are in order");
+        *previous = Some(append_id);
+        assert_same(entry, append_id, callback.offset(append_id), (append_id * 37 % 6000) as usize);
         let (kind, metadata, body) = wal.read(entry.0).expect("reads");
         assert_same(
             &(entry.0, kind, metadata, body),
-            ticket,
+            append_id,
             entry.0,
-            (ticket * 37 % 6000) as usize,
+            (append_id * 37 % 6000) as usize,
         );
     }
     wal.remove_before(wal.end()).expect("removes");
@@ -116,13 +122,13 @@ fn smaller_frames_are_written_when_a_large_one_does_not_fit() {
     let disk = RealDisk::open_limited(folder.path(), 100_000).expect("opens");
     let (wal, _) = open_at(&disk, config(), 0).expect("opens");
     wal.start(Box::new(Applied::default()), Driver::Thread).expect("starts");
-    let sink = Arc::new(Outcomes::default());
-    submit(&wal, &sink, 0, 1000, Durability::Durable);
-    submit(&wal, &sink, 1, 200_000, Durability::Durable);
-    submit(&wal, &sink, 2, 1000, Durability::Durable);
-    sink.wait(3);
-    assert_eq!(sink.get(1), Some(AppendOutcome::NotStored));
-    assert!(sink.offset(0) < sink.offset(2));
+    let callback = Arc::new(Outcomes::default());
+    submit(&wal, &callback, 0, 1000, Durability::Durable);
+    submit(&wal, &callback, 1, 200_000, Durability::Durable);
+    submit(&wal, &callback, 2, 1000, Durability::Durable);
+    callback.wait(3);
+    assert_eq!(callback.get(1), Some(AppendOutcome::NotStored));
+    assert!(callback.offset(0) < callback.offset(2));
     while wal.problem().is_some() {
         std::thread::sleep(Duration::from_millis(1));
     }

@@ -1,14 +1,14 @@
 //! Reports the outcomes of a group of appends, on several threads if the group is large
 //! (docs/decisions/027).
 //!
-//! To settle a publisher's append, its sink writes PUBACK to the socket. With many publishers,
+//! The callback of a publisher's append writes PUBACK to the socket. With many publishers,
 //! these writes take far longer than the sync that they share.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex};
-use sluice_storage::{AppendOutcome, AppendSink};
+use sluice_storage::{AppendCallback, AppendOutcome};
 use sluice_telemetry::task;
 use tokio::runtime::Handle;
 
@@ -17,73 +17,73 @@ const APPENDS_PER_JOB: usize = 16;
 /// With fewer jobs than this, waking another thread is not worth the cost.
 const JOBS_MIN: usize = 4;
 
-/// The outcome of an append, and the sink that waits for it.
-pub(super) struct Settlement {
-    pub(super) sink: Arc<dyn AppendSink>,
-    pub(super) ticket: u64,
+/// The outcome of an append, and the callback that waits for it.
+pub(super) struct Completion {
+    pub(super) callback: Arc<dyn AppendCallback>,
+    pub(super) append_id: u64,
     pub(super) outcome: AppendOutcome,
 }
 
-impl Settlement {
-    pub(super) fn settle(&self) {
-        self.sink.settled(self.ticket, self.outcome);
+impl Completion {
+    pub(super) fn run_callback(&self) {
+        self.callback.on_complete(self.append_id, self.outcome);
     }
 
-    /// Assigns the append to one of `jobs` jobs. All appends of a sink go to the same job, so they
-    /// keep their order. Addresses are aligned, so they must be hashed to spread evenly.
+    /// Assigns the append to one of `jobs` jobs. All appends of a callback go to the same job, so
+    /// they keep their order. Addresses are aligned, so they must be hashed to spread evenly.
     fn job_index(&self, jobs: usize) -> usize {
-        let address = Arc::as_ptr(&self.sink).addr();
+        let address = Arc::as_ptr(&self.callback).addr();
         ahash::RandomState::with_seeds(0, 0, 0, 0).hash_one(address) as usize % jobs
     }
 }
 
-/// Settles the appends in order. If a sink panics, the others still get their outcomes.
-fn settle_each(settlements: &[Settlement]) {
-    for settlement in settlements {
+/// Runs the callbacks in order. If one panics, the others still get their outcomes.
+fn run_each(completions: &[Completion]) {
+    for completion in completions {
         // The panic hook has already reported the panic.
-        drop(catch_unwind(AssertUnwindSafe(|| settlement.settle())));
+        drop(catch_unwind(AssertUnwindSafe(|| completion.run_callback())));
     }
 }
 
-/// Without a runtime, this settles all appends on the calling thread.
+/// Without a runtime, this runs all callbacks on the calling thread.
 #[derive(Default)]
-pub(super) struct Settler {
+pub(super) struct CompletionRunner {
     /// The runtime whose worker threads help.
     runtime: Option<Handle>,
 }
 
-impl Settler {
+impl CompletionRunner {
     /// Lets the worker threads of the current Tokio runtime help, if there is one.
     pub(super) fn with_current_runtime() -> Self {
         let runtime = Handle::try_current().ok();
         Self { runtime: runtime.filter(|runtime| runtime.metrics().num_workers() > 1) }
     }
 
-    /// Calls all sinks, and waits until they have returned. A sink that does not allow
-    /// [parallel calls](AppendSink::may_settle_in_parallel) is called after all earlier appends have
-    /// settled, and before all later ones.
-    pub(super) fn settle(&self, settlements: impl Iterator<Item = Settlement>) {
+    /// Runs all callbacks, and waits until they have returned. A callback that does not allow
+    /// [parallel calls](AppendCallback::may_run_in_parallel) runs after all earlier appends have
+    /// completed, and before all later ones.
+    pub(super) fn run(&self, completions: impl Iterator<Item = Completion>) {
         let mut parallel = Vec::new();
-        for settlement in settlements {
-            if settlement.sink.may_settle_in_parallel() {
-                parallel.push(settlement);
+        for completion in completions {
+            if completion.callback.may_run_in_parallel() {
+                parallel.push(completion);
             } else {
-                self.settle_in_parallel(std::mem::take(&mut parallel));
-                settlement.settle();
+                self.run_in_parallel(std::mem::take(&mut parallel));
+                completion.run_callback();
             }
         }
-        self.settle_in_parallel(parallel);
+        self.run_in_parallel(parallel);
     }
 
     /// Splits the appends into jobs, if there are enough of them. The caller works through the jobs
     /// itself, and other threads join in as they become free. So it never waits for a thread that
     /// is busy with something else.
-    fn settle_in_parallel(&self, settlements: Vec<Settlement>) {
-        let job_count = settlements.len() / APPENDS_PER_JOB;
+    fn run_in_parallel(&self, completions: Vec<Completion>) {
+        let job_count = completions.len() / APPENDS_PER_JOB;
         let Some(runtime) = self.runtime.as_ref().filter(|_| job_count >= JOBS_MIN) else {
-            return settle_each(&settlements);
+            return run_each(&completions);
         };
-        let jobs = Arc::new(Jobs::new(settlements, job_count));
+        let jobs = Arc::new(Jobs::new(completions, job_count));
         // The calling thread is not a worker thread, but it occupies one of the processors.
         let helpers = runtime.metrics().num_workers().min(job_count) - 1;
         for _ in 0..helpers {
@@ -101,17 +101,17 @@ impl Settler {
 }
 
 struct Jobs {
-    waiting: Mutex<Vec<Vec<Settlement>>>,
+    waiting: Mutex<Vec<Vec<Completion>>>,
     /// The number of jobs that are waiting or running.
     unfinished: Mutex<usize>,
     all_finished: Condvar,
 }
 
 impl Jobs {
-    fn new(settlements: Vec<Settlement>, count: usize) -> Self {
+    fn new(completions: Vec<Completion>, count: usize) -> Self {
         let mut jobs: Vec<_> = (0..count).map(|_| Vec::with_capacity(APPENDS_PER_JOB)).collect();
-        for settlement in settlements {
-            jobs[settlement.job_index(count)].push(settlement);
+        for completion in completions {
+            jobs[completion.job_index(count)].push(completion);
         }
         Self {
             waiting: Mutex::new(jobs),
@@ -123,9 +123,9 @@ impl Jobs {
     /// Runs a job. Returns `false` if none is waiting.
     fn run_next(&self) -> bool {
         let Some(job) = self.waiting.lock().pop() else { return false };
-        settle_each(&job);
-        // Count the job before its sinks are dropped. A sink can hold the last handle of the log,
-        // and dropping that handle waits for the log thread.
+        run_each(&job);
+        // Count the job before its callbacks are dropped. A callback can hold the last handle of
+        // the log, and dropping that handle waits for the log thread.
         let mut unfinished = self.unfinished.lock();
         *unfinished -= 1;
         if *unfinished == 0 {
@@ -150,15 +150,15 @@ mod tests {
 
     use super::*;
 
-    /// A sink that calls a function with each ticket, and allows parallel calls.
+    /// A callback that calls a function with each append ID, and allows parallel calls.
     struct Publisher<F>(F);
 
-    impl<F: Fn(u64) + Send + Sync> AppendSink for Publisher<F> {
-        fn settled(&self, ticket: u64, _outcome: AppendOutcome) {
-            self.0(ticket);
+    impl<F: Fn(u64) + Send + Sync> AppendCallback for Publisher<F> {
+        fn on_complete(&self, append_id: u64, _outcome: AppendOutcome) {
+            self.0(append_id);
         }
 
-        fn may_settle_in_parallel(&self) -> bool {
+        fn may_run_in_parallel(&self) -> bool {
             true
         }
     }
@@ -166,25 +166,25 @@ mod tests {
     /// Like [`Publisher`], without parallel calls.
     struct Claim<F>(F);
 
-    impl<F: Fn(u64) + Send + Sync> AppendSink for Claim<F> {
-        fn settled(&self, ticket: u64, _outcome: AppendOutcome) {
-            self.0(ticket);
+    impl<F: Fn(u64) + Send + Sync> AppendCallback for Claim<F> {
+        fn on_complete(&self, append_id: u64, _outcome: AppendOutcome) {
+            self.0(append_id);
         }
     }
 
-    fn settler(workers: usize) -> (Runtime, Settler) {
+    fn start_runner(workers: usize) -> (Runtime, CompletionRunner) {
         let runtime = Builder::new_multi_thread().worker_threads(workers).build().unwrap();
-        let settler = runtime.block_on(async { Settler::with_current_runtime() });
-        (runtime, settler)
+        let runner = runtime.block_on(async { CompletionRunner::with_current_runtime() });
+        (runtime, runner)
     }
 
-    fn settlement(sink: Arc<dyn AppendSink>, ticket: u64) -> Settlement {
-        Settlement { sink, ticket, outcome: AppendOutcome::NotStored }
+    fn completion(callback: Arc<dyn AppendCallback>, append_id: u64) -> Completion {
+        Completion { callback, append_id, outcome: AppendOutcome::NotStored }
     }
 
     #[test]
-    fn several_threads_settle_a_large_group() {
-        let (_runtime, settler) = settler(4);
+    fn several_threads_run_the_callbacks_of_a_large_group() {
+        let (_runtime, runner) = start_runner(4);
         let threads = Arc::new(Mutex::new(HashSet::new()));
         let deadline = Instant::now() + Duration::from_secs(60);
         let wait_for_others = |threads: Arc<Mutex<HashSet<_>>>| {
@@ -195,57 +195,60 @@ mod tests {
                 }
             }
         };
-        let sink = || Arc::new(Publisher(wait_for_others(Arc::clone(&threads))));
-        settler.settle((0..1000).map(|ticket| settlement(sink(), ticket)));
+        let callback = || Arc::new(Publisher(wait_for_others(Arc::clone(&threads))));
+        runner.run((0..1000).map(|append_id| completion(callback(), append_id)));
         assert!(threads.lock().len() >= 4 && Instant::now() < deadline, "4 threads ran at once");
     }
 
     /// INV-3. A claim relies on the earlier appends of the client's older connection having
-    /// settled.
+    /// completed.
     #[test]
-    fn appends_keep_their_order_within_a_sink_and_around_a_claim() {
-        let (_runtime, settler) = settler(4);
-        let settled = Arc::new(Mutex::new(Vec::new()));
+    fn appends_keep_their_order_per_callback_and_around_a_claim() {
+        let (_runtime, runner) = start_runner(4);
+        let completed = Arc::new(Mutex::new(Vec::new()));
         let record = {
-            let settled = Arc::clone(&settled);
-            move |ticket| {
+            let completed = Arc::clone(&completed);
+            move |append_id| {
                 std::thread::sleep(Duration::from_micros(10));
-                settled.lock().push(ticket);
+                completed.lock().push(append_id);
             }
         };
         let publishers: Vec<_> = (0..100).map(|_| Arc::new(Publisher(record.clone()))).collect();
         let claim = Arc::new(Claim(record));
-        settler.settle((0..1000).map(|ticket| match ticket {
-            500 => settlement(Arc::<Claim<_>>::clone(&claim), ticket),
-            _ => settlement(Arc::<Publisher<_>>::clone(&publishers[ticket as usize % 100]), ticket),
+        runner.run((0..1000).map(|append_id| match append_id {
+            500 => completion(Arc::<Claim<_>>::clone(&claim), append_id),
+            _ => completion(
+                Arc::<Publisher<_>>::clone(&publishers[append_id as usize % 100]),
+                append_id,
+            ),
         }));
 
-        let settled = settled.lock();
-        assert_eq!((settled.len(), settled[500]), (1000, 500));
-        assert!(settled[..500].iter().all(|ticket| *ticket < 500));
+        let completed = completed.lock();
+        assert_eq!((completed.len(), completed[500]), (1000, 500));
+        assert!(completed[..500].iter().all(|append_id| *append_id < 500));
         for publisher in 0..100 {
-            assert!(settled.iter().filter(|ticket| *ticket % 100 == publisher).is_sorted());
+            assert!(completed.iter().filter(|append_id| *append_id % 100 == publisher).is_sorted());
         }
     }
 
     #[test]
-    fn a_sink_that_panics_does_not_affect_the_others() {
-        let (_runtime, settler) = settler(4);
+    fn a_callback_that_panics_does_not_affect_the_others() {
+        let (_runtime, runner) = start_runner(4);
         for appends in [10, 1000] {
-            let (sender, settled) = mpsc::sync_channel(1000);
-            let record = move |ticket| {
-                assert!(ticket != 3, "on purpose");
-                sender.send(ticket).unwrap();
+            let (sender, completed) = mpsc::sync_channel(1000);
+            let record = move |append_id| {
+                assert!(append_id != 3, "on purpose");
+                sender.send(append_id).unwrap();
             };
-            let sink = || Arc::new(Publisher(record.clone()));
-            settler.settle((0..appends).map(|ticket| settlement(sink(), ticket)));
-            assert_eq!(settled.try_iter().count() as u64, appends - 1);
+            let callback = || Arc::new(Publisher(record.clone()));
+            runner.run((0..appends).map(|append_id| completion(callback(), append_id)));
+            assert_eq!(completed.try_iter().count() as u64, appends - 1);
         }
     }
 
     #[test]
     fn the_log_does_not_wait_for_busy_workers() {
-        let (runtime, settler) = settler(2);
+        let (runtime, runner) = start_runner(2);
         let (started, has_started) = mpsc::sync_channel(1);
         let block_worker = |_| {
             let (release, is_released) = mpsc::sync_channel::<()>(1);
@@ -258,9 +261,9 @@ mod tests {
             release
         };
         let _releases: Vec<_> = (0..2).map(block_worker).collect();
-        let (sender, settled) = mpsc::sync_channel(1000);
-        let record = move |ticket| sender.send(ticket).unwrap();
-        settler.settle((0..1000).map(|n| settlement(Arc::new(Publisher(record.clone())), n)));
-        assert_eq!(settled.try_iter().count(), 1000);
+        let (sender, completed) = mpsc::sync_channel(1000);
+        let record = move |append_id| sender.send(append_id).unwrap();
+        runner.run((0..1000).map(|n| completion(Arc::new(Publisher(record.clone())), n)));
+        assert_eq!(completed.try_iter().count(), 1000);
     }
 }
