@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use criterion::Criterion;
 use sluice_allocator as _;
-use sluice_delivery::{SlotView, Slots};
+use sluice_delivery::{SessionHandles, SessionSnapshot};
 use sluice_limits::quota::{Purpose, Quota, QuotaSettings};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_mqtt::codec::{self, Packet, Peer, Publish};
@@ -42,14 +42,18 @@ fn limits(runtime: &tokio::runtime::Runtime) -> RateLimits {
 
 /// Creates `sessions` persistent sessions that subscribe to `filter`.
 fn subscribed(sessions: usize, filter: &str) -> Subscriptions {
-    let slots = Arc::new(Slots::default());
-    let subscriptions = Subscriptions::new(Arc::clone(&slots));
+    let session_handles = Arc::new(SessionHandles::default());
+    let subscriptions = Subscriptions::new(Arc::clone(&session_handles));
     let filter = TopicFilter::new(filter).expect("a valid filter");
     for n in 0..sessions {
         let client_id = ClientId::new(&format!("s{n}"));
-        let view =
-            SlotView { incarnation: 1, persistent: true, outbox: None, ..SlotView::default() };
-        slots.ensure(&client_id).set(view);
+        let view = SessionSnapshot {
+            incarnation: 1,
+            persistent: true,
+            outbox: None,
+            ..SessionSnapshot::default()
+        };
+        session_handles.ensure(&client_id).set(view);
         let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
         let value = SubscriptionRow { options, incarnation: 1, since: Some(0) }.encode();
         let key = SubscriptionRow::key(&client_id, &filter);

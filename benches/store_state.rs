@@ -178,7 +178,12 @@ fn consumer(criterion: &mut Criterion) {
                 for _ in 0..BATCHES {
                     append_id += 1;
                     let callback = Arc::<AppendOutcomes>::clone(&outcomes);
-                    stores.log.append(Arc::clone(&batch), Durability::Relaxed, callback, append_id);
+                    stores.log.append(
+                        Arc::clone(&batch),
+                        Durability::Unsynced,
+                        callback,
+                        append_id,
+                    );
                 }
                 let mut got = 0;
                 while got < BATCHES + 1 {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::Slots;
+use sluice_delivery::SessionHandles;
 use sluice_limits::{QUEUE_REFILL_LIMIT, WILL_GRACE_MS};
 use sluice_routing::{
     ClusterRouting, Dispatcher, Eligible, GroupBacklogs, GroupRedelivery, Progress, RateLimits,
@@ -38,7 +38,7 @@ pub struct Node {
     sessions: Sessions,
     integrations: Arc<Integrations>,
     security: Arc<Security>,
-    slots: Arc<Slots>,
+    session_handles: Arc<SessionHandles>,
     limits: Arc<RateLimits>,
     backlogs: Arc<GroupBacklogs>,
     tasks: Vec<JoinHandle<()>>,
@@ -88,8 +88,8 @@ impl Node {
     }
 
     /// The sessions, as the dispatcher sees them.
-    pub fn slots(&self) -> &Arc<Slots> {
-        &self.slots
+    pub fn session_handles(&self) -> &Arc<SessionHandles> {
+        &self.session_handles
     }
 
     pub fn backlogs(&self) -> &Arc<GroupBacklogs> {
@@ -139,7 +139,7 @@ impl LoadedNode {
             consumer,
             ..
         } = self;
-        let slots = Arc::clone(&dispatcher.slots);
+        let session_handles = Arc::clone(&dispatcher.session_handles);
         let progress = Arc::clone(&dispatcher.progress);
         let backlogs = Arc::clone(&dispatcher.backlogs);
         let limits = Arc::clone(&dispatcher.limits);
@@ -153,7 +153,7 @@ impl LoadedNode {
         sessions.restore_qos2_exchanges().await;
         tasks.extend(sessions.start());
         tasks.extend(security.start());
-        Node { sessions, integrations, security, slots, limits, backlogs, tasks }
+        Node { sessions, integrations, security, session_handles, limits, backlogs, tasks }
     }
 }
 
@@ -162,17 +162,18 @@ fn dispatcher(
     stores: &Stores,
     committed: &Committed,
 ) -> Result<Dispatcher, BoxError> {
-    let slots = Arc::new(Slots::default());
+    let session_handles = Arc::new(SessionHandles::default());
     let routing = &config.routing;
     let log_end = stores.log.end(0).offset;
     let (dedup, backlogs) = GroupBacklogs::decode(committed, log_end)?;
     let shared =
         SharedSubscriptions::new(routing.shared_policy, routing.shared_skip_non_writable_apps);
-    let subscriptions = Subscriptions::new(Arc::clone(&slots)).with_shared(Arc::new(shared));
+    let subscriptions =
+        Subscriptions::new(Arc::clone(&session_handles)).with_shared(Arc::new(shared));
     Ok(Dispatcher {
         limits: Arc::new(super::limits::rate_limits(config, stores)),
         subscriptions: Arc::new(subscriptions),
-        slots,
+        session_handles,
         retained: Arc::new(RetainedTable::new(
             routing.retained_max_count,
             routing.retained_max_bytes,
@@ -213,7 +214,7 @@ fn handles(
         log: Arc::clone(&stores.log),
         tables: Arc::clone(&stores.tables),
         queues: Arc::clone(&stores.queues),
-        slots: Arc::clone(&dispatcher.slots),
+        session_handles: Arc::clone(&dispatcher.session_handles),
         subscriptions: Arc::clone(&dispatcher.subscriptions),
         retained: Arc::clone(&dispatcher.retained),
         dedup: Arc::clone(&dispatcher.dedup),

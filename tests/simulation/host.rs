@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice::broker::Node;
-use sluice_delivery::Slots;
+use sluice_delivery::SessionHandles;
 use sluice_server::session::{IncomingConnection, PeerInfo, Sessions};
 use sluice_storage::Stores;
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
@@ -47,7 +47,7 @@ pub(crate) struct Running {
 /// Where clients connect to the running node.
 struct Endpoint {
     sessions: Sessions,
-    slots: Arc<Slots>,
+    session_handles: Arc<SessionHandles>,
     power: Arc<Power>,
     serving: Vec<JoinHandle<()>>,
 }
@@ -99,9 +99,9 @@ impl Host {
     }
 
     /// The node's sessions, as its dispatcher sees them. Returns `None` if the node is not running.
-    pub(crate) fn slots(&self) -> Option<Arc<Slots>> {
+    pub(crate) fn session_handles(&self) -> Option<Arc<SessionHandles>> {
         let endpoint = self.endpoint.lock();
-        endpoint.as_ref().filter(|s| !s.power.is_lost()).map(|s| Arc::clone(&s.slots))
+        endpoint.as_ref().filter(|s| !s.power.is_lost()).map(|s| Arc::clone(&s.session_handles))
     }
 
     pub(crate) async fn start(&self, plan: &Plan, media: StoppedStorage, rng: &mut Rng) -> Running {
@@ -113,7 +113,7 @@ impl Host {
         let node = loaded.start().await;
         *self.endpoint.lock() = Some(Endpoint {
             sessions: node.sessions(),
-            slots: Arc::clone(node.slots()),
+            session_handles: Arc::clone(node.session_handles()),
             power: Arc::clone(&power),
             serving: Vec::new(),
         });
@@ -232,7 +232,7 @@ fn open_disk(
     settings.checkpoint_every = Duration::from_millis(rng.between(5, 400));
     settings.sync_every = Duration::from_millis(rng.between(5, 1000));
     settings.retain_bytes = rng.between(32, 512) << 10;
-    settings.feed_items = rng.between(1, 64) as usize;
+    settings.consumer_buffer_items = rng.between(1, 64) as usize;
     settings.batch_messages = rng.between(1, 64) as usize;
     settings.hot_bytes = rng.between(4, 256) << 10;
     let opened = Embedded::simulated(Arc::new(disk.clone()), database, settings);

@@ -329,11 +329,12 @@ async fn probe(sim: Arc<Simulation>) {
         subscribers.chain((0..sim.plan.publishers).map(|n| format!("p{n}"))).collect();
     while sim.phase() < Phase::End {
         sleep(Duration::from_millis(20) * sim.hosts.len() as u32).await;
-        let running: Vec<_> = sim.hosts.iter().filter_map(Host::slots).collect();
-        for (slots, name) in
-            running.iter().flat_map(|slots| names.iter().map(move |name| (slots, name)))
+        let running: Vec<_> = sim.hosts.iter().filter_map(Host::session_handles).collect();
+        for (session_handles, name) in running
+            .iter()
+            .flat_map(|session_handles| names.iter().map(move |name| (session_handles, name)))
         {
-            let outbox = slots.by_client(name).and_then(|slot| slot.view().outbox);
+            let outbox = session_handles.by_client(name).and_then(|handle| handle.view().outbox);
             let buffered = outbox.map_or(0, |outbox| outbox.buffered());
             if buffered > bound {
                 sim.trace.report_violation(

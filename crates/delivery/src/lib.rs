@@ -23,7 +23,7 @@ mod pause;
 mod queue_cursor;
 mod queue_delivery;
 mod send_limits;
-mod slots;
+mod session_handles;
 mod socket;
 mod unacked_group_messages;
 mod watermark;
@@ -49,7 +49,9 @@ pub use config::Config;
 pub use delayed::DelayedMemory;
 pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedSender};
 pub use send_limits::SendLimits;
-pub use slots::{Slot, SlotId, SlotView, Slots, last_session_number};
+pub use session_handles::{
+    HandleId, SessionHandle, SessionHandles, SessionSnapshot, last_session_number,
+};
 pub use socket::{Owner, Socket};
 pub use unacked_group_messages::{GroupCopy, ReturnedMessage};
 pub use writer::write;

@@ -10,15 +10,15 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sluice_delivery::{Slot, SlotView};
+use sluice_delivery::{SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_limits::{RateKey, RateTable};
 use sluice_mqtt::ClientId;
-use sluice_storage::{CopyOrigin, DirectCopy, GroupDecision, LogBatch};
+use sluice_storage::{AddressedCopy, CopyOrigin, GroupDecision, LogBatch};
 use sluice_telemetry::{Direction, DropReason, metrics};
 
+use super::addressed_append::AddressedAppend;
 use super::decisions::{Decisions, client_hash};
-use super::direct_append::DirectAppend;
 use super::dispatcher::{Dispatcher, count_dropped, source_of};
 use super::matched_copies::{MatchedCopies, MessageCopy};
 
@@ -55,14 +55,14 @@ impl QueueAdmission {
     pub(super) fn filter<'a>(
         &mut self,
         batch: &LogBatch,
-        slot: &Slot,
+        handle: &SessionHandle,
         copies: &'a [MessageCopy],
         decisions: &Decisions,
     ) -> Cow<'a, [MessageCopy]> {
         if self.admits_all(decisions) {
             return Cow::Borrowed(copies);
         }
-        let client = client_hash(slot.client_id());
+        let client = client_hash(handle.client_id());
         let mut admitted = Vec::with_capacity(copies.len());
         for copy in copies {
             let (position, _) = source_of(batch, copy);
@@ -77,10 +77,10 @@ impl QueueAdmission {
             } else {
                 if !decisions.clustered {
                     metrics::LIMITED_DEVICE.inc();
-                    count_dropped(DropReason::RateLimits, slot, batch, copy);
+                    count_dropped(DropReason::RateLimits, handle, batch, copy);
                 }
                 let copy = copy.clone();
-                let client_id = slot.client_id().clone();
+                let client_id = handle.client_id().clone();
                 self.refused.push(RefusedCopy { copy, decision, client_id });
             }
         }
@@ -112,7 +112,11 @@ impl QueueAdmission {
 
     /// Creates the log records of the refused copies. They must be stored before any later copy is
     /// stored in a queue (INV-2).
-    pub(super) fn refusals(&self, batch: &LogBatch, dispatcher: &Dispatcher) -> Vec<DirectAppend> {
+    pub(super) fn refusals(
+        &self,
+        batch: &LogBatch,
+        dispatcher: &Dispatcher,
+    ) -> Vec<AddressedAppend> {
         let mut refused: Vec<&RefusedCopy> = self.refused.iter().collect();
         refused.sort_by_key(|one| one.decision);
         let by_item = refused.chunk_by(|a, b| a.copy.item == b.copy.item);
@@ -121,12 +125,12 @@ impl QueueAdmission {
             .map(|refused| {
                 let (_, publishes) = source_of(batch, &refused[0].copy);
                 let clients = refused.iter().map(|one| (one.copy.index as usize, &one.client_id));
-                let copies = refused.iter().map(|one| DirectCopy {
+                let copies = refused.iter().map(|one| AddressedCopy {
                     delivery: one.copy.delivery,
                     subscription_ids: Arc::clone(&dispatcher.no_subscription_ids),
                     origin: CopyOrigin::MemberSelected(one.decision),
                 });
-                DirectAppend::refused(publishes, clients, copies.collect())
+                AddressedAppend::refused(publishes, clients, copies.collect())
             })
             .collect()
     }
@@ -149,11 +153,11 @@ impl Dispatcher {
         }
         let mut wanted: Vec<(u32, u32)> = Vec::new();
         for recipient in matches.iter() {
-            let Some(slot) = self.slots.by_id(recipient.slot) else { continue };
-            if self.is_remote(&slot) {
+            let Some(handle) = self.session_handles.by_id(recipient.handle) else { continue };
+            if self.is_remote(&handle) {
                 continue;
             }
-            let SlotView { persistent, application, .. } = slot.view();
+            let SessionSnapshot { persistent, application, .. } = handle.view();
             if persistent && !application {
                 let queued = recipient.copies.iter().filter(|copy| copy.is_queued());
                 wanted.extend(queued.map(|copy| (copy.item, copy.index)));
@@ -184,7 +188,7 @@ impl Dispatcher {
             cluster.copy_refused(client_id, decision);
         }
         let Some(topic) = decisions.refused.remove(decision) else { return };
-        if self.slots.by_client(client_id).is_none_or(|slot| !slot.is_remote()) {
+        if self.session_handles.by_client(client_id).is_none_or(|handle| !handle.is_remote()) {
             metrics::LIMITED_DEVICE.inc();
             let reason = DropReason::RateLimits;
             sluice_telemetry::record_dropped(reason, Direction::Outbound, client_id, &topic, 1);
@@ -197,9 +201,10 @@ impl Dispatcher {
         let Some(quota) = &self.limits.throughput else { return TokenReservation::UNLIMITED };
         let mut copies = 0;
         for recipient in matches.iter() {
-            let slot = self.slots.by_id(recipient.slot).filter(|slot| slot.is_connected());
-            let Some(slot) = slot else { continue };
-            let persistent = slot.is_persistent();
+            let handle =
+                self.session_handles.by_id(recipient.handle).filter(|handle| handle.is_connected());
+            let Some(handle) = handle else { continue };
+            let persistent = handle.is_persistent();
             let is_charged =
                 |copy: &&MessageCopy| copy.group.is_none() && !(persistent && copy.is_queued());
             copies += recipient.copies.iter().filter(is_charged).count() as u64;
@@ -214,8 +219,8 @@ impl Dispatcher {
     }
 
     /// The rate limit for QoS 0 messages to this subscriber.
-    pub(super) fn subscriber_limit(&self, slot: &Slot) -> Option<(&RateTable, RateKey)> {
+    pub(super) fn subscriber_limit(&self, handle: &SessionHandle) -> Option<(&RateTable, RateKey)> {
         let table = self.limits.outgoing.as_ref()?;
-        Some((table, table.key(slot.client_id().as_str())))
+        Some((table, table.key(handle.client_id().as_str())))
     }
 }

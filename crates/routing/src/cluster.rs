@@ -14,7 +14,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_delivery::{Slot, Slots};
+use sluice_delivery::{SessionHandle, SessionHandles};
 use sluice_limits::REMOTE_MESSAGES_BYTES;
 use sluice_mqtt::ClientId;
 use sluice_storage::cluster::{Members, hash_name};
@@ -98,8 +98,8 @@ impl ClusterRouting {
     }
 
     /// Whether another node delivers messages to this session.
-    pub(super) fn is_remote(&self, slot: &Slot) -> bool {
-        slot.is_remote() && self.state.lock().joined
+    pub(super) fn is_remote(&self, handle: &SessionHandle) -> bool {
+        handle.is_remote() && self.state.lock().joined
     }
 
     /// Returns `true` if another node coordinates the group. A QoS 1 or 2 message is then kept in
@@ -186,16 +186,21 @@ impl ClusterRouting {
     }
 
     /// Applies the membership changes and session claims that precede this batch's messages.
-    pub(super) fn apply_changes(&self, batch: &LogBatch, slots: &Slots) -> TakenOver {
+    pub(super) fn apply_changes(
+        &self,
+        batch: &LogBatch,
+        session_handles: &SessionHandles,
+    ) -> TakenOver {
         let mut taken_over = TakenOver::default();
         for (position, change) in &batch.changes {
             let mut state = self.state.lock();
             match change {
                 ClusterChange::Nodes(members) => {
-                    self.members_changed(&mut state, members, slots, &mut taken_over);
+                    self.members_changed(&mut state, members, session_handles, &mut taken_over);
                 }
                 ClusterChange::Claimed { client, by, .. } => {
-                    let appends = self.session_claimed(&mut state, slots, client, by, *position);
+                    let appends =
+                        self.session_claimed(&mut state, session_handles, client, by, *position);
                     taken_over.appends.extend(appends);
                 }
             }
@@ -207,7 +212,7 @@ impl ClusterRouting {
         &self,
         state: &mut ClusterState,
         members: &Arc<Members>,
-        slots: &Slots,
+        session_handles: &SessionHandles,
         taken_over: &mut TakenOver,
     ) {
         // Heartbeats also arrive here, but do not move sessions.
@@ -224,18 +229,18 @@ impl ClusterRouting {
             taken_over.decided_below = taken_over.decided_below.min(Some(offset));
         }
         if membership_changed {
-            slots.each(|slot| {
-                let Some((node, claimed_at)) = slot.claim() else { return };
-                let client = hash_name(slot.client_id().as_str());
+            session_handles.each(|handle| {
+                let Some((node, claimed_at)) = handle.claim() else { return };
+                let client = hash_name(handle.client_id().as_str());
                 let owner = members.owner(client, &node, claimed_at);
                 let is_remote = owner.is_some_and(|owner| !self.is_this_node(owner));
-                slot.set_remote(is_remote);
+                handle.set_remote(is_remote);
                 if !is_remote {
-                    taken_over.appends.extend(state.remote_copies.take_client(slot.client_id()));
+                    taken_over.appends.extend(state.remote_copies.take_client(handle.client_id()));
                 }
             });
         }
-        state.remote_copies.remove_stored(members, slots);
+        state.remote_copies.remove_stored(members, session_handles);
     }
 
     /// Removes the messages for which the coordinators have picked members. If a coordinator has
@@ -275,15 +280,15 @@ impl ClusterRouting {
     fn session_claimed(
         &self,
         state: &mut ClusterState,
-        slots: &Slots,
+        session_handles: &SessionHandles,
         client: &ClientId,
         node: &Arc<str>,
         position: Position,
     ) -> Vec<QueueAppend> {
-        let Some(slot) = slots.by_client(client.as_str()) else { return Vec::new() };
-        slot.set_claim(node, position.offset);
+        let Some(handle) = session_handles.by_client(client.as_str()) else { return Vec::new() };
+        handle.set_claim(node, position.offset);
         let is_remote = !self.is_this_node(node);
-        slot.set_remote(is_remote);
+        handle.set_remote(is_remote);
         if is_remote { Vec::new() } else { state.remote_copies.take_client(client) }
     }
 }
@@ -311,11 +316,11 @@ impl RemoteCopies {
     }
 
     /// Removes the copies that their owners have stored, and those of sessions that have ended.
-    fn remove_stored(&mut self, members: &Members, slots: &Slots) {
+    fn remove_stored(&mut self, members: &Members, session_handles: &SessionHandles) {
         let bytes = &mut self.bytes;
         self.by_queue.retain(|queue, entries| {
             let client_id = queue.name();
-            let claim = slots.by_client(client_id).and_then(|slot| slot.claim());
+            let claim = session_handles.by_client(client_id).and_then(|handle| handle.claim());
             let Some((node, claimed_at)) = claim else {
                 // The session has ended.
                 *bytes -= entries.iter().map(|(_, entry)| memory_of(entry)).sum::<usize>();

@@ -5,18 +5,18 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sluice_delivery::{SendLimits, Slot, SlotView};
+use sluice_delivery::{SendLimits, SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_storage::{
-    Appended, CopyOrigin, DirectCopy, GroupDecision, LogBatch, MessageRef, QueueAppend, QueueEntry,
-    QueueKey, QueuePointer, SourceId, StorageError, is_integration,
+    AddressedCopy, Appended, CopyOrigin, GroupDecision, LogBatch, MessageRef, QueueAppend,
+    QueueEntry, QueueKey, QueuePointer, SourceId, StorageError, is_integration,
 };
 use sluice_telemetry::{Direction, DropReason, Throttle, fail_point, metrics};
 use tokio::time::Instant;
 
+use super::addressed_append::{AddressedAppend, Destination, append_all};
+use super::addressed_copies::{AddressedWork, NOT_DELIVERED, Removals};
 use super::decisions::Decisions;
-use super::direct_append::{Destination, DirectAppend, append_all};
-use super::direct_copies::{DirectWork, NOT_DELIVERED, Removals};
 use super::dispatcher::{Dispatcher, RETRY, count_dropped, outgoing, publishes_at, source_of};
 use super::matched_copies::{BackloggedMessage, MatchedCopies, MessageCopy};
 use super::parallel;
@@ -28,7 +28,7 @@ static QUEUES_LOST: Throttle = Throttle::per_minute();
 pub(super) struct QueueWrite {
     pub(super) append: QueueAppend,
     /// The session that reads the queue, if the copies should be offered to it.
-    pub(super) slot: Option<Arc<Slot>>,
+    pub(super) handle: Option<Arc<SessionHandle>>,
     /// `false` for retained messages that are sent because of a new subscription.
     pub(super) live: bool,
     /// Entries being moved from other queues. They are removed from those queues once these copies
@@ -39,7 +39,7 @@ pub(super) struct QueueWrite {
 impl QueueWrite {
     /// Whether the next write for the same queue can be merged into this one.
     pub(super) fn can_merge(&self, next: &Self) -> bool {
-        let key = |write: &Self| (write.append.incarnation, write.live, write.slot.is_some());
+        let key = |write: &Self| (write.append.incarnation, write.live, write.handle.is_some());
         key(self) == key(next)
     }
 }
@@ -48,16 +48,16 @@ impl QueueWrite {
 struct ParallelRecipient {
     /// Its index in the matched copies.
     index: usize,
-    slot: Arc<Slot>,
-    view: SlotView,
+    handle: Arc<SessionHandle>,
+    view: SessionSnapshot,
     /// Whether the job must also store the copies for the session's queue.
     must_store: bool,
 }
 
 impl Dispatcher {
-    /// Delivers a range of the batch: the copies for matching subscriptions, and the direct copies,
-    /// which the log already addresses to one queue. A copy is stored in the session's queue before
-    /// it is sent (DEV-1).
+    /// Delivers a range of the batch: the copies for matching subscriptions, and the addressed
+    /// copies, which the log already addresses to one queue. A copy is stored in the session's
+    /// queue before it is sent (DEV-1).
     ///
     /// Copies for a durable queue go through `queue_writes` and `enqueue`, and all others through
     /// `offer_unqueued`. For a large fan-out, `deliver_in_parallel` does both. The rest of this
@@ -72,7 +72,8 @@ impl Dispatcher {
         let started = Instant::now();
         let mut admission = self.admit_to_queues(batch, &range, matches).await;
         let mut tokens = self.reserve_tokens(matches).await;
-        let DirectWork { mut writes, mut returned } = self.direct_copies(batch, range, decisions);
+        let AddressedWork { mut writes, mut returned } =
+            self.addressed_copies(batch, range, decisions);
         let mut appends = self.backlog_appends(batch, &matches.backlogged);
         // Shared-group copies whose recipient has disconnected, or whose session has ended.
         let mut undelivered = Vec::new();
@@ -85,30 +86,30 @@ impl Dispatcher {
         let jobs_may_store = self.cluster.is_none() && admission.admits_all(decisions);
         let mut job_recipients = Vec::new();
         for (index, recipient) in matches.iter().enumerate() {
-            let Some(slot) = self.slots.by_id(recipient.slot) else {
+            let Some(handle) = self.session_handles.by_id(recipient.handle) else {
                 undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));
                 continue;
             };
             let mut copies = Cow::Borrowed(recipient.copies.as_slice());
-            let view = slot.view_as_of(matches.last_session_number);
+            let view = handle.view_as_of(matches.last_session_number);
             if recipient.has_group_copies && view.incarnation == 0 && self.cluster.is_some() {
                 // The session has ended since it was picked.
                 undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));
                 continue;
             }
-            if self.try_append_pointers(batch, &slot, &view, &copies) {
+            if self.try_append_pointers(batch, &handle, &view, &copies) {
                 continue;
             }
             let goes_to_job = in_parallel && !recipient.has_group_copies;
             if goes_to_job && jobs_may_store {
-                job_recipients.push(ParallelRecipient { index, slot, view, must_store: true });
+                job_recipients.push(ParallelRecipient { index, handle, view, must_store: true });
                 continue;
             }
-            if view.persistent && !view.application && !self.is_remote(&slot) {
-                copies = admission.filter(batch, &slot, &recipient.copies, decisions);
+            if view.persistent && !view.application && !self.is_remote(&handle) {
+                copies = admission.filter(batch, &handle, &recipient.copies, decisions);
             }
-            appends.extend(self.member_appends(batch, &slot, &view, &copies));
-            writes.extend(self.queue_writes(batch, &slot, &view, &copies));
+            appends.extend(self.member_appends(batch, &handle, &view, &copies));
+            writes.extend(self.queue_writes(batch, &handle, &view, &copies));
             if recipient.has_group_copies
                 && !view.persistent
                 && self.cluster.is_none()
@@ -120,12 +121,12 @@ impl Dispatcher {
                 continue;
             }
             if goes_to_job && view.outbox.is_some() {
-                job_recipients.push(ParallelRecipient { index, slot, view, must_store: false });
+                job_recipients.push(ParallelRecipient { index, handle, view, must_store: false });
                 continue;
             }
             undelivered.extend(self.offer_unqueued(
                 batch,
-                &slot,
+                &handle,
                 view,
                 &recipient.copies,
                 &mut tokens,
@@ -161,22 +162,22 @@ impl Dispatcher {
     fn queue_writes(
         &self,
         batch: &LogBatch,
-        slot: &Arc<Slot>,
-        view: &SlotView,
+        handle: &Arc<SessionHandle>,
+        view: &SessionSnapshot,
         copies: &[MessageCopy],
     ) -> Vec<QueueWrite> {
         let entries = if view.persistent { self.queue_entries(batch, copies) } else { Vec::new() };
         if entries.is_empty() {
             return Vec::new();
         }
-        let queue = queue_of(slot, view);
+        let queue = queue_of(handle, view);
         let incarnation = view.incarnation;
         let append = QueueAppend { queue, incarnation, entries };
-        if self.is_remote(slot) {
+        if self.is_remote(handle) {
             return self.keep_for_other_node(append);
         }
-        let slot = Some(Arc::clone(slot));
-        vec![QueueWrite { append, slot, live: true, removals: Removals::new() }]
+        let handle = Some(Arc::clone(handle));
+        vec![QueueWrite { append, handle, live: true, removals: Removals::new() }]
     }
 
     /// Stores the copies for an integration that lags behind, and returns whether it has done so.
@@ -184,11 +185,11 @@ impl Dispatcher {
     fn try_append_pointers(
         &self,
         batch: &LogBatch,
-        slot: &Slot,
-        view: &SlotView,
+        handle: &SessionHandle,
+        view: &SessionSnapshot,
         copies: &[MessageCopy],
     ) -> bool {
-        if self.cluster.is_some() || !is_integration(slot.client_id().as_str()) {
+        if self.cluster.is_some() || !is_integration(handle.client_id().as_str()) {
             return false;
         }
         let pointer = |&MessageCopy { item, index, delivery, .. }: &MessageCopy| QueuePointer {
@@ -197,7 +198,7 @@ impl Dispatcher {
             delivery,
         };
         let pointers: Vec<_> = copies.iter().map(pointer).collect();
-        self.queues.try_append_pointers(&queue_of(slot, view), view.incarnation, batch, &pointers)
+        self.queues.try_append_pointers(&queue_of(handle, view), view.incarnation, batch, &pointers)
     }
 
     /// Sends unqueued copies to a connection. Returns the shared-group copies that another member
@@ -205,12 +206,12 @@ impl Dispatcher {
     pub(super) fn offer_unqueued<'a>(
         &self,
         batch: &LogBatch,
-        slot: &Slot,
-        view: SlotView,
+        handle: &SessionHandle,
+        view: SessionSnapshot,
         copies: &'a [MessageCopy],
         tokens: &mut TokenReservation,
     ) -> Vec<&'a MessageCopy> {
-        if self.is_remote(slot) {
+        if self.is_remote(handle) {
             return Vec::new();
         }
         let in_cluster = self.cluster.is_some();
@@ -227,12 +228,12 @@ impl Dispatcher {
                 unqueued.partition(|copy| copy.must_redeliver());
             for copy in dropped {
                 if !self.is_replay(source_of(batch, copy).0) {
-                    count_dropped(DropReason::SessionEnded, slot, batch, copy);
+                    count_dropped(DropReason::SessionEnded, handle, batch, copy);
                 }
             }
             return undelivered;
         };
-        let mut limits = SendLimits { subscriber: self.subscriber_limit(slot), tokens };
+        let mut limits = SendLimits { subscriber: self.subscriber_limit(handle), tokens };
         let returned =
             outbox.offer(unqueued.clone().map(|copy| outgoing(batch, copy)), &mut limits);
         returned.into_iter().filter_map(|at| unqueued.clone().nth(at)).collect()
@@ -253,13 +254,13 @@ impl Dispatcher {
             async move {
                 let mut tokens = TokenReservation::UNLIMITED;
                 let mut writes = Vec::new();
-                for ParallelRecipient { index, slot, view, must_store } in recipients {
+                for ParallelRecipient { index, handle, view, must_store } in recipients {
                     let copies = &matches.recipient(index).copies;
                     if must_store {
-                        writes.extend(dispatcher.queue_writes(&batch, &slot, &view, copies));
+                        writes.extend(dispatcher.queue_writes(&batch, &handle, &view, copies));
                     }
                     if !all_are_queued(&view, copies) {
-                        dispatcher.offer_unqueued(&batch, &slot, view, copies, &mut tokens);
+                        dispatcher.offer_unqueued(&batch, &handle, view, copies, &mut tokens);
                     }
                 }
                 if !writes.is_empty() {
@@ -293,7 +294,7 @@ impl Dispatcher {
             return Vec::new();
         };
         let write =
-            |append| QueueWrite { append, slot: None, live: true, removals: Removals::new() };
+            |append| QueueWrite { append, handle: None, live: true, removals: Removals::new() };
         cluster.keep(append).into_iter().map(write).collect()
     }
 
@@ -303,16 +304,16 @@ impl Dispatcher {
             return;
         }
         let write = |append: QueueAppend| {
-            let slot = self.slot_of(&append.queue);
+            let handle = self.handle_of(&append.queue);
             let removals = Removals::new();
-            QueueWrite { slot, append, live: true, removals }
+            QueueWrite { handle, append, live: true, removals }
         };
         let returned = self.enqueue(appends.into_iter().map(write).collect()).await;
         self.return_to_groups(&returned).await;
     }
 
     /// Returns copies to the backlogs of their shared groups, by appending them to the log.
-    pub(super) async fn return_to_groups(&self, copies: &[DirectAppend]) {
+    pub(super) async fn return_to_groups(&self, copies: &[AddressedAppend]) {
         if !copies.is_empty() {
             self.backlogs.move_appends.append(&*self.log, copies).await;
         }
@@ -320,7 +321,7 @@ impl Dispatcher {
 
     /// Stores copies in their queues, and offers them to connections. Returns the shared-group
     /// copies whose recipients' sessions have ended.
-    async fn enqueue(&self, writes: Vec<QueueWrite>) -> Vec<DirectAppend> {
+    async fn enqueue(&self, writes: Vec<QueueWrite>) -> Vec<AddressedAppend> {
         if self.cluster.is_some() {
             self.queue_writer.push(self, writes).await;
             return Vec::new();
@@ -367,7 +368,7 @@ impl Dispatcher {
         results: &mut [Appended],
     ) -> Result<(), StorageError> {
         let session_exists = |append: &QueueAppend| {
-            let view = self.slot_of(&append.queue).map(|slot| slot.view());
+            let view = self.handle_of(&append.queue).map(|handle| handle.view());
             view.is_some_and(|view| view.persistent && view.incarnation == append.incarnation)
         };
         let is_lost = |at: &usize| {
@@ -446,7 +447,7 @@ impl Dispatcher {
         &self,
         writes: Vec<QueueWrite>,
         results: Vec<Appended>,
-    ) -> Vec<DirectAppend> {
+    ) -> Vec<AddressedAppend> {
         let copies = |write: &QueueWrite| write.append.entries.len();
         let in_parallel = parallel::is_large_fan_out(writes.len(), writes.iter().map(copies).sum())
             && has_distinct_sessions(&writes);
@@ -463,7 +464,7 @@ impl Dispatcher {
         parallel::run_all(jobs).await.into_iter().flatten().collect()
     }
 
-    fn offer_stored_in_order(&self, stored: Vec<(QueueWrite, Appended)>) -> Vec<DirectAppend> {
+    fn offer_stored_in_order(&self, stored: Vec<(QueueWrite, Appended)>) -> Vec<AddressedAppend> {
         let mut returned = Vec::new();
         for (write, result) in stored {
             let append = &write.append;
@@ -479,7 +480,7 @@ impl Dispatcher {
             }
             // Look up the outbox only after the append. A connection that is not attached yet will
             // then find these copies in the queue.
-            if let Some(outbox) = write.slot.as_ref().and_then(|slot| slot.view().outbox) {
+            if let Some(outbox) = write.handle.as_ref().and_then(|handle| handle.view().outbox) {
                 let new = &append.entries[skipped..];
                 if new.is_empty() {
                     // Another node has already stored them.
@@ -494,7 +495,7 @@ impl Dispatcher {
 
     /// Counts the copies as dropped, except those that go back to their shared groups. For those,
     /// returns the appends that the caller must write to the log.
-    fn session_ended_before_append(&self, append: &QueueAppend) -> Vec<DirectAppend> {
+    fn session_ended_before_append(&self, append: &QueueAppend) -> Vec<AddressedAppend> {
         if !append.queue.is_application() {
             let failed = append.entries.len() as u64;
             metrics::DEVICE_TOTAL.add(failed);
@@ -518,7 +519,7 @@ impl Dispatcher {
     }
 
     /// Whether the caller must return an ended session's shared subscription messages to their
-    /// groups. In a cluster, the session itself or [`Self::direct_copies`] does that.
+    /// groups. In a cluster, the session itself or [`Self::addressed_copies`] does that.
     fn returns_group_copies(&self, append: &QueueAppend) -> bool {
         append.queue.client().is_some()
             && self.cluster.is_none()
@@ -549,7 +550,7 @@ impl Dispatcher {
         &self,
         batch: &LogBatch,
         messages: &[BackloggedMessage],
-    ) -> Vec<DirectAppend> {
+    ) -> Vec<AddressedAppend> {
         let mut messages: Vec<&BackloggedMessage> = messages.iter().collect();
         messages.sort_by_key(|message| (message.group, message.item));
         let by_item = messages.chunk_by(|a, b| (a.group, a.item) == (b.group, b.item));
@@ -565,7 +566,7 @@ impl Dispatcher {
                     self.backlog_copy(&source, CopyOrigin::MemberSelected(decision))
                 });
                 let to = Destination::backlog(messages[0].backlog.clone());
-                DirectAppend::new(to, publishes, &indices, copies.collect())
+                AddressedAppend::new(to, publishes, &indices, copies.collect())
             })
             .collect()
     }
@@ -577,14 +578,14 @@ impl Dispatcher {
     fn member_appends(
         &self,
         batch: &LogBatch,
-        slot: &Slot,
-        view: &SlotView,
+        handle: &SessionHandle,
+        view: &SessionSnapshot,
         copies: &[MessageCopy],
-    ) -> Vec<DirectAppend> {
+    ) -> Vec<AddressedAppend> {
         if !view.persistent && self.cluster.is_none() {
             return Vec::new();
         }
-        let is_remote = self.is_remote(slot);
+        let is_remote = self.is_remote(handle);
         let needs_log = |copy: &&MessageCopy| is_remote || copy.is_queued();
         let copies: Vec<&MessageCopy> =
             copies.iter().filter(|copy| copy.group.is_some()).filter(needs_log).collect();
@@ -593,17 +594,18 @@ impl Dispatcher {
             .map(|copies| {
                 let (position, publishes) = source_of(batch, copies[0]);
                 let indices: Vec<usize> = copies.iter().map(|copy| copy.index as usize).collect();
-                let direct = copies.iter().filter_map(|copy| {
+                let addressed = copies.iter().filter_map(|copy| {
                     let decision =
                         GroupDecision { position, index: copy.index, group: copy.group? };
-                    Some(DirectCopy {
+                    Some(AddressedCopy {
                         delivery: copy.delivery,
                         subscription_ids: copy.subscription_ids_arc(&self.no_subscription_ids),
                         origin: CopyOrigin::MemberSelected(decision),
                     })
                 });
-                let to = Destination { queue: queue_of(slot, view), incarnation: view.incarnation };
-                DirectAppend::new(to, publishes, &indices, direct.collect())
+                let to =
+                    Destination { queue: queue_of(handle, view), incarnation: view.incarnation };
+                AddressedAppend::new(to, publishes, &indices, addressed.collect())
             })
             .collect()
     }
@@ -613,16 +615,16 @@ impl Dispatcher {
 /// in order, so they cannot run in parallel.
 fn has_distinct_sessions(writes: &[QueueWrite]) -> bool {
     let mut seen = ahash::AHashSet::with_capacity(writes.len());
-    writes.iter().flat_map(|write| &write.slot).all(|slot| seen.insert(slot.id()))
+    writes.iter().flat_map(|write| &write.handle).all(|handle| seen.insert(handle.id()))
 }
 
 /// Whether all these copies reach the client through its durable queue.
-fn all_are_queued(view: &SlotView, copies: &[MessageCopy]) -> bool {
+fn all_are_queued(view: &SessionSnapshot, copies: &[MessageCopy]) -> bool {
     view.persistent && copies.iter().all(MessageCopy::is_queued)
 }
 
-fn queue_of(slot: &Slot, view: &SlotView) -> QueueKey {
-    QueueKey::of(slot.client_id(), view.application)
+fn queue_of(handle: &SessionHandle, view: &SessionSnapshot) -> QueueKey {
+    QueueKey::of(handle.client_id(), view.application)
 }
 
 async fn wait_for_retry(error: &StorageError) {

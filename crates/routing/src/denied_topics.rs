@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_delivery::SlotId;
+use sluice_delivery::HandleId;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -66,11 +66,11 @@ impl DeniedTopics {
 
 impl Dispatcher {
     /// Whether a connected member is allowed to receive the topic, as far as this node knows.
-    pub(super) fn may_receive(&self, member: SlotId, topic: &str) -> bool {
-        let Some(slot) = self.slots.by_id(member) else { return true };
-        match slot.view().outbox {
+    pub(super) fn may_receive(&self, member: HandleId, topic: &str) -> bool {
+        let Some(handle) = self.session_handles.by_id(member) else { return true };
+        match handle.view().outbox {
             Some(outbox) => outbox.may_receive(topic),
-            None => !self.backlogs.denied_topics.contains(slot.client_id().as_str(), topic),
+            None => !self.backlogs.denied_topics.contains(handle.client_id().as_str(), topic),
         }
     }
 }

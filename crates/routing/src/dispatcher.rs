@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::{GroupCopy, Outgoing, Slot, Slots};
+use sluice_delivery::{GroupCopy, Outgoing, SessionHandle, SessionHandles};
 use sluice_mqtt::QoS;
 use sluice_storage::{
     Batch, DurableQueues, GroupDecision, Kind, LogBatch, LogConsumer, LogItem, Position, PublishLog,
@@ -40,7 +40,7 @@ const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// The components that routing uses. Clones share the same state.
 #[derive(Clone)]
 pub struct Dispatcher {
-    pub slots: Arc<Slots>,
+    pub session_handles: Arc<SessionHandles>,
     pub subscriptions: Arc<Subscriptions>,
     pub retained: Arc<RetainedTable>,
     pub dedup: Arc<Deduplicator>,
@@ -120,7 +120,7 @@ impl Dispatcher {
             // In a cluster, this node may have taken over sessions from other nodes, or messages
             // for which a shared group member has yet to be picked.
             if let Some(cluster) = &self.cluster {
-                let taken_over = cluster.apply_changes(&batch, &self.slots);
+                let taken_over = cluster.apply_changes(&batch, &self.session_handles);
                 decisions.prune_seen_below(taken_over.decided_below);
                 self.store_taken_over(taken_over.appends).await;
                 if !taken_over.picks.is_empty() {
@@ -173,7 +173,7 @@ impl Dispatcher {
         matches: &mut MatchedCopies,
         decisions: &Decisions,
     ) -> u64 {
-        matches.clear(self.slots.id_end());
+        matches.clear(self.session_handles.id_end());
         self.add_matches(batch, range, matches, decisions)
     }
 
@@ -215,16 +215,17 @@ impl Dispatcher {
         let view = batch.view(index);
         let publisher = batch.publisher();
         // In a cluster, a record from an earlier connection may follow those from a later one.
-        let slot = || {
+        let handle = || {
             self.cluster.as_ref()?;
-            self.slots.by_client(publisher.client_id.as_str())
+            self.session_handles.by_client(publisher.client_id.as_str())
         };
         match (view.kind, view.packet_id) {
             (Kind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
                 // A late PUBLISH is ignored, because a later connection may have repeated and
                 // finished this exchange. If it has not, the client will repeat the PUBLISH,
                 // because it never got a PUBREC.
-                let is_late = slot().is_some_and(|slot| slot.finished_epoch() > publisher.epoch);
+                let is_late =
+                    handle().is_some_and(|handle| handle.finished_epoch() > publisher.epoch);
                 !is_late && self.dedup.admit_publish(publisher, id)
             }
             (Kind::Publish, _) => true,
@@ -233,8 +234,8 @@ impl Dispatcher {
                 if let Some(id) = id {
                     self.dedup.release(publisher, id);
                 }
-                if let Some(slot) = slot() {
-                    slot.set_finished_epoch(publisher.epoch);
+                if let Some(handle) = handle() {
+                    handle.set_finished_epoch(publisher.epoch);
                 }
                 false
             }
@@ -242,8 +243,8 @@ impl Dispatcher {
     }
 
     /// Whether another node delivers messages to this session.
-    pub(super) fn is_remote(&self, slot: &Slot) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.is_remote(slot))
+    pub(super) fn is_remote(&self, handle: &SessionHandle) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.is_remote(handle))
     }
 
     /// Whether the record was in the log when this process started. Such a message may have been
@@ -253,14 +254,14 @@ impl Dispatcher {
     }
 }
 
-/// Splits a batch into ranges that contain either published messages or direct copies
-/// (`LogItem::Direct`), which are already addressed to one recipient. The ranges are delivered one
+/// Splits a batch into ranges that contain either published messages or addressed copies
+/// (`LogItem::Addressed`), which already have a recipient. The ranges are delivered one
 /// after another, so that each queue gets its entries in log order. An entry that came out of order
 /// would be ignored as a duplicate.
 pub(super) fn ranges_by_kind(batch: &LogBatch) -> impl Iterator<Item = Range<usize>> {
-    let is_direct = |item: &(Position, LogItem)| matches!(item.1, LogItem::Direct { .. });
+    let is_addressed = |item: &(Position, LogItem)| matches!(item.1, LogItem::Addressed { .. });
     let mut start = 0;
-    batch.items.chunk_by(move |a, b| is_direct(a) == is_direct(b)).map(move |items| {
+    batch.items.chunk_by(move |a, b| is_addressed(a) == is_addressed(b)).map(move |items| {
         start += items.len();
         start - items.len()..start
     })
@@ -274,19 +275,24 @@ pub(super) fn source_of<'a>(batch: &'a LogBatch, copy: &MessageCopy) -> (Positio
 pub(super) fn publishes_at(batch: &LogBatch, item: usize) -> (Position, &Arc<Batch>) {
     let (position, item) = &batch.items[item];
     match item {
-        LogItem::Publishes(publishes) | LogItem::Direct { batch: publishes, .. } => {
+        LogItem::Publishes(publishes) | LogItem::Addressed { batch: publishes, .. } => {
             (*position, publishes)
         }
     }
 }
 
-pub(super) fn count_dropped(reason: DropReason, slot: &Slot, batch: &LogBatch, copy: &MessageCopy) {
+pub(super) fn count_dropped(
+    reason: DropReason,
+    handle: &SessionHandle,
+    batch: &LogBatch,
+    copy: &MessageCopy,
+) {
     let (_, publishes) = source_of(batch, copy);
     let topic = publishes.view(copy.index as usize).topic;
     sluice_telemetry::record_dropped(
         reason,
         Direction::Outbound,
-        slot.client_id().as_str(),
+        handle.client_id().as_str(),
         topic,
         1,
     );
@@ -308,10 +314,10 @@ pub(super) fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoi
 impl Dispatcher {
     /// A dispatcher without sessions and subscriptions.
     pub fn for_test(stores: &sluice_storage::Stores) -> Self {
-        let slots = Arc::new(Slots::default());
+        let session_handles = Arc::new(SessionHandles::default());
         Self {
-            subscriptions: Arc::new(Subscriptions::new(Arc::clone(&slots))),
-            slots,
+            subscriptions: Arc::new(Subscriptions::new(Arc::clone(&session_handles))),
+            session_handles,
             retained: Arc::new(RetainedTable::new(None, None)),
             dedup: Arc::default(),
             log: Arc::clone(&stores.log),

@@ -8,15 +8,15 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use sluice_delivery::{self as delivery, Outbox, Owner, SlotId, SlotView, Socket};
+use sluice_delivery::{self as delivery, HandleId, Outbox, Owner, SessionSnapshot, Socket};
 use sluice_mqtt::{
     ClientId, Delivery, PacketId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter,
 };
 use sluice_storage::cluster::Members;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Batch, BatchBuilder, CopyOrigin, DirectCopy, Durability, Kind,
-    LogBatch, LogItem, MessageRef, MessageView, Peers, Position, Publisher, QueueKey, Row, Stores,
-    Table, TableObserver, retained_row,
+    AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Durability,
+    Kind, LogBatch, LogItem, MessageRef, MessageView, Peers, Position, Publisher, QueueKey, Row,
+    Stores, Table, TableObserver, retained_row,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 
@@ -53,15 +53,15 @@ fn append(stores: &Stores, payload: &str) {
     stores.log.append(batch(payload), Durability::Durable, Arc::new(IgnoreOutcome), 0);
 }
 
-fn append_direct(stores: &Stores, queue: &QueueKey, payload: &str) {
+fn append_addressed(stores: &Stores, queue: &QueueKey, payload: &str) {
     let delivery = Delivery { qos: QoS::AtLeastOnce, retain: true };
-    let copies = Arc::from([DirectCopy {
+    let copies = Arc::from([AddressedCopy {
         delivery,
         subscription_ids: Arc::from([]),
         origin: CopyOrigin::Retained,
     }]);
     let (to, callback) = (queue.clone(), Arc::new(IgnoreOutcome));
-    stores.log.append_direct(to, 1, batch(payload), copies, callback, 0);
+    stores.log.append_addressed(to, 1, batch(payload), copies, callback, 0);
 }
 
 fn dispatcher(stores: &Stores, retained: RetainedTable) -> Dispatcher {
@@ -109,7 +109,7 @@ fn delivery_config() -> delivery::Config {
     }
 }
 
-/// INV-2: a batch can contain both published messages and direct copies, which are addressed to one
+/// INV-2: a batch can contain both published messages and copies that are addressed to one
 /// queue. They must enter the queue in log order. If a later one were stored first, the queue would
 /// ignore the earlier one as a duplicate.
 #[tokio::test(start_paused = true)]
@@ -123,14 +123,19 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     let value = retained_row(&MessageRef::new(batch("retained"), 0)).value;
     retained.load(&value.expect("the row has a value")).expect("the row is valid");
     let dispatcher = dispatcher(&stores, retained);
-    let view = SlotView { incarnation: 1, persistent: true, outbox: None, ..SlotView::default() };
-    dispatcher.slots.ensure(&client_id).set(view);
+    let view = SessionSnapshot {
+        incarnation: 1,
+        persistent: true,
+        outbox: None,
+        ..SessionSnapshot::default()
+    };
+    dispatcher.session_handles.ensure(&client_id).set(view);
     subscribe(&dispatcher.subscriptions, &client_id, "t", QoS::AtLeastOnce);
 
     let payloads = ["1", "2", "retained", "3", "retained", "4"];
     for payload in payloads {
         match payload {
-            "retained" => append_direct(&stores, &queue, payload),
+            "retained" => append_addressed(&stores, &queue, payload),
             _ => append(&stores, payload),
         }
     }
@@ -173,9 +178,13 @@ fn connect(dispatcher: &Dispatcher, client_id: &ClientId, socket: &Arc<CountingS
     let (config, queues) = (Arc::new(delivery_config()), Arc::clone(&dispatcher.queues));
     let outbox = Outbox::new(settings(client_id), config, queues);
     outbox.attach_socket(Arc::clone(socket) as _, Weak::<CountingSocket>::new());
-    let view =
-        SlotView { incarnation: 1, persistent: false, outbox: Some(outbox), ..SlotView::default() };
-    dispatcher.slots.ensure(client_id).set(view);
+    let view = SessionSnapshot {
+        incarnation: 1,
+        persistent: false,
+        outbox: Some(outbox),
+        ..SessionSnapshot::default()
+    };
+    dispatcher.session_handles.ensure(client_id).set(view);
 }
 
 /// Like `connect`, for tests that do not look at the bytes sent to the client.
@@ -190,7 +199,7 @@ fn log_batch(payload: &str) -> LogBatch {
 }
 
 /// SES-8: a session never receives a message that was matched for an earlier session, even if both
-/// have the same slot number.
+/// have the same handle ID.
 #[tokio::test]
 async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     let stores = Memory::new(MemoryConfig::default()).stores();
@@ -203,12 +212,12 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     dispatcher.match_messages(&log, 0..1, Arc::make_mut(&mut matches), &decisions);
     assert_eq!(matches.copies(), 1);
 
-    let slot = dispatcher.slots.by_client("earlier").expect("the client is connected");
-    dispatcher.slots.remove(&slot);
+    let handle = dispatcher.session_handles.by_client("earlier").expect("the client is connected");
+    dispatcher.session_handles.remove(&handle);
     let socket = Arc::new(CountingSocket(AtomicU64::new(0)));
     connect(&dispatcher, &new, &socket);
-    let reused = dispatcher.slots.by_client("new").expect("the client is connected");
-    assert_eq!(reused.id(), slot.id());
+    let reused = dispatcher.session_handles.by_client("new").expect("the client is connected");
+    assert_eq!(reused.id(), handle.id());
     dispatcher.deliver(&log, 0..1, &matches, &mut decisions).await;
     assert_eq!(socket.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
 }
@@ -227,7 +236,7 @@ async fn several_threads_find_the_same_copies_as_one() {
     }
 }
 
-async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(SlotId, Vec<MessageCopy>)> {
+async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(HandleId, Vec<MessageCopy>)> {
     let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
     for (client, filter) in [("x", "#"), ("y", "a")] {
         let client_id = ClientId::new(client);
@@ -253,7 +262,7 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(SlotId, Vec<Messa
     assert_eq!(state.buffers.is_empty(), !in_parallel, "other threads have matched some parts");
     assert_eq!(messages, topics.len() as u64);
     assert_eq!(matches.iter().len(), 2);
-    matches.iter().map(|recipient| (recipient.slot, recipient.copies.clone())).collect()
+    matches.iter().map(|recipient| (recipient.handle, recipient.copies.clone())).collect()
 }
 
 /// Returns the bytes that are allocated while `work` is polled.
@@ -303,7 +312,7 @@ async fn a_late_publish_of_a_finished_exchange_is_ignored() {
     let cluster = Some(Arc::new(ClusterRouting::new(peers)));
     let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&stores) };
     let client_id = ClientId::new("publisher");
-    dispatcher.slots.ensure(&client_id);
+    dispatcher.session_handles.ensure(&client_id);
     let exchange = |epoch| {
         let publisher = Publisher { client_id: client_id.clone(), incarnation: 1, epoch };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
@@ -338,7 +347,7 @@ async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
             let row = Row { table: Table::Subscriptions, key, value };
             dispatcher.subscriptions.apply(Position::default(), &row);
         }
-        let old = dispatcher.slots.by_client("old").expect("the client is connected");
+        let old = dispatcher.session_handles.by_client("old").expect("the client is connected");
         dispatcher.subscriptions.remove_all(old.id());
         let mut matches = MatchedCopies::default();
         dispatcher.match_messages(&log_batch("m"), 0..1, &mut matches, &Decisions::default());

@@ -1,7 +1,7 @@
 //! Calculates how many copies of a message are charged to the throughput quota when it is published
 //! (QUO-2).
 
-use sluice_delivery::SlotId;
+use sluice_delivery::HandleId;
 use sluice_mqtt::{ClientId, QoS};
 
 use super::subscriptions::Subscriptions;
@@ -15,20 +15,20 @@ impl Subscriptions {
 
     /// Returns up to `limit` sessions with a subscription that matches the topic, and the number of
     /// all matching subscriptions.
-    pub fn matching(&self, topic: &str, limit: usize) -> (Vec<SlotId>, usize) {
-        let mut slots = Vec::new();
+    pub fn matching(&self, topic: &str, limit: usize) -> (Vec<HandleId>, usize) {
+        let mut session_handles = Vec::new();
         let mut members = Vec::new();
         self.read().index.matches(
             topic,
-            &mut |subscriber| slots.push(subscriber.key),
+            &mut |subscriber| session_handles.push(subscriber.key),
             &mut |group| members.extend(group.members().map(|member| member.key)),
         );
-        slots.append(&mut members);
-        let total = slots.len();
-        slots.sort_unstable();
-        slots.dedup();
-        slots.truncate(limit);
-        (slots, total)
+        session_handles.append(&mut members);
+        let total = session_handles.len();
+        session_handles.sort_unstable();
+        session_handles.dedup();
+        session_handles.truncate(limit);
+        (session_handles, total)
     }
 
     /// The number of queues in which the message will be stored, plus the number of matching shared
@@ -52,15 +52,15 @@ impl Subscriptions {
             &mut count_group,
         );
         drop(state);
-        queues.retain(|(slot, no_local)| {
-            let slot = self.slots.by_id(*slot);
-            slot.is_some_and(|slot| {
-                slot.is_persistent() && !(*no_local && slot.client_id() == publisher)
+        queues.retain(|(handle, no_local)| {
+            let handle = self.session_handles.by_id(*handle);
+            handle.is_some_and(|handle| {
+                handle.is_persistent() && !(*no_local && handle.client_id() == publisher)
             })
         });
         // A session with several matching subscriptions gets one copy.
-        queues.sort_unstable_by_key(|(slot, _)| *slot);
-        queues.dedup_by_key(|(slot, _)| *slot);
+        queues.sort_unstable_by_key(|(handle, _)| *handle);
+        queues.dedup_by_key(|(handle, _)| *handle);
         groups + queues.len() as u64
     }
 }

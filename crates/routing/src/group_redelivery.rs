@@ -11,23 +11,23 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::{ReturnedMessage, SlotId, SlotView};
+use sluice_delivery::{HandleId, ReturnedMessage, SessionSnapshot};
 use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
 use sluice_storage::{
-    BatchBuilder, CopyOrigin, DirectCopy, DurableQueues, MessageRef, MovedFrom, Position,
+    AddressedCopy, BatchBuilder, CopyOrigin, DurableQueues, MessageRef, MovedFrom, Position,
     Publisher, QueueKey, QueuedMessage, SourceQueue, StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock};
 
-use super::direct_append::{Destination, DirectAppend, append_all};
-use super::direct_copies::{NO_QUEUE, NOT_DELIVERED};
+use super::addressed_append::{AddressedAppend, Destination, append_all};
+use super::addressed_copies::{NO_QUEUE, NOT_DELIVERED};
 use super::dispatcher::Dispatcher;
 use super::group_backlogs::BacklogSnapshot;
 use super::queue_fences::Fence;
 use super::subscriptions::SubscriptionEntry;
 use super::{Eligible, Group, MemberState, Pick, Policy, Subscriber};
 
-type Member = Subscriber<SlotId, SubscriptionEntry>;
+type Member = Subscriber<HandleId, SubscriptionEntry>;
 
 /// How many messages and bytes are read and moved at a time.
 const PAGE: usize = 256;
@@ -57,20 +57,20 @@ pub struct GroupRedelivery {
 
 /// Copies that return to their groups.
 #[derive(Debug)]
-pub struct ReturnedCopies(Vec<DirectAppend>);
+pub struct ReturnedCopies(Vec<AddressedAppend>);
 
 /// What to do with a page of messages.
 #[derive(Default)]
 struct MovePlan {
     /// Sequence numbers of messages that have expired, or that nobody is allowed to receive.
     dropped: Vec<u64>,
-    moves: Vec<(Destination, Vec<(MessageRef, DirectCopy)>)>,
+    moves: Vec<(Destination, Vec<(MessageRef, AddressedCopy)>)>,
     /// Some messages have to wait, because no member can take them.
     has_waiting: bool,
 }
 
 /// How many more messages each member can take. Determined once per page.
-type Capacities = RefCell<HashMap<SlotId, usize, ahash::RandomState>>;
+type Capacities = RefCell<HashMap<HandleId, usize, ahash::RandomState>>;
 
 impl GroupRedelivery {
     pub fn new(dispatcher: Dispatcher) -> Self {
@@ -158,7 +158,7 @@ impl GroupRedelivery {
     }
 
     /// Records that a new connection has ended the session of a local member that has no queue.
-    /// Call this before the member's slot changes.
+    /// Call this before the member's session handle changes.
     pub fn member_replaced(&self, incarnation: u64) {
         self.dispatcher.backlogs.replaced_members.lock().insert(incarnation);
     }
@@ -190,7 +190,7 @@ impl GroupRedelivery {
         if known < Some(fence) {
             self.append_fence(&member.queue, member.incarnation, fence).await;
         }
-        let claim = self.dispatcher.slot_of(&member.queue).and_then(|slot| slot.claim());
+        let claim = self.dispatcher.handle_of(&member.queue).and_then(|handle| handle.claim());
         let is_owner = claim.is_some_and(|(_, epoch)| epoch == member.epoch);
         if is_owner { Ok(()) } else { Err(StorageError::Fenced) }
     }
@@ -209,7 +209,8 @@ impl GroupRedelivery {
     /// Appends a fence to the log, and waits until the dispatcher has read it.
     async fn append_fence(&self, queue: &QueueKey, incarnation: u64, fence: Fence) {
         let Dispatcher { log, progress, .. } = &self.dispatcher;
-        let append = DirectAppend::fence(Destination { queue: queue.clone(), incarnation }, fence);
+        let append =
+            AddressedAppend::fence(Destination { queue: queue.clone(), incarnation }, fence);
         let position = append_all(&**log, &[append], None).await;
         progress.wait_routed(position.offset + 1).await;
     }
@@ -256,8 +257,8 @@ impl GroupRedelivery {
         cache: &mut HashMap<TopicFilter, Option<bool>>,
     ) -> Option<bool> {
         let dispatcher = &self.dispatcher;
-        let slot = dispatcher.slots.by_client(client_id.as_str())?;
-        let filters = dispatcher.subscriptions.shared_filters(slot.id());
+        let handle = dispatcher.session_handles.by_client(client_id.as_str())?;
+        let filters = dispatcher.subscriptions.shared_filters(handle.id());
         let subscriptions = dispatcher.subscriptions.read();
         let results = filters.iter().map(|filter| {
             *cache.entry(filter.clone()).or_insert_with(|| {
@@ -273,11 +274,12 @@ impl GroupRedelivery {
     pub fn offline_members(&self) -> Vec<ClientId> {
         let subscriptions = self.dispatcher.subscriptions.read();
         let members = subscriptions.index.groups().iter().flat_map(Group::members);
-        let slots: HashSet<SlotId> = members.map(|member| member.key).collect();
+        let handle_ids: HashSet<HandleId> = members.map(|member| member.key).collect();
         drop(subscriptions);
-        let slots = slots.into_iter().filter_map(|slot| self.dispatcher.slots.by_id(slot));
-        let offline = slots.filter(|slot| slot.is_persistent() && !slot.is_connected());
-        offline.map(|slot| slot.client_id().clone()).collect()
+        let handles =
+            handle_ids.into_iter().filter_map(|id| self.dispatcher.session_handles.by_id(id));
+        let offline = handles.filter(|handle| handle.is_persistent() && !handle.is_connected());
+        offline.map(|handle| handle.client_id().clone()).collect()
     }
 
     /// Moves the shared-group messages in a member's queue back to their groups. No connection may
@@ -289,8 +291,9 @@ impl GroupRedelivery {
                 self.close_queue(member).await?;
             }
             // Opening a queue that does not exist would create one, which may never be deleted.
-            let slot = self.dispatcher.slot_of(&member.queue);
-            if !member.queue.is_application() && slot.is_none_or(|slot| !slot.is_persistent()) {
+            let handle = self.dispatcher.handle_of(&member.queue);
+            if !member.queue.is_application() && handle.is_none_or(|handle| !handle.is_persistent())
+            {
                 let size = self.dispatcher.queues.backlog(&member.queue, member.incarnation);
                 if size.await?.messages == 0 {
                     return Ok(true);
@@ -353,7 +356,7 @@ impl Dispatcher {
         let batch = BatchBuilder::new(Arc::new(no_publisher), clock::wall_ms()).finish();
         let (callback, mut pending) = pending_append();
         let queue = backlog.queue.clone();
-        self.log.append_direct(queue, incarnation, batch, Arc::from([]), callback, 0);
+        self.log.append_addressed(queue, incarnation, batch, Arc::from([]), callback, 0);
         // If this fails, the next call of `remove_unused_backlogs` repeats it.
         pending.outcome().await;
     }
@@ -407,16 +410,16 @@ impl Dispatcher {
         if self.cluster.is_none() {
             return;
         }
-        let members: Vec<SlotId> = {
+        let members: Vec<HandleId> = {
             let subscriptions = self.subscriptions.read();
             let group = subscriptions.index.groups().by_filter(filter);
             group.into_iter().flat_map(Group::members).map(|member| member.key).collect()
         };
         for member in members.into_iter().filter(|member| self.is_connected_remotely(*member)) {
-            let Some(slot) = self.slots.by_id(member) else { continue };
-            let SlotView { incarnation, persistent, application, .. } = slot.view();
+            let Some(handle) = self.session_handles.by_id(member) else { continue };
+            let SessionSnapshot { incarnation, persistent, application, .. } = handle.view();
             if persistent && !application {
-                let queue = QueueKey::of(slot.client_id(), application);
+                let queue = QueueKey::of(handle.client_id(), application);
                 // Reading beyond the end returns no messages, but updates the cached depth of the
                 // queue.
                 drop(self.queues.read(&queue, incarnation, BEYOND_END, 1, 1).await);
@@ -441,11 +444,11 @@ impl Dispatcher {
         let now_ms = clock::expiry_ms();
         let subscriptions = self.subscriptions.read();
         let groups = subscriptions.index.groups();
-        let slot = member.and_then(|(member, _)| self.slot_of(&member.queue));
+        let handle = member.and_then(|(member, _)| self.handle_of(&member.queue));
         for message in messages {
             let Some(number) = message.group else { continue };
             let Some(group) = groups.by_number(number) else { continue };
-            let has_left = slot.as_ref().is_none_or(|slot| !group.has(slot.id()));
+            let has_left = handle.as_ref().is_none_or(|handle| !group.has(handle.id()));
             if let Some((member, sent_below)) = member {
                 if !must_return(message, sent_below, member.session_ended || has_left) {
                     continue;
@@ -461,10 +464,10 @@ impl Dispatcher {
             }
             let moved_from = MovedFrom { from: Arc::clone(from), seq: message.seq, group: number };
             if let Some(recipient) = self.next_recipient(group, message, &capacities)
-                && let Some(slot) = self.slots.by_id(recipient.key)
+                && let Some(handle) = self.session_handles.by_id(recipient.key)
             {
-                let SlotView { incarnation, application, persistent, .. } = slot.view();
-                let queue = QueueKey::of(slot.client_id(), application);
+                let SessionSnapshot { incarnation, application, persistent, .. } = handle.view();
+                let queue = QueueKey::of(handle.client_id(), application);
                 let has_queue = persistent || self.cluster.is_some();
                 let incarnation = if has_queue { incarnation } else { incarnation | NO_QUEUE };
                 let copy = self.member_copy(recipient, message, moved_from);
@@ -498,7 +501,7 @@ impl Dispatcher {
     /// member, the message waits until this member can take it.
     fn next_recipient<'a>(
         &self,
-        group: &'a Group<SlotId, SubscriptionEntry>,
+        group: &'a Group<HandleId, SubscriptionEntry>,
         message: &QueuedMessage,
         capacities: &Capacities,
     ) -> Option<&'a Member> {
@@ -530,7 +533,7 @@ impl Dispatcher {
         member: &Member,
         message: &QueuedMessage,
         moved_from: MovedFrom,
-    ) -> DirectCopy {
+    ) -> AddressedCopy {
         let view = message.message.view();
         let options = &member.entry.options;
         let subscription_ids = match options.subscription_id {
@@ -540,11 +543,15 @@ impl Dispatcher {
         let qos = view.qos.min(options.qos);
         let retain = view.retain && options.retain_as_published;
         let origin = CopyOrigin::Moved(moved_from);
-        DirectCopy { delivery: Delivery { qos, retain }, subscription_ids, origin }
+        AddressedCopy { delivery: Delivery { qos, retain }, subscription_ids, origin }
     }
 
     /// Whether members are connected, but none of them is allowed to receive the message.
-    fn is_denied(&self, group: &Group<SlotId, SubscriptionEntry>, message: &QueuedMessage) -> bool {
+    fn is_denied(
+        &self,
+        group: &Group<HandleId, SubscriptionEntry>,
+        message: &QueuedMessage,
+    ) -> bool {
         let topic = message.message.view().topic;
         let mut connected =
             group.members().filter(|member| self.is_connected(member.key)).peekable();
@@ -553,37 +560,38 @@ impl Dispatcher {
 
     /// Whether a member is offline and has a persistent session. Its permissions are unknown until
     /// it connects.
-    fn has_offline_session(&self, group: &Group<SlotId, SubscriptionEntry>) -> bool {
+    fn has_offline_session(&self, group: &Group<HandleId, SubscriptionEntry>) -> bool {
         group.members().any(|member| {
-            let persistent = self.slots.by_id(member.key).is_some_and(|slot| slot.is_persistent());
+            let persistent =
+                self.session_handles.by_id(member.key).is_some_and(|handle| handle.is_persistent());
             persistent && !self.is_connected(member.key)
         })
     }
 
-    fn has_connected_member(&self, group: &Group<SlotId, SubscriptionEntry>) -> bool {
+    fn has_connected_member(&self, group: &Group<HandleId, SubscriptionEntry>) -> bool {
         group.members().any(|member| self.is_connected(member.key))
     }
 
     /// Whether any member can take a message now.
-    fn has_capacity(&self, group: &Group<SlotId, SubscriptionEntry>) -> bool {
+    fn has_capacity(&self, group: &Group<HandleId, SubscriptionEntry>) -> bool {
         group.members().any(|member| self.capacity(member.key) > 0)
     }
 
     /// Whether a member is connected to any node.
-    fn is_connected(&self, member: SlotId) -> bool {
-        self.slots.by_id(member).is_some_and(|slot| slot.is_connected())
+    fn is_connected(&self, member: HandleId) -> bool {
+        self.session_handles.by_id(member).is_some_and(|handle| handle.is_connected())
             || self.is_connected_remotely(member)
     }
 
     /// How many more messages of this page a member can take.
-    fn remaining_capacity(&self, member: SlotId, capacities: &Capacities) -> usize {
+    fn remaining_capacity(&self, member: HandleId, capacities: &Capacities) -> usize {
         *capacities.borrow_mut().entry(member).or_insert_with(|| self.capacity(member))
     }
 
     /// How many waiting messages a member can take now.
-    fn capacity(&self, member: SlotId) -> usize {
-        let Some(slot) = self.slots.by_id(member) else { return 0 };
-        let SlotView { incarnation, persistent, application, outbox, .. } = slot.view();
+    fn capacity(&self, member: HandleId) -> usize {
+        let Some(handle) = self.session_handles.by_id(member) else { return 0 };
+        let SessionSnapshot { incarnation, persistent, application, outbox, .. } = handle.view();
         let is_writable = match &outbox {
             Some(outbox) => outbox.is_writable(),
             None => self.is_connected_remotely(member),
@@ -592,7 +600,7 @@ impl Dispatcher {
             return 0;
         }
         if persistent {
-            let depth = self.queues.depth(&QueueKey::of(slot.client_id(), application));
+            let depth = self.queues.depth(&QueueKey::of(handle.client_id(), application));
             return self.refill_limit.saturating_sub(depth) as usize;
         }
         match outbox {
@@ -634,7 +642,7 @@ impl Drop for OpenedQueue<'_> {
 /// Counts a waiting message that is dropped (DEV-4).
 fn count_dropped(
     reason: DropReason,
-    group: &Group<SlotId, SubscriptionEntry>,
+    group: &Group<HandleId, SubscriptionEntry>,
     message: &QueuedMessage,
 ) {
     let topic = message.message.view().topic;
@@ -652,7 +660,7 @@ impl MovePlan {
         self.dropped.is_empty() && self.moves.is_empty() && !self.has_waiting
     }
 
-    fn add(&mut self, to: Destination, message: &MessageRef, copy: DirectCopy) {
+    fn add(&mut self, to: Destination, message: &MessageRef, copy: AddressedCopy) {
         let copy = (message.clone(), copy);
         match self.moves.iter_mut().find(|(known, _)| *known == to) {
             Some((_, copies)) => copies.push(copy),
@@ -660,17 +668,17 @@ impl MovePlan {
         }
     }
 
-    fn into_appends(self) -> Vec<DirectAppend> {
+    fn into_appends(self) -> Vec<AddressedAppend> {
         // A batch has one publisher and one time of receipt, from which expiry is calculated.
-        let can_share_batch = |(a, _): &(MessageRef, DirectCopy),
-                               (b, _): &(MessageRef, DirectCopy)| {
+        let can_share_batch = |(a, _): &(MessageRef, AddressedCopy),
+                               (b, _): &(MessageRef, AddressedCopy)| {
             let (a, b) = (a.batch(), b.batch());
             a.publisher() == b.publisher() && a.received_at_ms() == b.received_at_ms()
         };
         let mut appends = Vec::new();
         for (to, copies) in self.moves {
             for copies in copies.chunk_by(can_share_batch) {
-                appends.extend(DirectAppend::moved(to.clone(), copies.iter().cloned()));
+                appends.extend(AddressedAppend::moved(to.clone(), copies.iter().cloned()));
             }
         }
         appends

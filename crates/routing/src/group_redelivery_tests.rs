@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::SlotView;
+use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
     Durability, MessageRef, PacketIdRange, Position, QueueAppend, QueueEntry, QueueKey, SourceId,
@@ -49,8 +49,9 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     // Unlike those of `memory`, these queues forget what was sent when they are opened.
     let dispatcher = Dispatcher { queues: node.stores().queues, ..Dispatcher::for_test(&stores) };
     for client_id in ["ending", "other"].map(ClientId::new) {
-        let view = SlotView { incarnation: 1, persistent: true, ..SlotView::default() };
-        dispatcher.slots.ensure(&client_id).set(view);
+        let view =
+            SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+        dispatcher.session_handles.ensure(&client_id).set(view);
         subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::ExactlyOnce);
     }
     let queue = QueueKey::Device(ClientId::new("ending"));

@@ -8,15 +8,17 @@
 //! Start with `dispatcher`, then read `matching` and `deliver`. These terms are used throughout:
 //!
 //! * A *copy* is one message for one recipient.
-//! * A *direct copy* is a copy that is written to the log, addressed to one queue.
-//! * An *item* is one record of a `LogBatch`: the messages of one publisher, or direct copies.
+//! * An *addressed copy* is written to the log for one specific queue, so it needs no matching.
+//! * An *item* is one record of a `LogBatch`: the messages of one publisher, or addressed copies.
 //! * A *backlog* is the queue in which the messages of a shared group wait for a member.
-//! * A *move* is a direct copy that transfers a message between a backlog and a member.
+//! * A *move* is an addressed copy that transfers a message between a backlog and a member.
 //! * A *decision* records in the log which member gets a message, or that a rate limit refused a
 //!   copy, so that a replay has the same result.
 //! * A shared group is identified by its *number*, the hash of its filter. In a cluster, one node
 //!   is the group's *coordinator*: it picks the members and delivers the backlog.
 
+mod addressed_append;
+mod addressed_copies;
 mod admission;
 mod busy_members;
 mod cluster;
@@ -26,8 +28,6 @@ mod decisions;
 mod dedup;
 mod deliver;
 mod denied_topics;
-mod direct_append;
-mod direct_copies;
 mod dispatcher;
 mod fan_out;
 mod group_backlogs;

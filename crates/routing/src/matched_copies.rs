@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use sluice_delivery::{SlotId, last_session_number};
+use sluice_delivery::{HandleId, last_session_number};
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions};
 use sluice_storage::{MessageView, QueueKey};
 
@@ -34,7 +34,7 @@ enum SubscriptionIds {
 
 #[derive(Clone, Debug)]
 pub(super) struct RecipientCopies {
-    pub(super) slot: SlotId,
+    pub(super) handle: HandleId,
     /// Some of the copies belong to shared groups.
     pub(super) has_group_copies: bool,
     pub(super) copies: Vec<MessageCopy>,
@@ -43,19 +43,19 @@ pub(super) struct RecipientCopies {
 /// Reused for all batches, so that routing does not allocate memory for each copy.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MatchedCopies {
-    /// For each slot number, the index of its entry in `recipients` plus 1, or 0 if there is none.
-    by_slot: Vec<u32>,
+    /// For each handle ID, the index of its entry in `recipients` plus 1, or 0 if there is none.
+    by_handle: Vec<u32>,
     recipients: Vec<RecipientCopies>,
     /// The number of entries in `recipients` that belong to this batch.
     used: usize,
     copies: usize,
     /// The value of [`last_session_number`] before matching began. A session that began later may have
-    /// reused a slot, and must not get these copies.
+    /// reused a handle ID, and must not get these copies.
     pub(super) last_session_number: u64,
     /// A buffer for the non-shared subscriptions that match one message.
-    pub(super) plain: Vec<(SlotId, SubscriptionEntry)>,
+    pub(super) plain: Vec<(HandleId, SubscriptionEntry)>,
     /// A buffer for the shared group members that were picked for one message, with their groups.
-    pub(super) picked: Vec<(SlotId, SubscriptionEntry, u64)>,
+    pub(super) picked: Vec<(HandleId, SubscriptionEntry, u64)>,
     /// Messages for the backlogs of shared groups.
     pub(super) backlogged: Vec<BackloggedMessage>,
 }
@@ -165,10 +165,10 @@ impl SubscriptionIds {
 }
 
 impl MatchedCopies {
-    /// Prepares for the next batch. Reserves space for slot numbers below `slot_end`.
-    pub(super) fn clear(&mut self, slot_end: usize) {
+    /// Prepares for the next batch. Reserves space for handle IDs below `id_end`.
+    pub(super) fn clear(&mut self, id_end: usize) {
         for recipient in &mut self.recipients[..self.used] {
-            self.by_slot[recipient.slot.0 as usize] = 0;
+            self.by_handle[recipient.handle.0 as usize] = 0;
             recipient.copies.clear();
             recipient.copies.shrink_to(KEEP_COPIES);
         }
@@ -176,8 +176,8 @@ impl MatchedCopies {
         self.copies = 0;
         self.backlogged.clear();
         self.last_session_number = last_session_number();
-        if self.by_slot.len() < slot_end {
-            self.by_slot.resize(slot_end, 0);
+        if self.by_handle.len() < id_end {
+            self.by_handle.resize(id_end, 0);
         }
     }
 
@@ -187,8 +187,8 @@ impl MatchedCopies {
     }
 
     /// The number of copies for one recipient.
-    pub(super) fn copies_for(&self, slot: SlotId) -> usize {
-        let entry = self.by_slot.get(slot.0 as usize).copied().unwrap_or(0) as usize;
+    pub(super) fn copies_for(&self, handle: HandleId) -> usize {
+        let entry = self.by_handle.get(handle.0 as usize).copied().unwrap_or(0) as usize;
         entry.checked_sub(1).map_or(0, |at| self.recipients[at].copies.len())
     }
 
@@ -206,34 +206,34 @@ impl MatchedCopies {
     pub(super) fn append(&mut self, later: &mut MatchedCopies) {
         self.copies += std::mem::take(&mut later.copies);
         for recipient in &mut later.recipients[..later.used] {
-            self.entry(recipient.slot).copies.append(&mut recipient.copies);
+            self.entry(recipient.handle).copies.append(&mut recipient.copies);
         }
     }
 
-    /// Returns the copies for a slot, and adds it to the recipients if necessary.
+    /// Returns the copies for a session, and adds it to the recipients if necessary.
     #[inline]
-    fn entry(&mut self, slot: SlotId) -> &mut RecipientCopies {
-        let number = slot.0 as usize;
-        if number >= self.by_slot.len() {
-            self.by_slot.resize(number + 1, 0);
+    fn entry(&mut self, handle: HandleId) -> &mut RecipientCopies {
+        let number = handle.0 as usize;
+        if number >= self.by_handle.len() {
+            self.by_handle.resize(number + 1, 0);
         }
-        if self.by_slot[number] == 0 {
+        if self.by_handle[number] == 0 {
             if self.used == self.recipients.len() {
                 let copies = Vec::new();
-                self.recipients.push(RecipientCopies { slot, has_group_copies: false, copies });
+                self.recipients.push(RecipientCopies { handle, has_group_copies: false, copies });
             }
-            self.recipients[self.used].slot = slot;
+            self.recipients[self.used].handle = handle;
             self.recipients[self.used].has_group_copies = false;
             self.used += 1;
-            self.by_slot[number] = self.used as u32;
+            self.by_handle[number] = self.used as u32;
         }
-        &mut self.recipients[self.by_slot[number] as usize - 1]
+        &mut self.recipients[self.by_handle[number] as usize - 1]
     }
 
     /// Copies of the same message must be added one after another, those for groups last.
-    pub(super) fn add(&mut self, slot: SlotId, copy: MessageCopy) {
+    pub(super) fn add(&mut self, handle: HandleId, copy: MessageCopy) {
         self.copies += 1;
-        let recipient = self.entry(slot);
+        let recipient = self.entry(handle);
         recipient.has_group_copies |= copy.group.is_some();
         if let Some(last) = recipient.copies.last_mut()
             && copy.group.is_none()

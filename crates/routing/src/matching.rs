@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use sluice_delivery::{Outbox, SlotId};
+use sluice_delivery::{HandleId, Outbox};
 use sluice_mqtt::ClientId;
 use sluice_storage::{
     Batch, GroupDecision, LogBatch, LogItem, MessageView, Position, QueueKey, is_integration,
@@ -18,7 +18,7 @@ use super::matched_copies::{BackloggedMessage, MatchedCopies, MessageCopy};
 use super::subscriptions::{SubscriptionEntry, SubscriptionState};
 use super::{Eligible, Group, MemberState, Pick, Policy, Selection, Subscriber, rendezvous};
 
-type Member = Subscriber<SlotId, SubscriptionEntry>;
+type Member = Subscriber<HandleId, SubscriptionEntry>;
 
 /// With `mqtt.shared-subscriptions.app-leave-when-non-writable`, an APPLICATION member with more
 /// unsent messages than this is skipped when a recipient is picked.
@@ -26,7 +26,7 @@ const MAX_APPLICATION_UNSENT: u64 = 1024;
 
 /// Where a message of a shared group goes.
 enum GroupRecipient {
-    Member(SlotId, SubscriptionEntry),
+    Member(HandleId, SubscriptionEntry),
     Backlog(QueueKey),
     /// Nobody can take the message. It was counted as dropped.
     Nobody,
@@ -66,8 +66,8 @@ impl Dispatcher {
                     return;
                 }
                 match self.pick_recipient(group, &decision, batch, matches) {
-                    GroupRecipient::Member(slot, entry) => {
-                        picked.push((slot, entry, decision.group))
+                    GroupRecipient::Member(handle, entry) => {
+                        picked.push((handle, entry, decision.group))
                     }
                     GroupRecipient::Backlog(backlog) => {
                         let group = decision.group;
@@ -77,17 +77,18 @@ impl Dispatcher {
                 }
             },
         );
-        for (slot, entry) in plain.drain(..) {
+        for (handle, entry) in plain.drain(..) {
             // MQTT-3.8.3-3. No Local applies to the client id, not to the connection (SUB-5).
-            if entry.options.no_local && self.belongs_to(slot, &entry, &batch.publisher().client_id)
+            if entry.options.no_local
+                && self.belongs_to(handle, &entry, &batch.publisher().client_id)
             {
                 continue;
             }
             let copy = MessageCopy::new(at, &view, &entry.options);
-            matches.add(slot, if entry.queues_qos_0 { copy.queued() } else { copy });
+            matches.add(handle, if entry.queues_qos_0 { copy.queued() } else { copy });
         }
-        for (slot, entry, group) in picked.drain(..) {
-            matches.add(slot, MessageCopy::new(at, &view, &entry.options).for_group(group));
+        for (handle, entry, group) in picked.drain(..) {
+            matches.add(handle, MessageCopy::new(at, &view, &entry.options).for_group(group));
         }
         (matches.plain, matches.picked, matches.backlogged) = (plain, picked, backlogged);
         let client = &batch.publisher().client_id;
@@ -109,7 +110,7 @@ impl Dispatcher {
 
     fn pick_recipient(
         &self,
-        group: &Group<SlotId, SubscriptionEntry>,
+        group: &Group<HandleId, SubscriptionEntry>,
         decision: &GroupDecision,
         batch: &Batch,
         matches: &MatchedCopies,
@@ -156,16 +157,16 @@ impl Dispatcher {
     /// Picks a member with the group's policy.
     pub(super) fn pick_member<'a>(
         &self,
-        group: &'a Group<SlotId, SubscriptionEntry>,
+        group: &'a Group<HandleId, SubscriptionEntry>,
         publisher: &str,
         topic: &str,
         eligible: Eligible,
         load: &dyn Fn(&Member) -> Option<u64>,
         state: impl Fn(&Member) -> MemberState,
-    ) -> Pick<'a, SlotId, SubscriptionEntry> {
+    ) -> Pick<'a, HandleId, SubscriptionEntry> {
         let score = |member: &Member, key: &str| {
-            let slot = self.slots.by_id(member.key);
-            slot.map_or(0, |slot| rendezvous(slot.client_id().as_str(), key))
+            let handle = self.session_handles.by_id(member.key);
+            handle.map_or(0, |handle| rendezvous(handle.client_id().as_str(), key))
         };
         let by_publisher = |member: &Member| score(member, publisher);
         let by_topic = |member: &Member| score(member, topic);
@@ -189,7 +190,7 @@ impl Dispatcher {
         matches: &mut MatchedCopies,
         decisions: &Decisions,
     ) -> LogBatch {
-        matches.clear(self.slots.id_end());
+        matches.clear(self.session_handles.id_end());
         let subscriptions = self.subscriptions.read();
         let mut items = Vec::with_capacity(picks.len());
         for PendingPick { decision, batch, .. } in picks {
@@ -207,9 +208,9 @@ impl Dispatcher {
             });
             let group = decision.group;
             match recipient {
-                GroupRecipient::Member(slot, entry) => {
+                GroupRecipient::Member(handle, entry) => {
                     let copy = MessageCopy::new((item, index), &view, &entry.options);
-                    matches.add(slot, copy.for_group(group));
+                    matches.add(handle, copy.for_group(group));
                 }
                 GroupRecipient::Backlog(backlog) => {
                     matches.backlogged.push(BackloggedMessage { backlog, group, item, index });
@@ -221,9 +222,12 @@ impl Dispatcher {
         LogBatch { incarnation, changes: Vec::new(), items, end: Position::default() }
     }
 
-    pub(super) fn is_connected_remotely(&self, slot: SlotId) -> bool {
+    pub(super) fn is_connected_remotely(&self, handle: HandleId) -> bool {
         self.cluster.is_some()
-            && self.slots.by_id(slot).is_some_and(|slot| slot.is_connected_remotely())
+            && self
+                .session_handles
+                .by_id(handle)
+                .is_some_and(|handle| handle.is_connected_remotely())
     }
 
     /// Whether this node counts messages without subscribers. In a cluster, only one node does.
@@ -232,23 +236,29 @@ impl Dispatcher {
     }
 
     /// Whether this subscription belongs to `client_id`.
-    fn belongs_to(&self, slot: SlotId, entry: &SubscriptionEntry, client_id: &ClientId) -> bool {
+    fn belongs_to(
+        &self,
+        handle: HandleId,
+        entry: &SubscriptionEntry,
+        client_id: &ClientId,
+    ) -> bool {
         // Only integrations set `queues_qos_0`, so such a subscription cannot belong to an ordinary
-        // client. Integrations always use No Local, and this shortcut avoids locking the slots.
+        // client. Integrations always use No Local, and this shortcut avoids locking the session
+        // handles.
         if entry.queues_qos_0 && !is_integration(client_id.as_str()) {
             return false;
         }
-        self.slots.by_id(slot).is_some_and(|slot| slot.client_id() == client_id)
+        self.session_handles.by_id(handle).is_some_and(|handle| handle.client_id() == client_id)
     }
 
     /// The number of messages that a member has not acknowledged, including those that it gets from
     /// this batch. Returns `None` if it is connected to another node.
-    fn member_load(&self, member: SlotId, matches: &MatchedCopies) -> Option<u64> {
-        let slot = self.slots.by_id(member)?;
-        let view = slot.view();
+    fn member_load(&self, member: HandleId, matches: &MatchedCopies) -> Option<u64> {
+        let handle = self.session_handles.by_id(member)?;
+        let view = handle.view();
         let outbox = view.outbox?;
         let unacknowledged = match view.persistent {
-            true => self.queues.depth(&QueueKey::of(slot.client_id(), view.application)),
+            true => self.queues.depth(&QueueKey::of(handle.client_id(), view.application)),
             false => u64::from(outbox.in_flight()),
         };
         Some(unacknowledged + matches.copies_for(member) as u64)
@@ -256,13 +266,13 @@ impl Dispatcher {
 
     /// Whether an APPLICATION member is excluded because it is too slow (SHR-4). Its connection may
     /// be writable although many messages wait in its queue.
-    fn is_excluded_as_slow(&self, member: SlotId, outbox: &Outbox) -> bool {
+    fn is_excluded_as_slow(&self, member: HandleId, outbox: &Outbox) -> bool {
         if !self.subscriptions.shared().excludes_slow_applications() {
             return false;
         }
         let unsent = || {
-            let slot = self.slots.by_id(member)?;
-            let queue = QueueKey::of(slot.client_id(), true);
+            let handle = self.session_handles.by_id(member)?;
+            let queue = QueueKey::of(handle.client_id(), true);
             Some(self.queues.depth(&queue).saturating_sub(u64::from(outbox.in_flight())))
         };
         !outbox.is_writable() || unsent().unwrap_or(0) > MAX_APPLICATION_UNSENT
@@ -281,7 +291,8 @@ impl Dispatcher {
             // The member joined the group after this message.
             return MemberState::EXCLUDED;
         }
-        let view = self.slots.by_id(member.key).map(|slot| slot.view()).unwrap_or_default();
+        let view =
+            self.session_handles.by_id(member.key).map(|handle| handle.view()).unwrap_or_default();
         let qos = message.qos.min(member.entry.options.qos);
         let can_queue = view.persistent && qos.is_acknowledged();
         let Some(outbox) = view.outbox else {
@@ -311,7 +322,7 @@ impl Dispatcher {
 
 /// Whether some members of the group joined before this message, and others after it.
 /// If the earlier members have since left, the later ones must receive the message.
-fn gained_members_since(group: &Group<SlotId, SubscriptionEntry>, position: Position) -> bool {
+fn gained_members_since(group: &Group<HandleId, SubscriptionEntry>, position: Position) -> bool {
     let joined_before = |member: &Member| member.entry.since < position.offset;
     let had_members =
         group.ended_members_since < position.offset || group.members().any(joined_before);

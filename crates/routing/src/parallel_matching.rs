@@ -47,7 +47,7 @@ impl Dispatcher {
             *state = MatchingState { last_duration: started.elapsed(), buffers: Vec::new() };
             return messages;
         }
-        matches.clear(self.slots.id_end());
+        matches.clear(self.session_handles.id_end());
         let parts = range.clone().step_by(part_len).map(|at| at..range.end.min(at + part_len));
         let start_job = |part| {
             let dispatcher = self.clone();

@@ -13,8 +13,8 @@ use sluice_storage::{
 use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::sync::Semaphore;
 
+use super::addressed_copies::Removals;
 use super::deliver::QueueWrite;
-use super::direct_copies::Removals;
 use super::dispatcher_tests::{batch, connect_and_discard_output, subscribe};
 use super::{Dispatcher, GroupRedelivery, QueueWriter};
 
@@ -133,7 +133,7 @@ fn copy_for(queue: QueueKey, offset: u64, incarnation: u64) -> QueueWrite {
         group: None,
     };
     let append = QueueAppend { queue, incarnation, entries: vec![entry] };
-    QueueWrite { append, slot: None, live: true, removals: Removals::new() }
+    QueueWrite { append, handle: None, live: true, removals: Removals::new() }
 }
 
 async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Dispatcher, Arc<SlowQueues>) {

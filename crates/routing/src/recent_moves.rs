@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use sluice_storage::{Position, PublishLog};
 
-use super::direct_append::{DirectAppend, append_all};
+use super::addressed_append::{AddressedAppend, append_all};
 
 /// How many moves are remembered. This is enough for all moves of the largest append, which may be
 /// retried if its outcome is unknown.
@@ -62,7 +62,7 @@ impl MoveAppends {
     ///
     /// Cancel safe: no. The moves may still reach the log at any offset, so a cancelled append
     /// stays in progress. A single node cancels it only at shutdown.
-    pub(super) async fn append(&self, log: &dyn PublishLog, moves: &[DirectAppend]) -> Position {
+    pub(super) async fn append(&self, log: &dyn PublishLog, moves: &[AddressedAppend]) -> Position {
         self.in_progress.fetch_add(1, Ordering::AcqRel);
         let last = append_all(log, moves, None).await;
         self.end.fetch_max(last.offset + 1, Ordering::AcqRel);

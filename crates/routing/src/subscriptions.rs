@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockReadGuard};
-use sluice_delivery::{SlotId, Slots};
+use sluice_delivery::{HandleId, SessionHandles};
 use sluice_limits::SUBSCRIPTION_BYTES;
 use sluice_mqtt::{ClientId, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
@@ -41,7 +41,7 @@ pub fn subscription_bytes(filter: &TopicFilter) -> u64 {
 }
 
 pub struct Subscriptions {
-    pub(super) slots: Arc<Slots>,
+    pub(super) session_handles: Arc<SessionHandles>,
     shared: Arc<SharedSubscriptions>,
     state: RwLock<SubscriptionState>,
     /// See [`Self::version`].
@@ -51,16 +51,16 @@ pub struct Subscriptions {
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionState {
     /// The subscriptions as the dispatcher sees them.
-    pub(super) index: SubscriptionIndex<SlotId, SubscriptionEntry>,
+    pub(super) index: SubscriptionIndex<HandleId, SubscriptionEntry>,
     /// The filters of each session, as the session sees them.
-    filters: HashMap<SlotId, Filters, ahash::RandomState>,
+    filters: HashMap<HandleId, Filters, ahash::RandomState>,
     /// Estimated memory of all subscriptions.
     bytes: u64,
     /// Changes that the dispatcher has not reached yet, in log order. Bounded by the lag of the
     /// dispatcher.
     pending: VecDeque<PendingChange>,
     /// The same changes by session.
-    pending_by_slot: HashMap<SlotId, SessionChanges, ahash::RandomState>,
+    pending_by_handle: HashMap<HandleId, SessionChanges, ahash::RandomState>,
     /// The last value of [`SessionChanges::generation`].
     last_generation: u64,
 }
@@ -80,7 +80,7 @@ struct Filters {
 /// Pending changes of one session.
 #[derive(Debug)]
 struct SessionChanges {
-    /// Distinguishes sessions that have used the same slot one after another.
+    /// Distinguishes sessions that have used the same handle ID one after another.
     generation: u64,
     /// For each filter, the number of changes and the newest one.
     by_filter: HashMap<TopicFilter, (usize, Option<SubscriptionEntry>), ahash::RandomState>,
@@ -90,7 +90,7 @@ struct SessionChanges {
 struct PendingChange {
     /// The change applies to messages with a higher log offset.
     offset: u64,
-    slot: SlotId,
+    handle: HandleId,
     generation: u64,
     filter: TopicFilter,
     /// The new entry, or `None` if the subscription is removed.
@@ -98,8 +98,13 @@ struct PendingChange {
 }
 
 impl Subscriptions {
-    pub fn new(slots: Arc<Slots>) -> Self {
-        Self { slots, shared: Arc::default(), state: RwLock::default(), version: AtomicU64::new(0) }
+    pub fn new(session_handles: Arc<SessionHandles>) -> Self {
+        Self {
+            session_handles,
+            shared: Arc::default(),
+            state: RwLock::default(),
+            version: AtomicU64::new(0),
+        }
     }
 
     #[must_use]
@@ -130,7 +135,7 @@ impl Subscriptions {
         while state.is_behind(offset) {
             let Some(change) = state.pending.pop_front() else { break };
             if state.remove_pending(&change) {
-                state.apply(change.slot, &change.filter, change.entry);
+                state.apply(change.handle, &change.filter, change.entry);
             }
         }
         state.update_metrics();
@@ -138,23 +143,23 @@ impl Subscriptions {
     }
 
     /// Returns the session's subscription with exactly this filter.
-    pub fn get(&self, slot: SlotId, filter: &TopicFilter) -> Option<SubscriptionEntry> {
-        self.state.read().newest(slot, filter)
+    pub fn get(&self, handle: HandleId, filter: &TopicFilter) -> Option<SubscriptionEntry> {
+        self.state.read().newest(handle, filter)
     }
 
     /// The number of the session's subscriptions.
-    pub fn count(&self, slot: SlotId) -> usize {
-        self.state.read().filters.get(&slot).map_or(0, |filters| filters.all.as_slice().len())
+    pub fn count(&self, handle: HandleId) -> usize {
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.all.as_slice().len())
     }
 
     /// The number of the session's shared subscriptions.
-    pub fn count_shared(&self, slot: SlotId) -> usize {
-        self.state.read().filters.get(&slot).map_or(0, |filters| filters.shared)
+    pub fn count_shared(&self, handle: HandleId) -> usize {
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.shared)
     }
 
     /// The number of the session's subscriptions whose filter contains `+`.
-    pub fn count_plus(&self, slot: SlotId) -> usize {
-        self.state.read().filters.get(&slot).map_or(0, |filters| filters.plus)
+    pub fn count_plus(&self, handle: HandleId) -> usize {
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.plus)
     }
 
     /// The number of shared subscriptions of all sessions.
@@ -168,27 +173,27 @@ impl Subscriptions {
     }
 
     /// Estimated memory of the session's subscriptions.
-    pub fn bytes_of(&self, slot: SlotId) -> u64 {
-        self.state.read().filters.get(&slot).map_or(0, |filters| filters.bytes)
+    pub fn bytes_of(&self, handle: HandleId) -> u64 {
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.bytes)
     }
 
-    pub fn filters(&self, slot: SlotId) -> Vec<TopicFilter> {
+    pub fn filters(&self, handle: HandleId) -> Vec<TopicFilter> {
         let state = self.state.read();
-        let all = state.filters.get(&slot).map_or(&[][..], |filters| filters.all.as_slice());
+        let all = state.filters.get(&handle).map_or(&[][..], |filters| filters.all.as_slice());
         all.iter().map(|one| one.key.clone()).collect()
     }
 
-    pub fn shared_filters(&self, slot: SlotId) -> Vec<TopicFilter> {
+    pub fn shared_filters(&self, handle: HandleId) -> Vec<TopicFilter> {
         let state = self.state.read();
-        let filters = state.filters.get(&slot).filter(|filters| filters.shared > 0);
+        let filters = state.filters.get(&handle).filter(|filters| filters.shared > 0);
         let all = filters.map_or(&[][..], |filters| filters.all.as_slice());
         all.iter().map(|one| &one.key).filter(|filter| filter.is_shared()).cloned().collect()
     }
 
     /// All shared groups, with their members in the order in which they joined.
-    pub fn groups(&self) -> Vec<(TopicFilter, Vec<(SlotId, SubscriptionEntry)>)> {
+    pub fn groups(&self) -> Vec<(TopicFilter, Vec<(HandleId, SubscriptionEntry)>)> {
         let state = self.state.read();
-        let members = |group: &super::Group<SlotId, SubscriptionEntry>| {
+        let members = |group: &super::Group<HandleId, SubscriptionEntry>| {
             let members = group.members().map(|member| (member.key, member.entry)).collect();
             (group.filter().clone(), members)
         };
@@ -205,8 +210,8 @@ impl Subscriptions {
     /// Whether the key of this row belongs to a current subscription.
     pub fn contains_row(&self, row: &Row) -> bool {
         let current = |(client_id, filter): (ClientId, TopicFilter)| {
-            let slot = self.slots.by_client(client_id.as_str())?;
-            self.get(slot.id(), &filter)
+            let handle = self.session_handles.by_client(client_id.as_str())?;
+            self.get(handle.id(), &filter)
         };
         let is_subscription = row.table == Table::Subscriptions;
         is_subscription && SubscriptionRow::parse_key(&row.key).ok().and_then(current).is_some()
@@ -225,16 +230,17 @@ impl Subscriptions {
     fn resolve(&self, row: Row) -> Option<Row> {
         let Some(value) = &row.value else { return Some(row) };
         let (client_id, filter) = SubscriptionRow::parse_key(&row.key).ok()?;
-        let slot = self.slots.by_client(client_id.as_str());
-        let current = slot.as_ref().map(|slot| slot.view().incarnation);
+        let handle = self.session_handles.by_client(client_id.as_str());
+        let current = handle.as_ref().map(|handle| handle.view().incarnation);
         let Some(deleted) = SubscriptionRow::deleted_incarnation(value) else {
             let added = SubscriptionRow::decode(value).ok()?;
             return (current == Some(added.incarnation)).then_some(row);
         };
         // The row deletes a subscription. Ignore it if it comes from another incarnation, and the
         // current session has a subscription with the same filter.
-        let other_session = slot.filter(|_| current != Some(deleted));
-        let is_in_use = other_session.is_some_and(|slot| self.get(slot.id(), &filter).is_some());
+        let other_session = handle.filter(|_| current != Some(deleted));
+        let is_in_use =
+            other_session.is_some_and(|handle| self.get(handle.id(), &filter).is_some());
         (!is_in_use).then_some(Row { value: None, ..row })
     }
 
@@ -246,51 +252,51 @@ impl Subscriptions {
         row: &SubscriptionRow,
     ) -> bool {
         // Ignore rows of sessions that have ended.
-        let Some(slot) = self.slots.by_client(client_id.as_str()) else { return false };
-        if slot.view().incarnation != row.incarnation {
+        let Some(handle) = self.session_handles.by_client(client_id.as_str()) else { return false };
+        if handle.view().incarnation != row.incarnation {
             return false;
         }
         let since = row.since.unwrap_or(position.offset);
         let queues_qos_0 = is_integration(client_id.as_str());
         let entry = SubscriptionEntry { since, options: row.options, queues_qos_0 };
         let mut state = self.state.write();
-        if state.newest(slot.id(), &filter).is_none() {
-            let added = state.filters.entry(slot.id()).or_default().add(filter.clone());
+        if state.newest(handle.id(), &filter).is_none() {
+            let added = state.filters.entry(handle.id()).or_default().add(filter.clone());
             state.bytes += added;
         }
-        state.change(position, slot.id(), filter, Some(entry));
+        state.change(position, handle.id(), filter, Some(entry));
         self.increase_version();
         true
     }
 
     fn delete(&self, position: Position, client_id: &ClientId, filter: TopicFilter) {
-        let Some(slot) = self.slots.by_client(client_id.as_str()) else { return };
+        let Some(handle) = self.session_handles.by_client(client_id.as_str()) else { return };
         let mut state = self.state.write();
-        if state.newest(slot.id(), &filter).is_none() {
+        if state.newest(handle.id(), &filter).is_none() {
             return;
         }
         let mut removed = 0;
-        if let Entry::Occupied(mut filters) = state.filters.entry(slot.id()) {
+        if let Entry::Occupied(mut filters) = state.filters.entry(handle.id()) {
             removed = filters.get_mut().remove(&filter);
             if filters.get().all.is_empty() {
                 filters.remove();
             }
         }
         state.bytes -= removed;
-        state.change(position, slot.id(), filter, None);
+        state.change(position, handle.id(), filter, None);
     }
 
     /// Removes all subscriptions of a session that has ended, without waiting for the dispatcher.
-    pub fn remove_all(&self, slot: SlotId) {
+    pub fn remove_all(&self, handle: HandleId) {
         let mut state = self.state.write();
-        let SubscriptionState { index, filters, bytes, pending_by_slot, .. } = &mut *state;
-        let removed = filters.remove(&slot).unwrap_or_default();
+        let SubscriptionState { index, filters, bytes, pending_by_handle, .. } = &mut *state;
+        let removed = filters.remove(&handle).unwrap_or_default();
         *bytes -= removed.bytes;
         // The dispatcher may still see subscriptions that the session has removed.
-        let changes = pending_by_slot.remove(&slot);
+        let changes = pending_by_handle.remove(&handle);
         let changed = changes.iter().flat_map(|changes| changes.by_filter.keys());
         for filter in removed.all.as_slice().iter().map(|filter| &filter.key).chain(changed) {
-            if let Some(entry) = index.unsubscribe(filter, &slot)
+            if let Some(entry) = index.unsubscribe(filter, &handle)
                 && let Some(group) = index.group_mut(filter)
             {
                 group.ended_members_since = group.ended_members_since.min(entry.since);
@@ -342,18 +348,18 @@ impl SubscriptionState {
     }
 
     /// The subscription as the session sees it.
-    fn newest(&self, slot: SlotId, filter: &TopicFilter) -> Option<SubscriptionEntry> {
-        let changes = self.pending_by_slot.get(&slot);
+    fn newest(&self, handle: HandleId, filter: &TopicFilter) -> Option<SubscriptionEntry> {
+        let changes = self.pending_by_handle.get(&handle);
         match changes.and_then(|changes| changes.by_filter.get(filter)) {
             Some((_, newest)) => *newest,
-            None => self.index.get(filter, &slot).copied(),
+            None => self.index.get(filter, &handle).copied(),
         }
     }
 
-    /// Removes a change from `pending_by_slot`, because the dispatcher has reached it. Returns
-    /// `false` if its session has ended. Then the slot may already belong to another session.
+    /// Removes a change from `pending_by_handle`, because the dispatcher has reached it. Returns
+    /// `false` if its session has ended. Then the handle ID may already belong to another session.
     fn remove_pending(&mut self, change: &PendingChange) -> bool {
-        let Entry::Occupied(mut changes) = self.pending_by_slot.entry(change.slot) else {
+        let Entry::Occupied(mut changes) = self.pending_by_handle.entry(change.handle) else {
             return false;
         };
         if changes.get().generation != change.generation {
@@ -378,17 +384,17 @@ impl SubscriptionState {
     fn change(
         &mut self,
         position: Position,
-        slot: SlotId,
+        handle: HandleId,
         filter: TopicFilter,
         entry: Option<SubscriptionEntry>,
     ) {
-        let changes = self.pending_by_slot.get(&slot);
+        let changes = self.pending_by_handle.get(&handle);
         let is_pending = changes.is_some_and(|changes| changes.by_filter.contains_key(&filter));
-        let is_new = !is_pending && self.index.get(&filter, &slot).is_none();
+        let is_new = !is_pending && self.index.get(&filter, &handle).is_none();
         if is_new && entry.is_some() {
-            self.apply(slot, &filter, entry);
+            self.apply(handle, &filter, entry);
         } else {
-            let changes = self.pending_by_slot.entry(slot).or_insert_with(|| {
+            let changes = self.pending_by_handle.entry(handle).or_insert_with(|| {
                 self.last_generation += 1;
                 SessionChanges { generation: self.last_generation, by_filter: HashMap::default() }
             });
@@ -397,15 +403,15 @@ impl SubscriptionState {
             *newest = entry;
             let offset = position.offset;
             let generation = changes.generation;
-            self.pending.push_back(PendingChange { offset, slot, generation, filter, entry });
+            self.pending.push_back(PendingChange { offset, handle, generation, filter, entry });
         }
         self.update_metrics();
     }
 
-    fn apply(&mut self, slot: SlotId, filter: &TopicFilter, entry: Option<SubscriptionEntry>) {
+    fn apply(&mut self, handle: HandleId, filter: &TopicFilter, entry: Option<SubscriptionEntry>) {
         match entry {
-            Some(entry) => drop(self.index.subscribe(filter, slot, entry)),
-            None => drop(self.index.unsubscribe(filter, &slot)),
+            Some(entry) => drop(self.index.subscribe(filter, handle, entry)),
+            None => drop(self.index.unsubscribe(filter, &handle)),
         }
     }
 
@@ -437,7 +443,7 @@ mod tests {
     use sluice_mqtt::QoS;
 
     use super::*;
-    use sluice_delivery::SlotView;
+    use sluice_delivery::SessionSnapshot;
 
     fn at(offset: u64) -> Position {
         Position { partition: 0, offset }
@@ -461,37 +467,42 @@ mod tests {
 
     fn matching(subscriptions: &Subscriptions) -> Vec<Option<u32>> {
         let (mut found, state) = (Vec::new(), subscriptions.read());
-        let mut plain = |one: &crate::Subscriber<SlotId, SubscriptionEntry>| {
+        let mut plain = |one: &crate::Subscriber<HandleId, SubscriptionEntry>| {
             found.push(one.entry.options.subscription_id);
         };
         state.index.matches("a/b", &mut plain, &mut |_| {});
         found
     }
 
-    fn fixture(name: &str) -> (Arc<Slots>, Subscriptions, ClientId) {
-        let (slots, client_id) = (Arc::new(Slots::default()), ClientId::new(name));
-        let view =
-            SlotView { incarnation: 1, persistent: true, outbox: None, ..SlotView::default() };
-        slots.ensure(&client_id).set(view);
-        let subscriptions = Subscriptions::new(Arc::clone(&slots));
-        (slots, subscriptions, client_id)
+    fn fixture(name: &str) -> (Arc<SessionHandles>, Subscriptions, ClientId) {
+        let (session_handles, client_id) =
+            (Arc::new(SessionHandles::default()), ClientId::new(name));
+        let view = SessionSnapshot {
+            incarnation: 1,
+            persistent: true,
+            outbox: None,
+            ..SessionSnapshot::default()
+        };
+        session_handles.ensure(&client_id).set(view);
+        let subscriptions = Subscriptions::new(Arc::clone(&session_handles));
+        (session_handles, subscriptions, client_id)
     }
 
     /// INV-2: the dispatcher sees the subscriptions as of the message's position. The session sees
     /// its changes at once.
     #[test]
     fn the_dispatcher_sees_changes_later_than_the_session() {
-        let (slots, subscriptions, client_id) = fixture("c");
-        let slot = slots.ensure(&client_id).id();
+        let (session_handles, subscriptions, client_id) = fixture("c");
+        let handle = session_handles.ensure(&client_id).id();
         let seen_by_session =
-            || subscriptions.get(slot, &filter()).map(|one| one.options.subscription_id);
+            || subscriptions.get(handle, &filter()).map(|one| one.options.subscription_id);
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &row(&client_id, Some(8)));
         subscriptions.apply(at(20), &deletion(&client_id));
-        assert_eq!((seen_by_session(), subscriptions.count(slot)), (None, 0));
-        assert_eq!((subscriptions.bytes(), subscriptions.bytes_of(slot)), (0, 0));
+        assert_eq!((seen_by_session(), subscriptions.count(handle)), (None, 0));
+        assert_eq!((subscriptions.bytes(), subscriptions.bytes_of(handle)), (0, 0));
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
-        assert_eq!((seen_by_session(), subscriptions.count(slot)), (Some(Some(9)), 1));
+        assert_eq!((seen_by_session(), subscriptions.count(handle)), (Some(Some(9)), 1));
         for (position, expected) in [(10, Some(7)), (11, Some(8)), (31, Some(9))] {
             subscriptions.advance(position);
             assert_eq!(matching(&subscriptions), [expected], "at {position}");
@@ -504,7 +515,7 @@ mod tests {
     /// SUB-2.
     #[test]
     fn changes_are_applied_in_order() {
-        let (_slots, subscriptions, client_id) = fixture("c");
+        let (_session_handles, subscriptions, client_id) = fixture("c");
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &deletion(&client_id));
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
@@ -518,35 +529,35 @@ mod tests {
     }
 
     /// INV-2: pending changes of a session that has ended do not affect the next one with the same
-    /// slot.
+    /// handle ID.
     #[test]
     fn pending_changes_of_an_ended_session_are_skipped() {
-        let (slots, subscriptions, client_id) = fixture("c");
-        let slot = slots.ensure(&client_id).id();
+        let (session_handles, subscriptions, client_id) = fixture("c");
+        let handle = session_handles.ensure(&client_id).id();
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &deletion(&client_id));
-        subscriptions.remove_all(slot);
+        subscriptions.remove_all(handle);
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
         subscriptions.advance(25);
         assert_eq!(matching(&subscriptions), [Some(8)]);
-        let newest = subscriptions.get(slot, &filter()).map(|one| one.options.subscription_id);
+        let newest = subscriptions.get(handle, &filter()).map(|one| one.options.subscription_id);
         assert_eq!(newest, Some(Some(9)));
         subscriptions.advance(31);
         assert_eq!(matching(&subscriptions), [Some(9)]);
-        assert_eq!((subscriptions.count(slot), subscriptions.count_shared(slot)), (1, 0));
+        assert_eq!((subscriptions.count(handle), subscriptions.count_shared(handle)), (1, 0));
         let bytes = subscription_bytes(&filter());
-        assert_eq!((subscriptions.bytes(), subscriptions.bytes_of(slot)), (bytes, bytes));
+        assert_eq!((subscriptions.bytes(), subscriptions.bytes_of(handle)), (bytes, bytes));
     }
 
     #[test]
     fn an_ended_session_has_no_subscriptions() {
-        let (slots, subscriptions, client_id) = fixture("c");
-        let slot = slots.ensure(&client_id).id();
+        let (session_handles, subscriptions, client_id) = fixture("c");
+        let handle = session_handles.ensure(&client_id).id();
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &deletion(&client_id));
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
-        subscriptions.remove_all(slot);
+        subscriptions.remove_all(handle);
         assert!(matching(&subscriptions).is_empty());
         subscriptions.advance(100);
         assert_eq!(subscriptions.state.read().index.len(), 0);
@@ -559,7 +570,7 @@ mod tests {
         for (start, end) in
             [("", ""), ("", "/#"), ("+/", ""), ("$share/g/", ""), ("$share/g/", "/#")]
         {
-            let (_slots, subscriptions, client_id) = fixture("c");
+            let (_session_handles, subscriptions, client_id) = fixture("c");
             let subscribe = |n: u64| {
                 let text = format!("{start}{n}{}{end}", "x".repeat(LENGTH as usize));
                 let filter = TopicFilter::new(&text).expect("a valid filter");

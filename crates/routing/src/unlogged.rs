@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sluice_delivery::SlotId;
+use sluice_delivery::HandleId;
 use sluice_limits::quota::TokenReservation;
 use sluice_storage::{Batch, LogBatch, LogItem, Position};
 
@@ -23,20 +23,23 @@ impl Dispatcher {
         let batch = LogBatch { incarnation: 0, changes: Vec::new(), items, end };
         let mut tokens = TokenReservation::UNLIMITED;
         for recipient in matches.iter() {
-            if let Some(slot) = self.slots.by_id(recipient.slot) {
-                let view = slot.view_as_of(matches.last_session_number);
-                self.offer_unqueued(&batch, &slot, view, &recipient.copies, &mut tokens);
+            if let Some(handle) = self.session_handles.by_id(recipient.handle) {
+                let view = handle.view_as_of(matches.last_session_number);
+                self.offer_unqueued(&batch, &handle, view, &recipient.copies, &mut tokens);
             }
         }
     }
 
     fn match_unlogged(&self, messages: &Batch) -> MatchedCopies {
         let mut matches = MatchedCopies::default();
-        matches.clear(self.slots.id_end());
+        matches.clear(self.session_handles.id_end());
         let subscriptions = self.subscriptions.read();
         for (index, message) in messages.views().enumerate() {
-            let mut add = |subscriber: &Subscriber<SlotId, SubscriptionEntry>| {
-                let outbox = self.slots.by_id(subscriber.key).and_then(|slot| slot.view().outbox);
+            let mut add = |subscriber: &Subscriber<HandleId, SubscriptionEntry>| {
+                let outbox = self
+                    .session_handles
+                    .by_id(subscriber.key)
+                    .and_then(|handle| handle.view().outbox);
                 // Check permissions here instead of leaving it to the outbox. The outbox would
                 // count forbidden messages as dropped, and would send the connect and disconnect
                 // events of other clients to any client that has no authorization rules.

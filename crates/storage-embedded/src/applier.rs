@@ -1,5 +1,5 @@
 //! Applies each frame of the log once it is written: table rows to the tables, queue frames to the
-//! queues, and messages to the feed, from which the log's consumer (the dispatcher) reads.
+//! queues, and messages to the buffer from which the log's consumer (the dispatcher) reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,8 +8,8 @@ use bytes::Bytes;
 use sluice_storage::{Batch, LogItem, Row, StorageError, Table};
 
 use super::checkpoint::{CheckpointTrigger, EARLY_CHECKPOINT_BYTES};
-use super::feed::{Feed, Item, PendingItem, item_bytes};
-use super::format::{read_direct_frame, read_relaxed_flag, read_rows};
+use super::consumer_buffer::{ConsumerBuffer, Item, PendingItem, item_bytes};
+use super::format::{read_addressed_frame, read_rows, read_unsynced_flag};
 use super::queues::Queues;
 use super::tables::{ROUTING_TABLES, Tables};
 use super::wal::{Applier, Decoded, Frame, FrameKind};
@@ -18,10 +18,10 @@ use super::wal::{Applier, Decoded, Frame, FrameKind};
 pub(super) struct FrameApplier {
     pub(super) tables: Arc<Tables>,
     pub(super) queues: Arc<Queues>,
-    pub(super) feed: Arc<Feed>,
+    pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     /// All frames below this offset are applied.
     pub(super) applied: Arc<AtomicU64>,
-    /// Items of applied frames. They go to the feed once their appends have completed.
+    /// Items of applied frames. They go to the consumer buffer once their appends have completed.
     pub(super) new_items: Vec<PendingItem>,
     pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
 }
@@ -36,18 +36,20 @@ pub(super) fn log_item(
 ) -> Result<LogItem, StorageError> {
     match decoded {
         Some(Decoded::Batch(batch)) => return Ok(LogItem::Publishes(Arc::clone(batch))),
-        Some(Decoded::Direct(item)) => return Ok(item.clone()),
+        Some(Decoded::Addressed(item)) => return Ok(item.clone()),
         Some(Decoded::Rows(_)) | None => {}
     }
     if kind == FrameKind::Publishes {
         return Ok(LogItem::Publishes(Arc::new(Batch::parse(body)?)));
     }
-    let (to, incarnation, copies) = read_direct_frame(metadata)?;
+    let (to, incarnation, copies) = read_addressed_frame(metadata)?;
     let batch = Arc::new(Batch::parse(body)?);
     if copies.len() != batch.len() {
-        return Err(StorageError::Damaged("direct frame: the number of messages is wrong".into()));
+        return Err(StorageError::Damaged(
+            "addressed frame: the number of messages is wrong".into(),
+        ));
     }
-    Ok(LogItem::Direct { to, incarnation, batch, copies })
+    Ok(LogItem::Addressed { to, incarnation, batch, copies })
 }
 
 fn only_retained(rows: &Arc<[Row]>) -> Arc<[Row]> {
@@ -60,7 +62,7 @@ fn only_retained(rows: &Arc<[Row]>) -> Arc<[Row]> {
 impl FrameApplier {
     fn try_apply(&mut self, offset: u64, frame: &Frame) -> Result<(), StorageError> {
         match frame.kind {
-            FrameKind::Publishes | FrameKind::Direct => {
+            FrameKind::Publishes | FrameKind::Addressed => {
                 let body = frame.body.clone();
                 let item = log_item(frame.kind, &frame.metadata, body, frame.decoded.as_ref())?;
                 self.push_item(offset, Item::Log(item));
@@ -68,11 +70,11 @@ impl FrameApplier {
             FrameKind::Rows => {
                 let rows = match &frame.decoded {
                     Some(Decoded::Rows(rows)) => Arc::clone(rows),
-                    Some(Decoded::Batch(_) | Decoded::Direct(_)) | None => {
+                    Some(Decoded::Batch(_) | Decoded::Addressed(_)) | None => {
                         read_rows(&frame.body)?.into()
                     }
                 };
-                self.apply_rows(offset, &rows, read_relaxed_flag(&frame.metadata)?);
+                self.apply_rows(offset, &rows, read_unsynced_flag(&frame.metadata)?);
             }
             FrameKind::Pubrec
             | FrameKind::PacketIdRange
@@ -82,10 +84,10 @@ impl FrameApplier {
         Ok(())
     }
 
-    fn apply_rows(&mut self, offset: u64, rows: &Arc<[Row]>, relaxed: bool) {
+    fn apply_rows(&mut self, offset: u64, rows: &Arc<[Row]>, unsynced: bool) {
         let mut retained = false;
         for row in rows.iter() {
-            if !relaxed {
+            if !unsynced {
                 self.tables.record_row(offset, row);
             }
             if row.table == Table::Retained {
@@ -121,7 +123,7 @@ impl Applier for FrameApplier {
     }
 
     fn group_completed(&mut self, end: u64) {
-        self.feed.push(&mut self.new_items, end);
+        self.consumer_buffer.push(&mut self.new_items, end);
     }
 }
 
@@ -139,9 +141,9 @@ pub(super) fn replay(
     checkpointed: bool,
 ) -> Result<(), StorageError> {
     match kind {
-        FrameKind::Publishes | FrameKind::Direct => Ok(()),
+        FrameKind::Publishes | FrameKind::Addressed => Ok(()),
         FrameKind::Rows => {
-            if !read_relaxed_flag(metadata)? {
+            if !read_unsynced_flag(metadata)? {
                 let rows = read_rows(body)?;
                 let missing = |row: &&Row| !checkpointed || ROUTING_TABLES.contains(&row.table);
                 rows.iter().filter(missing).for_each(|row| tables.record_row(offset, row));

@@ -20,9 +20,9 @@ use tokio::time::Instant;
 
 use super::chunks::Chunk;
 use super::cold_read::{PageRequest, entries};
+use super::consumer_buffer::ConsumerBuffer;
 use super::damage::Damage;
 use super::durable_queues::log_range;
-use super::feed::Feed;
 use super::format::key_bytes;
 use super::queue::Queue;
 use super::queue_meta::{ChunkChanges, Evict, Expiry};
@@ -139,7 +139,7 @@ pub(super) struct Checkpointer {
     pub(super) database: Arc<dyn Database>,
     pub(super) tables: Arc<Tables>,
     pub(super) queues: Arc<Queues>,
-    pub(super) feed: Arc<Feed>,
+    pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) wal: Wal,
     /// The log below this offset has been applied to the tables and queues in memory.
     pub(super) applied: Arc<AtomicU64>,
@@ -214,7 +214,7 @@ impl Checkpointer {
     ) -> Result<(), StorageError> {
         let is_final = kind == CheckpointKind::Final;
         let applied = self.applied.load(Ordering::Acquire);
-        let (committed, state) = self.feed.checkpoint();
+        let (committed, state) = self.consumer_buffer.checkpoint();
         self.tables.committed(committed);
         self.write_rows()?;
         self.remove_expired()?;

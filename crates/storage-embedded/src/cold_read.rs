@@ -163,7 +163,7 @@ impl<'a> MessageReader<'a> {
 
     fn read_log(&self, offset: u64) -> Result<StoredFrame, StorageError> {
         let (kind, _, body) = self.wal.read(offset)?;
-        if !matches!(kind, FrameKind::Publishes | FrameKind::Direct) {
+        if !matches!(kind, FrameKind::Publishes | FrameKind::Addressed) {
             let text = format!("a queue entry points to a {kind:?} frame at {offset}");
             return Err(StorageError::Damaged(text));
         }

@@ -10,9 +10,9 @@ use sluice_storage::{
 use tokio::time::Instant;
 
 use super::applier::log_item;
+use super::consumer_buffer::{BufferRead, ConsumerBuffer, Item, item_bytes};
 use super::driver::Driver;
-use super::feed::{Feed, FeedRead, Item, item_bytes};
-use super::format::{read_relaxed_flag, read_rows};
+use super::format::{read_rows, read_unsynced_flag};
 use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::{FrameKind, Wal};
@@ -26,7 +26,7 @@ const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub(super) struct Consumer {
-    pub(super) feed: Arc<Feed>,
+    pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) wal: Wal,
     pub(super) tables: Arc<Tables>,
     pub(super) driver: Driver,
@@ -35,7 +35,7 @@ pub(super) struct Consumer {
     pub(super) state_encoded_at: Instant,
 }
 
-/// A batch that is read from the log files, because the feed no longer has it in memory.
+/// A batch that is read from the log files, because the consumer buffer no longer has it in memory.
 #[derive(Default)]
 struct ReadBack {
     items: Vec<(Position, LogItem)>,
@@ -55,7 +55,7 @@ impl Consumer {
 
     async fn read_back(&self, from: u64, to: u64) -> Result<LogBatch, StorageError> {
         let wal = self.wal.clone();
-        let EmbeddedSettings { batch_bytes, batch_messages, .. } = self.feed.settings;
+        let EmbeddedSettings { batch_bytes, batch_messages, .. } = self.consumer_buffer.settings;
         let read = self
             .driver
             .run_blocking(move || {
@@ -73,8 +73,8 @@ impl Consumer {
         if let Some((offset, rows)) = &read.retained {
             self.apply_rows(*offset, rows);
         }
-        self.feed.resume_at(read.items.first().map(|(_, item)| item), read.at);
-        Ok(self.feed.batch(read.items, read.at))
+        self.consumer_buffer.resume_at(read.items.first().map(|(_, item)| item), read.at);
+        Ok(self.consumer_buffer.batch(read.items, read.at))
     }
 }
 
@@ -88,7 +88,7 @@ impl ReadBack {
         body: Bytes,
     ) -> Result<bool, StorageError> {
         match kind {
-            FrameKind::Publishes | FrameKind::Direct => {
+            FrameKind::Publishes | FrameKind::Addressed => {
                 let item = log_item(kind, metadata, body, None)?;
                 self.messages += item.batch().len();
                 self.bytes += item_bytes(&Item::Log(item.clone()));
@@ -96,8 +96,8 @@ impl ReadBack {
             }
             FrameKind::Rows => {
                 // This call only validates the metadata. Rows are applied whether or not they were
-                // written with `Durability::Relaxed`.
-                read_relaxed_flag(metadata)?;
+                // written with `Durability::Unsynced`.
+                read_unsynced_flag(metadata)?;
                 let mut rows = read_rows(&body)?;
                 rows.retain(|row| row.table == Table::Retained);
                 if !rows.is_empty() {
@@ -120,13 +120,13 @@ impl LogConsumer for Consumer {
     fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>> {
         Box::pin(async move {
             loop {
-                let feed = Arc::clone(&self.feed);
-                let arrived = feed.arrived.notified();
-                match feed.take() {
-                    FeedRead::Batch(batch) => return Ok(batch),
-                    FeedRead::Retained(offset, rows) => self.apply_rows(offset, &rows),
-                    FeedRead::Lagging(from, to) => return self.read_back(from, to).await,
-                    FeedRead::Empty => arrived.await,
+                let consumer_buffer = Arc::clone(&self.consumer_buffer);
+                let arrived = consumer_buffer.arrived.notified();
+                match consumer_buffer.take() {
+                    BufferRead::Batch(batch) => return Ok(batch),
+                    BufferRead::Retained(offset, rows) => self.apply_rows(offset, &rows),
+                    BufferRead::Lagging(from, to) => return self.read_back(from, to).await,
+                    BufferRead::Empty => arrived.await,
                 }
             }
         })
@@ -136,11 +136,11 @@ impl LogConsumer for Consumer {
         let interval = LARGE_STATE_INTERVAL * self.state_len.div_ceil(STATE_PART_BYTES) as u32;
         let may_encode =
             self.state_len <= LARGE_STATE_BYTES || self.state_encoded_at.elapsed() >= interval;
-        if self.feed.wants_state(position.offset, may_encode) {
+        if self.consumer_buffer.wants_state(position.offset, may_encode) {
             let encoded = state();
             self.state_len = encoded.len();
             self.state_encoded_at = Instant::now();
-            self.feed.commit(position.offset, encoded);
+            self.consumer_buffer.commit(position.offset, encoded);
         }
     }
 }

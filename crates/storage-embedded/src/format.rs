@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
-use sluice_storage::traits::DirectCopy;
+use sluice_storage::traits::AddressedCopy;
 use sluice_storage::{
     CopyOrigin, FieldReader, GroupDecision, MovedFrom, PacketIdRange, Position, QueueKey, Row,
     SourceQueue, StorageError, Table, put_varint,
 };
 
 const VERSION: u8 = 1;
-/// The flag of a rows frame that was written with `Durability::Relaxed`.
-const RELAXED: u8 = 1;
-/// A *direct copy* is a message that is addressed to one queue instead of being routed. One byte
+/// The flag of a rows frame that was written with `Durability::Unsynced`.
+const UNSYNCED: u8 = 1;
+/// An addressed copy is a message for one specific queue, so it is not routed. One byte
 /// encodes its [`CopyOrigin`]: 0 = a retained message, 1 = a shared group has selected this member,
 /// 2 = moved from the queue whose key is encoded next, 3 = moved from the same queue as the
 /// previous moved copy.
@@ -48,7 +48,8 @@ fn read_queue(reader: &mut FieldReader<'_>) -> Result<(QueueKey, u64), StorageEr
     Ok((read_key(bytes)?, reader.u64()?))
 }
 
-/// Reads the origin of a direct copy. `previous` is the source queue of the previous moved copy.
+/// Reads the origin of an addressed copy. `previous` is the source queue of the previous moved
+/// copy.
 fn read_origin(
     reader: &mut FieldReader<'_>,
     previous: &mut Option<Arc<SourceQueue>>,
@@ -208,9 +209,9 @@ pub(super) fn read_id_range_frame(
     Ok((key, incarnation, read_id_range(&mut reader)?))
 }
 
-// === direct copies ===
+// === addressed copies ===
 
-pub(super) fn direct_frame(to: &QueueKey, incarnation: u64, copies: &[DirectCopy]) -> Bytes {
+pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[AddressedCopy]) -> Bytes {
     let mut out = queue_metadata(to, incarnation, 29 * copies.len());
     let mut previous: Option<&Arc<SourceQueue>> = None;
     for copy in copies {
@@ -250,10 +251,10 @@ fn put_source(out: &mut Vec<u8>, from: &SourceQueue) {
     }
 }
 
-pub(super) type DirectMetadata = (QueueKey, u64, Arc<[DirectCopy]>);
+pub(super) type AddressedMetadata = (QueueKey, u64, Arc<[AddressedCopy]>);
 
-pub(super) fn read_direct_frame(metadata: &[u8]) -> Result<DirectMetadata, StorageError> {
-    let mut reader = open_record("direct frame", metadata)?;
+pub(super) fn read_addressed_frame(metadata: &[u8]) -> Result<AddressedMetadata, StorageError> {
+    let mut reader = open_record("addressed frame", metadata)?;
     let (key, incarnation) = read_queue(&mut reader)?;
     let mut copies = Vec::new();
     let mut previous = None;
@@ -261,7 +262,7 @@ pub(super) fn read_direct_frame(metadata: &[u8]) -> Result<DirectMetadata, Stora
         let delivery = read_delivery(&mut reader)?;
         let subscription_ids = read_ids(&mut reader)?;
         let origin = read_origin(&mut reader, &mut previous)?;
-        copies.push(DirectCopy { delivery, subscription_ids, origin });
+        copies.push(AddressedCopy { delivery, subscription_ids, origin });
     }
     Ok((key, incarnation, copies.into()))
 }
@@ -269,9 +270,9 @@ pub(super) fn read_direct_frame(metadata: &[u8]) -> Result<DirectMetadata, Stora
 // === rows ===
 
 /// Encodes the metadata and the body of a frame with table rows.
-pub(super) fn rows_frame(rows: &[Row], relaxed: bool) -> (Bytes, Bytes) {
+pub(super) fn rows_frame(rows: &[Row], unsynced: bool) -> (Bytes, Bytes) {
     let mut metadata = new_record(2);
-    metadata.push(if relaxed { RELAXED } else { 0 });
+    metadata.push(if unsynced { UNSYNCED } else { 0 });
     let size = |row: &Row| 10 + row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
     let mut body = Vec::with_capacity(rows.iter().map(size).sum());
     for row in rows {
@@ -290,12 +291,12 @@ pub(super) fn rows_frame(rows: &[Row], relaxed: bool) -> (Bytes, Bytes) {
     (metadata.into(), body.into())
 }
 
-/// Whether the rows were written with `Durability::Relaxed`. Recovery ignores such rows.
-pub(super) fn read_relaxed_flag(metadata: &[u8]) -> Result<bool, StorageError> {
+/// Whether the rows were written with `Durability::Unsynced`. Recovery ignores such rows.
+pub(super) fn read_unsynced_flag(metadata: &[u8]) -> Result<bool, StorageError> {
     let mut reader = open_record("rows frame", metadata)?;
     match reader.u8()? {
         0 => Ok(false),
-        RELAXED => Ok(true),
+        UNSYNCED => Ok(true),
         other => Err(reader.damaged(&format!("unknown flags {other}"))),
     }
 }
@@ -353,20 +354,20 @@ mod tests {
             moved_from(&one, 2),
             moved_from(&other, u64::MAX),
         ];
-        let copies = copies.map(|origin| DirectCopy {
+        let copies = copies.map(|origin| AddressedCopy {
             delivery,
             subscription_ids: Arc::clone(&ids),
             origin,
         });
         let group = QueueKey::DeviceGroup(Arc::from("g"));
-        let read = read_direct_frame(&direct_frame(&group, 3, &copies)).expect("reads");
+        let read = read_addressed_frame(&addressed_frame(&group, 3, &copies)).expect("reads");
         assert_eq!(read, (group, 3, Arc::from(copies)));
         let rows = [
             Row { table: Table::Settings, key: Bytes::from("k"), value: Some(Bytes::new()) },
             Row { table: Table::Retained, key: Bytes::new(), value: None },
         ];
         let (metadata, body) = rows_frame(&rows, true);
-        assert!(read_relaxed_flag(&metadata).expect("reads"));
+        assert!(read_unsynced_flag(&metadata).expect("reads"));
         assert_eq!(read_rows(&body).expect("reads"), rows);
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::traits::DirectCopy;
+use sluice_storage::traits::AddressedCopy;
 use sluice_storage::{
     AppendCallback, Batch, Committed, Durability, GroupDecision, LogConsumer, LogItem, Position,
     PublishLog, QueueKey,
@@ -13,10 +13,10 @@ use sluice_storage::{
 use tokio::time::Instant;
 
 use super::consumer::Consumer;
+use super::consumer_buffer::ConsumerBuffer;
 use super::damage::Damage;
 use super::driver::Driver;
-use super::feed::Feed;
-use super::format::direct_frame;
+use super::format::addressed_frame;
 use super::tables::Tables;
 use super::wal::{Decoded, Frame, FrameKind, Wal};
 
@@ -27,7 +27,7 @@ pub(super) type GroupDecisions = Vec<(Position, GroupDecision)>;
 #[derive(Debug)]
 pub(super) struct EmbeddedLog {
     pub(super) wal: Wal,
-    pub(super) feed: Arc<Feed>,
+    pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) tables: Arc<Tables>,
     pub(super) driver: Driver,
     /// All frames below this log offset are applied.
@@ -53,25 +53,26 @@ impl PublishLog for EmbeddedLog {
         self.wal.submit(frame, durability, callback, append_id);
     }
 
-    fn append_direct(
+    fn append_addressed(
         &self,
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        copies: Arc<[DirectCopy]>,
+        copies: Arc<[AddressedCopy]>,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let metadata = direct_frame(&to, incarnation, &copies);
+        let metadata = addressed_frame(&to, incarnation, &copies);
         let body = batch.body().clone();
-        let decoded = Some(Decoded::Direct(LogItem::Direct { to, incarnation, batch, copies }));
-        let frame = Frame { kind: FrameKind::Direct, metadata, body, decoded };
+        let decoded =
+            Some(Decoded::Addressed(LogItem::Addressed { to, incarnation, batch, copies }));
+        let frame = Frame { kind: FrameKind::Addressed, metadata, body, decoded };
         self.wal.submit(frame, Durability::Durable, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
         assert_eq!(partition, 0, "embedded storage has one partition");
-        let opened = self.feed.open();
+        let opened = self.consumer_buffer.open();
         let (offset, state) = opened.expect("a partition has only one consumer");
         let state_len = state.len();
         let decided = std::mem::take(&mut *self.decided.lock());
@@ -81,7 +82,7 @@ impl PublishLog for EmbeddedLog {
             .collect();
         let committed = Committed { position: Position { partition, offset }, state, decided };
         let consumer = Consumer {
-            feed: Arc::clone(&self.feed),
+            consumer_buffer: Arc::clone(&self.consumer_buffer),
             wal: self.wal.clone(),
             tables: Arc::clone(&self.tables),
             driver: self.driver,
@@ -96,7 +97,7 @@ impl PublishLog for EmbeddedLog {
     }
 
     fn lag(&self) -> (u64, u64) {
-        self.feed.lag(self.applied.load(Ordering::Acquire))
+        self.consumer_buffer.lag(self.applied.load(Ordering::Acquire))
     }
 
     fn problem(&self) -> Option<String> {

@@ -219,7 +219,7 @@ impl Queues {
                 let (key, incarnation, range) = read_id_range_frame(metadata)?;
                 self.modify(&key, incarnation, |queue| queue.reserve(range));
             }
-            FrameKind::Publishes | FrameKind::Direct | FrameKind::Rows => {}
+            FrameKind::Publishes | FrameKind::Addressed | FrameKind::Rows => {}
         }
         Ok(())
     }

@@ -15,8 +15,8 @@ pub struct EmbeddedSettings {
     pub sync_every: Duration,
     /// Limits for messages that wait for the dispatcher in memory. Older ones are read from the
     /// log.
-    pub feed_bytes: usize,
-    pub feed_items: usize,
+    pub consumer_buffer_bytes: usize,
+    pub consumer_buffer_items: usize,
     /// Approximate limits for one batch that the dispatcher reads.
     pub batch_bytes: usize,
     pub batch_messages: usize,
@@ -58,8 +58,8 @@ impl Default for EmbeddedSettings {
             wal: WalConfig::default(),
             checkpoint_every: Duration::from_millis(250),
             sync_every: Duration::from_secs(5),
-            feed_bytes: 32 << 20,
-            feed_items: 65_536,
+            consumer_buffer_bytes: 32 << 20,
+            consumer_buffer_items: 65_536,
             batch_bytes: 1 << 20,
             batch_messages: 4096,
             queue_limit: 10_000,

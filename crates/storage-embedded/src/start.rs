@@ -17,10 +17,10 @@ use super::applier::{FrameApplier, replay};
 use super::backup::finish_restore;
 use super::checkpoint::{CheckpointDelays, CheckpointKind, CheckpointProgress, Checkpointer};
 use super::chunks::Chunk;
+use super::consumer_buffer::ConsumerBuffer;
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
-use super::feed::Feed;
 use super::fjall_state::FjallState;
-use super::format::{read_direct_frame, read_key};
+use super::format::{read_addressed_frame, read_key};
 use super::publish_log::{EmbeddedLog, GroupDecisions};
 use super::queues::Queues;
 use super::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key, read_chunk_list, read_queue};
@@ -91,7 +91,8 @@ pub(super) fn build(
     let committed = checkpoint.committed.max(wal.first());
     let state = checkpoint.state.clone();
     queues.set_replay_end(end);
-    let feed = Arc::new(Feed::new(config.clone(), wal.incarnation(), committed, state, end));
+    let consumer_buffer =
+        Arc::new(ConsumerBuffer::new(config.clone(), wal.incarnation(), committed, state, end));
     let synced = Instant::now();
     let synced_to = checkpoint.applied;
     let replay_from = checkpoint.applied.min(checkpoint.committed);
@@ -102,7 +103,7 @@ pub(super) fn build(
         database,
         tables,
         queues,
-        feed,
+        consumer_buffer,
         wal: wal.clone(),
         applied: Arc::new(AtomicU64::new(end)),
         checkpoint_trigger: Arc::default(),
@@ -129,7 +130,7 @@ fn frame_applier(checkpointer: &Checkpointer) -> FrameApplier {
     FrameApplier {
         tables: Arc::clone(&checkpointer.tables),
         queues: Arc::clone(&checkpointer.queues),
-        feed: Arc::clone(&checkpointer.feed),
+        consumer_buffer: Arc::clone(&checkpointer.consumer_buffer),
         applied: Arc::clone(&checkpointer.applied),
         new_items: Vec::new(),
         checkpoint_trigger: Arc::clone(&checkpointer.checkpoint_trigger),
@@ -144,7 +145,7 @@ fn stores(
 ) -> Stores {
     let log = EmbeddedLog {
         wal: checkpointer.wal.clone(),
-        feed: Arc::clone(&checkpointer.feed),
+        consumer_buffer: Arc::clone(&checkpointer.consumer_buffer),
         tables: Arc::clone(&checkpointer.tables),
         driver,
         applied: Arc::clone(&checkpointer.applied),
@@ -232,8 +233,8 @@ fn recover(
         }
         // Collect the dispatcher's decisions about which member of a shared group got a message. It
         // must not choose again when it routes these messages a second time.
-        if kind == FrameKind::Direct && offset >= checkpoint.committed {
-            let (.., copies) = read_direct_frame(&metadata)?;
+        if kind == FrameKind::Addressed && offset >= checkpoint.committed {
+            let (.., copies) = read_addressed_frame(&metadata)?;
             let position = Position { partition: 0, offset };
             decided.extend(copies.iter().filter_map(|copy| Some((position, copy.decision()?))));
         }

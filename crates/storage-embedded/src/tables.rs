@@ -205,7 +205,7 @@ pub(super) struct EmbeddedTables {
 }
 
 impl TableStore for EmbeddedTables {
-    /// Relaxed rows are written to the log too, so their positions are unique and ordered with
+    /// `Unsynced` rows are written to the log too, so their positions are unique and ordered with
     /// durable rows of the same key. Recovery ignores them.
     fn put(
         &self,
@@ -214,12 +214,12 @@ impl TableStore for EmbeddedTables {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let relaxed = durability == Durability::Relaxed;
-        if !relaxed && self.tables.dirty_bytes() > self.max_dirty_bytes {
+        let unsynced = durability == Durability::Unsynced;
+        if !unsynced && self.tables.dirty_bytes() > self.max_dirty_bytes {
             callback.on_complete(append_id, AppendOutcome::NotStored);
             return;
         }
-        let (metadata, body) = rows_frame(&rows, relaxed);
+        let (metadata, body) = rows_frame(&rows, unsynced);
         let decoded = Some(Decoded::Rows(rows.into()));
         let frame = Frame { kind: FrameKind::Rows, metadata, body, decoded };
         self.wal.submit(frame, durability, callback, append_id);

@@ -74,7 +74,7 @@ struct Collected {
 impl ReturnedMessages {
     /// Adds the messages that this log record moves from a member's queue back to a shared group.
     pub fn add(&self, item: &LogItem) {
-        let LogItem::Direct { batch, copies, .. } = item else { return };
+        let LogItem::Addressed { batch, copies, .. } = item else { return };
         let mut collected = self.0.lock();
         for (index, copy) in copies.iter().enumerate() {
             if let CopyOrigin::Moved(moved) = &copy.origin

@@ -1,9 +1,9 @@
-//! The origin of direct copies: messages that a node writes to the log for one specific queue.
+//! The origin of addressed copies: messages that a node writes to the log for one specific queue.
 
 use std::sync::Arc;
 
 use super::queue_key::QueueKey;
-use super::traits::{DirectCopy, Position};
+use super::traits::{AddressedCopy, Position};
 
 /// Identifies the decision about which member of a shared group receives a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ pub enum CopyOrigin {
     Moved(MovedFrom),
 }
 
-impl DirectCopy {
+impl AddressedCopy {
     /// The decision that this copy records.
     pub fn decision(&self) -> Option<GroupDecision> {
         match self.origin {

@@ -31,9 +31,10 @@ pub use record::{Batch, BatchBuilder, Kind, MessageRef, MessageView, Publisher};
 pub use replay_start::ReplayStart;
 pub use retained::{retained_message, retained_row};
 pub use traits::{
-    AppendCallback, AppendOutcome, Appended, ApplicationTopics, Backlog, BoxFuture, ClusterChange,
-    Committed, DirectCopy, DropStats, DropStatsRow, Durability, DurableQueues, IntegrationProgress,
-    LogBatch, LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position, PublishLog, QueueAppend,
-    QueueEntry, QueuePointer, QueueState, QueuedMessage, ResolvedRow, Resolver, RetentionLimits,
-    Row, SourceId, StorageError, Stores, Table, TableObserver, TableStore, TokenBucket, TopicOwner,
+    AddressedCopy, AppendCallback, AppendOutcome, Appended, ApplicationTopics, Backlog, BoxFuture,
+    ClusterChange, Committed, DropStats, DropStatsRow, Durability, DurableQueues,
+    IntegrationProgress, LogBatch, LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position,
+    PublishLog, QueueAppend, QueueEntry, QueuePointer, QueueState, QueuedMessage, ResolvedRow,
+    Resolver, RetentionLimits, Row, SourceId, StorageError, Stores, Table, TableObserver,
+    TableStore, TokenBucket, TopicOwner,
 };

@@ -67,7 +67,7 @@ pub enum Durability {
     /// `fdatasync`; Kafka: `acks=all`).
     Durable,
     /// The append completes when its position is known. A crash may lose the record (QoS 0).
-    Relaxed,
+    Unsynced,
 }
 
 /// The outcome of an append. Each append has exactly one.
@@ -105,20 +105,20 @@ pub enum LogItem {
     /// Copies that a node has created and addressed to one queue or session: retained messages, and
     /// messages of a shared group for the selected member. `incarnation` is that of the queue or
     /// session.
-    Direct { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[DirectCopy]> },
+    Addressed { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[AddressedCopy]> },
 }
 
 impl LogItem {
     pub fn batch(&self) -> &Arc<Batch> {
         match self {
-            LogItem::Publishes(batch) | LogItem::Direct { batch, .. } => batch,
+            LogItem::Publishes(batch) | LogItem::Addressed { batch, .. } => batch,
         }
     }
 }
 
-/// How to deliver one message of a `Direct` batch.
+/// How to deliver one message of an `Addressed` batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DirectCopy {
+pub struct AddressedCopy {
     pub delivery: Delivery,
     pub subscription_ids: Arc<[u32]>,
     pub origin: CopyOrigin,
@@ -163,8 +163,9 @@ pub struct Committed {
 ///
 /// * Appends of one publisher are stored, completed and consumed in the order of the calls.
 ///   `append` never blocks, so the caller must limit the number of pending appends.
-/// * `Durable` appends complete once the record would survive a crash, and `Relaxed` ones when its
-///   position is known. The consumer sees a batch only after its append has completed as `Stored`.
+/// * A `Durable` append completes once the record would survive a crash, and an `Unsynced` one when
+///   its position is known. The consumer sees a batch only after its append has completed as
+///   `Stored`.
 /// * After a crash, the log contains every `Durable` record that was reported as `Stored`. It may
 ///   contain others.
 /// * A record is kept until every consumer has committed it and no queue points to it (IN-8).
@@ -206,12 +207,12 @@ pub trait PublishLog: Send + Sync {
     }
 
     /// Appends copies that this node has created for one queue.
-    fn append_direct(
+    fn append_addressed(
         &self,
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        copies: Arc<[DirectCopy]>,
+        copies: Arc<[AddressedCopy]>,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     );
@@ -346,7 +347,7 @@ pub struct Resolver {
 /// Tables of key-value rows.
 ///
 /// * `put` stores all its rows or none, in order. The positions of a key only increase, even across
-///   restarts. `Relaxed` rows are ordered with the durable rows of the same key and are applied
+///   restarts. `Unsynced` rows are ordered with the durable rows of the same key and are applied
 ///   without waiting for the storage medium. A restart may lose them.
 /// * A retained message and its row are in the same record, or the row directly follows the
 ///   message.

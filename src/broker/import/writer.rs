@@ -11,7 +11,7 @@ use sluice_mqtt::{ClientId, Delivery, PacketId};
 use sluice_routing::{GroupBacklogs, SubscriptionRow};
 use sluice_server::session::OfflineSession;
 use sluice_storage::{
-    AppendOutcome, Appended, Batch, BatchBuilder, Committed, CopyOrigin, DirectCopy, Durability,
+    AddressedCopy, AppendOutcome, Appended, Batch, BatchBuilder, Committed, CopyOrigin, Durability,
     DurableQueues, Kind, LogBatch, LogConsumer, LogItem, MessageRef, MessageView, NodeId,
     PacketIdRange, PendingAppend, Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row,
     SourceId, StorageError, Stores, Table, pending_append, retained_message, retained_row,
@@ -255,7 +255,7 @@ impl ImportWriter {
                 let (callback, append) = pending_append();
                 pending.bytes += batch.body().len();
                 pending.appends.push(append);
-                self.stores.log.append_direct(
+                self.stores.log.append_addressed(
                     queue_key(session),
                     *incarnation,
                     batch,
@@ -405,7 +405,7 @@ fn view(message: &ImportedMessage, packet_id: Option<PacketId>, now_ms: u64) -> 
 fn queue_batches(
     mut queue: &[ImportedQueuedMessage],
     now_ms: u64,
-) -> impl Iterator<Item = (Arc<Batch>, Arc<[DirectCopy]>)> {
+) -> impl Iterator<Item = (Arc<Batch>, Arc<[AddressedCopy]>)> {
     std::iter::from_fn(move || {
         let from = &queue.first()?.message.publisher;
         let mut batch = BatchBuilder::new(publisher(from, 0), now_ms);
@@ -416,7 +416,7 @@ fn queue_batches(
             && batch.len() < BATCH_MESSAGES
         {
             batch.push(&view(&next.message, None, now_ms));
-            copies.push(direct_copy(next));
+            copies.push(addressed_copy(next));
             queue = rest;
         }
         Some((batch.finish(), copies.into()))
@@ -427,8 +427,8 @@ fn queue_key(session: &ImportedSession) -> QueueKey {
     QueueKey::Device(session.client_id.clone())
 }
 
-fn direct_copy(queued: &ImportedQueuedMessage) -> DirectCopy {
-    DirectCopy {
+fn addressed_copy(queued: &ImportedQueuedMessage) -> AddressedCopy {
+    AddressedCopy {
         delivery: Delivery { qos: queued.qos, retain: queued.retain },
         subscription_ids: queued.subscription_id.into_iter().collect(),
         // Imported messages use this origin too, whether or not they are retained.
@@ -440,12 +440,12 @@ fn direct_copy(queued: &ImportedQueuedMessage) -> DirectCopy {
 fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
     let mut appends = Vec::new();
     for (position, item) in &batch.items {
-        let LogItem::Direct { to, incarnation, batch: messages, copies } = item else {
+        let LogItem::Addressed { to, incarnation, batch: messages, copies } = item else {
             let text = "the broker stopped before it had routed all messages: start and stop it \
                         before the import";
             return Err(text.into());
         };
-        let entry = |(index, copy): (usize, &DirectCopy)| {
+        let entry = |(index, copy): (usize, &AddressedCopy)| {
             let message = MessageRef::new(Arc::clone(messages), index);
             let incarnation = batch.incarnation;
             let position = *position;

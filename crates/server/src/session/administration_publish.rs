@@ -144,11 +144,11 @@ impl Sessions {
 
     /// Returns the number of subscriptions that match a topic, and up to `limit` of them.
     pub fn subscribers(&self, topic: &str, limit: usize) -> (usize, Vec<SubscriptionView>) {
-        let (slots, total) = self.context.subscriptions.matching(topic, limit);
+        let (session_handles, total) = self.context.subscriptions.matching(topic, limit);
         let mut views = Vec::new();
-        for slot in slots {
-            let Some(slot) = self.context.slots.by_id(slot) else { continue };
-            let all = self.subscriptions(slot.client_id().as_str()).into_iter();
+        for handle in session_handles {
+            let Some(handle) = self.context.session_handles.by_id(handle) else { continue };
+            let all = self.subscriptions(handle.client_id().as_str()).into_iter();
             views.extend(all.filter(|one| sluice_mqtt::matches(one.filter.plain(), topic)));
         }
         views.truncate(limit);

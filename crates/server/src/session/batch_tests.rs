@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_storage::{
-    AppendCallback, Batch, Committed, DirectCopy, Durability, LogConsumer, Position, PublishLog,
+    AddressedCopy, AppendCallback, Batch, Committed, Durability, LogConsumer, Position, PublishLog,
     QueueKey,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
@@ -37,16 +37,16 @@ impl PublishLog for RecordingLog {
         self.log.append(batch, durability, callback, append_id);
     }
 
-    fn append_direct(
+    fn append_addressed(
         &self,
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        copies: Arc<[DirectCopy]>,
+        copies: Arc<[AddressedCopy]>,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        self.log.append_direct(to, incarnation, batch, copies, callback, append_id);
+        self.log.append_addressed(to, incarnation, batch, copies, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {

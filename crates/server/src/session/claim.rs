@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use sluice_delivery::{Outbox, SlotView};
+use sluice_delivery::{Outbox, SessionSnapshot};
 use sluice_mqtt::codec::{Connack, Packet};
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_storage::{QueueKey, QueueState, StorageError};
@@ -38,7 +38,7 @@ pub(super) async fn claim(
     let client_id = request.client_id.clone();
     let deadlines = Deadlines::from_now(&context.config);
     let claimed = match timeout_at(deadlines.claim, context.claim_order.next(&client_id)).await {
-        Ok(_turn) => claim_in_turn(context, request, connack, deadlines).await,
+        Ok(_guard) => claim_exclusively(context, request, connack, deadlines).await,
         Err(_) => Err(ReasonCode::ServerUnavailable),
     };
     match &claimed {
@@ -50,7 +50,7 @@ pub(super) async fn claim(
 }
 
 /// The steps have the same numbers as in ARCHITECTURE.md, "All steps of a CONNECT".
-async fn claim_in_turn(
+async fn claim_exclusively(
     context: &Arc<Context>,
     request: ConnectRequest,
     connack: Connack,
@@ -99,7 +99,7 @@ impl Permits {
 struct NewOwner {
     conn: Arc<Conn>,
     /// The session as the dispatcher will see it.
-    view: SlotView,
+    view: SessionSnapshot,
     session_present: bool,
 }
 
@@ -150,7 +150,7 @@ fn take_over(
     }
     lifecycle::displace(context, client_id, old, session_present);
     lifecycle::publish_wills(context, client_id, session);
-    let view = SlotView { incarnation, persistent, application, outbox: Some(outbox) };
+    let view = SessionSnapshot { incarnation, persistent, application, outbox: Some(outbox) };
     NewOwner { conn, view, session_present }
 }
 

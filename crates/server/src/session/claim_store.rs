@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::SlotView;
+use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_storage::{AppendOutcome, Durability, Position, QueueKey, Row, pending_append};
 use sluice_telemetry::{fail_point, task};
@@ -134,7 +134,10 @@ impl<'a> ClaimStore<'a> {
                 session.is_some_and(|old| groups::must_return_messages(context, client_id, old))
             }
             Mode::Cluster(_) => {
-                context.slots.by_client(client_id.as_str()).is_some_and(|slot| slot.is_persistent())
+                context
+                    .session_handles
+                    .by_client(client_id.as_str())
+                    .is_some_and(|handle| handle.is_persistent())
                     && groups::is_member(context, client_id)
                     && !groups::has_returned_messages(session, current)
             }
@@ -320,22 +323,22 @@ impl ClaimStore<'_> {
     }
 
     /// Makes the claimed session current to the dispatcher.
-    pub(super) fn attach_to_routing(self, view: SlotView) {
+    pub(super) fn attach_to_routing(self, view: SessionSnapshot) {
         let Self { context, client_id, .. } = self;
         match self.mode {
             Mode::SingleNode => {
-                let slot = context.slots.ensure(client_id);
-                if slot.is_persistent() != view.persistent {
+                let handle = context.session_handles.ensure(client_id);
+                if handle.is_persistent() != view.persistent {
                     context.subscriptions.increase_version();
                 }
-                slot.set(view);
+                handle.set(view);
             }
-            // `table_observer` set the slot's other fields when it read the claim from the log.
+            // `table_observer` set the handle's other fields when it read the claim from the log.
             Mode::Cluster(_) => {
-                if let (Some(slot), Some(outbox)) =
-                    (context.slots.by_client(client_id.as_str()), view.outbox)
+                if let (Some(handle), Some(outbox)) =
+                    (context.session_handles.by_client(client_id.as_str()), view.outbox)
                 {
-                    slot.attach(view.incarnation, outbox);
+                    handle.attach(view.incarnation, outbox);
                 }
             }
         }
@@ -375,6 +378,6 @@ fn single_node_row(
     } else if old.is_some_and(|old| old.stored) {
         (rows::tombstone(client_id), Durability::Durable)
     } else {
-        (result.after.row(client_id), Durability::Relaxed)
+        (result.after.row(client_id), Durability::Unsynced)
     }
 }

@@ -69,9 +69,9 @@ async fn reconcile(context: &Arc<Context>, directory: &Directory, client_id: &Cl
         lifecycle::leave_to_other_node(context, client_id, &mut locked);
     }
     let Some(row) = row else { return };
-    if let Some(slot) = context.slots.by_client(client_id.as_str()) {
+    if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
         let connected = directory.is_connected_elsewhere(&row);
-        slot.set_connected_remotely(connected);
+        handle.set_connected_remotely(connected);
         if connected {
             groups::client_connected(context, client_id);
         }

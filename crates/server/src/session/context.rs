@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use sluice_delivery::{self as delivery, Slots};
+use sluice_delivery::{self as delivery, SessionHandles};
 use sluice_mqtt::ClientId;
 use sluice_routing::{
     Deduplicator, GroupRedelivery, LiveMessages, Progress, QueueWriter, RateLimits, RetainedTable,
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use super::budget::Budget;
+use super::claim_order::ClaimOrder;
 use super::config::Config;
 use super::conn::Conn;
 use super::directory::Directory;
@@ -32,7 +33,6 @@ use super::replays::replay_permits;
 use super::rows::SessionRow;
 use super::session_counter::SessionCounter;
 use super::timers::Timers;
-use super::turns::ClaimOrder;
 use super::unstored_sessions::{SessionRowCallback, UnstoredRow, UnstoredSessions};
 use crate::history::{ClientEvent, ClientEventKind, History};
 use crate::system_topics::SystemTopics;
@@ -45,7 +45,7 @@ pub struct Handles {
     pub log: Arc<dyn PublishLog>,
     pub tables: Arc<dyn TableStore>,
     pub queues: Arc<dyn DurableQueues>,
-    pub slots: Arc<Slots>,
+    pub session_handles: Arc<SessionHandles>,
     pub subscriptions: Arc<Subscriptions>,
     pub retained: Arc<RetainedTable>,
     pub dedup: Arc<Deduplicator>,
@@ -242,8 +242,8 @@ impl Context {
     /// Updates the gauge that counts an APPLICATION client's shared subscriptions.
     pub(super) fn update_group_gauge(&self, conn: &Conn) {
         let Some(gauges) = &conn.application else { return };
-        let slot = self.slots.by_client(conn.client_id.as_str());
-        gauges.set_groups(slot.map_or(0, |slot| self.subscriptions.count_shared(slot.id())));
+        let handle = self.session_handles.by_client(conn.client_id.as_str());
+        gauges.set_groups(handle.map_or(0, |handle| self.subscriptions.count_shared(handle.id())));
     }
 
     /// Returns how much of `mqtt.sessions-max-bytes` is left for new sessions and subscriptions.

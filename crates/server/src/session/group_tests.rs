@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
 use sluice_storage::{
-    AppendCallback, Batch, Committed, DirectCopy, Durability, LogConsumer, Position, PublishLog,
+    AddressedCopy, AppendCallback, Batch, Committed, Durability, LogConsumer, Position, PublishLog,
     QueueKey,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
@@ -18,11 +18,11 @@ use super::tests::{Client, Node, config};
 struct SlowCopies {
     log: Arc<dyn PublishLog>,
     delay: Duration,
-    is_slow: fn(&DirectCopy) -> bool,
+    is_slow: fn(&AddressedCopy) -> bool,
 }
 
 /// Starts a node whose log delays the records that contain a slow copy.
-fn slow_node(delay: Duration, is_slow: fn(&DirectCopy) -> bool) -> Node {
+fn slow_node(delay: Duration, is_slow: fn(&AddressedCopy) -> bool) -> Node {
     let memory = Memory::new(MemoryConfig::default());
     Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
         Arc::new(SlowCopies { log, delay, is_slow })
@@ -30,7 +30,7 @@ fn slow_node(delay: Duration, is_slow: fn(&DirectCopy) -> bool) -> Node {
 }
 
 /// Whether the copy moves a message between queues.
-fn is_move(copy: &DirectCopy) -> bool {
+fn is_move(copy: &AddressedCopy) -> bool {
     copy.decision().is_none()
 }
 
@@ -45,12 +45,12 @@ impl PublishLog for SlowCopies {
         self.log.append(batch, durability, callback, append_id);
     }
 
-    fn append_direct(
+    fn append_addressed(
         &self,
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        copies: Arc<[DirectCopy]>,
+        copies: Arc<[AddressedCopy]>,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
@@ -58,7 +58,7 @@ impl PublishLog for SlowCopies {
         let log = Arc::clone(&self.log);
         task::spawn("slow copy", async move {
             tokio::time::sleep(delay).await;
-            log.append_direct(to, incarnation, batch, copies, callback, append_id);
+            log.append_addressed(to, incarnation, batch, copies, callback, append_id);
         });
     }
 

@@ -165,8 +165,8 @@ fn member_queue(client_id: &ClientId, session: &Session, session_ended: bool) ->
 
 /// Whether the client is in a shared group, or has left one and may still hold its messages.
 pub(super) fn is_member(context: &Context, client_id: &ClientId) -> bool {
-    let Some(slot) = context.slots.by_client(client_id.as_str()) else { return false };
-    context.subscriptions.count_shared(slot.id()) > 0
+    let Some(handle) = context.session_handles.by_client(client_id.as_str()) else { return false };
+    context.subscriptions.count_shared(handle.id()) > 0
         || context.group_members.left.lock().contains(client_id)
 }
 
@@ -212,9 +212,9 @@ pub(super) fn must_return_messages(
         return true;
     }
     // An empty queue proves nothing: assigned messages can still be on their way through the log.
-    let slot = context.slots.by_client(client_id.as_str());
+    let handle = context.session_handles.by_client(client_id.as_str());
     let may_have_messages = context.directory.is_some()
-        || slot.is_some_and(|slot| slot.is_persistent())
+        || handle.is_some_and(|handle| handle.is_persistent())
         || context.queues.depth(&session.queue(client_id)) > 0;
     may_have_messages && !session.group_messages_returned && is_member(context, client_id)
 }

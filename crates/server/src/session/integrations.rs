@@ -77,8 +77,8 @@ impl Sessions {
 
     /// The incarnation of the integration's session, or 0 if it has no session.
     pub(crate) fn integration_incarnation(&self, id: &str) -> u64 {
-        let slot = self.context.slots.by_client(integration_client(id).as_str());
-        slot.map_or(0, |slot| slot.view().incarnation)
+        let handle = self.context.session_handles.by_client(integration_client(id).as_str());
+        handle.map_or(0, |handle| handle.view().incarnation)
     }
 
     /// Opens the integration's queue on this node, and creates its session if necessary. In a
@@ -123,9 +123,10 @@ impl Sessions {
     ) -> Result<(), StorageError> {
         let context = &self.context;
         let client_id = integration_client(id);
-        let slot = context.slots.by_client(client_id.as_str()).ok_or_else(unavailable)?;
-        let incarnation = slot.view().incarnation;
-        let known = context.subscriptions.filters(slot.id());
+        let handle =
+            context.session_handles.by_client(client_id.as_str()).ok_or_else(unavailable)?;
+        let incarnation = handle.view().incarnation;
+        let known = context.subscriptions.filters(handle.id());
         let added = filters.iter().filter(|filter| !known.contains(filter)).map(|filter| {
             let row = SubscriptionRow { options: OPTIONS, incarnation, since: None };
             let key = SubscriptionRow::key(&client_id, filter);
@@ -193,7 +194,8 @@ mod tests {
         let integrations = Integrations::load(sessions, Default::default(), tables);
         let integrations = integrations.expect("the table is empty");
         let id = integrations.save(draft(None, "first"), false).await.expect("it is stored").id;
-        let slot = context.slots.by_client(integration_client(&id).as_str()).expect("a session");
+        let handle =
+            context.session_handles.by_client(integration_client(&id).as_str()).expect("a session");
 
         let (not_stored_per_mille, in_doubt_per_mille) = (300, 300);
         let faults = Faults { not_stored_per_mille, in_doubt_per_mille, ..Faults::default() };
@@ -202,7 +204,7 @@ mod tests {
             let result =
                 integrations.save(draft(Some(id.clone()), &number.to_string()), false).await;
             let saved = integrations.get(&id).expect("it exists").configuration;
-            let filters = context.subscriptions.filters(slot.id());
+            let filters = context.subscriptions.filters(handle.id());
             let filters: Vec<&str> = filters.iter().map(TopicFilter::as_str).collect();
             assert_eq!(json!(filters), saved["topicFilters"], "after {result:?}");
         }

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::SlotView;
+use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::codec::{Disconnect, Packet};
 use sluice_mqtt::{ClientId, ReasonCode, TopicFilter};
 use sluice_routing::SubscriptionRow;
@@ -47,8 +47,8 @@ pub(super) async fn disconnected(context: &Arc<Context>, conn: &Arc<Conn>, end: 
 async fn go_offline(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
     let client_id = &conn.client_id;
     context.registry.remove_connection(conn);
-    if let Some(slot) = context.slots.by_client(client_id.as_str()) {
-        slot.detach(&conn.outbox);
+    if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
+        handle.detach(&conn.outbox);
     }
     let mut locked = context.registry.lock(client_id).await;
     if !locked.is_current(conn) {
@@ -233,9 +233,9 @@ fn end_session(context: &Context, client_id: &ClientId, session: &Session) {
         context.put(rows, "the end of a session");
     }
     delete_data(context, client_id, session);
-    if let Some(slot) = context.slots.by_client(client_id.as_str()) {
-        slot.set(SlotView::default());
-        context.slots.remove(&slot);
+    if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
+        handle.set(SessionSnapshot::default());
+        context.session_handles.remove(&handle);
     }
 }
 
@@ -253,20 +253,22 @@ fn subscription_tombstones(context: &Context, client_id: &ClientId, session: &Se
     if !session.stored {
         return Vec::new();
     }
-    let Some(slot) = context.slots.by_client(client_id.as_str()) else { return Vec::new() };
+    let Some(handle) = context.session_handles.by_client(client_id.as_str()) else {
+        return Vec::new();
+    };
     let row = |filter: &TopicFilter| Row {
         table: Table::Subscriptions,
         key: SubscriptionRow::key(client_id, filter),
         value: None,
     };
-    context.subscriptions.filters(slot.id()).iter().map(row).collect()
+    context.subscriptions.filters(handle.id()).iter().map(row).collect()
 }
 
 /// Deletes what an ended session has besides its table rows: its subscriptions in memory, its
 /// queue, and its QoS 2 exchanges.
 fn delete_data(context: &Context, client_id: &ClientId, session: &Session) {
-    if let Some(slot) = context.slots.by_client(client_id.as_str()) {
-        context.subscriptions.remove_all(slot.id());
+    if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
+        context.subscriptions.remove_all(handle.id());
     }
     context.queues.remove(&session.queue(client_id), session.incarnation);
     close_exchanges(context, client_id, session);
@@ -286,7 +288,7 @@ fn close_exchanges(context: &Context, client_id: &ClientId, session: &Session) {
     let mut batch = BatchBuilder::new(Arc::new(publisher), clock::wall_ms());
     open.into_iter().for_each(|id| batch.push_release(id));
     let callback = Arc::new(WarnOnFailure("the end of a session's QoS 2 exchanges"));
-    context.log.append(batch.finish(), Durability::Relaxed, callback, 0);
+    context.log.append(batch.finish(), Durability::Unsynced, callback, 0);
 }
 
 /// Closes the session's connection to this node, if there is one, because a newer connection takes
@@ -295,8 +297,8 @@ pub(super) fn close_connection(context: &Context, client_id: &ClientId, session:
     let Some(conn) = session.conn.take() else { return };
     let disconnect = Packet::Disconnect(Disconnect::new(ReasonCode::SessionTakenOver));
     conn.end(EndReason::TakenOver);
-    if let Some(slot) = context.slots.by_client(client_id.as_str()) {
-        slot.detach(&conn.outbox);
+    if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
+        handle.detach(&conn.outbox);
     }
     conn.outbox.close(session.version.is_v5().then_some(&disconnect));
     context.registry.remove_connection(&conn);

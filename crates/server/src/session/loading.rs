@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sluice_delivery::SlotView;
+use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::ClientId;
 use sluice_routing::{SubscriptionRow, Subscriptions};
 use sluice_storage::{Position, Resolver, Row, StorageError, Table, TableStore};
@@ -117,7 +117,7 @@ fn load_session(
         // interval, or the interval changed when the client disconnected. The replay must add
         // assigned messages to this queue, so that the session can return them to their groups.
         let may_have_queue = row.incarnation != row.epoch || row.offline_since_ms.is_some();
-        context.slots.ensure(client_id).set(SlotView {
+        context.session_handles.ensure(client_id).set(SessionSnapshot {
             incarnation: row.incarnation,
             persistent: row.expiry_s > 0 || may_have_queue,
             application: row.is_application(),

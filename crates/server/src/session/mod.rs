@@ -34,6 +34,7 @@ mod authentication;
 mod background;
 mod budget;
 mod claim;
+mod claim_order;
 mod claim_store;
 mod cluster;
 mod config;
@@ -72,7 +73,6 @@ mod shares;
 mod subscribe;
 mod table_observer;
 mod timers;
-mod turns;
 mod unstored_sessions;
 mod wills;
 

@@ -115,8 +115,8 @@ impl Sessions {
     }
 
     pub fn subscriptions_count(&self, client_id: &ClientId) -> usize {
-        let slot = self.context.slots.by_client(client_id.as_str());
-        slot.map_or(0, |slot| self.context.subscriptions.count(slot.id()))
+        let handle = self.context.session_handles.by_client(client_id.as_str());
+        handle.map_or(0, |handle| self.context.subscriptions.count(handle.id()))
     }
 
     /// Returns the view of another node's session, from its row in the log.
@@ -202,15 +202,17 @@ impl Sessions {
 
     /// Returns the subscriptions of a client.
     pub fn subscriptions(&self, client_id: &str) -> Vec<SubscriptionView> {
-        let Some(slot) = self.context.slots.by_client(client_id) else { return Vec::new() };
+        let Some(handle) = self.context.session_handles.by_client(client_id) else {
+            return Vec::new();
+        };
         let subscriptions = &self.context.subscriptions;
-        let connected = slot.is_connected() || slot.is_connected_remotely();
+        let connected = handle.is_connected() || handle.is_connected_remotely();
         let view = |filter: TopicFilter| {
-            let options = subscriptions.get(slot.id(), &filter)?.options;
-            let client_id = slot.client_id().clone();
+            let options = subscriptions.get(handle.id(), &filter)?.options;
+            let client_id = handle.client_id().clone();
             Some(SubscriptionView { client_id, filter, options, connected })
         };
-        subscriptions.filters(slot.id()).into_iter().filter_map(view).collect()
+        subscriptions.filters(handle.id()).into_iter().filter_map(view).collect()
     }
 
     /// Returns the subscription of a client with exactly this filter.
@@ -219,9 +221,9 @@ impl Sessions {
         client_id: &ClientId,
         filter: &TopicFilter,
     ) -> Option<SubscriptionView> {
-        let slot = self.context.slots.by_client(client_id.as_str())?;
-        let options = self.context.subscriptions.get(slot.id(), filter)?.options;
-        let connected = slot.is_connected() || slot.is_connected_remotely();
+        let handle = self.context.session_handles.by_client(client_id.as_str())?;
+        let options = self.context.subscriptions.get(handle.id(), filter)?.options;
+        let connected = handle.is_connected() || handle.is_connected_remotely();
         Some(SubscriptionView {
             client_id: client_id.clone(),
             filter: filter.clone(),
@@ -232,9 +234,9 @@ impl Sessions {
 
     /// Visits the client and the filter of every subscription.
     pub fn each_subscription(&self, visit: &mut dyn FnMut(ClientId, TopicFilter)) {
-        self.context.slots.each(|slot| {
-            for filter in self.context.subscriptions.filters(slot.id()) {
-                visit(slot.client_id().clone(), filter);
+        self.context.session_handles.each(|handle| {
+            for filter in self.context.subscriptions.filters(handle.id()) {
+                visit(handle.client_id().clone(), filter);
             }
         });
     }

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use sluice_delivery::SlotView;
+use sluice_delivery::SessionSnapshot;
 use sluice_mqtt::ClientId;
 use sluice_telemetry::{clock, metrics};
 use tokio::time::{Instant, timeout_at};
@@ -147,7 +147,7 @@ pub(super) async fn claim_offline(
 ) -> Result<(), ClaimError> {
     let deadlines = Deadlines::from_now(&context.config);
     let claimed = claim_session(context, client_id, locked, claim, deadlines).await?;
-    let view = SlotView {
+    let view = SessionSnapshot {
         incarnation: claimed.row.incarnation,
         persistent: true,
         application: claimed.row.is_application(),

@@ -9,10 +9,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::{Outgoing, RetainedSender, SlotId};
+use sluice_delivery::{HandleId, Outgoing, RetainedSender};
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
-    AppendOutcome, Batch, BatchBuilder, CopyOrigin, DirectCopy, MessageRef, PendingAppend,
+    AddressedCopy, AppendOutcome, Batch, BatchBuilder, CopyOrigin, MessageRef, PendingAppend,
     QueueKey, pending_append,
 };
 use sluice_telemetry::task;
@@ -41,7 +41,7 @@ const SEARCH_COST: usize = 16;
 pub(super) fn replay(
     context: &Arc<Context>,
     conn: &Arc<Conn>,
-    slot: SlotId,
+    handle: HandleId,
     filters: Vec<TopicFilter>,
     sender: RetainedSender,
 ) {
@@ -52,7 +52,7 @@ pub(super) fn replay(
         // A task is running, and sends these messages, too.
         return;
     }
-    let replay = Replay { context: Arc::clone(context), conn: Arc::clone(conn), slot, work: 0 };
+    let replay = Replay { context: Arc::clone(context), conn: Arc::clone(conn), handle, work: 0 };
     task::spawn("retained replay", replay.run());
 }
 
@@ -60,7 +60,7 @@ pub(super) fn replay(
 struct Replay {
     context: Arc<Context>,
     conn: Arc<Conn>,
-    slot: SlotId,
+    handle: HandleId,
     /// The cost of the replay so far; see [`SHORT_REPLAY`].
     work: usize,
 }
@@ -133,7 +133,7 @@ impl Replay {
     /// Returns the current subscription, which the client may have replaced. Returns `None` if it
     /// was deleted, after which nothing more is sent (MQTT-3.10.4-2).
     fn subscription(&self, filter: &TopicFilter) -> Option<SubscriptionOptions> {
-        self.context.subscriptions.get(self.slot, filter).map(|entry| entry.options)
+        self.context.subscriptions.get(self.handle, filter).map(|entry| entry.options)
     }
 
     /// Waits for a permit for one step of work. The caller must not wait for anything else while it
@@ -171,10 +171,10 @@ impl Replay {
         copies.truncate(allowed);
         let is_queued =
             |(_, delivery): &RetainedCopy| self.conn.persistent && delivery.qos.is_acknowledged();
-        let (queued, direct): (Vec<RetainedCopy>, Vec<RetainedCopy>) =
+        let (queued, unqueued): (Vec<RetainedCopy>, Vec<RetainedCopy>) =
             copies.into_iter().partition(is_queued);
         let ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
-        self.send(request, &direct, &ids).await
+        self.send(request, &unqueued, &ids).await
             && self.enqueue(request, &queued, &ids, space).await
             && !is_incomplete
     }
@@ -310,17 +310,24 @@ impl Replay {
     ) -> PendingAppend {
         let (callback, pending) = pending_append();
         let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
-        let direct = |(_, delivery): &&RetainedCopy| DirectCopy {
+        let addressed = |(_, delivery): &&RetainedCopy| AddressedCopy {
             delivery: *delivery,
             subscription_ids: Arc::clone(ids),
             origin: CopyOrigin::Retained,
         };
-        let copies = copies.iter().map(direct).collect();
+        let copies = copies.iter().map(addressed).collect();
         // When the dispatcher reaches the copy in the log, it checks that this is still the topic's
         // retained message. The copy must therefore not be written between a newer retained PUBLISH
         // and the table row that stores it.
         self.context.retained.with_exclusive_order_lock(|| {
-            self.context.log.append_direct(to, self.conn.incarnation, batch, copies, callback, 0);
+            self.context.log.append_addressed(
+                to,
+                self.conn.incarnation,
+                batch,
+                copies,
+                callback,
+                0,
+            );
         });
         pending
     }

@@ -183,17 +183,17 @@ impl Sessions {
         let shares = context.subscriptions.shared();
         let groups = context.subscriptions.groups().into_iter();
         let view = |(filter, members): (TopicFilter, Vec<_>)| {
-            let member = |(slot, entry): (_, sluice_routing::SubscriptionEntry)| {
-                let slot = context.slots.by_id(slot)?;
-                let view = slot.view();
+            let member = |(handle, entry): (_, sluice_routing::SubscriptionEntry)| {
+                let handle = context.session_handles.by_id(handle)?;
+                let view = handle.view();
                 let qos = entry.options.qos.bits();
                 let client_type = match view.application {
                     true => ClientType::Application,
                     false => ClientType::Device,
                 };
-                let connected = view.outbox.is_some() || slot.is_connected_remotely();
+                let connected = view.outbox.is_some() || handle.is_connected_remotely();
                 Some(MemberView {
-                    client_id: slot.client_id().clone(),
+                    client_id: handle.client_id().clone(),
                     connected,
                     client_type,
                     qos,

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use sluice_delivery::Slot;
+use sluice_delivery::SessionHandle;
 use sluice_limits::{FILTERS_PER_PACKET, PENDING_REPLAYS};
 use sluice_mqtt::codec::{
     DecodeError, Packet, Suback, Subscribe, SubscribeFilter, Unsuback, Unsubscribe,
@@ -70,7 +70,7 @@ impl SubscribeHandler<'_> {
         // In a cluster, all subscriptions are durable, because nodes that start later must find
         // them, too.
         let durable = self.conn.persistent || self.context.directory.is_some();
-        if durable { Durability::Durable } else { Durability::Relaxed }
+        if durable { Durability::Durable } else { Durability::Unsynced }
     }
 
     /// Locks the session while its subscriptions change. A row from this connection therefore
@@ -93,17 +93,17 @@ impl SubscribeHandler<'_> {
         if is_v5 && !self.context.config.shared_subscriptions && filters.any(|f| f.is_shared()) {
             return Err(EndReason::ProtocolError(SHARES_DISABLED));
         }
-        let slot = self.context.slots.ensure(self.client_id());
+        let handle = self.context.session_handles.ensure(self.client_id());
         let mut codes = Vec::with_capacity(packet.filters.len());
         let mut rows = Vec::new();
         let mut retained_filters = Vec::new();
         let mut new_filters = HashSet::default();
-        let mut allowance = self.allowance(&slot);
+        let mut allowance = self.allowance(&handle);
         for requested in &packet.filters {
-            codes.push(match self.check(requested, &slot, &mut new_filters, &mut allowance) {
+            codes.push(match self.check(requested, &handle, &mut new_filters, &mut allowance) {
                 Ok(filter) => {
-                    rows.push(self.row(requested, filter, &slot));
-                    retained_filters.extend(self.retained_filter(requested, filter, &slot));
+                    rows.push(self.row(requested, filter, &handle));
+                    retained_filters.extend(self.retained_filter(requested, filter, &handle));
                     granted_code(requested.options.qos)
                 }
                 Err(reason) => reason,
@@ -126,22 +126,22 @@ impl SubscribeHandler<'_> {
         }
         self.conn.outbox.control(&Packet::Suback(Suback { packet_id, codes, properties: None }));
         if let Some(retained_sender) = retained_sender {
-            replay(self.context, self.conn, slot.id(), retained_filters, retained_sender);
+            replay(self.context, self.conn, handle.id(), retained_filters, retained_sender);
         }
         Ok(())
     }
 
-    fn allowance(&self, slot: &Slot) -> Allowance {
+    fn allowance(&self, handle: &SessionHandle) -> Allowance {
         let config = &self.context.config;
         let subscriptions = &self.context.subscriptions;
-        let count = subscriptions.count(slot.id());
+        let count = subscriptions.count(handle.id());
         let max_count = config.max_subscriptions_per_client.unwrap_or(usize::MAX);
         let max_plus_filters = config.max_plus_filters.unwrap_or(usize::MAX);
         let max_bytes = config.sessions_max_bytes.map_or(u64::MAX, |max| max.per_client);
-        let free_bytes = max_bytes.saturating_sub(subscriptions.bytes_of(slot.id()));
+        let free_bytes = max_bytes.saturating_sub(subscriptions.bytes_of(handle.id()));
         Allowance {
             subscriptions: max_count.saturating_sub(count),
-            plus_filters: max_plus_filters.saturating_sub(subscriptions.count_plus(slot.id())),
+            plus_filters: max_plus_filters.saturating_sub(subscriptions.count_plus(handle.id())),
             bytes: free_bytes.min(self.context.free_bytes()),
             // Excess requests are refused. Pausing the reader instead could deadlock, because a
             // replay may be waiting for the client's acknowledgements.
@@ -152,7 +152,7 @@ impl SubscribeHandler<'_> {
     fn check<'f>(
         &self,
         requested: &'f SubscribeFilter,
-        slot: &Slot,
+        handle: &SessionHandle,
         new_filters: &mut Filters<'f>,
         allowance: &mut Allowance,
     ) -> Result<&'f TopicFilter, ReasonCode> {
@@ -177,11 +177,11 @@ impl SubscribeHandler<'_> {
         if filter.is_shared() {
             self.check_share(filter)?;
         }
-        if !allowance.replays && self.retained_filter(requested, filter, slot).is_some() {
+        if !allowance.replays && self.retained_filter(requested, filter, handle).is_some() {
             return Err(ReasonCode::QuotaExceeded);
         }
         // A filter that occurs twice in one packet is one subscription.
-        let is_new = self.context.subscriptions.get(slot.id(), filter).is_none();
+        let is_new = self.context.subscriptions.get(handle.id(), filter).is_none();
         if is_new && !new_filters.contains(filter) {
             allowance.take(filter).ok_or(ReasonCode::QuotaExceeded)?;
             new_filters.insert(filter);
@@ -201,10 +201,15 @@ impl SubscribeHandler<'_> {
         Ok(())
     }
 
-    fn row(&self, requested: &SubscribeFilter, filter: &TopicFilter, slot: &Slot) -> Row {
+    fn row(
+        &self,
+        requested: &SubscribeFilter,
+        filter: &TopicFilter,
+        handle: &SessionHandle,
+    ) -> Row {
         // A replaced subscription keeps its start offset, so that no message is missed
         // (MQTT-3.8.4-4).
-        let since = self.context.subscriptions.get(slot.id(), filter).map(|entry| entry.since);
+        let since = self.context.subscriptions.get(handle.id(), filter).map(|entry| entry.since);
         let row = SubscriptionRow {
             options: requested.options,
             incarnation: self.conn.incarnation,
@@ -223,9 +228,9 @@ impl SubscribeHandler<'_> {
         &self,
         requested: &SubscribeFilter,
         filter: &TopicFilter,
-        slot: &Slot,
+        handle: &SessionHandle,
     ) -> Option<TopicFilter> {
-        let exists = || self.context.subscriptions.get(slot.id(), filter).is_some();
+        let exists = || self.context.subscriptions.get(handle.id(), filter).is_some();
         let is_required = !filter.is_shared()
             && match requested.options.retain_handling {
                 RetainHandling::SendAtSubscribe => true,
@@ -271,14 +276,14 @@ impl SubscribeHandler<'_> {
         if packet.filters.len() > FILTERS_PER_PACKET {
             return Err(EndReason::ProtocolError(TOO_MANY_FILTERS));
         }
-        let slot = self.context.slots.ensure(self.client_id());
+        let handle = self.context.session_handles.ensure(self.client_id());
         let mut rows = Vec::new();
         let mut deleted = Filters::default();
         let mut codes = Vec::with_capacity(packet.filters.len());
         for filter in &packet.filters {
             codes.push(match filter {
                 Err(_) => ReasonCode::TopicFilterInvalid,
-                Ok(filter) if self.context.subscriptions.get(slot.id(), filter).is_none() => {
+                Ok(filter) if self.context.subscriptions.get(handle.id(), filter).is_none() => {
                     ReasonCode::NoSubscriptionExisted
                 }
                 Ok(filter) if !deleted.insert(filter) => ReasonCode::NoSubscriptionExisted,

@@ -1,10 +1,11 @@
 //! In a cluster, applies session rows to the [`Directory`] (this node's view of all sessions) and
-//! to the dispatcher's slots. The thread that reads the log calls the observer in log order.
+//! to the dispatcher's session handles. The thread that reads the log calls the observer in log
+//! order.
 
 use std::sync::Weak;
 
 use bytes::Bytes;
-use sluice_delivery::{Slot, SlotView};
+use sluice_delivery::{SessionHandle, SessionSnapshot};
 use sluice_mqtt::{ClientId, TopicFilter};
 use sluice_routing::SubscriptionRow;
 use sluice_storage::{Position, QueueKey, Row, Table, TableObserver};
@@ -55,8 +56,8 @@ pub(super) fn load(
     row: &SessionRow,
     stored: (u64, Bytes),
 ) {
-    let slot = context.slots.ensure(client_id);
-    slot.set(SlotView {
+    let handle = context.session_handles.ensure(client_id);
+    handle.set(SessionSnapshot {
         incarnation: row.incarnation,
         // If incarnation and epoch differ, the session was resumed. It then keeps its queue, even
         // if it ends with this connection.
@@ -64,8 +65,8 @@ pub(super) fn load(
         application: row.is_application(),
         outbox: None,
     });
-    slot.set_claim(&directory.node_name(&row.node), row.epoch);
-    slot.set_connected_remotely(directory.is_connected_elsewhere(row));
+    handle.set_claim(&directory.node_name(&row.node), row.epoch);
+    handle.set_connected_remotely(directory.is_connected_elsewhere(row));
     directory.index.lock().load(client_id, row, stored);
 }
 
@@ -80,35 +81,35 @@ fn session_claimed(
     let (before, exceeded_limit) =
         directory.index.lock().claim(client_id, &new_row, (new_row.epoch, row));
     let is_local = *new_row.node == **directory.peers.node();
-    let is_new = context.slots.by_client(client_id.as_str()).is_none();
-    let slot = context.slots.ensure(client_id);
+    let is_new = context.session_handles.by_client(client_id.as_str()).is_none();
+    let handle = context.session_handles.ensure(client_id);
     let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
     let mut was_member = false;
     if let Some(old) = before.as_ref().filter(|_| !resumed) {
-        was_member = context.subscriptions.count_shared(slot.id()) > 0;
-        if was_member && !slot.is_persistent() && directory.owns(client_id, old) {
+        was_member = context.subscriptions.count_shared(handle.id()) > 0;
+        if was_member && !handle.is_persistent() && directory.owns(client_id, old) {
             context.groups.member_replaced(old.incarnation);
         }
         match is_local {
-            true => discard_subscriptions(context, directory, client_id, &slot, old.incarnation),
-            false => context.subscriptions.remove_all(slot.id()),
+            true => discard_subscriptions(context, directory, client_id, &handle, old.incarnation),
+            false => context.subscriptions.remove_all(handle.id()),
         }
     }
     let persistent = new_row.expiry_s > 0 || resumed;
-    if slot.is_persistent() != persistent {
+    if handle.is_persistent() != persistent {
         context.subscriptions.increase_version();
     }
-    slot.set(SlotView {
+    handle.set(SessionSnapshot {
         incarnation: new_row.incarnation,
         persistent,
         application: new_row.is_application(),
-        outbox: slot.view().outbox.filter(|_| is_local),
+        outbox: handle.view().outbox.filter(|_| is_local),
     });
     if is_new {
-        slot.set_claim(&directory.node_name(&new_row.node), new_row.epoch);
-        slot.set_remote(!is_local);
+        handle.set_claim(&directory.node_name(&new_row.node), new_row.epoch);
+        handle.set_remote(!is_local);
     }
-    slot.set_connected_remotely(!is_local && new_row.offline_since_ms.is_none());
+    handle.set_connected_remotely(!is_local && new_row.offline_since_ms.is_none());
     if is_local {
         let result =
             ClaimResult { before, after: new_row, stored: true, was_member, exceeded_limit };
@@ -132,8 +133,8 @@ fn row_updated(
     new_row: &SessionRow,
     stored: (u64, Bytes),
 ) {
-    if let Some(slot) = context.slots.by_client(client_id.as_str()) {
-        slot.set_connected_remotely(directory.is_connected_elsewhere(new_row));
+    if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
+        handle.set_connected_remotely(directory.is_connected_elsewhere(new_row));
     }
     if let Some(command) = new_row.command.filter(|_| directory.owns(client_id, new_row)) {
         directory
@@ -145,13 +146,13 @@ fn row_updated(
 fn session_ended(context: &Context, directory: &Directory, client_id: &ClientId) {
     let Some(old) = directory.index.lock().remove(client_id) else { return };
     let is_local = directory.owns(client_id, &old);
-    if let Some(slot) = context.slots.by_client(client_id.as_str()) {
+    if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
         match is_local {
-            true => discard_subscriptions(context, directory, client_id, &slot, old.incarnation),
-            false => context.subscriptions.remove_all(slot.id()),
+            true => discard_subscriptions(context, directory, client_id, &handle, old.incarnation),
+            false => context.subscriptions.remove_all(handle.id()),
         }
-        slot.set(SlotView::default());
-        context.slots.remove(&slot);
+        handle.set(SessionSnapshot::default());
+        context.session_handles.remove(&handle);
     }
     if is_local {
         let queue = QueueKey::of(client_id, old.is_application());
@@ -165,11 +166,11 @@ fn discard_subscriptions(
     context: &Context,
     directory: &Directory,
     client_id: &ClientId,
-    slot: &Slot,
+    handle: &SessionHandle,
     incarnation: u64,
 ) {
-    let filters = context.subscriptions.filters(slot.id());
-    context.subscriptions.remove_all(slot.id());
+    let filters = context.subscriptions.filters(handle.id());
+    context.subscriptions.remove_all(handle.id());
     let row = |filter: &TopicFilter| SubscriptionRow::deletion(client_id, filter, incarnation);
     directory.add_work(|work| work.subscription_deletions.extend(filters.iter().map(row)));
 }

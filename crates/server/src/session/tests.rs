@@ -8,7 +8,7 @@ use sluice_limits::DataLimit;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_routing::{Dispatcher, GroupRedelivery, RetainedTable};
 use sluice_security::{self as security, Security};
-use sluice_storage::{CopyOrigin, DirectCopy, NodeId, PublishLog, QueueKey, pending_append};
+use sluice_storage::{AddressedCopy, CopyOrigin, NodeId, PublishLog, QueueKey, pending_append};
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{ListenerKind, task};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -135,7 +135,7 @@ impl Node {
             log: Arc::clone(&stores.log),
             tables: Arc::clone(&stores.tables),
             queues: Arc::clone(&stores.queues),
-            slots: Arc::clone(&dispatcher.slots),
+            session_handles: Arc::clone(&dispatcher.session_handles),
             subscriptions: Arc::clone(&dispatcher.subscriptions),
             retained: Arc::clone(&dispatcher.retained),
             dedup: Arc::clone(&dispatcher.dedup),
@@ -567,11 +567,11 @@ async fn an_outdated_retained_message_is_not_delivered() {
     for value in &values {
         let delivery = Delivery { qos: QoS::AtLeastOnce, retain: true };
         let subscription_ids = Arc::from([]);
-        let copy = DirectCopy { delivery, subscription_ids, origin: CopyOrigin::Retained };
+        let copy = AddressedCopy { delivery, subscription_ids, origin: CopyOrigin::Retained };
         let copies = Arc::from([copy]);
         let (to, batch) = (QueueKey::Device(client_id.clone()), Arc::clone(value.batch()));
         let (callback, mut pending) = pending_append();
-        context.log.append_direct(to, incarnation, batch, copies, callback, 0);
+        context.log.append_addressed(to, incarnation, batch, copies, callback, 0);
         pending.outcome().await;
     }
     let retained = subscriber.expect(0x33).await;

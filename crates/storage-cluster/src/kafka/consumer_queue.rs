@@ -45,10 +45,10 @@ enum ConsumerEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the batch contains direct copies ([`LogItem::Direct`]). These may move messages out
-    /// of a session's queue, and must be checked against the connection that owned the session at
-    /// their position in the log.
-    AfterDirectCopies,
+    /// Only if the batch contains addressed copies ([`LogItem::Addressed`]). These may move
+    /// messages out of a session's queue, and must be checked against the connection that owned the
+    /// session at their position in the log.
+    AfterAddressedCopies,
     Always,
 }
 
@@ -94,8 +94,8 @@ impl ConsumerQueue {
         let bytes = item.batch().body().len() as u64;
         let received_at_ms = match item {
             LogItem::Publishes(batch) => batch.received_at_ms(),
-            // Direct copies may contain old messages, so their age is measured from now.
-            LogItem::Direct { .. } => wall_ms(),
+            // Addressed copies may contain old messages, so their age is measured from now.
+            LogItem::Addressed { .. } => wall_ms(),
         };
         let mut inner = self.inner.lock();
         inner.unrouted.push_back(UnroutedRecord { offset, bytes, received_at_ms });
@@ -197,7 +197,7 @@ impl ConsumerQueue {
         let mut bytes = 0;
         let mut messages = 0;
         let mut retained = None;
-        let mut has_direct = false;
+        let mut has_addressed = false;
         loop {
             let is_full = bytes >= BATCH_BYTES || messages >= BATCH_MESSAGES;
             match inner.entries.pop_front() {
@@ -209,7 +209,7 @@ impl ConsumerQueue {
                     messages += count;
                     inner.bytes -= size;
                     inner.messages -= count;
-                    has_direct |= matches!(item, LogItem::Direct { .. });
+                    has_addressed |= matches!(item, LogItem::Addressed { .. });
                     items.push((at(offset), item));
                     if !rows.is_empty() {
                         // These rows must take effect before the next messages are routed.
@@ -220,7 +220,7 @@ impl ConsumerQueue {
                 Some((offset, ConsumerEntry::Change(change, new_batch)))
                     if match new_batch {
                         NewBatch::Never => true,
-                        NewBatch::AfterDirectCopies => !has_direct,
+                        NewBatch::AfterAddressedCopies => !has_addressed,
                         NewBatch::Always => items.is_empty(),
                     } =>
                 {

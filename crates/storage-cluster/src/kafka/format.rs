@@ -11,11 +11,11 @@
 //! PublishesWithRetained
 //!              count u32 · index u32 of each retained message ·      as above
 //!              the batch
-//! Direct       metadata length u32 · metadata · the batch            as above
-//! Moved        as Direct, with the source queue of each copy in      as above
+//! Addressed    metadata length u32 · metadata · the batch            as above
+//! Moved        as Addressed, with the source queue of each copy in   as above
 //!              the metadata
 //! Rows         the rows of one put                                   writer's put counter
-//! RelaxedRows  as above                                              as above
+//! UnsyncedRows as above                                              as above
 //! TableRow     version u8 · value; no payload if deleted             position in the log
 //! State        version u8 · fields                                   a commit's position, or 0
 //! Membership   version u8 · fields                                   0
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::cluster::Members;
 use sluice_storage::{
-    Batch, CopyOrigin, DirectCopy, GroupDecision, LogItem, MessageRef, MovedFrom, Position,
+    AddressedCopy, Batch, CopyOrigin, GroupDecision, LogItem, MessageRef, MovedFrom, Position,
     QueueKey, Row, SourceQueue, StorageError, Table, retained_row,
 };
 
@@ -45,9 +45,9 @@ const HEADER_BYTES: usize = 18;
 pub(super) enum RecordKind {
     /// Messages that were published.
     Publishes = 1,
-    /// Copies of messages that a node has addressed directly to one queue: retained messages for a
+    /// Copies of messages that a node has addressed to one queue: retained messages for a
     /// new subscription, or messages of a shared group.
-    Direct = 2,
+    Addressed = 2,
     /// The rows of one `TableStore::put`, in the log.
     Rows = 3,
     /// A row in its table's topic.
@@ -55,12 +55,13 @@ pub(super) enum RecordKind {
     /// A record of the state topic.
     State = 5,
     /// Rows that may be lost in a restart: they are applied, but not copied to their table's topic.
-    RelaxedRows = 6,
+    UnsyncedRows = 6,
     /// A node has joined, has left, sends a heartbeat, or declares another node dead.
     Membership = 7,
     /// Like `Publishes`, but some of the messages set or delete a retained message.
     PublishesWithRetained = 8,
-    /// Like `Direct`, but for messages of a shared group that move from other queues to this one.
+    /// Like `Addressed`, but for messages of a shared group that move from other queues to this
+    /// one.
     Moved = 9,
 }
 
@@ -100,11 +101,11 @@ impl RecordHeader {
         }
         let kind = match bytes[1] {
             1 => RecordKind::Publishes,
-            2 => RecordKind::Direct,
+            2 => RecordKind::Addressed,
             3 => RecordKind::Rows,
             4 => RecordKind::TableRow,
             5 => RecordKind::State,
-            6 => RecordKind::RelaxedRows,
+            6 => RecordKind::UnsyncedRows,
             7 => RecordKind::Membership,
             8 => RecordKind::PublishesWithRetained,
             9 => RecordKind::Moved,
@@ -119,10 +120,10 @@ impl RecordHeader {
     }
 }
 
-// === direct copies ===
+// === addressed copies ===
 
 #[derive(Serialize, Deserialize)]
-struct DirectMetadata<'a> {
+struct AddressedMetadata<'a> {
     queue_kind: u8,
     queue: &'a str,
     incarnation: u64,
@@ -137,7 +138,7 @@ type CopyFields = (u8, bool, Vec<u32>, Option<(u64, u32, u64)>);
 #[derive(Serialize, Deserialize)]
 struct MovedMetadata<'a> {
     #[serde(borrow)]
-    direct: DirectMetadata<'a>,
+    addressed: AddressedMetadata<'a>,
     /// Kind, name, incarnation and epoch of each queue that copies move from.
     #[serde(borrow)]
     sources: Vec<(u8, &'a str, u64, Option<u64>)>,
@@ -165,13 +166,13 @@ fn queue_key(kind: u8, name: &str) -> Result<QueueKey, StorageError> {
 }
 
 /// Returns the payload, and the kind of the record.
-pub(super) fn encode_direct(
+pub(super) fn encode_addressed(
     to: &QueueKey,
     incarnation: u64,
     batch: &Batch,
-    copies: &[DirectCopy],
+    copies: &[AddressedCopy],
 ) -> (RecordKind, Vec<u8>) {
-    let copy_fields = |copy: &DirectCopy| {
+    let copy_fields = |copy: &AddressedCopy| {
         let Delivery { qos, retain } = copy.delivery;
         let decision = match &copy.origin {
             CopyOrigin::Retained => None,
@@ -182,16 +183,16 @@ pub(super) fn encode_direct(
         };
         (qos.bits(), retain, copy.subscription_ids.to_vec(), decision)
     };
-    let direct = DirectMetadata {
+    let addressed = AddressedMetadata {
         queue_kind: queue_kind(to),
         queue: to.name(),
         incarnation,
         copies: copies.iter().map(copy_fields).collect(),
     };
     let (kind, metadata) = if copies.iter().any(|copy| moved_from(copy).is_some()) {
-        (RecordKind::Moved, encode(&moved_metadata(direct, copies)))
+        (RecordKind::Moved, encode(&moved_metadata(addressed, copies)))
     } else {
-        (RecordKind::Direct, encode(&direct))
+        (RecordKind::Addressed, encode(&addressed))
     };
     let mut payload = Vec::with_capacity(4 + metadata.len() + batch.body().len());
     payload.extend_from_slice(&(metadata.len() as u32).to_le_bytes());
@@ -200,14 +201,17 @@ pub(super) fn encode_direct(
     (kind, payload)
 }
 
-fn moved_from(copy: &DirectCopy) -> Option<&MovedFrom> {
+fn moved_from(copy: &AddressedCopy) -> Option<&MovedFrom> {
     match &copy.origin {
         CopyOrigin::Moved(moved_from) => Some(moved_from),
         CopyOrigin::Retained | CopyOrigin::MemberSelected(_) => None,
     }
 }
 
-fn moved_metadata<'a>(direct: DirectMetadata<'a>, copies: &'a [DirectCopy]) -> MovedMetadata<'a> {
+fn moved_metadata<'a>(
+    addressed: AddressedMetadata<'a>,
+    copies: &'a [AddressedCopy],
+) -> MovedMetadata<'a> {
     let mut sources: Vec<&SourceQueue> = Vec::new();
     let mut entries = Vec::with_capacity(copies.len());
     for copy in copies {
@@ -223,7 +227,7 @@ fn moved_metadata<'a>(direct: DirectMetadata<'a>, copies: &'a [DirectCopy]) -> M
     let source_fields = |source: &&'a SourceQueue| {
         (queue_kind(&source.queue), source.queue.name(), source.incarnation, source.epoch)
     };
-    MovedMetadata { direct, sources: sources.iter().map(source_fields).collect(), entries }
+    MovedMetadata { addressed, sources: sources.iter().map(source_fields).collect(), entries }
 }
 
 /// Returns the queue and the sequence number from which each copy of a `Moved` record was moved.
@@ -242,22 +246,23 @@ fn decode_entries(metadata: &MovedMetadata<'_>) -> Result<Vec<Option<SourceEntry
     metadata.entries.iter().map(decode_one).collect()
 }
 
-fn decode_direct(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError> {
-    let truncated = || damaged("the metadata of a direct record is truncated");
+fn decode_addressed(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError> {
+    let truncated = || damaged("the metadata of an addressed record is truncated");
     let (length, rest) = payload.split_first_chunk::<4>().ok_or_else(truncated)?;
     let length = u32::from_le_bytes(*length) as usize;
     let (metadata, body) = rest.split_at_checked(length).ok_or_else(truncated)?;
     let (metadata, entries) = if is_moved {
         let metadata: MovedMetadata<'_> = decode(metadata, "a record of moved copies")?;
         let entries = decode_entries(&metadata)?;
-        (metadata.direct, entries)
+        (metadata.addressed, entries)
     } else {
-        (decode(metadata, "a direct record")?, Vec::new())
+        (decode(metadata, "an addressed record")?, Vec::new())
     };
     let mut entries = entries.into_iter();
     let mut copies = Vec::with_capacity(metadata.copies.len());
     for (qos, retain, subscription_ids, decision) in metadata.copies {
-        let qos = QoS::from_bits(qos).ok_or_else(|| damaged("a direct copy has no valid QoS"))?;
+        let qos =
+            QoS::from_bits(qos).ok_or_else(|| damaged("an addressed copy has no valid QoS"))?;
         let origin = match (decision, entries.next().flatten()) {
             (None, None) => CopyOrigin::Retained,
             (Some((offset, index, group)), None) => {
@@ -269,7 +274,7 @@ fn decode_direct(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError
             }
             (None, Some(_)) => return Err(damaged("a moved copy has no group")),
         };
-        copies.push(DirectCopy {
+        copies.push(AddressedCopy {
             delivery: Delivery { qos, retain },
             subscription_ids: Arc::from(subscription_ids),
             origin,
@@ -278,17 +283,17 @@ fn decode_direct(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError
     let to = queue_key(metadata.queue_kind, metadata.queue)?;
     let batch = Arc::new(Batch::parse(Bytes::copy_from_slice(body))?);
     if batch.len() != copies.len() {
-        return Err(damaged("a direct record's delivery and message counts differ"));
+        return Err(damaged("an addressed record's delivery and message counts differ"));
     }
     let copies = Arc::from(copies);
-    Ok(LogItem::Direct { to, incarnation: metadata.incarnation, batch, copies })
+    Ok(LogItem::Addressed { to, incarnation: metadata.incarnation, batch, copies })
 }
 
 /// Decodes a record of messages.
 pub(super) fn decode_messages(kind: RecordKind, payload: &[u8]) -> Result<LogItem, StorageError> {
     let body = match kind {
-        RecordKind::Direct => return decode_direct(payload, false),
-        RecordKind::Moved => return decode_direct(payload, true),
+        RecordKind::Addressed => return decode_addressed(payload, false),
+        RecordKind::Moved => return decode_addressed(payload, true),
         RecordKind::PublishesWithRetained => split_retained_indices(payload)?.1,
         _ => payload,
     };
@@ -450,19 +455,19 @@ mod tests {
         let moved = CopyOrigin::Moved(MovedFrom { from: Arc::new(from), seq: u64::MAX, group: 5 });
         let batch = batch_of("node", &["a"], Some(9));
         for (origin, expected_kind) in [
-            (CopyOrigin::Retained, RecordKind::Direct),
-            (decided, RecordKind::Direct),
+            (CopyOrigin::Retained, RecordKind::Addressed),
+            (decided, RecordKind::Addressed),
             (moved, RecordKind::Moved),
         ] {
             let subscription_ids = Arc::clone(&subscription_ids);
-            let copies: Arc<[DirectCopy]> =
-                Arc::from([DirectCopy { delivery, subscription_ids, origin }]);
-            let (kind, payload) = encode_direct(&to, 7, &batch, &copies);
+            let copies: Arc<[AddressedCopy]> =
+                Arc::from([AddressedCopy { delivery, subscription_ids, origin }]);
+            let (kind, payload) = encode_addressed(&to, 7, &batch, &copies);
             assert_eq!(kind, expected_kind);
             let item = decode_messages(kind, &payload).expect("decodes");
-            let LogItem::Direct { to: found, incarnation, batch: read, copies: decoded } = item
+            let LogItem::Addressed { to: found, incarnation, batch: read, copies: decoded } = item
             else {
-                panic!("{item:?} is not a direct record");
+                panic!("{item:?} is not an addressed record");
             };
             assert_eq!((found, incarnation, decoded), (to.clone(), 7, copies));
             assert_eq!(read.body(), batch.body());

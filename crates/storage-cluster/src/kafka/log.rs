@@ -6,13 +6,13 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, Batch, Committed, DirectCopy, Durability, GroupDecision, LogConsumer, Position,
-    PublishLog, QueueKey, ReturnedMessages,
+    AddressedCopy, AppendCallback, Batch, Committed, Durability, GroupDecision, LogConsumer,
+    Position, PublishLog, QueueKey, ReturnedMessages,
 };
 
 use super::checkpointer::Checkpointer;
 use super::consumer_queue::{ConsumerQueue, KafkaLogConsumer};
-use super::format::{Commit, RecordKind, encode_direct, encode_publishes_with_retained};
+use super::format::{Commit, RecordKind, encode_addressed, encode_publishes_with_retained};
 use super::health::KafkaHealth;
 use super::tables::Tables;
 use super::writer::{LogWriter, RecordContent};
@@ -65,16 +65,16 @@ impl PublishLog for KafkaLog {
         self.writer.append(RecordKind::PublishesWithRetained, content, callback, append_id);
     }
 
-    fn append_direct(
+    fn append_addressed(
         &self,
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        copies: Arc<[DirectCopy]>,
+        copies: Arc<[AddressedCopy]>,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let (kind, payload) = encode_direct(&to, incarnation, &batch, &copies);
+        let (kind, payload) = encode_addressed(&to, incarnation, &batch, &copies);
         let content = RecordContent::Encoded { key: to.name().into(), payload };
         self.writer.append(kind, content, callback, append_id);
     }

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use rdkafka::topic_partition_list::Offset;
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    DataFormat, DirectCopy, GroupDecision, LogItem, Peers, Position, StorageError, Table,
+    AddressedCopy, DataFormat, GroupDecision, LogItem, Peers, Position, StorageError, Table,
 };
 use sluice_telemetry::clock::wall_ms;
 use tokio::time::Instant;
@@ -424,10 +424,10 @@ impl Startup {
             let is_after_commit = at.offset >= committed.position;
             // The rows at this position may not be in their table topics yet.
             let is_unwritten = at.offset >= committed.tables_written_below;
-            // Rows and direct copies that a node wrote after it was declared dead have no effect.
-            // The commit lists the live nodes. This list is valid back to the last membership
-            // change. Older records all count as valid, because ignoring a valid one would lose its
-            // rows.
+            // Rows and addressed copies that a node wrote after it was declared dead have no
+            // effect. The commit lists the live nodes. This list is valid back to the last
+            // membership change. Older records all count as valid, because ignoring a valid one
+            // would lose its rows.
             let knows_members = is_after_commit || at.offset > committed.members.last_change();
             let is_valid = !knows_members || tail.members.is_active(record.header.writer);
             match kind {
@@ -444,20 +444,20 @@ impl Startup {
                         tables.add_recovered(at.offset, retained_rows(payload, item.batch())?);
                     }
                 }
-                RecordKind::Direct | RecordKind::Moved if is_after_commit && is_valid => {
-                    if let LogItem::Direct { copies, .. } = decode_messages(kind, payload)? {
-                        let decisions = copies.iter().filter_map(DirectCopy::decision);
+                RecordKind::Addressed | RecordKind::Moved if is_after_commit && is_valid => {
+                    if let LogItem::Addressed { copies, .. } = decode_messages(kind, payload)? {
+                        let decisions = copies.iter().filter_map(AddressedCopy::decision);
                         let new = decisions
                             .filter(|decision| decision.position.offset >= committed.position);
                         tail.decided.extend(new.map(|decision| (at, decision)));
                     }
                 }
                 RecordKind::Rows
-                | RecordKind::Direct
+                | RecordKind::Addressed
                 | RecordKind::Moved
                 | RecordKind::Publishes
                 | RecordKind::PublishesWithRetained
-                | RecordKind::RelaxedRows
+                | RecordKind::UnsyncedRows
                 | RecordKind::TableRow
                 | RecordKind::Membership
                 | RecordKind::State => {}

@@ -93,10 +93,10 @@ impl LogReader {
         let at = position(record.offset);
         match record.header.kind {
             RecordKind::Publishes
-            | RecordKind::Direct
+            | RecordKind::Addressed
             | RecordKind::Moved
             | RecordKind::PublishesWithRetained => self.read_messages(at, &record),
-            RecordKind::Rows | RecordKind::RelaxedRows => self.read_rows(at, &record),
+            RecordKind::Rows | RecordKind::UnsyncedRows => self.read_rows(at, &record),
             RecordKind::Membership => self.read_membership(at, &record),
             RecordKind::TableRow | RecordKind::State => {
                 self.queue.skip(at.offset);
@@ -113,9 +113,10 @@ impl LogReader {
             return Ok(false);
         }
         Ok(match record.header.kind {
-            RecordKind::Rows | RecordKind::RelaxedRows | RecordKind::Direct | RecordKind::Moved => {
-                true
-            }
+            RecordKind::Rows
+            | RecordKind::UnsyncedRows
+            | RecordKind::Addressed
+            | RecordKind::Moved => true,
             RecordKind::Publishes | RecordKind::PublishesWithRetained => {
                 let payload = record.payload.unwrap_or_default();
                 let item = decode_messages(record.header.kind, payload)?;
@@ -137,7 +138,7 @@ impl LogReader {
         }
         let pending = &self.writer.pending;
         let (appends, bytes) = match record.header.kind {
-            RecordKind::Rows | RecordKind::RelaxedRows => (&pending.rows, 0),
+            RecordKind::Rows | RecordKind::UnsyncedRows => (&pending.rows, 0),
             _ => (&pending.messages, record.payload.unwrap_or_default().len() as u64),
         };
         appends.set_read_outcome(record.header.number, bytes, outcome);
@@ -184,7 +185,7 @@ impl LogReader {
         }
         for (client, by) in self.tables.apply(at.offset, rows, durable) {
             let change = ClusterChange::Claimed { client, by };
-            self.queue.push_change(at.offset, change, NewBatch::AfterDirectCopies);
+            self.queue.push_change(at.offset, change, NewBatch::AfterAddressedCopies);
         }
     }
 

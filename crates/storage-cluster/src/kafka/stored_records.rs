@@ -9,7 +9,7 @@ use rdkafka::message::Headers;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    Batch, CopyOrigin, DataFormat, DirectCopy, GroupDecision, LogItem, MovedFrom, Position,
+    AddressedCopy, Batch, CopyOrigin, DataFormat, GroupDecision, LogItem, MovedFrom, Position,
     QueueKey, Row, SourceQueue, Table,
 };
 use sluice_storage_testing::compatibility;
@@ -17,12 +17,12 @@ use sluice_storage_testing::contract::batch_of;
 
 use super::format::{
     Commit, PinnedProperties, RecordHeader, RecordKind, decode_messages, decode_rows, decode_state,
-    decode_value, encode_direct, encode_publishes_with_retained, encode_rows, encode_state,
+    decode_value, encode_addressed, encode_publishes_with_retained, encode_rows, encode_state,
     encode_value, retained_rows,
 };
 
-fn copy(origin: CopyOrigin) -> [DirectCopy; 1] {
-    [DirectCopy {
+fn copy(origin: CopyOrigin) -> [AddressedCopy; 1] {
+    [AddressedCopy {
         delivery: Delivery { qos: QoS::ExactlyOnce, retain: true },
         subscription_ids: Arc::from([7, 268_435_455]),
         origin,
@@ -66,8 +66,8 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("header", header),
         ("publishes", batch.body().to_vec()),
         ("retaining", encode_publishes_with_retained(&[1], &batch)),
-        ("direct", encode_direct(&to, 5, &one, &copy(member_selected())).1),
-        ("moved", encode_direct(&to, 5, &one, &copy(moved())).1),
+        ("direct", encode_addressed(&to, 5, &one, &copy(member_selected())).1),
+        ("moved", encode_addressed(&to, 5, &one, &copy(moved())).1),
         ("rows", encode_rows(&rows())),
         ("table_row", encode_value(b"value")),
         ("commit", encode_state(&commit())),
@@ -102,7 +102,7 @@ fn read(name: &str, bytes: &[u8]) -> String {
     let kinds = BTreeMap::from([
         ("publishes", RecordKind::Publishes),
         ("retaining", RecordKind::PublishesWithRetained),
-        ("direct", RecordKind::Direct),
+        ("direct", RecordKind::Addressed),
         ("moved", RecordKind::Moved),
     ]);
     if let Some(kind) = kinds.get(name) {
@@ -111,7 +111,7 @@ fn read(name: &str, bytes: &[u8]) -> String {
             LogItem::Publishes(batch) if *kind == RecordKind::PublishesWithRetained => {
                 retained_rows(bytes, batch).expect("can be read")
             }
-            LogItem::Publishes(_) | LogItem::Direct { .. } => Vec::new(),
+            LogItem::Publishes(_) | LogItem::Addressed { .. } => Vec::new(),
         };
         return format!("{item:?} {} {retained:?}", describe_batch(item.batch()));
     }

@@ -350,7 +350,7 @@ impl Tables {
 }
 
 impl TableStore for Tables {
-    /// Relaxed rows are records of the log, too, but are not copied to their table's topic.
+    /// `Unsynced` rows are records of the log, too, but are not copied to their table's topic.
     fn put(
         &self,
         rows: Vec<Row>,
@@ -364,7 +364,7 @@ impl TableStore for Tables {
         }
         let kind = match durability {
             Durability::Durable => RecordKind::Rows,
-            Durability::Relaxed => RecordKind::RelaxedRows,
+            Durability::Unsynced => RecordKind::UnsyncedRows,
         };
         let content = RecordContent::Encoded { key: Vec::new(), payload: encode_rows(&rows) };
         self.writer.append(kind, content, callback, append_id);

@@ -216,7 +216,7 @@ impl LogWriter {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let is_rows = matches!(kind, RecordKind::Rows | RecordKind::RelaxedRows);
+        let is_rows = matches!(kind, RecordKind::Rows | RecordKind::UnsyncedRows);
         let length = content.payload().len();
         let (appends, bytes) =
             if is_rows { (&self.pending.rows, 0) } else { (&self.pending.messages, length as u64) };

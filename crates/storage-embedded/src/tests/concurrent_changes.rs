@@ -142,7 +142,7 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let checkpointer = Arc::clone(&node.embedded.checkpointer);
     let hook: Hook = Box::new(move || {
         checkpointer.queues.append(append(&second), &log_range(&checkpointer.wal), 0);
-        checkpointer.feed.commit(second.end.offset, b"2".to_vec());
+        checkpointer.consumer_buffer.commit(second.end.offset, b"2".to_vec());
     });
     *node.database.hook.lock() = Some((Space::Queues, hook));
     node.embedded.checkpoint().expect("checkpoints");

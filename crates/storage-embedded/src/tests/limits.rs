@@ -18,7 +18,7 @@ use super::harness::{Harness, numbers, settings};
 #[tokio::test]
 async fn a_slow_consumer_reads_older_items_from_the_log() {
     let mut settings = settings();
-    (settings.feed_bytes, settings.feed_items) = (4096, 1000);
+    (settings.consumer_buffer_bytes, settings.consumer_buffer_items) = (4096, 1000);
     settings.batch_bytes = 2000;
     let mut engine = Harness::new(settings);
     let seen = Arc::new(RecordedRows::default());
@@ -34,7 +34,7 @@ async fn a_slow_consumer_reads_older_items_from_the_log() {
             engine.stores.tables.put(rows, Durability::Durable, callback, engine.last_append_id);
             engine.outcomes.stored(engine.last_append_id).await;
         }
-        let (bytes, items) = engine.embedded.checkpointer.feed.buffered();
+        let (bytes, items) = engine.embedded.checkpointer.consumer_buffer.buffered();
         assert!(bytes <= 4096 && items <= 1000, "{bytes} bytes, {items} items in memory");
     }
     assert!(engine.stores.log.lag().0 > 20_000);

@@ -71,7 +71,7 @@ pub(super) fn recover(
             if next.previous_end == 0 { segment.header.capacity_end() } else { next.previous_end };
         segments.push_recovered(segment.header.base, end);
     }
-    // A checkpoint may cover unsynced (`Durability::Relaxed`) frames that were lost in a crash. The
+    // A checkpoint may cover `Durability::Unsynced` frames that were lost in a crash. The
     // end of the log must not decrease.
     let end = if header.previous_end == 0 { base } else { header.previous_end };
     segments.set_end(end.max(replay_from));

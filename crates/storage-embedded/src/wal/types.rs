@@ -12,8 +12,8 @@ use sluice_storage::{Batch, LogItem, Row};
 #[repr(u8)]
 pub enum FrameKind {
     Publishes = 1,
-    /// Copies of messages that are addressed to one specific queue ([`LogItem::Direct`]).
-    Direct = 2,
+    /// Copies of messages that are addressed to one specific queue ([`LogItem::Addressed`]).
+    Addressed = 2,
     /// Table rows.
     Rows = 3,
     /// Marks queue entries whose PUBREC has arrived.
@@ -28,7 +28,7 @@ impl FrameKind {
     pub fn from_u8(number: u8) -> Option<Self> {
         match number {
             1 => Some(FrameKind::Publishes),
-            2 => Some(FrameKind::Direct),
+            2 => Some(FrameKind::Addressed),
             3 => Some(FrameKind::Rows),
             4 => Some(FrameKind::Pubrec),
             5 => Some(FrameKind::PacketIdRange),
@@ -56,7 +56,7 @@ pub struct Frame {
 pub enum Decoded {
     Batch(Arc<Batch>),
     /// The item that the dispatcher reads from the log.
-    Direct(LogItem),
+    Addressed(LogItem),
     Rows(Arc<[Row]>),
 }
 

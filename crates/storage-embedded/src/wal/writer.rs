@@ -381,8 +381,8 @@ impl Writer {
     fn abandon_segment(&mut self, what: &str, error: &io::Error) {
         let always = self.config.sync == SyncMode::Always;
         if what == "write" && always && self.synced < self.active.at {
-            // Earlier frames with `Durability::Relaxed` may not be synced yet. If this sync fails,
-            // they are lost.
+            // Earlier frames with `Durability::Unsynced` may not be on disk yet. If this sync
+            // fails, they are lost.
             if self.active.file.sync().is_ok() {
                 self.synced = self.active.at;
             }

@@ -29,10 +29,10 @@ enum ConsumerEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the batch contains messages addressed to one queue or session (`LogItem::Direct`).
-    /// Such a record may move a message out of a session's queue, so it must be checked against the
-    /// connection that owned the session at its position in the log.
-    AfterDirectCopies,
+    /// Only if the batch contains messages addressed to one queue or session
+    /// (`LogItem::Addressed`). Such a record may move a message out of a session's queue, so it
+    /// must be checked against the connection that owned the session at its position in the log.
+    AfterAddressedCopies,
     Always,
 }
 
@@ -111,8 +111,8 @@ impl Unrouted {
         let mut inner = self.inner.lock();
         let (mut items, mut changes, mut retained) = (Vec::new(), Vec::new(), None);
         while let Some((position, entry)) = inner.entries.pop_front() {
-            let has_direct =
-                || items.iter().any(|(_, item)| matches!(item, LogItem::Direct { .. }));
+            let has_addressed =
+                || items.iter().any(|(_, item)| matches!(item, LogItem::Addressed { .. }));
             match entry {
                 ConsumerEntry::Messages(item, rows) if items.len() < max_items => {
                     items.push((at(position), item));
@@ -124,7 +124,7 @@ impl Unrouted {
                 ConsumerEntry::Change(change, new_batch)
                     if match new_batch {
                         NewBatch::Never => true,
-                        NewBatch::AfterDirectCopies => !has_direct(),
+                        NewBatch::AfterAddressedCopies => !has_addressed(),
                         NewBatch::Always => items.is_empty(),
                     } =>
                 {

@@ -50,7 +50,7 @@ fn messages(batch: &Batch) -> String {
 pub(super) fn describe_record(position: u64, record: &Record, is_void: bool) -> Option<String> {
     let text = match record {
         Record::Messages { item: LogItem::Publishes(batch), .. } => messages(batch),
-        Record::Messages { item: LogItem::Direct { to, batch, copies, .. }, .. } => {
+        Record::Messages { item: LogItem::Addressed { to, batch, copies, .. }, .. } => {
             let origins: Vec<_> = copies.iter().map(|copy| &copy.origin).collect();
             format!("for {to}: {} {origins:?}", messages(batch))
         }

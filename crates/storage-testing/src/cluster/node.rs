@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_storage::cluster::MembershipRecord;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Batch, ClusterChange, Committed, DirectCopy, Durability,
+    AddressedCopy, AppendCallback, AppendOutcome, Batch, ClusterChange, Committed, Durability,
     GroupDecision, LogConsumer, LogItem, MessageRef, Peers, Position, PublishLog, QueueKey, Table,
     retained_row,
 };
@@ -183,10 +183,10 @@ impl NodeLog {
         let mut decided = Vec::new();
         for position in from..self.end_at_start {
             let logged = self.shared.get(position).filter(|logged| !logged.is_void);
-            if let Some(Record::Messages { item: LogItem::Direct { copies, .. }, .. }) =
+            if let Some(Record::Messages { item: LogItem::Addressed { copies, .. }, .. }) =
                 logged.as_ref().map(|logged| &logged.record)
             {
-                let decisions = copies.iter().filter_map(DirectCopy::decision);
+                let decisions = copies.iter().filter_map(AddressedCopy::decision);
                 let new = decisions.filter(|decision| decision.position.offset >= from);
                 decided.extend(new.map(|decision| (at(position), decision)));
             }
@@ -223,7 +223,7 @@ impl NodeLog {
                 let claims =
                     if is_new { self.apply_rows(position, rows, *is_durable) } else { vec![] };
                 for claim in claims {
-                    self.unrouted.push_change(position, claim, NewBatch::AfterDirectCopies);
+                    self.unrouted.push_change(position, claim, NewBatch::AfterAddressedCopies);
                 }
                 let retained = rows.iter().filter(|row| row.table == Table::Retained);
                 self.unrouted.push_retained(position, retained.cloned().collect());
@@ -352,16 +352,16 @@ impl PublishLog for LogStores {
         );
     }
 
-    fn append_direct(
+    fn append_addressed(
         &self,
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        copies: Arc<[DirectCopy]>,
+        copies: Arc<[AddressedCopy]>,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let item = LogItem::Direct { to, incarnation, batch, copies };
+        let item = LogItem::Addressed { to, incarnation, batch, copies };
         self.0.submit(Record::Messages { item, retained: Vec::new() }, callback, append_id);
     }
 

@@ -51,7 +51,7 @@ impl Record {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {
                 batch.views().all(|view| view.kind == Kind::Will)
             }
-            Self::Messages { item: LogItem::Direct { .. }, .. } | Self::Rows { .. } => true,
+            Self::Messages { item: LogItem::Addressed { .. }, .. } | Self::Rows { .. } => true,
             Self::Membership(_) => false,
         }
     }

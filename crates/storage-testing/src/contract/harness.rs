@@ -128,7 +128,7 @@ pub(super) const QOS1: Delivery = Delivery { qos: QoS::AtLeastOnce, retain: fals
 pub(super) fn messages(batch: &LogBatch) -> Vec<(SourceId, MessageRef)> {
     let mut all = Vec::new();
     for (position, item) in &batch.items {
-        let (LogItem::Publishes(item_batch) | LogItem::Direct { batch: item_batch, .. }) = item;
+        let (LogItem::Publishes(item_batch) | LogItem::Addressed { batch: item_batch, .. }) = item;
         for index in 0..item_batch.len() {
             let incarnation = batch.incarnation;
             let source = SourceId { incarnation, position: *position, index: index as u32 };

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_storage::{
-    CopyOrigin, DirectCopy, Durability, GroupDecision, LogItem, MovedFrom, QueueKey, SourceQueue,
-    Table,
+    AddressedCopy, CopyOrigin, Durability, GroupDecision, LogItem, MovedFrom, QueueKey,
+    SourceQueue, Table,
 };
 
 use super::harness::{QOS1, batch_of, client, messages, row, text};
@@ -43,12 +43,12 @@ pub async fn appends_complete_and_are_consumed_in_order(factory: &dyn Factory) {
     assert_eq!(got, texts);
 }
 
-/// Relaxed appends (QoS 0) keep their order when they are mixed with durable ones.
-pub async fn relaxed_appends_keep_their_order(factory: &dyn Factory) {
+/// Unsynced appends (QoS 0) keep their order when they are mixed with durable ones.
+pub async fn unsynced_appends_keep_their_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut last = 0;
     for n in 0..20 {
-        let durability = if n % 3 == 0 { Durability::Durable } else { Durability::Relaxed };
+        let durability = if n % 3 == 0 { Durability::Durable } else { Durability::Unsynced };
         last = harness.append(&[&n.to_string()], durability);
     }
     harness.outcomes.stored(last).await;
@@ -76,7 +76,7 @@ pub async fn positions_increase_across_crashes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut last = harness.publish(&["0"]).await;
     for n in 1..5 {
-        harness.append(&["may be lost"], Durability::Relaxed);
+        harness.append(&["may be lost"], Durability::Unsynced);
         let end = harness.stores.log.end(0);
         harness.crash().await;
         assert!(harness.stores.log.end(0) >= end, "the end never decreases");
@@ -116,11 +116,11 @@ pub async fn uncommitted_messages_are_replayed_with_the_same_identity(factory: &
     assert_eq!(text(&again[1].1), "two");
 }
 
-/// Direct copies (messages addressed to one queue) are read in log order, with their recipient and
+/// Copies that are addressed to one queue are read in log order, with their recipient and
 /// delivery options unchanged, even after a crash.
-pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
+pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let copy = |ids: &[u32]| DirectCopy {
+    let copy = |ids: &[u32]| AddressedCopy {
         delivery: QOS1,
         subscription_ids: Arc::from(ids),
         origin: CopyOrigin::Retained,
@@ -132,13 +132,13 @@ pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
         epoch: Some(3),
     };
     let moved_from = MovedFrom { from: Arc::new(from), seq: 1 << 40, group: u64::MAX };
-    let moved = DirectCopy { origin: CopyOrigin::Moved(moved_from), ..copy(&[1, 268_435_455]) };
-    let copies: Arc<[DirectCopy]> = Arc::from([copy(&[]), moved]);
+    let moved = AddressedCopy { origin: CopyOrigin::Moved(moved_from), ..copy(&[1, 268_435_455]) };
+    let copies: Arc<[AddressedCopy]> = Arc::from([copy(&[]), moved]);
     let before = harness.append(&["before"], Durability::Durable);
     let append_id = harness.next_append_id();
     let batch = batch_of("node", &["a", "b"], Some(9));
     let (to, callback) = (client("c"), harness.callback());
-    harness.stores.log.append_direct(to, 5, batch, Arc::clone(&copies), callback, append_id);
+    harness.stores.log.append_addressed(to, 5, batch, Arc::clone(&copies), callback, append_id);
     harness.outcomes.stored(append_id).await;
     harness.outcomes.stored(before).await;
     for round in 0..2 {
@@ -147,8 +147,8 @@ pub async fn direct_copies_are_returned_unchanged(factory: &dyn Factory) {
             items.extend(harness.next().await.items);
         }
         assert!(matches!(items[0].1, LogItem::Publishes(_)));
-        let LogItem::Direct { to, incarnation, batch, copies: found } = &items[1].1 else {
-            panic!("round {round}: {:?} is not a direct copy", items[1].1);
+        let LogItem::Addressed { to, incarnation, batch, copies: found } = &items[1].1 else {
+            panic!("round {round}: {:?} is not an addressed copy", items[1].1);
         };
         assert_eq!((to, *incarnation, found), (&client("c"), 5, &copies));
         let payloads: Vec<&[u8]> = batch.views().map(|view| view.payload).collect();
@@ -167,14 +167,14 @@ pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory
     for index in 0..2 {
         let decision = GroupDecision { position: first, index, group: u64::MAX - u64::from(index) };
         let ids = Arc::from([]);
-        let copies = [DirectCopy {
+        let copies = [AddressedCopy {
             delivery: QOS1,
             subscription_ids: ids,
             origin: CopyOrigin::MemberSelected(decision),
         }];
         let (append_id, batch) = (harness.next_append_id(), batch_of("publisher", &["copy"], None));
         let (to, callback) = (client("c"), harness.callback());
-        harness.stores.log.append_direct(to, 5, batch, Arc::from(copies), callback, append_id);
+        harness.stores.log.append_addressed(to, 5, batch, Arc::from(copies), callback, append_id);
         stored_decisions.push((harness.outcomes.stored(append_id).await, decision));
     }
     harness.crash().await;

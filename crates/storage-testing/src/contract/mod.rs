@@ -20,12 +20,11 @@ pub use application_cases::{
 pub use harness::{AppendOutcomes, Harness, RecordedRows, batch_of, client, text};
 pub use log_cases::{
     a_consumer_continues_after_its_last_commit, a_second_consumer_of_a_partition_panics,
-    appends_complete_and_are_consumed_in_order, cancelling_next_loses_nothing,
-    direct_copies_are_returned_unchanged, durable_records_survive_a_crash,
+    addressed_copies_are_returned_unchanged, appends_complete_and_are_consumed_in_order,
+    cancelling_next_loses_nothing, durable_records_survive_a_crash,
     group_decisions_after_the_commit_are_returned, lag_includes_unprocessed_records,
-    positions_increase_across_crashes, relaxed_appends_keep_their_order,
-    the_consumer_reaches_the_end_of_the_log,
-    uncommitted_messages_are_replayed_with_the_same_identity,
+    positions_increase_across_crashes, the_consumer_reaches_the_end_of_the_log,
+    uncommitted_messages_are_replayed_with_the_same_identity, unsynced_appends_keep_their_order,
 };
 pub use queue_cases::{
     a_new_incarnation_empties_the_queue, a_pubrec_marks_its_message_as_received,
@@ -47,9 +46,9 @@ pub use recovery_cases::{
 };
 pub use table_cases::{
     a_put_is_applied_before_it_completes, load_returns_the_newest_row_of_each_key,
-    relaxed_and_durable_rows_of_a_key_keep_their_order, retained_rows_wait_for_the_consumer,
-    row_positions_increase_across_restarts, rows_of_one_put_are_applied_together,
-    subscriptions_are_loaded_as_of_the_last_commit,
+    retained_rows_wait_for_the_consumer, row_positions_increase_across_restarts,
+    rows_of_one_put_are_applied_together, subscriptions_are_loaded_as_of_the_last_commit,
+    unsynced_and_durable_rows_of_a_key_keep_their_order,
 };
 
 /// An engine under test. Dropping it closes it.
@@ -118,7 +117,7 @@ macro_rules! storage_contract {
             calls_with_another_incarnation_have_no_effect
             commit_and_state_match_after_a_crash
             group_decisions_after_the_commit_are_returned
-            direct_copies_are_returned_unchanged
+            addressed_copies_are_returned_unchanged
             durable_records_survive_a_crash
             entries_are_read_in_the_order_of_their_sequence_numbers
             messages_without_an_expiry_get_the_configured_one
@@ -139,8 +138,8 @@ macro_rules! storage_contract {
             messages_marked_as_sent_are_never_dropped
             messages_with_a_pubrec_are_never_dropped
             a_pubrec_marks_its_message_as_received
-            relaxed_and_durable_rows_of_a_key_keep_their_order
-            relaxed_appends_keep_their_order
+            unsynced_and_durable_rows_of_a_key_keep_their_order
+            unsynced_appends_keep_their_order
             a_removed_queue_is_empty
             packet_id_ranges_are_kept_until_acknowledged
             retained_rows_wait_for_the_consumer

@@ -144,7 +144,7 @@ pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
     harness.publish(&["for the second"]).await;
     harness.route(&kept, 2).await;
     for round in 0..3 {
-        harness.append(&["filler"], Durability::Relaxed);
+        harness.append(&["filler"], Durability::Unsynced);
         harness.crash().await;
         let state = harness.open(&kept, 2).await;
         assert_eq!(state.incarnation, 2, "round {round}");

@@ -20,7 +20,7 @@ fn observe(harness: &Harness, table: Table) -> Arc<RecordedRows> {
 pub async fn a_put_is_applied_before_it_completes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Sessions);
-    for (n, durability) in [Durability::Durable, Durability::Relaxed].into_iter().enumerate() {
+    for (n, durability) in [Durability::Durable, Durability::Unsynced].into_iter().enumerate() {
         let value = n.to_string();
         let put = vec![row(Table::Sessions, "k", Some(&value))];
         let position = harness.put(put.clone(), durability).await;
@@ -118,7 +118,7 @@ pub async fn row_positions_increase_across_restarts(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let mut last = Position::default();
     for n in 0..8 {
-        let durability = if n % 2 == 0 { Durability::Durable } else { Durability::Relaxed };
+        let durability = if n % 2 == 0 { Durability::Durable } else { Durability::Unsynced };
         let put = vec![row(Table::Sessions, "k", Some("claim"))];
         let position = harness.put(put, durability).await;
         assert!(position > last, "put {n}: {position:?} after {last:?}");
@@ -132,13 +132,13 @@ pub async fn row_positions_increase_across_restarts(factory: &dyn Factory) {
 }
 
 /// Puts with the same key complete and are applied in the order of the calls, even if some are
-/// `Durable` and others `Relaxed`.
-pub async fn relaxed_and_durable_rows_of_a_key_keep_their_order(factory: &dyn Factory) {
+/// `Durable` and others `Unsynced`.
+pub async fn unsynced_and_durable_rows_of_a_key_keep_their_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Sessions);
     let mut last = 0;
     for n in 0..40 {
-        let durability = if n % 3 == 0 { Durability::Durable } else { Durability::Relaxed };
+        let durability = if n % 3 == 0 { Durability::Durable } else { Durability::Unsynced };
         let put = vec![row(Table::Sessions, "k", Some(&n.to_string()))];
         last = harness.next_append_id();
         harness.stores.tables.put(put, durability, harness.callback(), last);

@@ -23,7 +23,7 @@ const SNAPSHOTS: usize = 4;
 #[derive(Clone, Debug)]
 pub(super) enum Record {
     Item(LogItem),
-    Rows { rows: Arc<[Row]>, relaxed: bool },
+    Rows { rows: Arc<[Row]>, unsynced: bool },
     Open(QueueKey, u64),
     Remove(QueueKey, u64),
     Received(QueueKey, u64, Vec<u64>),
@@ -261,9 +261,9 @@ impl EngineState {
     fn apply(&mut self, offset: u64, record: &Record) -> Notifications {
         match record {
             Record::Item(_) => {}
-            Record::Rows { rows, relaxed } => {
+            Record::Rows { rows, unsynced } => {
                 let position = Position { partition: 0, offset };
-                if !relaxed {
+                if !unsynced {
                     rows.iter().for_each(|row| self.record_row(offset, row));
                 }
                 let others = rows.iter().filter(|row| row.table != Table::Retained);
@@ -323,7 +323,7 @@ impl EngineState {
         let first = self.log.partition_point(|logged| logged.offset < from);
         let mut found = Vec::new();
         for LoggedRecord { offset, record, .. } in self.log.range(first..) {
-            if let Record::Rows { rows, relaxed: false } = record {
+            if let Record::Rows { rows, unsynced: false } = record {
                 let routing_tables = [Table::Subscriptions, Table::Retained];
                 let routing_rows = rows.iter().filter(|row| routing_tables.contains(&row.table));
                 found.extend(routing_rows.map(|row| (*offset, row.clone())));

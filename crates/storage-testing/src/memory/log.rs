@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    AppendCallback, Batch, BoxFuture, Committed, DirectCopy, Durability, GroupDecision, LogBatch,
-    LogConsumer, LogItem, Position, PublishLog, QueueKey, Row, StorageError, Table, TableObserver,
+    AddressedCopy, AppendCallback, Batch, BoxFuture, Committed, Durability, GroupDecision,
+    LogBatch, LogConsumer, LogItem, Position, PublishLog, QueueKey, Row, StorageError, Table,
+    TableObserver,
 };
 use sluice_telemetry::clock::wall_ms;
 
@@ -45,16 +46,16 @@ impl PublishLog for MemoryLog {
         );
     }
 
-    fn append_direct(
+    fn append_addressed(
         &self,
         to: QueueKey,
         incarnation: u64,
         batch: Arc<Batch>,
-        copies: Arc<[DirectCopy]>,
+        copies: Arc<[AddressedCopy]>,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let item = LogItem::Direct { to, incarnation, batch, copies };
+        let item = LogItem::Addressed { to, incarnation, batch, copies };
         self.engine.submit(Record::Item(item), Durability::Durable, callback, append_id);
     }
 
@@ -95,7 +96,7 @@ impl PublishLog for MemoryLog {
 
 fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
     match &logged.record {
-        Record::Item(LogItem::Publishes(batch) | LogItem::Direct { batch, .. }) => Some(batch),
+        Record::Item(LogItem::Publishes(batch) | LogItem::Addressed { batch, .. }) => Some(batch),
         Record::Rows { .. }
         | Record::Open(..)
         | Record::Remove(..)
@@ -105,7 +106,7 @@ fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
 }
 
 fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, GroupDecision)> {
-    let Record::Item(LogItem::Direct { copies, .. }) = &logged.record else {
+    let Record::Item(LogItem::Addressed { copies, .. }) = &logged.record else {
         return Vec::new();
     };
     copies.iter().filter_map(|copy| Some((at(logged.offset), copy.decision()?))).collect()

@@ -21,8 +21,8 @@ impl TableStore for MemoryTables {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let relaxed = durability == Durability::Relaxed;
-        let record = Record::Rows { rows: rows.into(), relaxed };
+        let unsynced = durability == Durability::Unsynced;
+        let record = Record::Rows { rows: rows.into(), unsynced };
         self.engine.submit(record, durability, callback, append_id);
     }
 

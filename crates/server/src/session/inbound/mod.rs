@@ -420,7 +420,7 @@ impl Inbound {
         metrics::PUBLISHED_TOTAL.add(batch.len() as u64);
         self.update_qos2_exchanges(&current.staged);
         // A batch that contains only QoS 0 messages needs no sync.
-        let durability = if current.durable { Durability::Durable } else { Durability::Relaxed };
+        let durability = if current.durable { Durability::Durable } else { Durability::Unsynced };
         let retained = std::mem::take(&mut current.retained);
         // The window holds back the acknowledgements, and sends them when this append completes.
         let append_id = self.hold_acks(&batch, current, &retained, bytes);

@@ -25,7 +25,7 @@ struct Model {
 
 impl Model {
     /// Records the outcomes that the log reported before the power failed.
-    fn record_outcomes(&mut self, outcomes: &Outcomes, relaxed: &BTreeSet<u64>) {
+    fn record_outcomes(&mut self, outcomes: &Outcomes, unsynced: &BTreeSet<u64>) {
         let mut last = self.used_up_to;
         for (&append_id, &outcome) in outcomes.by_append_id.lock().iter() {
             match outcome {
@@ -35,7 +35,7 @@ impl Model {
                         "{position:?} was used before or is out of order"
                     );
                     last = position.offset;
-                    if !relaxed.contains(&append_id) {
+                    if !unsynced.contains(&append_id) {
                         self.durable.insert(position.offset, append_id);
                     }
                 }
@@ -116,7 +116,7 @@ impl Scenario {
         self.model.check(&replayed);
         let offsets: Vec<u64> = self.model.durable.keys().copied().collect();
         let outcomes = Outcomes::traced(disk);
-        let mut relaxed = BTreeSet::new();
+        let mut unsynced = BTreeSet::new();
         wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
         let image = loop {
             for _ in 0..self.pick(6) {
@@ -125,11 +125,11 @@ impl Scenario {
                 self.model.next_append_id += 1;
                 self.model.lens.insert(append_id, len);
                 let durability = match self.pick(3) {
-                    0 => Durability::Relaxed,
+                    0 => Durability::Unsynced,
                     _ => Durability::Durable,
                 };
-                if durability == Durability::Relaxed {
-                    relaxed.insert(append_id);
+                if durability == Durability::Unsynced {
+                    unsynced.insert(append_id);
                 }
                 submit(&wal, &outcomes, append_id, len, durability);
             }
@@ -157,7 +157,7 @@ impl Scenario {
                 break disk.crashed().unwrap_or_else(|| disk.crash());
             }
         };
-        self.model.record_outcomes(&outcomes, &relaxed);
+        self.model.record_outcomes(&outcomes, &unsynced);
         image
     }
 }

@@ -96,7 +96,7 @@ fn small() -> WalConfig {
 fn frame(append_id: u64, body_len: usize) -> Frame {
     let kinds = [
         FrameKind::Publishes,
-        FrameKind::Direct,
+        FrameKind::Addressed,
         FrameKind::Rows,
         FrameKind::Pubrec,
         FrameKind::PacketIdRange,

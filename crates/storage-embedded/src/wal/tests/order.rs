@@ -17,7 +17,7 @@ async fn a_durable_append_completes_after_its_sync() {
     let before = disk.trace().len();
     let callback = Outcomes::traced(&disk);
     submit(&wal, &callback, 1, 100, Durability::Durable);
-    submit(&wal, &callback, 2, 100, Durability::Relaxed);
+    submit(&wal, &callback, 2, 100, Durability::Unsynced);
     run_until_idle().await;
     let trace = disk.trace().split_off(before);
     let marks = [SimOp::Sync, SimOp::Mark(1), SimOp::Mark(2)];
@@ -26,16 +26,16 @@ async fn a_durable_append_completes_after_its_sync() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_of_relaxed_frames_is_not_synced() {
+async fn a_group_without_durable_frames_is_not_synced() {
     let disk = SimDisk::new(1);
     let (wal, _) = open(&disk);
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     let (before, callback) = (disk.syncs(), Outcomes::traced(&disk));
-    submit(&wal, &callback, 1, 100, Durability::Relaxed);
+    submit(&wal, &callback, 1, 100, Durability::Unsynced);
     run_until_idle().await;
     assert_eq!((callback.len(), disk.syncs()), (1, before));
     wal.stop();
-    assert_eq!(disk.syncs(), before + 1, "a clean stop syncs relaxed frames");
+    assert_eq!(disk.syncs(), before + 1, "a clean stop syncs all frames");
 }
 
 #[tokio::test(start_paused = true)]
@@ -213,7 +213,7 @@ fn all_appends_complete_if_the_task_ends_early() {
             let panics = Arc::new(AtomicBool::new(panic));
             wal.start(Box::new(PanickingApplier(panics)), Driver::Task).expect("starts");
             submit(&wal, &callback, 0, 10, Durability::Durable);
-            submit(&wal, &callback, 1, 10, Durability::Relaxed);
+            submit(&wal, &callback, 1, 10, Durability::Unsynced);
             run_until_idle().await;
         });
         let outcome = callback.get(1).expect("the append has completed");

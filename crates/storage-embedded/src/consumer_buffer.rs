@@ -27,15 +27,15 @@ pub(super) struct PendingItem {
 }
 
 #[derive(Debug)]
-pub(super) struct Feed {
-    state: Mutex<FeedState>,
+pub(super) struct ConsumerBuffer {
+    state: Mutex<BufferState>,
     pub(super) arrived: Notify,
     pub(super) settings: EmbeddedSettings,
     pub(super) log_incarnation: u64,
 }
 
 #[derive(Debug)]
-struct FeedState {
+struct BufferState {
     ring: VecDeque<PendingItem>,
     bytes: usize,
     /// The ring contains all items from this offset to `end`.
@@ -57,7 +57,7 @@ struct FeedState {
 }
 
 #[derive(Debug)]
-pub(super) enum FeedRead {
+pub(super) enum BufferRead {
     Batch(LogBatch),
     Retained(u64, Arc<[Row]>),
     /// The items from the first offset to the second are no longer in memory and must be read from
@@ -66,7 +66,7 @@ pub(super) enum FeedRead {
     Empty,
 }
 
-impl Feed {
+impl ConsumerBuffer {
     pub(super) fn new(
         settings: EmbeddedSettings,
         log_incarnation: u64,
@@ -74,7 +74,7 @@ impl Feed {
         state: Vec<u8>,
         end: u64,
     ) -> Self {
-        let state = FeedState {
+        let state = BufferState {
             ring: VecDeque::new(),
             bytes: 0,
             front: end,
@@ -108,8 +108,8 @@ impl Feed {
             state.bytes += new_items.iter().map(|item| item.bytes).sum::<usize>();
             state.ring.extend(new_items.drain(..));
             state.end = end;
-            while state.bytes > self.settings.feed_bytes
-                || state.ring.len() > self.settings.feed_items
+            while state.bytes > self.settings.consumer_buffer_bytes
+                || state.ring.len() > self.settings.consumer_buffer_items
             {
                 let Some(dropped) = state.ring.pop_front() else { break };
                 state.bytes -= dropped.bytes;
@@ -121,11 +121,11 @@ impl Feed {
 
     /// Returns the next batch. This call also confirms that the consumer has processed the previous
     /// one.
-    pub(super) fn take(&self) -> FeedRead {
+    pub(super) fn take(&self) -> BufferRead {
         let mut state = self.state.lock();
         state.processed = state.processed.max(state.next);
         if state.next < state.front {
-            return FeedRead::Lagging(state.next, state.front);
+            return BufferRead::Lagging(state.next, state.front);
         }
         let mut items = Vec::new();
         let mut bytes = 0;
@@ -143,7 +143,7 @@ impl Feed {
             match item {
                 Item::Retained(rows) => {
                     state.advance();
-                    return FeedRead::Retained(offset, rows);
+                    return BufferRead::Retained(offset, rows);
                 }
                 Item::Log(item) => {
                     bytes += cost;
@@ -154,11 +154,11 @@ impl Feed {
         }
         state.advance();
         if items.is_empty() && state.next <= state.batch_end {
-            return FeedRead::Empty;
+            return BufferRead::Empty;
         }
         state.oldest_ms = items.first().map_or_else(wall_ms, |(_, first)| arrival_ms(first));
         state.batch_end = state.next;
-        FeedRead::Batch(self.batch(items, state.next))
+        BufferRead::Batch(self.batch(items, state.next))
     }
 
     pub(super) fn batch(&self, items: Vec<(Position, LogItem)>, end: u64) -> LogBatch {
@@ -235,7 +235,7 @@ impl Feed {
     }
 }
 
-impl FeedState {
+impl BufferState {
     /// Moves to the first item of the ring, or to the end of the log.
     fn advance(&mut self) {
         self.next = self.ring.front().map_or(self.end, |next| next.offset);
@@ -248,7 +248,7 @@ fn arrival_ms(item: &LogItem) -> u64 {
         LogItem::Publishes(batch) => batch.received_at_ms(),
         // Copies of retained messages and shared subscription messages may be old, so their age is
         // measured from now.
-        LogItem::Direct { .. } => wall_ms(),
+        LogItem::Addressed { .. } => wall_ms(),
     }
 }
 
@@ -267,26 +267,26 @@ pub(super) fn item_bytes(item: &Item) -> usize {
 mod tests {
     use super::*;
 
-    /// A feed whose last item arrived long ago.
-    fn idle_feed() -> Feed {
-        let feed = Feed::new(EmbeddedSettings::default(), 1, 0, Vec::new(), 0);
-        feed.state.lock().oldest_ms = 0;
-        feed
+    /// A buffer whose last item arrived long ago.
+    fn idle_buffer() -> ConsumerBuffer {
+        let buffer = ConsumerBuffer::new(EmbeddedSettings::default(), 1, 0, Vec::new(), 0);
+        buffer.state.lock().oldest_ms = 0;
+        buffer
     }
 
-    /// The end of the log advances shortly before the new items are pushed to the feed.
+    /// The end of the log advances shortly before the new items are pushed to the buffer.
     #[test]
     fn idle_time_is_not_lag() {
-        assert_eq!(idle_feed().lag(100), (100, 0));
+        assert_eq!(idle_buffer().lag(100), (100, 0));
     }
 
     /// Each group of rows arrives while the consumer handles the previous one.
     #[test]
     fn a_stream_of_table_rows_is_not_lag() {
-        let feed = idle_feed();
-        feed.state.lock().end = 100;
-        assert!(matches!(feed.take(), FeedRead::Batch(_)));
-        feed.push(&mut Vec::new(), 200);
-        assert!(feed.lag(200).1 < 3_600_000);
+        let buffer = idle_buffer();
+        buffer.state.lock().end = 100;
+        assert!(matches!(buffer.take(), BufferRead::Batch(_)));
+        buffer.push(&mut Vec::new(), 200);
+        assert!(buffer.lag(200).1 < 3_600_000);
     }
 }

@@ -1,4 +1,4 @@
-//! The sessions that can receive messages, as routing sees them. A session gets a numbered slot
+//! The sessions that can receive messages, as routing sees them. A session gets a handle
 //! when it first subscribes or connects, and keeps it until the session ends.
 
 use std::collections::HashSet;
@@ -10,12 +10,12 @@ use sluice_mqtt::{ByClientId, ClientId, HasClientId};
 
 use super::Outbox;
 
-/// The number of a slot. It identifies the session in the subscription index, and is reused after
+/// A small number that identifies a session handle in the subscription index. It is reused after
 /// the session has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct SlotId(pub u32);
+pub struct HandleId(pub u32);
 
-/// Counts the sessions that began in this process, see [`Slot::view_as_of`].
+/// Counts the sessions that began in this process, see [`SessionHandle::view_as_of`].
 static SESSIONS: AtomicU64 = AtomicU64::new(0);
 
 /// The number of the newest session. Sessions are numbered in the order in which they begin.
@@ -23,11 +23,11 @@ pub fn last_session_number() -> u64 {
     SESSIONS.load(Ordering::Acquire)
 }
 
-/// Routing's record of one session.
-pub struct Slot {
-    id: SlotId,
+/// Routing's handle to one session.
+pub struct SessionHandle {
+    id: HandleId,
     client_id: ClientId,
-    state: Mutex<SlotView>,
+    state: Mutex<SessionSnapshot>,
     /// What [`last_session_number`] returned when the session began.
     session_number: AtomicU64,
     /// Another node delivers messages to this session, as of the dispatcher's log position.
@@ -46,7 +46,7 @@ type Claim = (Arc<str>, u64);
 
 /// A snapshot of a session.
 #[derive(Clone, Default)]
-pub struct SlotView {
+pub struct SessionSnapshot {
     /// 0 in the default view, which stands for a session that has ended.
     pub incarnation: u64,
     /// QoS 1 and 2 messages are stored in the session's queue.
@@ -57,8 +57,8 @@ pub struct SlotView {
     pub outbox: Option<Arc<Outbox>>,
 }
 
-impl Slot {
-    pub fn id(&self) -> SlotId {
+impl SessionHandle {
+    pub fn id(&self) -> HandleId {
         self.id
     }
 
@@ -66,19 +66,19 @@ impl Slot {
         &self.client_id
     }
 
-    pub fn view(&self) -> SlotView {
+    pub fn view(&self) -> SessionSnapshot {
         self.state.lock().clone()
     }
 
     /// Like [`Self::view`], but ignores newer sessions. `number` is the [`last_session_number`] at
-    /// the time when a message was matched. If the slot's session began later, the slot or its
-    /// [`SlotId`] has been reused, and this returns the view of an ended session. This keeps a
+    /// the time when a message was matched. If the handle's session began later, the handle or its
+    /// [`HandleId`] has been reused, and this returns the view of an ended session. This keeps a
     /// session from receiving a message that was matched for an earlier one.
-    pub fn view_as_of(&self, number: u64) -> SlotView {
+    pub fn view_as_of(&self, number: u64) -> SessionSnapshot {
         let state = self.state.lock();
         match self.session_number.load(Ordering::Relaxed) <= number {
             true => state.clone(),
-            false => SlotView::default(),
+            false => SessionSnapshot::default(),
         }
     }
 
@@ -122,7 +122,7 @@ impl Slot {
         self.finished_epoch.fetch_max(epoch, Ordering::Relaxed);
     }
 
-    pub fn set(&self, view: SlotView) {
+    pub fn set(&self, view: SessionSnapshot) {
         let mut state = self.state.lock();
         if state.incarnation != view.incarnation {
             let number = SESSIONS.fetch_add(1, Ordering::AcqRel) + 1;
@@ -131,7 +131,7 @@ impl Slot {
         *state = view;
     }
 
-    /// Attaches the outbox of a connection. Returns `false` if the slot now belongs to another
+    /// Attaches the outbox of a connection. Returns `false` if the handle now belongs to another
     /// session.
     pub fn attach(&self, incarnation: u64, outbox: Arc<Outbox>) -> bool {
         let mut state = self.state.lock();
@@ -151,38 +151,38 @@ impl Slot {
     }
 }
 
-/// All slots, by client id and by number. Bounded by the number of sessions.
+/// All session handles, by client id and by handle ID. Bounded by the number of sessions.
 #[derive(Default)]
-pub struct Slots {
+pub struct SessionHandles {
     inner: RwLock<Inner>,
 }
 
 #[derive(Default)]
 struct Inner {
-    by_client: HashSet<ByClientId<Arc<Slot>>, ahash::RandomState>,
-    by_id: Vec<Option<Arc<Slot>>>,
+    by_client: HashSet<ByClientId<Arc<SessionHandle>>, ahash::RandomState>,
+    by_id: Vec<Option<Arc<SessionHandle>>>,
     free: Vec<u32>,
 }
 
-impl HasClientId for Slot {
+impl HasClientId for SessionHandle {
     fn client_id(&self) -> &ClientId {
         &self.client_id
     }
 }
 
-impl Slots {
-    /// Returns the client's slot, and creates it if necessary.
-    pub fn ensure(&self, client_id: &ClientId) -> Arc<Slot> {
-        if let Some(slot) = self.by_client(client_id.as_str()) {
-            return slot;
+impl SessionHandles {
+    /// Returns the client's handle, and creates it if necessary.
+    pub fn ensure(&self, client_id: &ClientId) -> Arc<SessionHandle> {
+        if let Some(handle) = self.by_client(client_id.as_str()) {
+            return handle;
         }
         let mut inner = self.inner.write();
-        if let Some(slot) = inner.by_client.get(client_id.as_str()) {
-            return Arc::clone(&slot.0);
+        if let Some(handle) = inner.by_client.get(client_id.as_str()) {
+            return Arc::clone(&handle.0);
         }
         let number = inner.free.pop().unwrap_or(inner.by_id.len() as u32);
-        let slot = Arc::new(Slot {
-            id: SlotId(number),
+        let handle = Arc::new(SessionHandle {
+            id: HandleId(number),
             client_id: client_id.clone(),
             state: Mutex::default(),
             session_number: AtomicU64::new(0),
@@ -191,42 +191,43 @@ impl Slots {
             claim: Mutex::default(),
             finished_epoch: AtomicU64::new(0),
         });
-        inner.by_client.insert(ByClientId(Arc::clone(&slot)));
+        inner.by_client.insert(ByClientId(Arc::clone(&handle)));
         if number as usize == inner.by_id.len() {
             inner.by_id.push(None);
         }
-        inner.by_id[number as usize] = Some(Arc::clone(&slot));
-        slot
+        inner.by_id[number as usize] = Some(Arc::clone(&handle));
+        handle
     }
 
-    pub fn by_client(&self, client_id: &str) -> Option<Arc<Slot>> {
-        self.inner.read().by_client.get(client_id).map(|slot| Arc::clone(&slot.0))
+    pub fn by_client(&self, client_id: &str) -> Option<Arc<SessionHandle>> {
+        self.inner.read().by_client.get(client_id).map(|handle| Arc::clone(&handle.0))
     }
 
-    pub fn by_id(&self, id: SlotId) -> Option<Arc<Slot>> {
+    pub fn by_id(&self, id: HandleId) -> Option<Arc<SessionHandle>> {
         self.inner.read().by_id.get(id.0 as usize)?.clone()
     }
 
-    /// Calls `visit` for every slot, without holding the lock.
-    pub fn each(&self, visit: impl FnMut(&Arc<Slot>)) {
-        let slots: Vec<Arc<Slot>> = self.inner.read().by_id.iter().flatten().cloned().collect();
-        slots.iter().for_each(visit);
+    /// Calls `visit` for every handle, without holding the lock.
+    pub fn each(&self, visit: impl FnMut(&Arc<SessionHandle>)) {
+        let session_handles: Vec<Arc<SessionHandle>> =
+            self.inner.read().by_id.iter().flatten().cloned().collect();
+        session_handles.iter().for_each(visit);
     }
 
-    /// An exclusive upper bound for all slot numbers.
+    /// An exclusive upper bound for all handle IDs.
     pub fn id_end(&self) -> usize {
         self.inner.read().by_id.len()
     }
 
-    /// Removes the slot of a session that has ended. Its subscriptions must be removed first,
-    /// because the number is reused.
-    pub fn remove(&self, slot: &Arc<Slot>) {
+    /// Removes the handle of a session that has ended. Its subscriptions must be removed first,
+    /// because the handle ID is reused.
+    pub fn remove(&self, handle: &Arc<SessionHandle>) {
         let mut inner = self.inner.write();
-        let current = inner.by_id.get(slot.id.0 as usize).and_then(Option::as_ref);
-        if current.is_some_and(|current| Arc::ptr_eq(current, slot)) {
-            inner.by_id[slot.id.0 as usize] = None;
-            inner.by_client.remove(slot.client_id.as_str());
-            inner.free.push(slot.id.0);
+        let current = inner.by_id.get(handle.id.0 as usize).and_then(Option::as_ref);
+        if current.is_some_and(|current| Arc::ptr_eq(current, handle)) {
+            inner.by_id[handle.id.0 as usize] = None;
+            inner.by_client.remove(handle.client_id.as_str());
+            inner.free.push(handle.id.0);
         }
     }
 }

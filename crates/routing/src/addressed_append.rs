@@ -1,4 +1,4 @@
-//! Appends direct copies to the log. A direct copy is a message addressed to a specific queue.
+//! Appends addressed copies to the log: messages for one specific queue, which skip matching.
 //! Shared subscriptions use them to store which member gets a message, and to move messages between
 //! queues. The rate limit of DEVICE queues uses them to store which copies were refused.
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendOutcome, Batch, BatchBuilder, DirectCopy, MessageRef, MessageView, PendingAppend,
+    AddressedCopy, AppendOutcome, Batch, BatchBuilder, MessageRef, MessageView, PendingAppend,
     Position, PublishLog, QueueKey, pending_append,
 };
 
@@ -17,7 +17,7 @@ use super::queue_fences::Fence;
 /// Delay before a failed append is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// The queue that direct copies are addressed to.
+/// The queue that the copies are addressed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Destination {
     pub(super) queue: QueueKey,
@@ -34,19 +34,19 @@ impl Destination {
 
 /// Copies of messages from one batch, for one queue.
 #[derive(Clone, Debug)]
-pub(super) struct DirectAppend {
+pub(super) struct AddressedAppend {
     to: Destination,
     batch: Arc<Batch>,
-    copies: Arc<[DirectCopy]>,
+    copies: Arc<[AddressedCopy]>,
 }
 
-impl DirectAppend {
+impl AddressedAppend {
     /// `copies[i]` describes the copy of message `indices[i]` in `source`.
     pub(super) fn new(
         to: Destination,
         source: &Batch,
         indices: &[usize],
-        copies: Vec<DirectCopy>,
+        copies: Vec<AddressedCopy>,
     ) -> Self {
         let publisher = Arc::clone(source.publisher());
         let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
@@ -60,7 +60,7 @@ impl DirectAppend {
     pub(super) fn refused<'a>(
         source: &Batch,
         refused: impl Iterator<Item = (usize, &'a ClientId)>,
-        copies: Vec<DirectCopy>,
+        copies: Vec<AddressedCopy>,
     ) -> Self {
         let publisher = Arc::clone(source.publisher());
         let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
@@ -81,9 +81,9 @@ impl DirectAppend {
     /// receipt. Returns `None` if there are none.
     pub(super) fn moved(
         to: Destination,
-        copies: impl Iterator<Item = (MessageRef, DirectCopy)>,
+        copies: impl Iterator<Item = (MessageRef, AddressedCopy)>,
     ) -> Option<Self> {
-        let (messages, copies): (Vec<MessageRef>, Vec<DirectCopy>) = copies.unzip();
+        let (messages, copies): (Vec<MessageRef>, Vec<AddressedCopy>) = copies.unzip();
         let first = messages.first()?.batch();
         let mut builder = BatchBuilder::new(Arc::clone(first.publisher()), first.received_at_ms());
         messages.iter().for_each(|message| builder.push(&message.view()));
@@ -100,14 +100,14 @@ impl DirectAppend {
         let batch = Arc::clone(&self.batch);
         let copies = Arc::clone(&self.copies);
         let Destination { queue, incarnation } = self.to.clone();
-        log.append_direct(queue, incarnation, batch, copies, callback, 0);
+        log.append_addressed(queue, incarnation, batch, copies, callback, 0);
         pending
     }
 }
 
 /// An append that may have been started several times.
 struct AppendAttempt<'a> {
-    append: &'a DirectAppend,
+    append: &'a AddressedAppend,
     pending: PendingAppend,
     /// An earlier attempt may have been stored as well.
     in_doubt: bool,
@@ -119,12 +119,12 @@ struct AppendAttempt<'a> {
 /// copy twice, this is recorded in `decisions`.
 pub(super) async fn append_all(
     log: &dyn PublishLog,
-    appends: &[DirectAppend],
+    appends: &[AddressedAppend],
     mut decisions: Option<&mut Decisions>,
 ) -> Position {
     let start = |append, in_doubt| AppendAttempt {
         append,
-        pending: DirectAppend::start(append, log),
+        pending: AddressedAppend::start(append, log),
         in_doubt,
     };
     let mut last = Position::default();
@@ -137,7 +137,7 @@ pub(super) async fn append_all(
                 AppendOutcome::Stored(position) => {
                     last = last.max(position);
                     if in_doubt && let Some(decisions) = &mut decisions {
-                        let stored = append.copies.iter().filter_map(DirectCopy::decision);
+                        let stored = append.copies.iter().filter_map(AddressedCopy::decision);
                         stored.for_each(|decision| decisions.record_reappend(decision, position));
                     }
                 }

@@ -14,9 +14,9 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 #[derive(Debug, Default)]
 pub(super) struct ClaimOrder(Mutex<HashMap<ClientId, Arc<AsyncMutex<()>>, ahash::RandomState>>);
 
-/// A guard that exists while a claim waits or runs. Dropping it lets the next claim proceed.
+/// Exists while a claim waits or runs. Dropping it lets the next claim proceed.
 #[derive(Debug)]
-pub(super) struct Turn<'a> {
+pub(super) struct ClaimGuard<'a> {
     claim_order: &'a ClaimOrder,
     client_id: &'a ClientId,
     held: Option<OwnedMutexGuard<()>>,
@@ -24,21 +24,21 @@ pub(super) struct Turn<'a> {
 
 impl ClaimOrder {
     /// Waits for the claims before this one. Cancel safe: yes.
-    pub(super) async fn next<'a>(&'a self, client_id: &'a ClientId) -> Turn<'a> {
-        // Create the turn first. If the wait is cancelled, the turn is then dropped after the
+    pub(super) async fn next<'a>(&'a self, client_id: &'a ClientId) -> ClaimGuard<'a> {
+        // Create the guard first. If the wait is cancelled, the guard is then dropped after the
         // reference to the mutex, and can remove the entry.
-        let mut turn = Turn { claim_order: self, client_id, held: None };
+        let mut guard = ClaimGuard { claim_order: self, client_id, held: None };
         let mutex = Arc::clone(self.0.lock().entry(client_id.clone()).or_default());
-        turn.held = Some(mutex.lock_owned().await);
-        turn
+        guard.held = Some(mutex.lock_owned().await);
+        guard
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
         let mut mutexes = self.claim_order.0.lock();
-        // Release the reference before counting. Otherwise, two turns that end at the same time
-        // could each count the other, and neither would remove the entry.
+        // Release the reference before counting. Otherwise, two guards that are dropped at the same
+        // time could each count the other, and neither would remove the entry.
         self.held = None;
         // If only the map refers to the mutex, nobody is waiting.
         if mutexes.get(self.client_id).is_some_and(|mutex| Arc::strong_count(mutex) == 1) {
@@ -58,14 +58,14 @@ mod tests {
     /// Claims run one at a time, in the order of arrival. A claim that has given up leaves no entry
     /// behind.
     #[tokio::test(start_paused = true)]
-    async fn claims_take_turns() {
+    async fn claims_run_in_order_of_arrival() {
         let (claim_order, client_id) = (ClaimOrder::default(), ClientId::new("c"));
         let first = claim_order.next(&client_id).await;
         let short = Duration::from_millis(1);
         assert!(timeout(short, claim_order.next(&client_id)).await.is_err());
         let order = Mutex::new(Vec::new());
         let wait = async |number: usize| {
-            let _turn = claim_order.next(&client_id).await;
+            let _guard = claim_order.next(&client_id).await;
             order.lock().push(number);
             tokio::time::sleep(short).await;
         };

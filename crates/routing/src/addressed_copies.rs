@@ -1,20 +1,19 @@
-//! Processes the direct copies that the dispatcher reads from the log: copies that are addressed to
-//! one queue (see `direct_append`).
+//! Processes the copies in the log that are addressed to one queue (see `addressed_append`).
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use sluice_delivery::{GroupCopy, Outgoing, SendLimits, Slot, SlotId, SlotView};
+use sluice_delivery::{GroupCopy, HandleId, Outgoing, SendLimits, SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_storage::{
-    Batch, CopyOrigin, DirectCopy, LogBatch, LogItem, MessageRef, MovedFrom, Position, QueueAppend,
-    QueueEntry, QueueKey, SourceId, SourceQueue, StorageError,
+    AddressedCopy, Batch, CopyOrigin, LogBatch, LogItem, MessageRef, MovedFrom, Position,
+    QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason};
 
+use super::addressed_append::{AddressedAppend, Destination};
 use super::decisions::{Decisions, is_refusals_key};
 use super::deliver::QueueWrite;
-use super::direct_append::{Destination, DirectAppend};
 use super::dispatcher::Dispatcher;
 use super::queue_fences::Fence;
 use super::subscriptions::SubscriptionEntry;
@@ -35,28 +34,28 @@ pub(super) const NO_QUEUE: u64 = 1 << 63;
 /// For each queue that copies were moved from, the sequence numbers of the entries to remove.
 pub(super) type Removals = Vec<(Arc<SourceQueue>, Vec<u64>)>;
 
-/// The work that results from processing direct copies.
+/// The work that results from processing addressed copies.
 #[derive(Default)]
-pub(super) struct DirectWork {
+pub(super) struct AddressedWork {
     /// Copies to store in queues.
     pub(super) writes: Vec<QueueWrite>,
     /// Copies that go back to their shared groups, because the recipient could not take them.
-    pub(super) returned: Vec<DirectAppend>,
+    pub(super) returned: Vec<AddressedAppend>,
 }
 
 impl Dispatcher {
-    /// Processes the direct copies in a range of the batch. The copy of a retained message is
+    /// Processes the addressed copies in a range of the batch. The copy of a retained message is
     /// skipped if the message has since been replaced: the subscriber has already received the
     /// newer one through normal routing (OUT-2).
-    pub(super) fn direct_copies(
+    pub(super) fn addressed_copies(
         &self,
         batch: &LogBatch,
         range: Range<usize>,
         decisions: &mut Decisions,
-    ) -> DirectWork {
-        let mut result = DirectWork::default();
+    ) -> AddressedWork {
+        let mut result = AddressedWork::default();
         for (position, log_item) in &batch.items[range] {
-            let LogItem::Direct { to, incarnation, batch: messages, copies } = log_item else {
+            let LogItem::Addressed { to, incarnation, batch: messages, copies } = log_item else {
                 continue;
             };
             if is_refusals_key(to) {
@@ -119,10 +118,10 @@ impl Dispatcher {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
             };
-            // Read the slot before calling `is_replaced`. In the opposite order, both lookups could
-            // miss a member that a claim replaces in between.
-            let slot = self.slot_of(to);
-            let view = slot.as_ref().map(|slot| slot.view()).unwrap_or_default();
+            // Read the session handle before calling `is_replaced`. In the opposite order, both
+            // lookups could miss a member that a claim replaces in between.
+            let handle = self.handle_of(to);
+            let view = handle.as_ref().map(|handle| handle.view()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no
             // owner any more. Only the return that reaches the log first takes effect.
             if has_ended
@@ -131,15 +130,15 @@ impl Dispatcher {
                 let returned = self.build_returns(&queue, incarnation, &entries, NOT_DELIVERED);
                 result.returned.extend(returned);
                 let append = QueueAppend { queue, incarnation, entries: Vec::new() };
-                result.writes.push(QueueWrite { append, slot: None, live, removals });
+                result.writes.push(QueueWrite { append, handle: None, live, removals });
                 continue;
             }
             let append = QueueAppend { queue, incarnation, entries };
-            match slot {
-                Some(slot) if live || self.cluster.is_some() => {
-                    self.deliver_direct(append, slot, view, live, removals, &mut result);
+            match handle {
+                Some(handle) if live || self.cluster.is_some() => {
+                    self.deliver_addressed(append, handle, view, live, removals, &mut result);
                 }
-                slot => result.writes.push(QueueWrite { append, slot, live, removals }),
+                handle => result.writes.push(QueueWrite { append, handle, live, removals }),
             }
         }
         result
@@ -149,7 +148,7 @@ impl Dispatcher {
     fn process_refusals(
         &self,
         messages: &Batch,
-        copies: &[DirectCopy],
+        copies: &[AddressedCopy],
         position: Position,
         decisions: &mut Decisions,
     ) {
@@ -193,18 +192,18 @@ impl Dispatcher {
         self.backlogs.replaced_members.lock().contains(incarnation)
     }
 
-    /// Delivers direct copies to a session. A member of a shared group may have no queue, or may
+    /// Delivers addressed copies to a session. A member of a shared group may have no queue, or may
     /// not be allowed to receive the message.
-    fn deliver_direct(
+    fn deliver_addressed(
         &self,
         append: QueueAppend,
-        slot: Arc<Slot>,
-        view: SlotView,
+        handle: Arc<SessionHandle>,
+        view: SessionSnapshot,
         live: bool,
         removals: Removals,
-        result: &mut DirectWork,
+        result: &mut AddressedWork,
     ) {
-        let is_remote = self.is_remote(&slot);
+        let is_remote = self.is_remote(&handle);
         let QueueAppend { queue, incarnation, entries } = append;
         let is_current = view.incarnation == incarnation;
         let outbox = view.outbox.filter(|_| is_current);
@@ -238,7 +237,7 @@ impl Dispatcher {
             });
             let mut tokens = TokenReservation::UNLIMITED;
             let mut limits =
-                SendLimits { subscriber: self.subscriber_limit(&slot), tokens: &mut tokens };
+                SendLimits { subscriber: self.subscriber_limit(&handle), tokens: &mut tokens };
             let refused = outbox.offer(outgoing, &mut limits);
             let refused: Vec<_> = refused.into_iter().map(|at| unqueued[at].clone()).collect();
             result.returned.extend(self.build_returns(
@@ -261,10 +260,10 @@ impl Dispatcher {
             let empty = QueueAppend { entries: Vec::new(), ..append.clone() };
             result.writes.extend(self.keep_for_other_node(append));
             if !removals.is_empty() {
-                result.writes.push(QueueWrite { append: empty, slot: None, live, removals });
+                result.writes.push(QueueWrite { append: empty, handle: None, live, removals });
             }
         } else if !append.entries.is_empty() || !removals.is_empty() {
-            result.writes.push(QueueWrite { append, slot: Some(slot), live, removals });
+            result.writes.push(QueueWrite { append, handle: Some(handle), live, removals });
         }
     }
 
@@ -281,7 +280,7 @@ impl Dispatcher {
         incarnation: u64,
         entries: &[QueueEntry],
         reason: u64,
-    ) -> Vec<DirectAppend> {
+    ) -> Vec<AddressedAppend> {
         let from = Arc::new(SourceQueue { queue: queue.clone(), incarnation, epoch: None });
         let mut returned = Vec::new();
         for entry in entries {
@@ -301,7 +300,7 @@ impl Dispatcher {
             let moved_from = MovedFrom { from: Arc::clone(&from), seq, group };
             let copy = self.backlog_copy(&entry.message, CopyOrigin::Moved(moved_from));
             let copies = std::iter::once((entry.message.clone(), copy));
-            returned.extend(DirectAppend::moved(Destination::backlog(backlog), copies));
+            returned.extend(AddressedAppend::moved(Destination::backlog(backlog), copies));
         }
         returned
     }
@@ -320,9 +319,9 @@ impl Dispatcher {
     }
 
     /// The copy of a message that waits in the backlog of a group.
-    pub(super) fn backlog_copy(&self, message: &MessageRef, origin: CopyOrigin) -> DirectCopy {
+    pub(super) fn backlog_copy(&self, message: &MessageRef, origin: CopyOrigin) -> AddressedCopy {
         let view = message.view();
-        DirectCopy {
+        AddressedCopy {
             delivery: sluice_mqtt::Delivery { qos: view.qos, retain: view.retain },
             subscription_ids: Arc::clone(&self.no_subscription_ids),
             origin,
@@ -331,9 +330,9 @@ impl Dispatcher {
 
     /// The key of a group's backlog. If the group has APPLICATION members, a new backlog is stored
     /// like the queue of an APPLICATION client.
-    pub(super) fn backlog(&self, group: &Group<SlotId, SubscriptionEntry>) -> QueueKey {
-        let is_application = |member: &Subscriber<SlotId, SubscriptionEntry>| {
-            self.slots.by_id(member.key).is_some_and(|slot| slot.view().application)
+    pub(super) fn backlog(&self, group: &Group<HandleId, SubscriptionEntry>) -> QueueKey {
+        let is_application = |member: &Subscriber<HandleId, SubscriptionEntry>| {
+            self.session_handles.by_id(member.key).is_some_and(|handle| handle.view().application)
         };
         let filter = Arc::from(group.filter().as_str());
         self.backlogs.queue(&filter, || group.members().any(is_application))
@@ -397,8 +396,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    pub(super) fn slot_of(&self, queue: &QueueKey) -> Option<Arc<Slot>> {
-        self.slots.by_client(queue.client()?.as_str())
+    pub(super) fn handle_of(&self, queue: &QueueKey) -> Option<Arc<SessionHandle>> {
+        self.session_handles.by_client(queue.client()?.as_str())
     }
 
     fn is_newest_retained(&self, copy: &MessageRef) -> bool {
