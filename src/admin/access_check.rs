@@ -7,7 +7,7 @@ use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::TopicFilter;
 use sluice_security::{AccessQuery, Operation};
-use sluice_server::session::{Config, TopicRestriction};
+use sluice_server::session::{self, TopicRestriction};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -82,7 +82,7 @@ async fn check(
     }))
 }
 
-fn restriction_of(config: &Config, query: &AccessQuery<'_>) -> Option<TopicRestriction> {
+fn restriction_of(config: &session::Config, query: &AccessQuery<'_>) -> Option<TopicRestriction> {
     if query.operation == Operation::Publish {
         return config.has_too_many_levels(query.topic).then_some(TopicRestriction::TooManyLevels);
     }

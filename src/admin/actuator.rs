@@ -13,7 +13,7 @@ use sluice_telemetry::metrics;
 use super::{Component, Config, HealthSource, Info, Status};
 
 #[derive(Clone)]
-struct Health {
+struct HealthEndpoint {
     source: Arc<dyn HealthSource>,
     details: bool,
 }
@@ -21,7 +21,7 @@ struct Health {
 pub(super) fn router(config: &Config, info: Info, source: Arc<dyn HealthSource>) -> Router {
     let mut router = Router::new();
     if config.health {
-        let health = Health { source, details: config.health_details };
+        let health = HealthEndpoint { source, details: config.health_details };
         router = router.route("/actuator/health", get(health_reply).with_state(health));
     }
     if config.info {
@@ -33,7 +33,7 @@ pub(super) fn router(config: &Config, info: Info, source: Arc<dyn HealthSource>)
     router
 }
 
-async fn health_reply(State(health): State<Health>) -> Response {
+async fn health_reply(State(health): State<HealthEndpoint>) -> Response {
     let source = health.source;
     let Ok(components) = tokio::task::spawn_blocking(move || source.components()).await else {
         let body = json!({ "status": Status::Down.text() });

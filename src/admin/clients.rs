@@ -93,7 +93,7 @@ struct SubscriptionBody {
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct ByClient {
+struct ClientIdParams {
     /// Only this client.
     client_id: Option<String>,
 }
@@ -203,13 +203,14 @@ fn state(connected: bool) -> &'static str {
 
 /// Lists sessions. `textSearch` applies to client ID, user name, IP address and node. With
 /// `clientId`, returns the session of this client with its subscriptions.
-#[utoipa::path(get, path = "/api/client-session", tag = "sessions", params(PageParams, ByClient),
+#[utoipa::path(get, path = "/api/client-session", tag = "sessions",
+    params(PageParams, ClientIdParams),
     responses((status = 200, body = PageData<SessionBody>), (status = 404, body = ErrorBody)))]
 async fn list_or_show(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(by): QueryParams<ByClient>,
+    QueryParams(by): QueryParams<ClientIdParams>,
 ) -> Result<Response, ApiError> {
     Ok(match by.client_id {
         Some(client_id) => {
@@ -369,13 +370,13 @@ async fn remove(
 /// Lists shared groups with their members and the number of waiting messages. With `clientId`,
 /// returns all subscriptions of this client instead.
 #[utoipa::path(get, path = "/api/subscription", tag = "subscriptions",
-    params(PageParams, ByClient),
+    params(PageParams, ClientIdParams),
     responses((status = 200, body = PageData<GroupBody>), (status = 400, body = ErrorBody)))]
 async fn groups_or_subscriptions(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(by): QueryParams<ByClient>,
+    QueryParams(by): QueryParams<ClientIdParams>,
 ) -> Result<Response, ApiError> {
     Ok(match by.client_id {
         Some(client_id) => {

@@ -117,7 +117,7 @@ struct ByName {
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct Filters {
+struct CredentialFilters {
     name: Option<String>,
     client_id: Option<String>,
     username: Option<String>,
@@ -275,18 +275,18 @@ async fn list(
 
 /// Lists credentials that match all filters.
 #[utoipa::path(get, path = "/api/v2/mqtt/client/credentials", tag = "credentials",
-    params(PageParams, Filters),
+    params(PageParams, CredentialFilters),
     responses((status = 200, body = PageData<CredentialView>), (status = 400, body = ErrorBody)))]
 async fn list_v2(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(filters): QueryParams<Filters>,
+    QueryParams(filters): QueryParams<CredentialFilters>,
 ) -> Result<Json<PageData<CredentialView>>, ApiError> {
     Ok(Json(page(&api, &paging, |credential| filters.matches(credential))?))
 }
 
-impl Filters {
+impl CredentialFilters {
     fn matches(&self, credential: &Credential) -> bool {
         let (client_id, username) = match &credential.value {
             CredentialValue::Basic(basic) => {

@@ -80,7 +80,7 @@ struct ScanQuery {
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct TopicParams {
+struct RetainedTopicParams {
     topic_name: String,
 }
 
@@ -179,12 +179,13 @@ async fn scan(
 }
 
 /// Deletes the retained message of a topic.
-#[utoipa::path(delete, path = "/api/retained-msg", tag = "retained messages", params(TopicParams),
+#[utoipa::path(delete, path = "/api/retained-msg", tag = "retained messages",
+    params(RetainedTopicParams),
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn delete(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(params): QueryParams<TopicParams>,
+    QueryParams(params): QueryParams<RetainedTopicParams>,
 ) -> Result<StatusCode, ApiError> {
     api.sessions.wait_for_retained().await;
     if api.sessions.retained(&params.topic_name).is_none() {

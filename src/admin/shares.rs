@@ -145,9 +145,9 @@ struct ByTopic {
     topic: Option<String>,
 }
 
-type Fields = Map<String, Value>;
+type JsonObject = Map<String, Value>;
 
-fn text(fields: &Fields, name: &str) -> Result<Option<String>, ApiError> {
+fn text(fields: &JsonObject, name: &str) -> Result<Option<String>, ApiError> {
     match fields.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
@@ -155,7 +155,7 @@ fn text(fields: &Fields, name: &str) -> Result<Option<String>, ApiError> {
     }
 }
 
-fn draft(fields: &Fields) -> Result<ShareDraft, ApiError> {
+fn draft(fields: &JsonObject) -> Result<ShareDraft, ApiError> {
     let required = |name: &str| {
         text(fields, name)?.ok_or_else(|| ApiError::invalid(format!("{name} is required")))
     };
@@ -184,7 +184,7 @@ fn draft(fields: &Fields) -> Result<ShareDraft, ApiError> {
 async fn save(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    JsonBody(fields): JsonBody<Fields>,
+    JsonBody(fields): JsonBody<JsonObject>,
 ) -> Result<Json<ShareView>, ApiError> {
     let saved = api.sessions.save_share(draft(&fields)?).await?;
     by.log_change("shared subscription saved", &saved.name);

@@ -18,7 +18,7 @@ use crate::config::Config;
 /// The maximum overhead of a Kafka record, in addition to the batch that it contains.
 const RECORD_OVERHEAD: usize = 64 * 1024;
 
-pub(super) struct Cluster {
+pub(super) struct ClusterStorage {
     /// The publish log and the tables.
     kafka: Kafka,
     applications: ApplicationLogs,
@@ -27,7 +27,7 @@ pub(super) struct Cluster {
     node: String,
 }
 
-impl Cluster {
+impl ClusterStorage {
     pub(super) async fn open(
         config: &Config,
         waiting_for: &WaitingFor,

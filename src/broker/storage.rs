@@ -14,7 +14,7 @@ use sluice_storage::{ApplicationTopics, DropStats, EventLog, NodeReports, Storag
 use sluice_storage_embedded::{Embedded, EmbeddedSettings, EventFiles, STATE_FILES, SyncMode};
 
 #[cfg(feature = "cluster")]
-use super::cluster::Cluster;
+use super::cluster::ClusterStorage;
 use super::startup::WaitingFor;
 use super::{BoxError, Node};
 use crate::admin::BackupSource;
@@ -42,7 +42,7 @@ pub(super) fn name(engine: EngineKind) -> &'static str {
 pub(super) enum StorageEngine {
     Embedded(Embedded),
     #[cfg(feature = "cluster")]
-    Cluster(Cluster),
+    Cluster(ClusterStorage),
 }
 
 impl StorageEngine {
@@ -54,7 +54,7 @@ impl StorageEngine {
             EngineKind::Embedded => open_embedded(config).await,
             #[cfg(feature = "cluster")]
             EngineKind::Cluster => {
-                let (cluster, stores) = Cluster::open(config, waiting_for).await?;
+                let (cluster, stores) = ClusterStorage::open(config, waiting_for).await?;
                 Ok((StorageEngine::Cluster(cluster), stores))
             }
             #[cfg(not(feature = "cluster"))]

@@ -9,7 +9,7 @@ use sluice_routing::{decode_row, encode_row};
 use sluice_storage::{Batch, MessageRef, QueueKey, QueuedMessage, StorageError};
 
 #[derive(Serialize, Deserialize)]
-struct Fields<'a> {
+struct MessageFields<'a> {
     qos: u8,
     retain: bool,
     subscription_ids: Vec<u32>,
@@ -37,7 +37,7 @@ pub(crate) fn decode_queue(key: &[u8]) -> Result<QueueKey, StorageError> {
 }
 
 pub(super) fn encode_message(queued: &QueuedMessage, packet_id: Option<PacketId>) -> Bytes {
-    encode_row(&Fields {
+    encode_row(&MessageFields {
         qos: queued.delivery.qos.bits(),
         retain: queued.delivery.retain,
         subscription_ids: queued.subscription_ids.to_vec(),
@@ -54,7 +54,7 @@ pub(super) fn encode_message(queued: &QueuedMessage, packet_id: Option<PacketId>
 pub(crate) fn decode_message(
     value: &[u8],
 ) -> Result<(QueuedMessage, Option<PacketId>), StorageError> {
-    let fields: Fields<'_> = decode_row(value, "queued message")?;
+    let fields: MessageFields<'_> = decode_row(value, "queued message")?;
     let batch = Batch::parse(Bytes::copy_from_slice(fields.batch))?;
     let Some(qos) = QoS::from_bits(fields.qos).filter(|_| batch.len() == 1) else {
         return Err(StorageError::Damaged("the backup has an invalid message".into()));

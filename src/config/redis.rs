@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use sluice_settings::{Reader, host_and_port, items};
-use sluice_storage_cluster::{RedisAddress, RedisKind, RedisSettings, RedisTls, Secret};
+use sluice_storage_cluster::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
 /// Does not set the queue limits and the rate limits, which come from other sections. The broker
 /// adds them when it connects to Redis.
@@ -27,7 +27,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
         kind: kind(r),
         db: r.number("redis.db", "database", 0..=u16::MAX),
         username: r.text("redis.username").map(str::to_owned),
-        password: r.text("redis.password").map(Secret::new),
+        password: r.text("redis.password").map(RedisPassword::new),
         tls: tls(r),
         replica_lag: r.millis("redis.replica-lag-ms", 0..=86_400_000),
         prefix: Arc::from(prefix),
@@ -47,7 +47,7 @@ fn kind(r: &mut Reader<'_>) -> RedisKind {
     let max_redirects = r.number("redis.cluster.maxRedirects", "redirections", 1..=100);
     let master = r.text("redis.sentinel.master").unwrap_or_default().to_owned();
     let sentinels = addresses(r, "redis.sentinel.sentinels");
-    let password = r.text("redis.sentinel.password").map(Secret::new);
+    let password = r.text("redis.sentinel.password").map(RedisPassword::new);
     let kinds = ["standalone", "sentinel", "cluster"].map(|name| (name, name));
     match r.choice("redis.connection.type", &kinds) {
         "sentinel" => {
@@ -117,7 +117,7 @@ mod tests {
             ("REDIS_SENTINEL_PASSWORD", "p"),
         ];
         let sentinels = vec![at("a", 1), at("::1", 2)];
-        let password = Some(Secret::new("p"));
+        let password = Some(RedisPassword::new("p"));
         let kind = RedisKind::Sentinel { master: "mymaster".into(), sentinels, password };
         assert_eq!(settings(&env).kind, kind);
         let env = [("REDIS_CONNECTION_TYPE", "cluster"), ("REDIS_NODES", "a:1,b:2")];

@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use sluice_limits::{PASSWORD_HASH_KIB, PASSWORD_HASH_PASSES};
-use sluice_security::{AccountsConfig, Anonymous, Config, HashingConfig, read_providers};
+use sluice_security::{AccountsConfig, Anonymous, HashingConfig, read_providers};
 use sluice_settings::Reader;
 use sluice_telemetry::ListenerKind;
 
@@ -21,7 +21,7 @@ const YEAR_S: u64 = 365 * 24 * 3600;
 /// The key that signs tokens must be at least as long as the output of the HMAC's hash function.
 const SIGNING_KEY_BYTES: usize = 64;
 
-pub(super) fn read(r: &mut Reader<'_>) -> Config {
+pub(super) fn read(r: &mut Reader<'_>) -> sluice_security::Config {
     let mut for_listener = ANONYMOUS.map(|(name, value)| (name, Some(value))).to_vec();
     // If the setting is empty, `security.allow-anonymous` applies to the listener.
     for_listener.push(("", None));
@@ -31,7 +31,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
     });
     let anonymous_by_listener = anonymous_by_listener.collect();
     let ttl_minutes: u64 = r.number("mqtt.blocked-client.cleanup.ttl", "min", 0..=5_256_000);
-    Config {
+    sluice_security::Config {
         anonymous: r.choice("security.allow-anonymous", &ANONYMOUS),
         anonymous_by_listener,
         providers: read_providers(r),

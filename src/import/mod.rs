@@ -39,11 +39,11 @@ pub struct ImportArgs {
     #[arg(long, global = true)]
     overwrite: bool,
     #[command(subcommand)]
-    source: Source,
+    source: ImportSource,
 }
 
 #[derive(Debug, Subcommand)]
-enum Source {
+enum ImportSource {
     /// Import users, topic rules, banned clients and retained messages from an export of EMQX 5 or
     /// later (`emqx ctl data export`). Stop Sluice first.
     Emqx {
@@ -101,13 +101,13 @@ impl TbmqArgs {
     }
 }
 
-impl Source {
+impl ImportSource {
     fn read(&self) -> Result<Import, ImportError> {
         let now_s = clock::wall_ms() / 1000;
         match self {
-            Source::Emqx { file } => emqx::read(file, now_s),
-            Source::Mosquitto { file } => mosquitto::read(file, now_s),
-            Source::Tbmq(args) => args.read(now_s),
+            ImportSource::Emqx { file } => emqx::read(file, now_s),
+            ImportSource::Mosquitto { file } => mosquitto::read(file, now_s),
+            ImportSource::Tbmq(args) => args.read(now_s),
         }
     }
 }

@@ -75,9 +75,13 @@ pub fn run(args: PlanArgs) -> ExitCode {
 }
 
 /// Text for standard output, and for standard error.
-type Output = (String, String);
+type CommandOutput = (String, String);
 
-pub(super) fn inspect(file: &Path, key: Option<&Path>, now_s: u64) -> Result<Output, PlanError> {
+pub(super) fn inspect(
+    file: &Path,
+    key: Option<&Path>,
+    now_s: u64,
+) -> Result<CommandOutput, PlanError> {
     let key = match key {
         Some(path) => PublicKey::parse(&read_file(path)?)?,
         None => built_in_key()?,
@@ -94,7 +98,7 @@ pub(super) fn inspect(file: &Path, key: Option<&Path>, now_s: u64) -> Result<Out
     Ok((out, "the signature is valid".into()))
 }
 
-pub(super) fn sign_plan(key: &Path, plan: &Plan) -> Result<Output, PlanError> {
+pub(super) fn sign_plan(key: &Path, plan: &Plan) -> Result<CommandOutput, PlanError> {
     let key = PrivateKey::parse(&read_file(key)?)?;
     let token = sign(plan, &key)?;
     let public = key.public().text();

@@ -22,7 +22,7 @@ struct Header {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Claims {
+struct PlanClaims {
     name: String,
     /// PUBLISH packets per second.
     throughput: u32,
@@ -48,7 +48,7 @@ pub(super) fn verify(token: &str, key: &PublicKey) -> Result<Plan, PlanError> {
     let verified =
         UnparsedPublicKey::new(&ED25519, key.0).verify(signed.as_bytes(), &decode(signature)?);
     verified.map_err(|_| PlanError::InvalidSignature)?;
-    let claims: Claims = decode_json(claims)?;
+    let claims: PlanClaims = decode_json(claims)?;
     if claims.throughput == 0 {
         return Err(malformed("its throughput is 0"));
     }
@@ -63,7 +63,7 @@ pub(super) fn verify(token: &str, key: &PublicKey) -> Result<Plan, PlanError> {
 /// Returns a signed token that contains the plan.
 pub fn sign(plan: &Plan, key: &PrivateKey) -> Result<String, PlanError> {
     let header = Header { alg: "EdDSA".into(), typ: Some("JWT".into()), crit: None };
-    let claims = Claims {
+    let claims = PlanClaims {
         name: plan.name.clone(),
         throughput: plan.throughput,
         sessions: plan.sessions.unwrap_or(0),

@@ -229,7 +229,7 @@ async fn an_acl_user_needs_only_the_documented_rights() {
     assert!(Redis::connect(settings.clone()).await.is_err(), "the default user is disabled");
     let settings = RedisSettings {
         username: Some("broker".into()),
-        password: Some(sluice_storage_cluster::Secret::new("secret")),
+        password: Some(sluice_storage_cluster::RedisPassword::new("secret")),
         ..settings
     };
     let redis = Redis::connect(settings).await.unwrap();

@@ -16,7 +16,7 @@ pub struct CtlArgs {
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
     #[command(subcommand)]
-    pub(crate) command: Command,
+    pub(crate) command: CtlCommand,
 }
 
 /// Which broker to use. Defaults to the stored login.
@@ -37,7 +37,7 @@ pub struct ConnectionArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CtlCommand {
     /// Log in, and store the address and the token for later commands.
     Login(LoginArgs),
     /// Delete a stored login.

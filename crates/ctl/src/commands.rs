@@ -9,14 +9,14 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::arguments::{
-    AccessArgs, ClientListArgs, ClientsCommand, Command, CreateCredentialArgs, CredentialsCommand,
-    DropsArgs, LimitArgs, LoginArgs, NodesCommand, OperationArg, PublishArgs, RetainedCommand,
-    SettingsArgs, SubscribeArgs, TopicsCommand,
+    AccessArgs, ClientListArgs, ClientsCommand, CreateCredentialArgs, CredentialsCommand,
+    CtlCommand, DropsArgs, LimitArgs, LoginArgs, NodesCommand, OperationArg, PublishArgs,
+    RetainedCommand, SettingsArgs, SubscribeArgs, TopicsCommand,
 };
 use super::client::{Client, CtlError, escape};
 use super::import::import_credentials;
 use super::integrations::integrations;
-use super::output::{Column, Output, text};
+use super::output::{Output, TableColumn, text};
 use super::password::read_password;
 use super::security::{accounts, blocks, certificates, providers};
 
@@ -28,35 +28,35 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// ten seconds to start draining and to report it.
 const MAX_POLLS_WITHOUT_DRAINING: u32 = 20;
 
-pub(crate) fn run(command: Command, mut client: Client, output: &Output) -> Result<()> {
+pub(crate) fn run(command: CtlCommand, mut client: Client, output: &Output) -> Result<()> {
     let client = &mut client;
     match command {
-        Command::Login(args) => log_in(client, args, output),
-        Command::Logout => client.log_out(),
-        Command::Status => status(client, output),
-        Command::Nodes(command) => nodes(client, command, output),
-        Command::Clients(command) => clients(client, command, output),
-        Command::Topics(TopicsCommand::Match { topic, limit }) => {
+        CtlCommand::Login(args) => log_in(client, args, output),
+        CtlCommand::Logout => client.log_out(),
+        CtlCommand::Status => status(client, output),
+        CtlCommand::Nodes(command) => nodes(client, command, output),
+        CtlCommand::Clients(command) => clients(client, command, output),
+        CtlCommand::Topics(TopicsCommand::Match { topic, limit }) => {
             subscribers(client, &topic, &limit, output)
         }
-        Command::Topics(TopicsCommand::Subscriptions(limit)) => {
+        CtlCommand::Topics(TopicsCommand::Subscriptions(limit)) => {
             subscriptions(client, &limit, output)
         }
-        Command::Topics(TopicsCommand::Shared(limit)) => shared_groups(client, &limit, output),
-        Command::Retained(command) => retained(client, command, output),
-        Command::Publish(args) => publish(client, args, output),
-        Command::Subscribe(args) => subscribe(client, &args, output),
-        Command::Drops(args) => drops(client, &args, output),
-        Command::Credentials(command) => credentials(client, command, output),
-        Command::Blocks(command) => blocks(client, command, output),
-        Command::Providers(command) => providers(client, command, output),
-        Command::Accounts(command) => accounts(client, command, output),
-        Command::Certificates => certificates(client, output),
-        Command::Integrations(command) => integrations(client, command, output),
-        Command::Access(args) => access(client, &args, output),
-        Command::Settings(args) => settings(client, &args, output),
-        Command::LogLevel { level } => log_level(client, level, output),
-        Command::AuditLog(limit) => audit_log(client, &limit, output),
+        CtlCommand::Topics(TopicsCommand::Shared(limit)) => shared_groups(client, &limit, output),
+        CtlCommand::Retained(command) => retained(client, command, output),
+        CtlCommand::Publish(args) => publish(client, args, output),
+        CtlCommand::Subscribe(args) => subscribe(client, &args, output),
+        CtlCommand::Drops(args) => drops(client, &args, output),
+        CtlCommand::Credentials(command) => credentials(client, command, output),
+        CtlCommand::Blocks(command) => blocks(client, command, output),
+        CtlCommand::Providers(command) => providers(client, command, output),
+        CtlCommand::Accounts(command) => accounts(client, command, output),
+        CtlCommand::Certificates => certificates(client, output),
+        CtlCommand::Integrations(command) => integrations(client, command, output),
+        CtlCommand::Access(args) => access(client, &args, output),
+        CtlCommand::Settings(args) => settings(client, &args, output),
+        CtlCommand::LogLevel { level } => log_level(client, level, output),
+        CtlCommand::AuditLog(limit) => audit_log(client, &limit, output),
     }
 }
 
@@ -112,7 +112,7 @@ fn show_nodes(nodes: &Value, output: &Output) -> Result<()> {
         |node: &Value| format!("{} MB", node["memoryBytes"].as_u64().unwrap_or(0) / 1_000_000);
     let cpu = |node: &Value| format!("{:.0} %", node["cpuPercent"].as_f64().unwrap_or(0.0));
     let started = |node: &Value| output.time(&node["startedAt"]);
-    let columns: [Column<'_>; 7] = [
+    let columns: [TableColumn<'_>; 7] = [
         ("NODE", &field("nodeId")),
         ("STATUS", &status),
         ("CLIENTS", &field("connections")),
@@ -195,7 +195,7 @@ fn list_clients(client: &mut Client, args: &ClientListArgs, output: &Output) -> 
         let state = if args.connected { "CONNECTED" } else { "DISCONNECTED" };
         query.push(("connectedStatusList", state));
     }
-    let columns: [Column<'_>; 7] = [
+    let columns: [TableColumn<'_>; 7] = [
         ("CLIENT", &field("clientId")),
         ("STATE", &field("connectionState")),
         ("NODE", &field("nodeId")),
@@ -224,7 +224,7 @@ fn list_all(
     client: &mut Client,
     path: &str,
     query: &[(&str, &str)],
-    columns: &[Column<'_>],
+    columns: &[TableColumn<'_>],
     output: &Output,
 ) -> Result<()> {
     let mut cursor = None::<String>;
@@ -266,7 +266,8 @@ fn show_client(client: &mut Client, client_id: &str, output: &Output) -> Result<
         show_delivery(&session, &details, output)?;
         output.line("")?;
         output.line("subscriptions")?;
-        let columns: [Column<'_>; 2] = [("FILTER", &field("topicFilter")), ("QOS", &field("qos"))];
+        let columns: [TableColumn<'_>; 2] =
+            [("FILTER", &field("topicFilter")), ("QOS", &field("qos"))];
         output.rows(&session["subscriptions"], &columns)?;
         output.line("")?;
         output.line("latest events")?;
@@ -327,7 +328,7 @@ fn events(client: &mut Client, client_id: Option<&str>, limit: u32) -> Result<Va
 
 fn show_events(events: &Value, output: &Output) -> Result<()> {
     let time = |event: &Value| output.time(&event["time"]);
-    let columns: [Column<'_>; 6] = [
+    let columns: [TableColumn<'_>; 6] = [
         ("TIME", &time),
         ("CLIENT", &field("clientId")),
         ("EVENT", &field("type")),
@@ -340,7 +341,7 @@ fn show_events(events: &Value, output: &Output) -> Result<()> {
 
 fn subscriptions(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
     let page = client.get("/api/subscription/all", &[("pageSize", &limit.limit.to_string())])?;
-    let columns: [Column<'_>; 3] =
+    let columns: [TableColumn<'_>; 3] =
         [("CLIENT", &field("clientId")), ("FILTER", &field("topicFilter")), ("QOS", &field("qos"))];
     output.table(&page, &columns)
 }
@@ -348,7 +349,7 @@ fn subscriptions(client: &mut Client, limit: &LimitArgs, output: &Output) -> Res
 fn shared_groups(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
     let page = client.get("/api/subscription", &[("pageSize", &limit.limit.to_string())])?;
     let members = |group: &Value| group["members"].as_array().map_or(0, Vec::len).to_string();
-    let columns: [Column<'_>; 4] = [
+    let columns: [TableColumn<'_>; 4] = [
         ("GROUP", &field("shareName")),
         ("FILTER", &field("topicFilter")),
         ("MEMBERS", &members),
@@ -360,7 +361,7 @@ fn shared_groups(client: &mut Client, limit: &LimitArgs, output: &Output) -> Res
 fn subscribers(client: &mut Client, topic: &str, limit: &LimitArgs, output: &Output) -> Result<()> {
     let limit = limit.limit.to_string();
     let found = client.get("/api/topics/subscribers", &[("topic", topic), ("limit", &limit)])?;
-    let columns: [Column<'_>; 5] = [
+    let columns: [TableColumn<'_>; 5] = [
         ("CLIENT", &field("clientId")),
         ("CONNECTED", &field("connected")),
         ("FILTER", &field("topicFilter")),
@@ -374,7 +375,7 @@ fn retained(client: &mut Client, command: RetainedCommand, output: &Output) -> R
     match command {
         RetainedCommand::List { filter, list } => {
             let time = |message: &Value| output.time(&message["createdTime"]);
-            let columns: [Column<'_>; 4] = [
+            let columns: [TableColumn<'_>; 4] = [
                 ("TOPIC", &field("topicName")),
                 ("BYTES", &field("payloadSize")),
                 ("QOS", &field("qos")),
@@ -463,7 +464,7 @@ fn drops(client: &mut Client, args: &DropsArgs, output: &Output) -> Result<()> {
     query.extend(filters.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?))));
     let page = client.get("/api/dropped-messages", &query)?;
     let time = |row: &Value| output.time(&row["lastTs"]);
-    let columns: [Column<'_>; 5] = [
+    let columns: [TableColumn<'_>; 5] = [
         ("LAST", &time),
         ("COUNT", &field("count")),
         ("REASON", &field("reason")),
@@ -479,7 +480,7 @@ fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output
         CredentialsCommand::List(limit) => {
             let page = client.get(PATH, &[("pageSize", &limit.limit.to_string())])?;
             let time = |credential: &Value| output.time(&credential["createdTime"]);
-            let columns: [Column<'_>; 4] = [
+            let columns: [TableColumn<'_>; 4] = [
                 ("NAME", &field("name")),
                 ("TYPE", &field("credentialsType")),
                 ("KEY", &field("credentialsId")),
@@ -563,7 +564,7 @@ fn settings(client: &mut Client, args: &SettingsArgs, output: &Output) -> Result
                 && !(args.changed && setting["source"] == "DEFAULT")
         });
     }
-    let columns: [Column<'_>; 4] = [
+    let columns: [TableColumn<'_>; 4] = [
         ("KEY", &field("key")),
         ("VALUE", &field("value")),
         ("SOURCE", &field("source")),
@@ -584,7 +585,7 @@ fn log_level(client: &mut Client, level: Option<String>, output: &Output) -> Res
 fn audit_log(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
     let page = client.get("/api/audit-log", &[("limit", &limit.limit.to_string())])?;
     let time = |change: &Value| output.time(&change["time"]);
-    let columns: [Column<'_>; 5] = [
+    let columns: [TableColumn<'_>; 5] = [
         ("TIME", &time),
         ("USER", &field("username")),
         ("ADDRESS", &field("address")),

@@ -20,7 +20,7 @@ const PART_BYTES: usize = 28 * 1024;
 /// Limits the errors printed, because a wrong header makes every line fail.
 const SHOWN_ERRORS: usize = 100;
 
-struct Part<'a> {
+struct FilePart<'a> {
     /// The number of its first line in the file.
     first_line: usize,
     lines: Vec<&'a str>,
@@ -100,8 +100,8 @@ fn mapping(header: &str) -> Value {
 }
 
 /// Splits the lines after the header into parts that fit into a request.
-fn parts<'a>(lines: impl Iterator<Item = &'a str>, from_line: usize) -> Vec<Part<'a>> {
-    let mut parts: Vec<Part<'a>> = Vec::new();
+fn parts<'a>(lines: impl Iterator<Item = &'a str>, from_line: usize) -> Vec<FilePart<'a>> {
+    let mut parts: Vec<FilePart<'a>> = Vec::new();
     let mut bytes = 0;
     for (index, line) in lines.enumerate() {
         let number = index + 2;
@@ -114,7 +114,7 @@ fn parts<'a>(lines: impl Iterator<Item = &'a str>, from_line: usize) -> Vec<Part
                 part.lines.push(line);
             }
             Some(_) | None => {
-                parts.push(Part { first_line: number, lines: vec![line] });
+                parts.push(FilePart { first_line: number, lines: vec![line] });
                 bytes = line.len();
             }
         }
@@ -124,7 +124,7 @@ fn parts<'a>(lines: impl Iterator<Item = &'a str>, from_line: usize) -> Vec<Part
 
 fn send(
     client: &mut Client,
-    part: &Part<'_>,
+    part: &FilePart<'_>,
     mapping: &Value,
     check_only: bool,
 ) -> Result<Value, CtlError> {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::arguments::{CreateIntegrationArgs, IntegrationsCommand, LimitArgs};
 use super::client::{Client, CtlError, escape};
 use super::commands::field;
-use super::output::{Column, Output, text};
+use super::output::{Output, TableColumn, text};
 
 type Result<T> = std::result::Result<T, CtlError>;
 
@@ -88,7 +88,7 @@ fn list(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
 fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
     let per_second = |entry: &Value| text(&json!(sent_since(entry, earlier)));
     let status = |name: &'static str| move |entry: &Value| text(&entry["status"][name]);
-    let columns: [Column<'_>; 8] = [
+    let columns: [TableColumn<'_>; 8] = [
         ("NAME", &field("name")),
         ("TYPE", &field("type")),
         ("STATE", &status("state")),
@@ -182,7 +182,7 @@ fn dead_letters(
     }
     let page = client.get(&path, &[("pageSize", "1000")])?;
     let time = |letter: &Value| output.time(&letter["rejectedTime"]);
-    let columns: [Column<'_>; 5] = [
+    let columns: [TableColumn<'_>; 5] = [
         ("TIME", &time),
         ("NUMBER", &field("number")),
         ("TOPIC", &field("topic")),

@@ -61,12 +61,12 @@ impl Output {
 
     /// Prints the entries in `data` of a response as a table. Each column has a title and a
     /// function that returns the cell text for an entry.
-    pub(crate) fn table(&self, body: &Value, columns: &[Column<'_>]) -> Result<(), CtlError> {
+    pub(crate) fn table(&self, body: &Value, columns: &[TableColumn<'_>]) -> Result<(), CtlError> {
         self.value(body, |output| output.rows(&body["data"], columns))
     }
 
     /// Prints a JSON array as a table with column titles, or "none found" if it is empty.
-    pub(crate) fn rows(&self, list: &Value, columns: &[Column<'_>]) -> Result<(), CtlError> {
+    pub(crate) fn rows(&self, list: &Value, columns: &[TableColumn<'_>]) -> Result<(), CtlError> {
         let entries = list.as_array().map(Vec::as_slice).unwrap_or_default();
         match entries {
             [] => self.line("none found"),
@@ -78,7 +78,7 @@ impl Output {
     pub(crate) fn entries(
         &self,
         entries: &[Value],
-        columns: &[Column<'_>],
+        columns: &[TableColumn<'_>],
         with_titles: bool,
     ) -> Result<(), CtlError> {
         let titles = columns.iter().map(|(title, _)| (*title).to_owned()).collect();
@@ -109,7 +109,7 @@ impl Output {
 }
 
 /// The title of a column, and a function that returns the cell text for an entry.
-pub(crate) type Column<'a> = (&'a str, &'a dyn Fn(&Value) -> String);
+pub(crate) type TableColumn<'a> = (&'a str, &'a dyn Fn(&Value) -> String);
 
 /// The text of a field. Empty for null.
 pub(crate) fn text(value: &Value) -> String {

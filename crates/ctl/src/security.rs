@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::arguments::{AccountsCommand, BlockArgs, BlocksCommand, ProvidersCommand};
 use super::client::{Client, CtlError, escape};
 use super::commands::field;
-use super::output::{Column, Output};
+use super::output::{Output, TableColumn};
 use super::password::read_password;
 
 type Result<T> = std::result::Result<T, CtlError>;
@@ -17,7 +17,7 @@ pub(crate) fn blocks(client: &mut Client, command: BlocksCommand, output: &Outpu
         BlocksCommand::List(limit) => {
             let page = client.get(PATH, &[("pageSize", &limit.limit.to_string())])?;
             let until = |block: &Value| output.time(&block["expirationTime"]);
-            let columns: [Column<'_>; 4] = [
+            let columns: [TableColumn<'_>; 4] = [
                 ("VALUE", &field("value")),
                 ("BY", &field("type")),
                 ("UNTIL", &until),
@@ -50,7 +50,8 @@ pub(crate) fn providers(
         }
         ProvidersCommand::Reset => client.delete(PATH, &[])?,
     }
-    let columns: [Column<'_>; 2] = [("PROVIDER", &field("type")), ("ENABLED", &field("enabled"))];
+    let columns: [TableColumn<'_>; 2] =
+        [("PROVIDER", &field("type")), ("ENABLED", &field("enabled"))];
     output.table(&client.get(PATH, &[])?, &columns)
 }
 
@@ -63,7 +64,8 @@ pub(crate) fn accounts(
     match command {
         AccountsCommand::List(limit) => {
             let page = client.get(PATH, &[("pageSize", &limit.limit.to_string())])?;
-            let columns: [Column<'_>; 2] = [("USER", &field("username")), ("ROLE", &field("role"))];
+            let columns: [TableColumn<'_>; 2] =
+                [("USER", &field("username")), ("ROLE", &field("role"))];
             output.table(&page, &columns)
         }
         AccountsCommand::Save { username, role } => {
@@ -82,7 +84,7 @@ pub(crate) fn accounts(
 
 pub(crate) fn certificates(client: &mut Client, output: &Output) -> Result<()> {
     let expires = |certificate: &Value| output.time(&certificate["notAfter"]);
-    let columns: [Column<'_>; 4] = [
+    let columns: [TableColumn<'_>; 4] = [
         ("LISTENER", &field("listener")),
         ("EXPIRES", &expires),
         ("SUBJECT", &field("subject")),

@@ -7,7 +7,7 @@ use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
 #[derive(Debug)]
-struct Sample {
+struct AckSample {
     id: PacketId,
     expected: AckKind,
     since: Instant,
@@ -16,7 +16,7 @@ struct Sample {
 #[derive(Debug)]
 pub(super) struct AckTimer {
     enabled: bool,
-    sample: Option<Sample>,
+    sample: Option<AckSample>,
 }
 
 impl AckTimer {
@@ -27,7 +27,7 @@ impl AckTimer {
     /// Records a sent packet that the client must answer with `expected`.
     pub(super) fn sent(&mut self, id: PacketId, expected: AckKind) {
         if self.enabled && self.sample.is_none() {
-            self.sample = Some(Sample { id, expected, since: Instant::now() });
+            self.sample = Some(AckSample { id, expected, since: Instant::now() });
         }
     }
 

@@ -15,8 +15,8 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Larger payloads are shared instead of copied. In benchmarks, copying is faster up to about 1
 /// KiB.
 pub(super) const MAX_COPIED_PAYLOAD_BYTES: usize = 1024;
-/// Memory overhead of a shared payload: the packet's header, and two [`Chunk`] values (one for the
-/// header, one for the payload).
+/// Memory overhead of a shared payload: the packet's header, and two [`OutputChunk`] values (one
+/// for the header, one for the payload).
 const SHARED_OVERHEAD_BYTES: usize = 128;
 /// Empty buffers that a thread keeps for reuse.
 const MAX_SPARE_BUFFERS: usize = 8;
@@ -36,7 +36,7 @@ thread_local! {
 const MAX_SLICES: usize = 32;
 
 #[derive(Debug)]
-enum Chunk {
+enum OutputChunk {
     Copied { bytes: Vec<u8>, sent: usize },
     Shared { bytes: Bytes, overhead: u32 },
 }
@@ -49,11 +49,11 @@ pub(super) struct Released {
     pub(super) memory: usize,
 }
 
-impl Chunk {
+impl OutputChunk {
     fn unsent(&self) -> &[u8] {
         match self {
-            Chunk::Copied { bytes, sent } => &bytes[*sent..],
-            Chunk::Shared { bytes, .. } => bytes,
+            OutputChunk::Copied { bytes, sent } => &bytes[*sent..],
+            OutputChunk::Shared { bytes, .. } => bytes,
         }
     }
 }
@@ -61,7 +61,7 @@ impl Chunk {
 /// A connection's write buffer, bounded by its high watermark.
 #[derive(Debug, Default)]
 pub(super) struct OutBuffer {
-    chunks: VecDeque<Chunk>,
+    chunks: VecDeque<OutputChunk>,
     len: usize,
     /// When the first byte was added, if this buffer is timed.
     since: Option<Instant>,
@@ -98,7 +98,7 @@ impl OutBuffer {
     pub(super) fn recycle(mut self: Box<Self>) {
         debug_assert!(self.is_empty(), "everything was written");
         self.chunks.truncate(1);
-        let Some(Chunk::Copied { bytes, sent }) = self.chunks.front_mut() else { return };
+        let Some(OutputChunk::Copied { bytes, sent }) = self.chunks.front_mut() else { return };
         if bytes.capacity() > 2 * CHUNK_BYTES {
             return;
         }
@@ -114,13 +114,13 @@ impl OutBuffer {
     /// Appends what `encode` writes. Returns its length and the closure's result.
     pub(super) fn push_with<T>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> T) -> (usize, T) {
         let has_space = match self.chunks.back() {
-            Some(Chunk::Copied { bytes, .. }) => bytes.len() < CHUNK_BYTES,
-            Some(Chunk::Shared { .. }) | None => false,
+            Some(OutputChunk::Copied { bytes, .. }) => bytes.len() < CHUNK_BYTES,
+            Some(OutputChunk::Shared { .. }) | None => false,
         };
         if !has_space {
-            self.chunks.push_back(Chunk::Copied { bytes: Vec::new(), sent: 0 });
+            self.chunks.push_back(OutputChunk::Copied { bytes: Vec::new(), sent: 0 });
         }
-        let Some(Chunk::Copied { bytes, .. }) = self.chunks.back_mut() else {
+        let Some(OutputChunk::Copied { bytes, .. }) = self.chunks.back_mut() else {
             unreachable!("the last chunk is a copied one");
         };
         let before = bytes.len();
@@ -136,7 +136,7 @@ impl OutBuffer {
         let len = bytes.len();
         let overhead = SHARED_OVERHEAD_BYTES + memory.saturating_sub(len);
         self.len += len;
-        self.chunks.push_back(Chunk::Shared { bytes, overhead: overhead as u32 });
+        self.chunks.push_back(OutputChunk::Shared { bytes, overhead: overhead as u32 });
         len + overhead
     }
 
@@ -144,7 +144,7 @@ impl OutBuffer {
     /// slices.
     pub(super) fn only_slice(&self) -> Option<&[u8]> {
         let only = self.chunks.front().filter(|_| self.chunks.len() == 1);
-        only.map(Chunk::unsent)
+        only.map(OutputChunk::unsent)
     }
 
     /// The slices for the next vectored write, and their number.
@@ -167,7 +167,7 @@ impl OutBuffer {
             let unsent = chunk.unsent().len();
             remaining -= 1;
             if unsent <= written
-                && let Chunk::Shared { overhead, .. } = chunk
+                && let OutputChunk::Shared { overhead, .. } = chunk
             {
                 released.memory += std::mem::take(overhead) as usize;
             }
@@ -177,8 +177,8 @@ impl OutBuffer {
                 continue;
             }
             match chunk {
-                Chunk::Copied { sent, .. } => *sent += written,
-                Chunk::Shared { bytes, .. } => bytes.advance(written),
+                OutputChunk::Copied { sent, .. } => *sent += written,
+                OutputChunk::Shared { bytes, .. } => bytes.advance(written),
             }
             break;
         }

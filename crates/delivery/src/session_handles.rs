@@ -35,14 +35,14 @@ pub struct SessionHandle {
     /// The client is connected to another node.
     connected_remotely: AtomicBool,
     /// The last claim of the session, as of the dispatcher's log position. Only in a cluster.
-    claim: Mutex<Option<Box<Claim>>>,
+    claim: Mutex<Option<Box<NodeClaim>>>,
     /// The epoch of the last connection that has finished a QoS 2 exchange as the publisher, as of
     /// the dispatcher's log position. Only in a cluster.
     finished_epoch: AtomicU64,
 }
 
 /// The node that claimed a session, and the log offset of the claim.
-type Claim = (Arc<str>, u64);
+type NodeClaim = (Arc<str>, u64);
 
 /// A snapshot of a session.
 #[derive(Clone, Default)]
@@ -106,7 +106,7 @@ impl SessionHandle {
         self.connected_remotely.store(connected, Ordering::Relaxed);
     }
 
-    pub fn claim(&self) -> Option<Claim> {
+    pub fn claim(&self) -> Option<NodeClaim> {
         self.claim.lock().as_deref().cloned()
     }
 

@@ -26,7 +26,7 @@ const READ_RETRY: Duration = Duration::from_millis(200);
 
 /// Why the loop of a writer task has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum WriterExit {
     /// The outbox was closed, and everything is written.
     Closed,
     /// The socket has failed, or did not accept the last bytes in time.
@@ -39,8 +39,8 @@ enum End {
 /// for the read side of the connection (INV-10). Ends when the socket fails, when the outbox is
 /// closed and empty, or when there is nothing to do and the outbox can start another task.
 pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner: Weak<dyn Owner>) {
-    let end = run(&outbox, &mut io).await.unwrap_or(End::Failed);
-    if end == End::Idle {
+    let end = run(&outbox, &mut io).await.unwrap_or(WriterExit::Failed);
+    if end == WriterExit::Idle {
         return;
     }
     // The session task notices a broken socket by itself, but not a client that keeps its side open
@@ -48,7 +48,7 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
     // to end, whether or not the last write succeeded.
     let must_notify = outbox.is_closing();
     outbox.close(None);
-    if end == End::Closed {
+    if end == WriterExit::Closed {
         let shutdown = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
         // The socket is closed in any case, so the result does not matter.
         drop(Box::pin(timeout(CLOSE_TIMEOUT, shutdown)).await);
@@ -61,7 +61,7 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
 
 type ReadPage = BoxFuture<'static, Result<Page, StorageError>>;
 
-async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Result<End> {
+async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Result<WriterExit> {
     let mut reading: Option<ReadPage> = None;
     loop {
         match outbox.next_work() {
@@ -81,8 +81,8 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                     page
                 }));
             }
-            Work::Close => return Ok(End::Closed),
-            Work::Stop => return Ok(End::Idle),
+            Work::Close => return Ok(WriterExit::Closed),
+            Work::Stop => return Ok(WriterExit::Idle),
             Work::Wait(until) if reading.is_none() => wait_for_work(outbox, until).await,
             Work::Wait(_) => {}
         }

@@ -21,7 +21,7 @@ impl Failure {
 }
 
 /// A message and the content prepared for the target.
-pub(crate) struct Item<'a, T> {
+pub(crate) struct PreparedMessage<'a, T> {
     pub(crate) message: &'a Message,
     pub(crate) content: T,
     index: usize,
@@ -31,7 +31,7 @@ pub(crate) struct Item<'a, T> {
 /// resent until the offending messages are isolated.
 pub(crate) struct TargetBatch<'a, T> {
     outcomes: Vec<Option<Outcome>>,
-    items: Vec<Item<'a, T>>,
+    items: Vec<PreparedMessage<'a, T>>,
     /// The parts that are not sent yet, in reverse order.
     parts: Vec<Range<usize>>,
 }
@@ -49,7 +49,7 @@ impl<'a, T> TargetBatch<'a, T> {
         for (index, message) in messages.iter().enumerate() {
             outcomes.push(match prepare(&View::new(message)) {
                 Ok(Some(content)) => {
-                    items.push(Item { message, content, index });
+                    items.push(PreparedMessage { message, content, index });
                     None
                 }
                 Ok(None) => Some(Outcome::Skipped),
@@ -65,7 +65,7 @@ impl<'a, T> TargetBatch<'a, T> {
     pub(crate) fn next_part(
         &self,
         is_stopped: IsStopped<'_>,
-    ) -> Result<Option<&[Item<'a, T>]>, TemporaryError> {
+    ) -> Result<Option<&[PreparedMessage<'a, T>]>, TemporaryError> {
         let Some(part) = self.parts.last() else { return Ok(None) };
         if is_stopped() {
             let error = TemporaryError { message: "stopped".into(), ..TemporaryError::default() };
@@ -114,7 +114,7 @@ impl<'a, T> TargetBatch<'a, T> {
     fn with_known_outcomes(&self, error: TemporaryError) -> TemporaryError {
         let mut outcomes = self.outcomes.clone();
         let mut unfinished = HashSet::new();
-        for Item { message, index, .. } in &self.items {
+        for PreparedMessage { message, index, .. } in &self.items {
             let key = (&message.client_id, &message.topic);
             match &outcomes[*index] {
                 None => drop(unfinished.insert(key)),
@@ -151,7 +151,7 @@ mod tests {
         }
     }
 
-    fn send(part: &[Item<'_, &[u8]>]) -> Result<(), Failure> {
+    fn send(part: &[PreparedMessage<'_, &[u8]>]) -> Result<(), Failure> {
         let contains = |text: &str| part.iter().any(|item| item.content == text.as_bytes());
         if contains("unavailable") {
             return Err(Failure::temporary("unavailable"));

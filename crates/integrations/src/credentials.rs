@@ -7,7 +7,7 @@ use serde_json::Value;
 use sluice_outbound::{ConnectError, InvalidSetting, OutboundTlsConfig, Pem, split_url};
 
 use crate::FieldError;
-use crate::fields::Fields;
+use crate::fields::ConfigReader;
 
 pub(crate) const CREDENTIALS: &str = "clientConfiguration.credentials";
 pub(crate) const CA: &str = "clientConfiguration.credentials.caCert";
@@ -27,7 +27,7 @@ const OBJECTS_WITH_SECRETS: [&str; 4] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum CredentialsKind {
     Anonymous,
     Basic,
     Bearer,
@@ -35,7 +35,7 @@ enum Kind {
 }
 
 pub(crate) struct Credentials {
-    kind: Kind,
+    kind: CredentialsKind,
     pub(crate) username: String,
     pub(crate) password: String,
     token: String,
@@ -43,14 +43,14 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    pub(crate) fn read(settings: &mut Fields<'_>) -> Self {
+    pub(crate) fn read(settings: &mut ConfigReader<'_>) -> Self {
         let kind = settings.choice(
             "clientConfiguration.credentials.type",
             &[
-                ("anonymous", Kind::Anonymous),
-                ("basic", Kind::Basic),
-                ("bearer", Kind::Bearer),
-                ("cert.PEM", Kind::Certificate),
+                ("anonymous", CredentialsKind::Anonymous),
+                ("basic", CredentialsKind::Basic),
+                ("bearer", CredentialsKind::Bearer),
+                ("cert.PEM", CredentialsKind::Certificate),
             ],
         );
         let mut text = |key| settings.text(key).unwrap_or_default().to_owned();
@@ -61,10 +61,10 @@ impl Credentials {
             token: text(TOKEN),
             tls: OutboundTlsConfig::default(),
         };
-        if kind == Kind::Basic && credentials.username.is_empty() {
+        if kind == CredentialsKind::Basic && credentials.username.is_empty() {
             settings.error("clientConfiguration.credentials.username", "required");
         }
-        if kind == Kind::Bearer && credentials.token.is_empty() {
+        if kind == CredentialsKind::Bearer && credentials.token.is_empty() {
             settings.error(TOKEN, "required");
         }
         Self { tls: tls(settings, kind), ..credentials }
@@ -72,17 +72,17 @@ impl Credentials {
 
     /// Whether these credentials are a user name and a password.
     pub(crate) fn is_basic(&self) -> bool {
-        self.kind == Kind::Basic
+        self.kind == CredentialsKind::Basic
     }
 
     /// Returns the value of the HTTP header `Authorization`.
-    pub(crate) fn authorization(&self, settings: &mut Fields<'_>) -> Option<HeaderValue> {
+    pub(crate) fn authorization(&self, settings: &mut ConfigReader<'_>) -> Option<HeaderValue> {
         let text = match self.kind {
-            Kind::Anonymous | Kind::Certificate => return None,
-            Kind::Basic => {
+            CredentialsKind::Anonymous | CredentialsKind::Certificate => return None,
+            CredentialsKind::Basic => {
                 format!("Basic {}", STANDARD.encode(format!("{}:{}", self.username, self.password)))
             }
-            Kind::Bearer => format!("Bearer {}", self.token),
+            CredentialsKind::Bearer => format!("Bearer {}", self.token),
         };
         let Ok(mut value) = HeaderValue::try_from(text) else {
             settings.error(TOKEN, "a token must not contain line breaks or control characters");
@@ -93,12 +93,13 @@ impl Credentials {
     }
 }
 
-fn tls(settings: &mut Fields<'_>, kind: Kind) -> OutboundTlsConfig {
+fn tls(settings: &mut ConfigReader<'_>, kind: CredentialsKind) -> OutboundTlsConfig {
     let mut pem = |key| settings.text(key).map(|text| Pem::Text(text.to_owned()));
     let ca = pem(CA);
     let certificate = pem(CERTIFICATE);
     let key = pem("clientConfiguration.credentials.privateKey");
-    if certificate.is_some() != key.is_some() || kind == Kind::Certificate && certificate.is_none()
+    if certificate.is_some() != key.is_some()
+        || kind == CredentialsKind::Certificate && certificate.is_none()
     {
         settings.error(CERTIFICATE, "cert and privateKey are both required, in PEM format");
     }
@@ -209,7 +210,7 @@ fn destination(configuration: &Value) -> Vec<Value> {
 /// Returns the value of `result`, or records its error for the field that caused it. `address` is
 /// the field with the URL or the host.
 pub(crate) fn checked<T>(
-    settings: &mut Fields<'_>,
+    settings: &mut ConfigReader<'_>,
     address: &str,
     result: Result<T, InvalidSetting>,
 ) -> Option<T> {

@@ -9,13 +9,13 @@ use crate::FieldError;
 /// Reads the fields of an integration's configuration. Keys are paths, such as
 /// `clientConfiguration.credentials.username`. A missing key, `null` and an empty string mean the
 /// default.
-pub(crate) struct Fields<'a> {
+pub(crate) struct ConfigReader<'a> {
     configuration: &'a Value,
     known: Vec<&'static str>,
     errors: Vec<FieldError>,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> ConfigReader<'a> {
     /// `others` are keys that are read elsewhere, so they are not reported as unknown.
     pub(crate) fn new(configuration: &'a Value, others: &[&'static str]) -> Self {
         Self { configuration, known: others.to_vec(), errors: Vec::new() }
@@ -161,7 +161,7 @@ mod tests {
             "number": 11, "flag": "yes", "choice": "c", "pairs": {"a": 1}, "text": 5,
             "nested": {"text": "", "typo": 1}, "other": {},
         }});
-        let mut fields = Fields::new(&configuration, &["topicFilters"]);
+        let mut fields = ConfigReader::new(&configuration, &["topicFilters"]);
         assert_eq!(fields.number("client.number", 5, 1..=10), 5);
         assert!(fields.flag("client.flag", true));
         assert_eq!(fields.choice("client.choice", &[("a", 1), ("b", 2)]), 1);
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn a_dotted_name_is_reported() {
         let configuration = json!({ "client.number": 7 });
-        let mut fields = Fields::new(&configuration, &[]);
+        let mut fields = ConfigReader::new(&configuration, &[]);
         fields.number("client.number", 5, 1..=10);
         let errors = fields.finish().expect_err("the setting would have no effect");
         assert_eq!(errors[0].field, "client.number");
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn missing_settings_have_their_defaults() {
         for configuration in [json!({}), json!({"client": null}), json!({"client": {}})] {
-            let mut fields = Fields::new(&configuration, &[]);
+            let mut fields = ConfigReader::new(&configuration, &[]);
             assert_eq!(fields.number("client.number", 5, 1..=10), 5);
             assert_eq!(fields.text("client.nested.text"), None);
             assert_eq!(fields.finish(), Ok(()));

@@ -16,7 +16,7 @@ use sluice_telemetry::{clock, task};
 
 use crate::batch::{Failure, TargetBatch};
 use crate::expression::View;
-use crate::fields::Fields;
+use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::{
     BoxFuture, FieldError, IsStopped, Message, Outcome, Target, TargetRestrictions, TemporaryError,
@@ -31,10 +31,10 @@ const PART: &str = "part";
 pub(crate) struct FileTarget {
     format: Format,
     max_file_age: Duration,
-    writer: Arc<Mutex<Writer>>,
+    writer: Arc<Mutex<FileWriter>>,
 }
 
-struct Writer {
+struct FileWriter {
     folder: PathBuf,
     max_file_bytes: u64,
     max_total_bytes: u64,
@@ -51,7 +51,7 @@ struct CurrentFile {
 
 impl FileTarget {
     pub(crate) fn open(
-        settings: &mut Fields<'_>,
+        settings: &mut ConfigReader<'_>,
         permissions: &TargetRestrictions,
     ) -> Option<Self> {
         let folder = settings.required_text(FOLDER, "plant-1");
@@ -73,7 +73,8 @@ impl FileTarget {
             return None;
         };
         let folder = files_dir.join(folder);
-        let writer = Writer { folder, max_file_bytes, max_total_bytes, lock: None, current: None };
+        let writer =
+            FileWriter { folder, max_file_bytes, max_total_bytes, lock: None, current: None };
         let max_file_age = Duration::from_secs(60 * max_file_minutes);
         Some(Self { format, max_file_age, writer: Arc::new(Mutex::new(writer)) })
     }
@@ -116,7 +117,7 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-impl Writer {
+impl FileWriter {
     /// Stores the lines durably. Returns the path of the file if it is a new one.
     fn append(&mut self, lines: &[u8]) -> io::Result<Option<PathBuf>> {
         let new_bytes = lines.len() as u64;
@@ -181,7 +182,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for FileWriter {
     fn drop(&mut self) {
         if let Some(current) = self.current.take() {
             // If this fails, the next writer of this folder completes the file.

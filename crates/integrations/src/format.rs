@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use crate::expression::{Expression, View};
-use crate::fields::Fields;
+use crate::fields::ConfigReader;
 
 pub(crate) struct Format {
     condition: Option<Expression>,
@@ -67,16 +67,16 @@ enum Payload<'a> {
 }
 
 impl Format {
-    pub(crate) fn read(settings: &mut Fields<'_>) -> Self {
+    pub(crate) fn read(settings: &mut ConfigReader<'_>) -> Self {
         Self::with_default(settings, false)
     }
 
     /// Like [`Format::read`], but forwards the payload unchanged by default.
-    pub(crate) fn read_for_mqtt(settings: &mut Fields<'_>) -> Self {
+    pub(crate) fn read_for_mqtt(settings: &mut ConfigReader<'_>) -> Self {
         Self::with_default(settings, true)
     }
 
-    fn with_default(settings: &mut Fields<'_>, only_payload: bool) -> Self {
+    fn with_default(settings: &mut ConfigReader<'_>, only_payload: bool) -> Self {
         let condition = settings.text("condition").map(Expression::parse).transpose();
         let mut fields = Vec::new();
         for (name, text) in settings.pairs("fields") {

@@ -13,10 +13,10 @@ use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer}
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use crate::batch::{Item, TargetBatch};
+use crate::batch::{PreparedMessage, TargetBatch};
 use crate::credentials::{CA, CREDENTIALS, Credentials, is_secret};
 use crate::expression::View;
-use crate::fields::Fields;
+use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -46,7 +46,7 @@ pub(crate) struct KafkaTarget {
 
 type DeliveryProducer = ThreadedProducer<DeliveryContext>;
 
-struct Record {
+struct KafkaRecord {
     topic: String,
     key: Option<String>,
     headers: Vec<(String, String)>,
@@ -157,7 +157,7 @@ impl ProducerContext for DeliveryContext {
 
 impl KafkaTarget {
     pub(crate) fn open(
-        settings: &mut Fields<'_>,
+        settings: &mut ConfigReader<'_>,
         permissions: &TargetRestrictions,
     ) -> Option<Self> {
         if permissions.only_public_addresses {
@@ -206,7 +206,7 @@ impl KafkaTarget {
         Some(Self { config, producer: Mutex::default(), topic, key, headers, format })
     }
 
-    fn prepare(&self, view: &View<'_>) -> Result<Option<Record>, String> {
+    fn prepare(&self, view: &View<'_>) -> Result<Option<KafkaRecord>, String> {
         if !self.format.includes(view)? {
             return Ok(None);
         }
@@ -214,7 +214,7 @@ impl KafkaTarget {
         let headers = self.headers.iter().map(|(name, value)| Ok((name.clone(), fill(value)?)));
         let topic = fill(&self.topic)?;
         check_topic(&topic)?;
-        Ok(Some(Record {
+        Ok(Some(KafkaRecord {
             topic,
             // Without a key, Kafka distributes the messages over all partitions.
             key: Some(fill(&self.key)?).filter(|key| !key.is_empty()),
@@ -238,13 +238,16 @@ impl KafkaTarget {
     }
 
     /// Returns the outcome of each message, if known, and the first error.
-    async fn send(&self, items: &[Item<'_, Record>]) -> (Vec<Option<Outcome>>, Option<KafkaError>) {
+    async fn send(
+        &self,
+        items: &[PreparedMessage<'_, KafkaRecord>],
+    ) -> (Vec<Option<Outcome>>, Option<KafkaError>) {
         let producer = match self.producer() {
             Ok(producer) => producer,
             Err(error) => return (vec![None; items.len()], Some(error)),
         };
         let (reports, finished) = Reports::new(items.len(), self.topic.has_expressions());
-        for (index, Item { content, .. }) in items.iter().enumerate() {
+        for (index, PreparedMessage { content, .. }) in items.iter().enumerate() {
             let opaque = Box::new((Arc::clone(&reports), index));
             let mut record =
                 BaseRecord::with_opaque_to(&content.topic, opaque).payload(&content.payload[..]);
@@ -286,7 +289,7 @@ impl KafkaTarget {
     }
 }
 
-impl Record {
+impl KafkaRecord {
     fn headers_without_secrets(&self) -> Value {
         let headers = self.headers.iter().map(|(name, value)| {
             (name.as_str(), if is_secret(name) { "…" } else { value.as_str() })
@@ -320,7 +323,7 @@ fn check_topic(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn headers(settings: &mut Fields<'_>) -> Vec<(String, Template)> {
+fn headers(settings: &mut ConfigReader<'_>) -> Vec<(String, Template)> {
     let mut headers = Vec::new();
     for (name, value) in settings.pairs(HEADERS) {
         // An empty value removes a secret header. Omitting the header would not remove it, because
@@ -343,7 +346,7 @@ fn reads_files_or_runs_code(name: &str) -> bool {
         || matches!(last_part, Some("file" | "location" | "path"))
 }
 
-fn producer_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
+fn producer_settings(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
     let client_id = settings.text("clientConfiguration.clientIdPrefix").unwrap_or("sluice");
     let compression = settings.choice(
         "clientConfiguration.compression",
@@ -387,7 +390,7 @@ fn needs_openssl(config: &ClientConfig) -> bool {
         || mechanisms.iter().any(|name| name.starts_with("SCRAM-") || name == "OAUTHBEARER")
 }
 
-fn security_settings(settings: &mut Fields<'_>, config: &mut ClientConfig) {
+fn security_settings(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
     let credentials = Credentials::read(settings);
     let has_ssl = settings.flag("clientConfiguration.ssl", false);
     let mechanism = settings.choice(

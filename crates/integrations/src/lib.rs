@@ -30,7 +30,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use fields::Fields;
+use fields::ConfigReader;
 use file::FileTarget;
 use http::HttpTarget;
 use mqtt::MqttTarget;
@@ -136,7 +136,7 @@ pub fn open(
     configuration: &Value,
     permissions: &TargetRestrictions,
 ) -> Result<Arc<dyn Target>, Vec<FieldError>> {
-    let mut settings = Fields::new(configuration, &OTHER_SETTINGS);
+    let mut settings = ConfigReader::new(configuration, &OTHER_SETTINGS);
     let target: Option<Arc<dyn Target>> = match kind {
         "HTTP" => HttpTarget::open(&mut settings, permissions).map(|target| Arc::new(target) as _),
         "FILE" => FileTarget::open(&mut settings, permissions).map(|target| Arc::new(target) as _),

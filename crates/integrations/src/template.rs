@@ -6,10 +6,10 @@ use sluice_outbound::percent_encode;
 use crate::expression::{Expression, View};
 
 #[derive(Debug, Default)]
-pub(crate) struct Template(Vec<Part>);
+pub(crate) struct Template(Vec<TemplatePart>);
 
 #[derive(Debug)]
-enum Part {
+enum TemplatePart {
     Text(String),
     Expression(Expression),
 }
@@ -29,11 +29,11 @@ impl Template {
         while let Some((before, after)) = rest.split_once("${") {
             let (expression, after) =
                 after.split_once('}').ok_or("an expression has no closing brace")?;
-            parts.push(Part::Text(before.to_owned()));
-            parts.push(Part::Expression(Expression::parse(expression)?));
+            parts.push(TemplatePart::Text(before.to_owned()));
+            parts.push(TemplatePart::Expression(Expression::parse(expression)?));
             rest = after;
         }
-        parts.push(Part::Text(rest.to_owned()));
+        parts.push(TemplatePart::Text(rest.to_owned()));
         Ok(Self(parts))
     }
 
@@ -44,8 +44,8 @@ impl Template {
     /// The text before the first expression.
     pub(crate) fn prefix(&self) -> &str {
         match self.0.first() {
-            Some(Part::Text(text)) => text,
-            Some(Part::Expression(_)) | None => "",
+            Some(TemplatePart::Text(text)) => text,
+            Some(TemplatePart::Expression(_)) | None => "",
         }
     }
 
@@ -53,8 +53,8 @@ impl Template {
     /// validated.
     pub(crate) fn with_dummy_values(&self) -> String {
         let parts = self.0.iter().map(|part| match part {
-            Part::Text(text) => text.as_str(),
-            Part::Expression(_) => "x",
+            TemplatePart::Text(text) => text.as_str(),
+            TemplatePart::Expression(_) => "x",
         });
         parts.collect()
     }
@@ -63,8 +63,8 @@ impl Template {
         let mut text = String::new();
         for part in &self.0 {
             match part {
-                Part::Text(part) => text.push_str(part),
-                Part::Expression(expression) => {
+                TemplatePart::Text(part) => text.push_str(part),
+                TemplatePart::Expression(expression) => {
                     escape.append(&expression.value(view)?, &mut text)?
                 }
             }

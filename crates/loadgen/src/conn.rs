@@ -38,7 +38,7 @@ pub(super) enum LoadClient {
 
 /// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReadResult {
+pub(super) enum SocketRead {
     Nothing,
     /// The number of bytes in the buffer, including an incomplete packet from the previous read.
     Bytes(usize),
@@ -46,7 +46,7 @@ pub(super) enum ReadResult {
 }
 
 #[derive(Debug)]
-pub(super) struct Conn {
+pub(super) struct LoadConnection {
     pub(super) role: ClientRole,
     pub(super) client: LoadClient,
     pub(super) stage: ConnStage,
@@ -69,9 +69,9 @@ pub(super) struct Conn {
     unsent_at: usize,
 }
 
-impl Conn {
-    pub(super) fn new(role: ClientRole, client: LoadClient) -> Conn {
-        Conn {
+impl LoadConnection {
+    pub(super) fn new(role: ClientRole, client: LoadClient) -> LoadConnection {
+        LoadConnection {
             role,
             client,
             stage: ConnStage::Closed,
@@ -168,25 +168,25 @@ impl Conn {
 
     /// Reads once, if the socket may be readable. A short read means that the socket is drained, so
     /// no second read is needed to find that out.
-    pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<ReadResult> {
+    pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<SocketRead> {
         if !self.readable || self.has_too_much_unsent() {
-            return Ok(ReadResult::Nothing);
+            return Ok(SocketRead::Nothing);
         }
-        let Some(wire) = &mut self.wire else { return Ok(ReadResult::Nothing) };
+        let Some(wire) = &mut self.wire else { return Ok(SocketRead::Nothing) };
         let kept = self.partial.len();
         match wire.read(&mut buffer[kept..]) {
-            Ok(0) => Ok(ReadResult::End),
+            Ok(0) => Ok(SocketRead::End),
             Ok(count) => {
                 self.readable = wire.may_have_more() || self.ended;
                 buffer[..kept].copy_from_slice(&self.partial);
                 self.partial.clear();
-                Ok(ReadResult::Bytes(kept + count))
+                Ok(SocketRead::Bytes(kept + count))
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 self.readable = false;
-                Ok(ReadResult::Nothing)
+                Ok(SocketRead::Nothing)
             }
-            Err(error) if error.kind() == ErrorKind::Interrupted => Ok(ReadResult::Nothing),
+            Err(error) if error.kind() == ErrorKind::Interrupted => Ok(SocketRead::Nothing),
             Err(error) => Err(error),
         }
     }

@@ -7,17 +7,17 @@ const TICK_US: u64 = 10_000;
 const KIB: u64 = 1024;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sample {
+pub(super) struct ProcessSample {
     pub(super) cpu_us: u64,
     pub(super) rss_bytes: u64,
     pub(super) rss_peak_bytes: u64,
 }
 
 /// `None` if the process does not exist.
-fn sample(pid: u32) -> Option<Sample> {
+fn sample(pid: u32) -> Option<ProcessSample> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    Some(Sample {
+    Some(ProcessSample {
         cpu_us: cpu_us(&stat)?,
         rss_bytes: status_bytes(&status, "VmRSS:")?,
         rss_peak_bytes: status_bytes(&status, "VmHWM:")?,
@@ -43,10 +43,10 @@ fn status_bytes(status: &str, name: &str) -> Option<u64> {
 pub(super) struct WatchedProcess {
     pub(super) pid: u32,
     /// Before the first connection.
-    pub(super) before: Sample,
+    pub(super) before: ProcessSample,
     /// At the start and the end of the measurement.
-    pub(super) from: Sample,
-    pub(super) to: Sample,
+    pub(super) from: ProcessSample,
+    pub(super) to: ProcessSample,
     /// The highest RSS sampled during the run. The kernel's own peak may date from before the run.
     pub(super) rss_max_bytes: u64,
 }
@@ -59,7 +59,7 @@ impl WatchedProcess {
     }
 
     /// Takes a sample. If the process has ended, returns `self.to` instead.
-    pub(super) fn sample(&mut self) -> Sample {
+    pub(super) fn sample(&mut self) -> ProcessSample {
         let sample = sample(self.pid).unwrap_or(self.to);
         self.rss_max_bytes = self.rss_max_bytes.max(sample.rss_bytes);
         sample

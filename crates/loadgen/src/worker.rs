@@ -5,7 +5,7 @@ use std::io;
 
 use super::args::Pattern;
 use super::churn::Churn;
-use super::conn::{Conn, ConnStage, LoadClient, ReadResult};
+use super::conn::{ConnStage, LoadClient, LoadConnection, SocketRead};
 use super::frame::{self, RawPacket};
 use super::handshake;
 use super::plan::{ClientRole, Version};
@@ -24,7 +24,7 @@ const KEEP_ALIVE_CHECK_INTERVAL_NS: u64 = 1_000_000_000;
 
 /// Buffers and results that all connections of the thread share.
 #[derive(Debug)]
-struct ThreadState {
+struct WorkerState {
     inbuf: Vec<u8>,
     out: Vec<u8>,
     tally: Tally,
@@ -35,8 +35,8 @@ pub(super) struct LoadWorker<'a> {
     run: &'a RunState,
     index: u32,
     poller: Poller,
-    conns: Vec<Conn>,
-    state: ThreadState,
+    conns: Vec<LoadConnection>,
+    state: WorkerState,
     /// Connections that have something to do in the next turn.
     queue: Vec<u32>,
     /// Connections that are still to be served in the current turn.
@@ -76,7 +76,8 @@ impl<'a> LoadWorker<'a> {
             ClientRole::Idle(_) | ClientRole::Churn(_) => LoadClient::Passive,
         };
         let roles = plan.roles(index);
-        let conns: Vec<Conn> = roles.iter().map(|role| Conn::new(*role, client(*role))).collect();
+        let conns: Vec<LoadConnection> =
+            roles.iter().map(|role| LoadConnection::new(*role, client(*role))).collect();
         let publishes = |id: &u32| matches!(roles[*id as usize], ClientRole::Publisher(_));
         let publishers = (0..roles.len() as u32).filter(publishes).collect();
         let churning = plan.args.pattern == Pattern::Churn;
@@ -89,7 +90,7 @@ impl<'a> LoadWorker<'a> {
             churn: churning.then(|| Churn::new(conns.len() as u32)),
             next_open: if churning { conns.len() } else { 0 },
             conns,
-            state: ThreadState {
+            state: WorkerState {
                 inbuf: vec![0; packet_max.max(READ_BYTES)],
                 out: Vec::with_capacity(READ_BYTES),
                 tally: Tally::default(),
@@ -270,9 +271,9 @@ impl<'a> LoadWorker<'a> {
             | ConnStage::Disconnecting => {}
         }
         match conn.read(&mut self.state.inbuf).map_err(|error| error.to_string())? {
-            ReadResult::Nothing => {}
-            ReadResult::Bytes(count) => self.process_packets(id, count)?,
-            ReadResult::End => return Err("the broker closed the connection".to_owned()),
+            SocketRead::Nothing => {}
+            SocketRead::Bytes(count) => self.process_packets(id, count)?,
+            SocketRead::End => return Err("the broker closed the connection".to_owned()),
         }
         let conn = &mut self.conns[id as usize];
         if conn.stage == ConnStage::Handshaking && conn.is_handshake_complete() {
@@ -288,7 +289,7 @@ impl<'a> LoadWorker<'a> {
             (&mut conn.client, conn.stage, &self.pace, can_send)
         {
             let sending_ns = self.run.now_ns();
-            let ThreadState { out, tally, .. } = &mut self.state;
+            let WorkerState { out, tally, .. } = &mut self.state;
             fill = publisher.fill(pace, sending_ns, out, tally);
         }
         if !self.state.out.is_empty() {
@@ -353,7 +354,7 @@ impl<'a> LoadWorker<'a> {
         timeline: &Timeline,
     ) -> Result<(), String> {
         let conn = &mut self.conns[id as usize];
-        let ThreadState { out, tally, latencies, .. } = &mut self.state;
+        let WorkerState { out, tally, latencies, .. } = &mut self.state;
         let result = match (&mut conn.client, frame.kind()) {
             (LoadClient::Subscriber(subscriber), frame::PUBLISH) => {
                 subscriber.on_publish(frame, now_ns, timeline, out, (tally, latencies))
@@ -492,7 +493,7 @@ impl<'a> LoadWorker<'a> {
     }
 }
 
-fn enqueue(conns: &mut [Conn], queue: &mut Vec<u32>, id: u32) {
+fn enqueue(conns: &mut [LoadConnection], queue: &mut Vec<u32>, id: u32) {
     let conn = &mut conns[id as usize];
     if !conn.queued {
         conn.queued = true;

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::{ConnectError, Endpoint, InvalidSetting, OutboundTlsConfig};
 
-type Sender = SendRequest<Full<Bytes>>;
+type RequestSender = SendRequest<Full<Bytes>>;
 
 /// How to reach the service.
 #[derive(Default)]
@@ -46,7 +46,7 @@ pub struct HttpClient {
     timeout: Duration,
     max_response_bytes: usize,
     skips_long_bodies: bool,
-    idle: Mutex<Vec<Sender>>,
+    idle: Mutex<Vec<RequestSender>>,
     max_idle: usize,
 }
 
@@ -133,7 +133,7 @@ impl HttpClient {
 
     async fn send(
         &self,
-        mut sender: Sender,
+        mut sender: RequestSender,
         request: Request<Full<Bytes>>,
     ) -> Result<HttpResponse, RequestError> {
         sender.ready().await.map_err(RequestError::NoResponse)?;
@@ -151,7 +151,7 @@ impl HttpClient {
         Ok(HttpResponse { status: head.status.as_u16(), headers: head.headers, body })
     }
 
-    fn take_idle(&self) -> Option<Sender> {
+    fn take_idle(&self) -> Option<RequestSender> {
         let mut idle = self.idle.lock();
         while let Some(sender) = idle.pop() {
             if !sender.is_closed() {
@@ -161,7 +161,7 @@ impl HttpClient {
         None
     }
 
-    fn keep(&self, sender: Sender) {
+    fn keep(&self, sender: RequestSender) {
         let mut idle = self.idle.lock();
         if idle.len() < self.max_idle && !sender.is_closed() {
             idle.push(sender);

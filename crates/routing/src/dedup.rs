@@ -23,7 +23,7 @@ pub struct Deduplicator {
 
 #[derive(Debug, Default)]
 struct Inner {
-    exchanges: HashMap<ClientId, OpenExchanges, ahash::RandomState>,
+    exchanges: HashMap<ClientId, PublisherExchanges, ahash::RandomState>,
     /// The client id and epoch of each connection whose Will was published, oldest first.
     wills: VecDeque<(ClientId, u64)>,
     /// The entries of `wills` as a set, for lookups.
@@ -32,7 +32,7 @@ struct Inner {
 
 /// The QoS 2 exchanges of one publisher that have no PUBREL yet.
 #[derive(Debug)]
-struct OpenExchanges {
+struct PublisherExchanges {
     incarnation: u64,
     /// The epoch of the publisher's last known connection.
     epoch: u64,
@@ -53,7 +53,7 @@ impl Deduplicator {
     /// exchange as open.
     pub fn admit_publish(&self, publisher: &Publisher, id: PacketId) -> bool {
         let mut inner = self.inner.lock();
-        let new = || OpenExchanges {
+        let new = || PublisherExchanges {
             incarnation: publisher.incarnation,
             epoch: publisher.epoch,
             ids: HashSet::default(),
@@ -112,7 +112,7 @@ impl Deduplicator {
     /// after a restart.
     pub fn open_exchanges(&self) -> Vec<(ClientId, u64, Vec<PacketId>)> {
         let inner = self.inner.lock();
-        let entry = |(client_id, open): (&ClientId, &OpenExchanges)| {
+        let entry = |(client_id, open): (&ClientId, &PublisherExchanges)| {
             (client_id.clone(), open.incarnation, open.ids.iter().copied().collect())
         };
         inner.exchanges.iter().map(entry).collect()
@@ -146,7 +146,7 @@ impl Deduplicator {
         let mut inner = Inner::default();
         for (client_id, incarnation, epoch, ids) in state.exchanges {
             let ids = ids.into_iter().filter_map(PacketId::new).collect();
-            let open = OpenExchanges { incarnation, epoch, ids };
+            let open = PublisherExchanges { incarnation, epoch, ids };
             inner.exchanges.insert(ClientId::new(client_id), open);
         }
         for (client_id, epoch) in state.wills {

@@ -25,7 +25,7 @@ use super::replaced_members::ReplacedMembers;
 use super::rows::{decode_leading_row, decode_row, encode_row};
 use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
 
-/// The value of [`Backlog::end`] while an append is in progress.
+/// The value of [`BacklogState::end`] while an append is in progress.
 const APPENDING: u64 = u64::MAX;
 /// The first byte of the stored state. Versions without backlogs stored only the state of the
 /// deduplicator, which begins with a different byte.
@@ -42,7 +42,7 @@ const STATE_WITH_MESSAGES: u8 = 0x81;
 #[derive(Debug, Default)]
 pub struct GroupBacklogs {
     /// Keyed by the group's topic filter.
-    backlogs: Mutex<BTreeMap<Arc<str>, Backlog>>,
+    backlogs: Mutex<BTreeMap<Arc<str>, BacklogState>>,
     /// The number of backlogs that may contain messages. It is usually 0, and then no lock is
     /// needed.
     nonempty: AtomicUsize,
@@ -64,7 +64,7 @@ pub struct GroupBacklogs {
 }
 
 #[derive(Debug, Default)]
-struct Backlog {
+struct BacklogState {
     /// The backlog is stored like the queue of an APPLICATION client. The first log record for the
     /// backlog determines this.
     application: bool,
@@ -127,7 +127,7 @@ fn queue_key(filter: &Arc<str>, application: bool) -> QueueKey {
 }
 
 impl GroupBacklogs {
-    fn set_may_have_messages(&self, backlog: &mut Backlog, value: bool) {
+    fn set_may_have_messages(&self, backlog: &mut BacklogState, value: bool) {
         match (backlog.may_have_messages, value) {
             (false, true) => _ = self.nonempty.fetch_add(1, Ordering::AcqRel),
             (true, false) => _ = self.nonempty.fetch_sub(1, Ordering::AcqRel),
@@ -344,11 +344,11 @@ impl GroupBacklogs {
         let dedup = Deduplicator::decode(state.dedup)?;
         let mut by_filter = backlogs.backlogs.lock();
         for (filter, incarnation, application) in state.backlogs {
-            let mut backlog = Backlog {
+            let mut backlog = BacklogState {
                 application,
                 incarnation: Some(incarnation),
                 end: log_end,
-                ..Backlog::default()
+                ..BacklogState::default()
             };
             // This flag is not stored, so assume there are messages until the first read.
             backlogs.set_may_have_messages(&mut backlog, true);
@@ -359,7 +359,7 @@ impl GroupBacklogs {
     }
 }
 
-impl Backlog {
+impl BacklogState {
     fn snapshot(&self, filter: &Arc<str>) -> BacklogSnapshot {
         BacklogSnapshot {
             filter: Arc::clone(filter),

@@ -24,10 +24,8 @@ use super::addressed_copies::{NO_QUEUE, NOT_DELIVERED};
 use super::dispatcher::Dispatcher;
 use super::group_backlogs::BacklogSnapshot;
 use super::queue_fences::Fence;
-use super::subscriptions::SubscriptionEntry;
-use super::{Eligible, Group, MemberState, Pick, Policy, Subscriber};
-
-type Member = Subscriber<HandleId, SubscriptionEntry>;
+use super::subscriptions::{GroupMember, SubscriptionEntry};
+use super::{Eligible, Group, MemberState, Pick, Policy};
 
 /// How many messages and bytes are read and moved at a time.
 const PAGE: usize = 256;
@@ -504,17 +502,17 @@ impl Dispatcher {
         group: &'a Group<HandleId, SubscriptionEntry>,
         message: &QueuedMessage,
         capacities: &Capacities,
-    ) -> Option<&'a Member> {
+    ) -> Option<&'a GroupMember> {
         let publisher = message.message.batch().publisher().client_id.as_str();
         let topic = message.message.view().topic;
         let policy = self.subscriptions.shared().policy(group.filter());
         let waits_for_member =
             matches!(policy, Policy::HashClient | Policy::HashTopic | Policy::Sticky);
         // The member with the highest capacity has the lowest load.
-        let load = |member: &Member| {
+        let load = |member: &GroupMember| {
             Some(u64::MAX - self.remaining_capacity(member.key, capacities) as u64)
         };
-        let state = |member: &Member| {
+        let state = |member: &GroupMember| {
             let is_available = self.may_receive(member.key, topic)
                 && if waits_for_member {
                     self.is_connected(member.key)
@@ -530,7 +528,7 @@ impl Dispatcher {
 
     fn member_copy(
         &self,
-        member: &Member,
+        member: &GroupMember,
         message: &QueuedMessage,
         moved_from: MovedFrom,
     ) -> AddressedCopy {

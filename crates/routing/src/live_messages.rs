@@ -16,11 +16,11 @@ const WAITING_MESSAGES: usize = 100;
 #[derive(Debug, Default)]
 pub struct LiveMessages {
     is_observed: AtomicBool,
-    observers: Mutex<Vec<Arc<Observer>>>,
+    observers: Mutex<Vec<Arc<LiveObserver>>>,
 }
 
 #[derive(Debug)]
-pub(super) struct Observer {
+pub(super) struct LiveObserver {
     filter: TopicFilter,
     /// If set, only messages from the client with this id are shown.
     publisher: Option<String>,
@@ -31,7 +31,7 @@ pub(super) struct Observer {
 /// Receives the messages that match a topic filter until it is dropped.
 #[derive(Debug)]
 pub struct LiveSubscription {
-    observer: Arc<Observer>,
+    observer: Arc<LiveObserver>,
     messages: mpsc::Receiver<MessageRef>,
 }
 
@@ -39,7 +39,7 @@ impl LiveMessages {
     pub fn subscribe(&self, filter: TopicFilter, publisher: Option<String>) -> LiveSubscription {
         let (sender, messages) = mpsc::channel(WAITING_MESSAGES);
         let skipped = AtomicU64::new(0);
-        let observer = Arc::new(Observer { filter, publisher, messages: sender, skipped });
+        let observer = Arc::new(LiveObserver { filter, publisher, messages: sender, skipped });
         self.observers.lock().push(Arc::clone(&observer));
         self.is_observed.store(true, Ordering::Release);
         LiveSubscription { observer, messages }
@@ -47,7 +47,7 @@ impl LiveMessages {
 
     /// Locks the list of observers, unless nobody is watching. The dispatcher does this once per
     /// batch, because at full load it has less than a microsecond for each message.
-    pub(super) fn observers(&self) -> Option<MutexGuard<'_, Vec<Arc<Observer>>>> {
+    pub(super) fn observers(&self) -> Option<MutexGuard<'_, Vec<Arc<LiveObserver>>>> {
         if !self.is_observed.load(Ordering::Acquire) {
             return None;
         }
@@ -58,7 +58,7 @@ impl LiveMessages {
     }
 }
 
-impl Observer {
+impl LiveObserver {
     /// Passes a matching message to the observer without waiting. The buffer of an observer of `#`
     /// is usually full, so that case is checked first.
     pub(super) fn offer(&self, batch: &Arc<Batch>, index: usize) {

@@ -15,10 +15,8 @@ use super::cluster::PendingPick;
 use super::decisions::Decisions;
 use super::dispatcher::Dispatcher;
 use super::matched_copies::{BackloggedMessage, MatchedCopies, MessageCopy};
-use super::subscriptions::{SubscriptionEntry, SubscriptionState};
-use super::{Eligible, Group, MemberState, Pick, Policy, Selection, Subscriber, rendezvous};
-
-type Member = Subscriber<HandleId, SubscriptionEntry>;
+use super::subscriptions::{GroupMember, SubscriptionEntry, SubscriptionState};
+use super::{Eligible, Group, MemberState, Pick, Policy, Selection, rendezvous};
 
 /// With `mqtt.shared-subscriptions.app-leave-when-non-writable`, an APPLICATION member with more
 /// unsent messages than this is skipped when a recipient is picked.
@@ -127,8 +125,9 @@ impl Dispatcher {
             return to_backlog();
         }
         let denied = Cell::new(false);
-        let state = |member: &Member| self.member_state(member, decision.position, &view, &denied);
-        let load = |member: &Member| self.member_load(member.key, matches);
+        let state =
+            |member: &GroupMember| self.member_state(member, decision.position, &view, &denied);
+        let load = |member: &GroupMember| self.member_load(member.key, matches);
         let publisher = batch.publisher().client_id.as_str();
         match self.pick_member(group, publisher, view.topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
@@ -161,15 +160,15 @@ impl Dispatcher {
         publisher: &str,
         topic: &str,
         eligible: Eligible,
-        load: &dyn Fn(&Member) -> Option<u64>,
-        state: impl Fn(&Member) -> MemberState,
+        load: &dyn Fn(&GroupMember) -> Option<u64>,
+        state: impl Fn(&GroupMember) -> MemberState,
     ) -> Pick<'a, HandleId, SubscriptionEntry> {
-        let score = |member: &Member, key: &str| {
+        let score = |member: &GroupMember, key: &str| {
             let handle = self.session_handles.by_id(member.key);
             handle.map_or(0, |handle| rendezvous(handle.client_id().as_str(), key))
         };
-        let by_publisher = |member: &Member| score(member, publisher);
-        let by_topic = |member: &Member| score(member, topic);
+        let by_publisher = |member: &GroupMember| score(member, publisher);
+        let by_topic = |member: &GroupMember| score(member, topic);
         let selection = match self.subscriptions.shared().policy(group.filter()) {
             Policy::RoundRobin => Selection::RoundRobin,
             Policy::Sticky => Selection::Sticky,
@@ -282,7 +281,7 @@ impl Dispatcher {
     /// permissions of offline members are unknown; they are checked when the member is online.
     fn member_state(
         &self,
-        member: &Member,
+        member: &GroupMember,
         position: Position,
         message: &MessageView<'_>,
         denied: &Cell<bool>,
@@ -323,7 +322,7 @@ impl Dispatcher {
 /// Whether some members of the group joined before this message, and others after it.
 /// If the earlier members have since left, the later ones must receive the message.
 fn gained_members_since(group: &Group<HandleId, SubscriptionEntry>, position: Position) -> bool {
-    let joined_before = |member: &Member| member.entry.since < position.offset;
+    let joined_before = |member: &GroupMember| member.entry.since < position.offset;
     let had_members =
         group.ended_members_since < position.offset || group.members().any(joined_before);
     had_members && !group.members().all(joined_before)

@@ -57,13 +57,13 @@ impl Progress {
 #[derive(Debug, Default)]
 struct WaitableOffset {
     offset: AtomicU64,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<OffsetWaiters>,
 }
 
 /// The waiting tasks. A cancelled wait is removed when its offset is reached, or by a periodic
 /// cleanup.
 #[derive(Debug, Default)]
-struct Waiting {
+struct OffsetWaiters {
     /// Keyed by the awaited offset, plus a number that makes the key unique.
     at: BTreeMap<(u64, u64), oneshot::Sender<()>>,
     number: u64,

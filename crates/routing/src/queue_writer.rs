@@ -96,7 +96,7 @@ struct PendingBatch {
 
 /// Writes to different queues of one shard, which are sent together.
 #[derive(Default)]
-struct Request {
+struct ShardWrites {
     writes: Vec<QueueWrite>,
     /// For each write, the numbers of the batches that it contains.
     batches: Vec<Vec<u64>>,
@@ -194,7 +194,7 @@ impl QueueWriter {
             // the messages in Kafka twice.
             let stored = self.retry(|| dispatcher.append(&request.writes)).await;
             self.retry(|| dispatcher.remove_moved(&request.writes)).await;
-            let Request { writes, batches, .. } = request;
+            let ShardWrites { writes, batches, .. } = request;
             let queues = writes.iter().map(|write| write.append.queue.clone());
             let written: Vec<_> = queues.zip(batches).collect();
             let returned = dispatcher.offer_stored(writes, stored).await;
@@ -268,8 +268,8 @@ impl WriterState {
 
     /// Returns the next request to a shard, or `None` if nothing is pending. In that case, the
     /// shard's task must end.
-    fn next_request(&mut self, shard: usize) -> Option<Request> {
-        let mut request = Request::default();
+    fn next_request(&mut self, shard: usize) -> Option<ShardWrites> {
+        let mut request = ShardWrites::default();
         let queues = self.shards.get_mut(&shard)?;
         while request.writes.len() < MAX_QUEUES_PER_REQUEST
             && request.copies < MAX_COPIES_PER_REQUEST

@@ -174,16 +174,16 @@ impl<V> Retained<V> {
             let (key, stored) = next?;
             budget = budget.saturating_sub(1 + key.len().min(filter.len()) / 64);
             match scan.step(key) {
-                Step::Match if left == 0 => return Some(RetainedCursor(String::from(&**key))),
-                Step::Match => {
+                KeyMatch::Match if left == 0 => return Some(RetainedCursor(String::from(&**key))),
+                KeyMatch::Match => {
                     target.clear();
                     if stored.is_valid(now_ms) {
                         left -= 1;
                         visit(&topic_of(key), &stored.value);
                     }
                 }
-                Step::Seek(to) => target = to,
-                Step::End => return None,
+                KeyMatch::Seek(to) => target = to,
+                KeyMatch::End => return None,
             }
         }
         // The budget is used up.
@@ -225,7 +225,7 @@ impl<V> Value<V> {
 
 /// The result of comparing a key with a filter.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum KeyMatch {
     Match,
     /// No match. The search continues at the given key, because no key before it can match.
     Seek(String),
@@ -257,11 +257,11 @@ impl Scan {
         start
     }
 
-    fn step(&self, key: &str) -> Step {
+    fn step(&self, key: &str) -> KeyMatch {
         // A wildcard in the first level does not match topics that begin with `$` (MQTT-4.7.2-1).
         // `%` is the next character after `$`.
         if self.first_wildcard == Some(0) && key.starts_with('$') {
-            return Step::Seek(String::from("%"));
+            return KeyMatch::Seek(String::from("%"));
         }
         // The end of the last level that was compared with `+`. When the following levels have no
         // more matches, the search continues after this level.
@@ -271,13 +271,13 @@ impl Scan {
         while let Some(rest) = filter {
             let (level, below) = split_level(rest);
             if level == "#" {
-                return Step::Match;
+                return KeyMatch::Match;
             }
             if at > key.len() {
                 // The key has too few levels. Matching keys can only be below it.
                 let mut to = format!("{key}\0");
                 push_literals(&mut to, rest);
-                return Step::Seek(to);
+                return KeyMatch::Seek(to);
             }
             let (found, _) = split_level(&key[at..]);
             let end = at + found.len();
@@ -286,23 +286,23 @@ impl Scan {
             } else if found < level {
                 let mut to = String::from(&key[..at]);
                 push_literals(&mut to, rest);
-                return Step::Seek(to);
+                return KeyMatch::Seek(to);
             } else if found > level {
                 return after_last_plus(key, last_plus);
             }
             at = end + 1;
             filter = below;
         }
-        if at > key.len() { Step::Match } else { after_last_plus(key, last_plus) }
+        if at > key.len() { KeyMatch::Match } else { after_last_plus(key, last_plus) }
     }
 }
 
 /// Continues after all keys with the same levels up to the last `+`.
-fn after_last_plus(key: &str, last_plus: Option<usize>) -> Step {
-    last_plus.map_or(Step::End, |end| {
+fn after_last_plus(key: &str, last_plus: Option<usize>) -> KeyMatch {
+    last_plus.map_or(KeyMatch::End, |end| {
         let mut to = String::from(&key[..end]);
         to.push(AFTER_LEVEL);
-        Step::Seek(to)
+        KeyMatch::Seek(to)
     })
 }
 

@@ -26,7 +26,7 @@ const EXPIRE_PAGE: usize = 1024;
 #[derive(Debug)]
 pub struct RetainedTable {
     inner: RwLock<Retained<Encoded>>,
-    pending: Mutex<PendingMessages>,
+    pending: Mutex<AdmittedMessages>,
     publishers: Mutex<Publishers>,
     /// Keeps certain records from coming between a retained PUBLISH and its row in the log. See
     /// [`Self::with_shared_order_lock`] and [`Self::with_exclusive_order_lock`].
@@ -44,15 +44,15 @@ fn decode(value: &Encoded) -> Result<MessageRef, StorageError> {
 
 /// The number and size of each publisher's retained messages, keyed by a hash of its client id.
 #[derive(Debug, Default)]
-struct Publishers(HashMap<u64, Usage, ahash::RandomState>);
+struct Publishers(HashMap<u64, RetainedUsage, ahash::RandomState>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Usage {
+struct RetainedUsage {
     count: u64,
     bytes: u64,
 }
 
-impl Usage {
+impl RetainedUsage {
     fn of(message: &MessageRef) -> Self {
         let view = message.view();
         let bytes = view.topic.len() + view.properties.len() + view.payload.len();
@@ -73,26 +73,26 @@ impl Publishers {
         self.0.hasher().hash_one(client_id)
     }
 
-    fn usage(&self, client_id: &ClientId) -> Usage {
+    fn usage(&self, client_id: &ClientId) -> RetainedUsage {
         self.0.get(&self.hash(client_id)).copied().unwrap_or_default()
     }
 
     fn add(&mut self, message: &MessageRef) {
         let publisher = self.hash(&message.batch().publisher().client_id);
-        self.replace(publisher, Usage::default(), Usage::of(message));
+        self.replace(publisher, RetainedUsage::default(), RetainedUsage::of(message));
     }
 
     fn remove(&mut self, value: &Encoded) {
         let Ok(message) = decode(value) else { return };
         let publisher = self.hash(&message.batch().publisher().client_id);
-        self.replace(publisher, Usage::of(&message), Usage::default());
+        self.replace(publisher, RetainedUsage::of(&message), RetainedUsage::default());
     }
 
     /// Subtracts `old` from a publisher's usage, and adds `new`.
-    fn replace(&mut self, publisher: u64, old: Usage, new: Usage) {
+    fn replace(&mut self, publisher: u64, old: RetainedUsage, new: RetainedUsage) {
         let usage = self.0.entry(publisher).or_default();
         *usage = usage.plus(new).minus(old);
-        if *usage == Usage::default() {
+        if *usage == RetainedUsage::default() {
             self.0.remove(&publisher);
         }
     }
@@ -101,10 +101,10 @@ impl Publishers {
 /// Messages that were admitted, but are not in the table yet. They already count towards the
 /// limits. Bounded by the messages that publishers may have in flight.
 #[derive(Debug, Default)]
-struct PendingMessages {
+struct AdmittedMessages {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
     /// How much the table will grow when these messages are stored, in total and by publisher.
-    growth: Usage,
+    growth: RetainedUsage,
     publishers: Publishers,
 }
 
@@ -114,13 +114,13 @@ struct PendingTopic {
     /// The size of the largest pending message. Sizes are not added up, because each message
     /// replaces the previous one.
     max_bytes: u64,
-    growth: Usage,
+    growth: RetainedUsage,
     /// The hashed client ID of the first pending message's publisher. `growth` counts towards that
     /// publisher's limits.
     publisher: u64,
 }
 
-impl PendingMessages {
+impl AdmittedMessages {
     /// `stored` is the size of the topic's message in the table.
     fn add(&mut self, publisher: &ClientId, topic: &str, bytes: u64, stored: Option<u64>) {
         if !self.topics.contains_key(topic) {
@@ -141,14 +141,14 @@ impl PendingMessages {
             return self.table_changed(topic, stored);
         }
         self.growth = self.growth.minus(pending.growth);
-        self.publishers.replace(pending.publisher, pending.growth, Usage::default());
+        self.publishers.replace(pending.publisher, pending.growth, RetainedUsage::default());
         self.topics.remove(topic);
     }
 
     /// Recalculates a topic's `growth`. `stored` is the size of its message in the table.
     fn table_changed(&mut self, topic: &str, stored: Option<u64>) {
         let Some(pending) = self.topics.get_mut(topic) else { return };
-        let growth = Usage {
+        let growth = RetainedUsage {
             count: stored.is_none().into(),
             bytes: pending.max_bytes.saturating_sub(stored.unwrap_or(0)),
         };

@@ -19,7 +19,7 @@ enum SlabEntry<T> {
 }
 
 #[derive(Debug)]
-struct Chunk<T> {
+struct SlabChunk<T> {
     /// Not allocated while the chunk is empty.
     entries: Vec<SlabEntry<T>>,
     /// The position of the first free entry, or `NIL`.
@@ -30,7 +30,7 @@ struct Chunk<T> {
 /// An id is reused after [`Self::remove`].
 #[derive(Debug)]
 pub(super) struct Slab<T> {
-    chunks: Vec<Chunk<T>>,
+    chunks: Vec<SlabChunk<T>>,
     /// Chunks that are not full.
     non_full_chunks: BTreeSet<usize>,
     len: usize,
@@ -49,7 +49,7 @@ impl<T> Slab<T> {
         let number = match self.non_full_chunks.first() {
             Some(&number) => number,
             None => {
-                self.chunks.push(Chunk { entries: Vec::new(), first_free: NIL, used: 0 });
+                self.chunks.push(SlabChunk { entries: Vec::new(), first_free: NIL, used: 0 });
                 self.non_full_chunks.insert(self.chunks.len() - 1);
                 self.chunks.len() - 1
             }

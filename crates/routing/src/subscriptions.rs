@@ -53,7 +53,7 @@ pub(super) struct SubscriptionState {
     /// The subscriptions as the dispatcher sees them.
     pub(super) index: SubscriptionIndex<HandleId, SubscriptionEntry>,
     /// The filters of each session, as the session sees them.
-    filters: HashMap<HandleId, Filters, ahash::RandomState>,
+    filters: HashMap<HandleId, SubscribedFilters, ahash::RandomState>,
     /// Estimated memory of all subscriptions.
     bytes: u64,
     /// Changes that the dispatcher has not reached yet, in log order. Bounded by the lag of the
@@ -65,9 +65,12 @@ pub(super) struct SubscriptionState {
     last_generation: u64,
 }
 
+/// A member of a shared group.
+pub(super) type GroupMember = super::Subscriber<HandleId, SubscriptionEntry>;
+
 /// The filters of one session.
 #[derive(Debug)]
-struct Filters {
+struct SubscribedFilters {
     /// Used as a set of filters. It needs no allocation for a single one.
     all: Subscribers<TopicFilter, ()>,
     /// The number of filters that are shared subscriptions.
@@ -307,13 +310,13 @@ impl Subscriptions {
     }
 }
 
-impl Default for Filters {
+impl Default for SubscribedFilters {
     fn default() -> Self {
         Self { all: Subscribers::None, shared: 0, plus: 0, bytes: 0 }
     }
 }
 
-impl Filters {
+impl SubscribedFilters {
     /// Returns the number of bytes added.
     fn add(&mut self, filter: TopicFilter) -> u64 {
         let shared = filter.is_shared();

@@ -28,7 +28,7 @@ struct Exact<K, E> {
 
 /// Every node except the root is the end of a filter, or has at least two children.
 #[derive(Debug)]
-struct Node<K, E> {
+struct TrieNode<K, E> {
     /// The levels between the parent and this node: one or more, including wildcards.
     label: Label,
     parent: u32,
@@ -51,7 +51,7 @@ struct Node<K, E> {
 pub struct Trie<K, E> {
     exact: Slab<Exact<K, E>>,
     exact_by_text: IdTable,
-    nodes: Slab<Node<K, E>>,
+    nodes: Slab<TrieNode<K, E>>,
     edges: IdTable,
     /// Randomly keyed, so that clients cannot choose topics that collide.
     hasher: RandomState,
@@ -63,7 +63,7 @@ const ROOT: u32 = 0;
 impl<K: Clone + Eq + Hash, E> Trie<K, E> {
     pub fn new() -> Self {
         let mut nodes = Slab::new();
-        let root = nodes.insert(Node::new(b"", NIL));
+        let root = nodes.insert(TrieNode::new(b"", NIL));
         debug_assert_eq!(root, ROOT);
         Self {
             exact: Slab::new(),
@@ -259,7 +259,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         while at <= filter.len() {
             let rest = &filter[at..];
             let Some(child) = self.child(id, level_at(rest, 0)) else {
-                let leaf = self.nodes.insert(Node::new(rest, id));
+                let leaf = self.nodes.insert(TrieNode::new(rest, id));
                 self.link(leaf);
                 return leaf;
             };
@@ -277,7 +277,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         let parent = node.parent;
         let rest = Label::new(&node.label[common + 1..]);
         let label = std::mem::replace(&mut node.label, rest);
-        let upper = self.nodes.insert(Node::new(&label[..common], parent));
+        let upper = self.nodes.insert(TrieNode::new(&label[..common], parent));
         self.relink(parent, lower, upper);
         self.nodes[lower].parent = upper;
         self.link(lower);
@@ -372,7 +372,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
     }
 }
 
-impl<K, E> Node<K, E> {
+impl<K, E> TrieNode<K, E> {
     fn new(label: &[u8], parent: u32) -> Self {
         Self {
             label: Label::new(label),

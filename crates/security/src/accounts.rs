@@ -58,7 +58,7 @@ pub struct Tokens {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Claims {
+struct AccountClaims {
     sub: String,
     iss: String,
     iat: u64,
@@ -166,7 +166,7 @@ impl Accounts {
         let now = clock::wall_ms() / 1000;
         let make = |refresh: bool| {
             let ttl = if refresh { config.refresh_ttl } else { config.token_ttl };
-            let claims = Claims {
+            let claims = AccountClaims {
                 sub: account.username.clone(),
                 iss: ISSUER.to_owned(),
                 iat: now,
@@ -194,7 +194,7 @@ impl Accounts {
         validation.leeway = 0;
         validation.set_issuer(&[ISSUER]);
         validation.set_required_spec_claims(&["exp", "iss", "sub"]);
-        let claims = jsonwebtoken::decode::<Claims>(token, &key, &validation).ok()?.claims;
+        let claims = jsonwebtoken::decode::<AccountClaims>(token, &key, &validation).ok()?.claims;
         let account = self.get(&claims.sub)?;
         (claims.refresh == refresh && claims.revision == account.revision).then_some(account)
     }

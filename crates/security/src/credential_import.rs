@@ -65,7 +65,7 @@ pub struct ImportReport {
     pub errors: Vec<(usize, String)>,
 }
 
-struct Change {
+struct CredentialChange {
     old: Option<Arc<Credential>>,
     new: Credential,
     key: CredentialKey,
@@ -88,7 +88,7 @@ impl Security {
     ) -> Result<ImportReport, ManageError> {
         let _guard = self.writes.lock().await;
         let mut report = ImportReport::default();
-        let mut changes: Vec<Change> = Vec::new();
+        let mut changes: Vec<CredentialChange> = Vec::new();
         let mut positions = HashMap::new();
         let mut keys = HashSet::new();
         for (index, imported) in credentials.into_iter().enumerate() {
@@ -118,7 +118,7 @@ impl Security {
             self.hash_passwords(source, &mut changes).await?;
         }
         let mut rows = Vec::new();
-        for Change { old, new, .. } in changes {
+        for CredentialChange { old, new, .. } in changes {
             match old {
                 None => report.created += 1,
                 Some(old) if *old == new && !check_only => {
@@ -136,7 +136,10 @@ impl Security {
         Ok(report)
     }
 
-    async fn check_imported(&self, imported: ImportedCredential) -> Result<Change, ManageError> {
+    async fn check_imported(
+        &self,
+        imported: ImportedCredential,
+    ) -> Result<CredentialChange, ManageError> {
         let ImportedCredential { username, client_id, .. } = imported;
         let name = imported.name.unwrap_or_else(|| default_name(&username, &client_id));
         let old = self.credentials.find_by_name(name.trim());
@@ -178,13 +181,13 @@ impl Security {
         let client_type = imported.client_type.or(old_type).unwrap_or_default();
         let value = CredentialValue::Basic(basic);
         let new = self.checked_credential(old.as_deref(), &name, client_type, value).await?;
-        Ok(Change { old, key: new.key(), new, password })
+        Ok(CredentialChange { old, key: new.key(), new, password })
     }
 
     async fn hash_passwords(
         &self,
         source: Option<IpAddr>,
-        changes: &mut [Change],
+        changes: &mut [CredentialChange],
     ) -> Result<(), ManageError> {
         let mut passwords = Vec::new();
         let mut hashes = Vec::new();

@@ -33,10 +33,10 @@ pub struct Busy;
 
 type Job = Box<dyn FnOnce() + Send>;
 /// The client's IP address. All clients without one count as a single source.
-type Source = Option<IpAddr>;
+type JobSource = Option<IpAddr>;
 
 pub(super) struct Pool {
-    queue: Arc<(Mutex<Queue>, Condvar)>,
+    queue: Arc<(Mutex<JobQueue>, Condvar)>,
     threads: usize,
     started: Once,
     argon2: Argon2<'static>,
@@ -50,18 +50,18 @@ pub(super) struct Pool {
 }
 
 #[derive(Default)]
-struct Queue {
+struct JobQueue {
     /// The sources that have jobs, in round-robin order.
-    turns: VecDeque<Source>,
-    jobs: HashMap<Source, VecDeque<Job>, ahash::RandomState>,
+    turns: VecDeque<JobSource>,
+    jobs: HashMap<JobSource, VecDeque<Job>, ahash::RandomState>,
     len: usize,
     closed: bool,
 }
 
-impl Queue {
+impl JobQueue {
     /// Adds a job. If the queue is full, the newest job of the source with the most jobs is
     /// dropped, which notifies its caller.
-    fn push(&mut self, source: Source, job: Job) {
+    fn push(&mut self, source: JobSource, job: Job) {
         let source = source.map(limits::source_of);
         if self.len >= limits::HASHING_QUEUE {
             let own = self.jobs.get(&source).map_or(0, VecDeque::len);
@@ -119,7 +119,7 @@ impl Pool {
     /// Queues `work` and waits for its result. Cancel safe: yes, abandoned work is not started.
     pub(super) async fn run<T: Send + 'static>(
         &self,
-        source: Source,
+        source: JobSource,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Busy> {
         wait_for_result(self.submit(source, work)).await
@@ -128,7 +128,7 @@ impl Pool {
     /// Adds `work` to the queue. It is not started if the receiver has been dropped.
     fn submit<T: Send + 'static>(
         &self,
-        source: Source,
+        source: JobSource,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> oneshot::Receiver<T> {
         self.start();
@@ -158,7 +158,7 @@ impl Pool {
         });
     }
 
-    pub(super) async fn hash(&self, source: Source, password: &[u8]) -> Result<String, Busy> {
+    pub(super) async fn hash(&self, source: JobSource, password: &[u8]) -> Result<String, Busy> {
         let argon2 = self.argon2.clone();
         let password = password.to_vec();
         let hashed = self.run(source, move || hash_blocking(&argon2, &password)).await?;
@@ -170,7 +170,7 @@ impl Pool {
     /// from the same source do not wait for the whole list.
     pub(super) async fn hash_all(
         &self,
-        source: Source,
+        source: JobSource,
         passwords: Vec<(String, Option<String>)>,
     ) -> Result<Vec<String>, Busy> {
         let mut hashes = Vec::with_capacity(passwords.len());
@@ -197,7 +197,7 @@ impl Pool {
     /// Checks `password` against `hash`. A correct password is cached for a minute.
     pub(super) async fn verify(
         &self,
-        source: Source,
+        source: JobSource,
         hash: &str,
         password: &[u8],
     ) -> Result<bool, Busy> {
@@ -231,7 +231,7 @@ impl Pool {
     /// which users exist. The caller must refuse the user.
     pub(super) async fn verify_unknown_user(
         &self,
-        source: Source,
+        source: JobSource,
         password: &[u8],
     ) -> Result<(), Busy> {
         let known = self.dummy_hash.lock().clone();
@@ -289,7 +289,7 @@ async fn wait_for_result<T>(receiver: oneshot::Receiver<T>) -> Result<T, Busy> {
     }
 }
 
-fn run_jobs(queue: &(Mutex<Queue>, Condvar)) {
+fn run_jobs(queue: &(Mutex<JobQueue>, Condvar)) {
     let (queue, job_added) = queue;
     // Connected clients take precedence over clients that are connecting: if the machine is busy
     // with password checks, network threads still run first. On Linux, this sets the priority of
@@ -421,7 +421,7 @@ mod tests {
     #[test]
     fn addresses_take_turns_and_the_busiest_one_loses_jobs() {
         let (sender, receiver) = std::sync::mpsc::sync_channel(limits::HASHING_QUEUE * 2);
-        let mut queue = Queue::default();
+        let mut queue = JobQueue::default();
         let address = |last| Some(IpAddr::from([10, 0, 0, last]));
         let job = |name: u8| -> Job {
             let sender = sender.clone();
@@ -444,7 +444,7 @@ mod tests {
 
     #[test]
     fn addresses_in_one_ipv6_network_count_as_one_source() {
-        let mut queue = Queue::default();
+        let mut queue = JobQueue::default();
         for address in ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"] {
             queue.push(Some(address.parse().expect("an address")), Box::new(|| {}));
         }

@@ -16,7 +16,7 @@ use sluice_limits as limits;
 use sluice_mqtt::{TopicFilter, is_client_event};
 
 use super::credential::unsupported_expression;
-use super::template::Template;
+use super::template::PlaceholderTemplate;
 
 /// The rules of a credential, as they are stored and as the REST API shows them. `publish` and
 /// `subscribe` use the format of TBMQ, another MQTT broker: a list of regular expressions, one of
@@ -139,14 +139,14 @@ impl AuthRules {
 
 /// Fills in the same value for all placeholders, to check the syntax.
 fn fill_with_dummy(text: &str) -> Result<String, String> {
-    Template::parse(text, &PLACEHOLDERS)?.fill(|_| Ok("x".to_owned()))
+    PlaceholderTemplate::parse(text, &PLACEHOLDERS)?.fill(|_| Ok("x".to_owned()))
 }
 
 impl PlaceholderValues<'_> {
     /// Replaces the placeholders in `text` with this client's values. Fails if a value is missing,
     /// or contains `/`, `+`, `#` or NUL (ACL-5).
     fn fill(&self, text: &str, escape: impl Fn(&str) -> String) -> Result<String, String> {
-        Template::parse(text, &PLACEHOLDERS)?.fill(|name| Ok(escape(self.get(name)?)))
+        PlaceholderTemplate::parse(text, &PLACEHOLDERS)?.fill(|name| Ok(escape(self.get(name)?)))
     }
 
     fn get(&self, placeholder: &str) -> Result<&str, String> {

@@ -29,7 +29,7 @@ pub(super) fn use_ring() {
 fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>> {
     let hash = hmac_algorithm(*algorithm).filter(|_| key.family().algorithms().contains(algorithm));
     let hash = hash.ok_or(ErrorKind::InvalidKeyFormat)?;
-    Ok(Box::new(Secret { algorithm: *algorithm, key: hmac::Key::new(hash, key.as_bytes()) }))
+    Ok(Box::new(HmacKey { algorithm: *algorithm, key: hmac::Key::new(hash, key.as_bytes()) }))
 }
 
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>> {
@@ -40,9 +40,9 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
     Ok(match hmac_algorithm(*algorithm) {
         Some(hash) => {
             let key = hmac::Key::new(hash, key.try_get_as_bytes()?);
-            Box::new(Secret { algorithm: *algorithm, key })
+            Box::new(HmacKey { algorithm: *algorithm, key })
         }
-        None => Box::new(PublicKey { algorithm: *algorithm, key: key.clone() }),
+        None => Box::new(SignatureVerifier { algorithm: *algorithm, key: key.clone() }),
     })
 }
 
@@ -57,41 +57,41 @@ fn hmac_algorithm(algorithm: Algorithm) -> Option<hmac::Algorithm> {
     }
 }
 
-struct Secret {
+struct HmacKey {
     algorithm: Algorithm,
     key: hmac::Key,
 }
 
-impl Signer<Vec<u8>> for Secret {
+impl Signer<Vec<u8>> for HmacKey {
     fn try_sign(&self, message: &[u8]) -> std::result::Result<Vec<u8>, Error> {
         Ok(hmac::sign(&self.key, message).as_ref().to_vec())
     }
 }
 
-impl JwtSigner for Secret {
+impl JwtSigner for HmacKey {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 }
 
-impl Verifier<Vec<u8>> for Secret {
+impl Verifier<Vec<u8>> for HmacKey {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> std::result::Result<(), Error> {
         hmac::verify(&self.key, message, signature).map_err(|_| Error::new())
     }
 }
 
-impl JwtVerifier for Secret {
+impl JwtVerifier for HmacKey {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 }
 
-struct PublicKey {
+struct SignatureVerifier {
     algorithm: Algorithm,
     key: DecodingKey,
 }
 
-impl Verifier<Vec<u8>> for PublicKey {
+impl Verifier<Vec<u8>> for SignatureVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> std::result::Result<(), Error> {
         let rsa = |parameters: &'static RsaParameters| match self.key.kind() {
             DecodingKeyKind::RsaModulusExponent { n, e } => {
@@ -123,7 +123,7 @@ impl Verifier<Vec<u8>> for PublicKey {
     }
 }
 
-impl JwtVerifier for PublicKey {
+impl JwtVerifier for SignatureVerifier {
     fn algorithm(&self) -> Algorithm {
         self.algorithm
     }

@@ -2,15 +2,15 @@
 
 /// A string, split at its placeholders.
 #[derive(Debug)]
-pub(super) struct Template(Vec<Part>);
+pub(super) struct PlaceholderTemplate(Vec<TemplateSegment>);
 
 #[derive(Debug)]
-enum Part {
+enum TemplateSegment {
     Text(String),
     Placeholder(&'static str),
 }
 
-impl Template {
+impl PlaceholderTemplate {
     /// Fails if a placeholder is not one of `names`. (`$` without a brace is plain text.)
     pub(super) fn parse(text: &str, names: &[&'static str]) -> Result<Self, String> {
         let mut parts = Vec::new();
@@ -20,10 +20,13 @@ impl Template {
                 after.split_once('}').ok_or("a placeholder has no closing brace")?;
             let known = names.iter().find(|known| **known == name);
             let name = known.ok_or_else(|| format!("unknown placeholder ${{{name}}}"))?;
-            parts.extend([Part::Text(before.to_owned()), Part::Placeholder(name)]);
+            parts.extend([
+                TemplateSegment::Text(before.to_owned()),
+                TemplateSegment::Placeholder(name),
+            ]);
             rest = after;
         }
-        parts.push(Part::Text(rest.to_owned()));
+        parts.push(TemplateSegment::Text(rest.to_owned()));
         Ok(Self(parts))
     }
 
@@ -36,9 +39,9 @@ impl Template {
         &self,
         value: impl Fn(&str) -> Result<String, String>,
     ) -> Result<String, String> {
-        let part = |part: &Part| match part {
-            Part::Text(text) => Ok(text.clone()),
-            Part::Placeholder(name) => value(name),
+        let part = |part: &TemplateSegment| match part {
+            TemplateSegment::Text(text) => Ok(text.clone()),
+            TemplateSegment::Placeholder(name) => value(name),
         };
         self.0.iter().map(part).collect()
     }

@@ -14,7 +14,7 @@ mod redis_settings;
 pub use config::{KafkaConfig, TopicConfig, Topics};
 #[cfg(feature = "engine")]
 pub use kafka::{ApplicationLogs, Kafka, KafkaSettings};
-pub use redis_settings::{RedisAddress, RedisKind, RedisSettings, RedisTls, Secret};
+pub use redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
 #[cfg(feature = "engine")]
 pub use self::redis::{DeliveryStateStore, Redis};

@@ -15,7 +15,7 @@ pub enum RedisKind {
     Sentinel {
         master: String,
         sentinels: Vec<RedisAddress>,
-        password: Option<Secret>,
+        password: Option<RedisPassword>,
     },
     Cluster {
         /// Seed nodes, from which the others are discovered.
@@ -43,9 +43,9 @@ impl fmt::Display for RedisAddress {
 
 /// A password, which `Debug` does not print.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(Arc<str>);
+pub struct RedisPassword(Arc<str>);
 
-impl Secret {
+impl RedisPassword {
     pub fn new(text: &str) -> Self {
         Self(Arc::from(text))
     }
@@ -56,7 +56,7 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for RedisPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret(…)")
     }
@@ -77,7 +77,7 @@ pub struct RedisSettings {
     pub db: u16,
     /// The ACL user. `None`: the default user.
     pub username: Option<String>,
-    pub password: Option<Secret>,
+    pub password: Option<RedisPassword>,
     pub tls: Option<RedisTls>,
     pub client_name: Option<String>,
     pub connect_timeout: Duration,

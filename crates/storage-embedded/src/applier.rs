@@ -8,7 +8,7 @@ use bytes::Bytes;
 use sluice_storage::{Batch, LogItem, Row, StorageError, Table};
 
 use super::checkpoint::{CheckpointTrigger, EARLY_CHECKPOINT_BYTES};
-use super::consumer_buffer::{ConsumerBuffer, Item, PendingItem, item_bytes};
+use super::consumer_buffer::{BufferedItem, ConsumerBuffer, PendingItem, item_bytes};
 use super::format::{read_addressed_frame, read_rows, read_unsynced_flag};
 use super::queues::Queues;
 use super::tables::{ROUTING_TABLES, Tables};
@@ -65,7 +65,7 @@ impl FrameApplier {
             FrameKind::Publishes | FrameKind::Addressed => {
                 let body = frame.body.clone();
                 let item = log_item(frame.kind, &frame.metadata, body, frame.decoded.as_ref())?;
-                self.push_item(offset, Item::Log(item));
+                self.push_item(offset, BufferedItem::Log(item));
             }
             FrameKind::Rows => {
                 let rows = match &frame.decoded {
@@ -97,11 +97,11 @@ impl FrameApplier {
             }
         }
         if retained {
-            self.push_item(offset, Item::Retained(only_retained(rows)));
+            self.push_item(offset, BufferedItem::Retained(only_retained(rows)));
         }
     }
 
-    fn push_item(&mut self, offset: u64, item: Item) {
+    fn push_item(&mut self, offset: u64, item: BufferedItem) {
         let bytes = item_bytes(&item);
         self.new_items.push(PendingItem { offset, item, bytes });
     }

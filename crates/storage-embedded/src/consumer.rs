@@ -10,7 +10,7 @@ use sluice_storage::{
 use tokio::time::Instant;
 
 use super::applier::log_item;
-use super::consumer_buffer::{BufferRead, ConsumerBuffer, Item, item_bytes};
+use super::consumer_buffer::{BufferRead, BufferedItem, ConsumerBuffer, item_bytes};
 use super::driver::Driver;
 use super::format::{read_rows, read_unsynced_flag};
 use super::settings::EmbeddedSettings;
@@ -91,7 +91,7 @@ impl ReadBack {
             FrameKind::Publishes | FrameKind::Addressed => {
                 let item = log_item(kind, metadata, body, None)?;
                 self.messages += item.batch().len();
-                self.bytes += item_bytes(&Item::Log(item.clone()));
+                self.bytes += item_bytes(&BufferedItem::Log(item.clone()));
                 self.items.push((Position { partition: 0, offset }, item));
             }
             FrameKind::Rows => {

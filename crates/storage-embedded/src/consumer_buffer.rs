@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use super::settings::EmbeddedSettings;
 
 #[derive(Clone, Debug)]
-pub(super) enum Item {
+pub(super) enum BufferedItem {
     Log(LogItem),
     /// Rows of retained messages. They are applied after the consumer has processed all earlier
     /// items.
@@ -22,7 +22,7 @@ pub(super) enum Item {
 #[derive(Debug)]
 pub(super) struct PendingItem {
     pub(super) offset: u64,
-    pub(super) item: Item,
+    pub(super) item: BufferedItem,
     pub(super) bytes: usize,
 }
 
@@ -131,8 +131,10 @@ impl ConsumerBuffer {
         let mut bytes = 0;
         let mut messages = 0;
         while bytes < self.settings.batch_bytes && messages < self.settings.batch_messages {
-            let retained =
-                matches!(state.ring.front(), Some(PendingItem { item: Item::Retained(_), .. }));
+            let retained = matches!(
+                state.ring.front(),
+                Some(PendingItem { item: BufferedItem::Retained(_), .. })
+            );
             if retained && !items.is_empty() {
                 break;
             }
@@ -141,11 +143,11 @@ impl ConsumerBuffer {
             };
             state.bytes -= cost;
             match item {
-                Item::Retained(rows) => {
+                BufferedItem::Retained(rows) => {
                     state.advance();
                     return BufferRead::Retained(offset, rows);
                 }
-                Item::Log(item) => {
+                BufferedItem::Log(item) => {
                     bytes += cost;
                     messages += item.batch().len();
                     items.push((Position { partition: 0, offset }, item));
@@ -253,10 +255,10 @@ fn arrival_ms(item: &LogItem) -> u64 {
 }
 
 /// Approximate memory use.
-pub(super) fn item_bytes(item: &Item) -> usize {
+pub(super) fn item_bytes(item: &BufferedItem) -> usize {
     match item {
-        Item::Log(item) => 128 + item.batch().body().len() + 20 * item.batch().len(),
-        Item::Retained(rows) => {
+        BufferedItem::Log(item) => 128 + item.batch().body().len() + 20 * item.batch().len(),
+        BufferedItem::Retained(rows) => {
             let size = |row: &Row| 64 + row.key.len() + row.value.as_ref().map_or(0, |v| v.len());
             rows.iter().map(size).sum()
         }

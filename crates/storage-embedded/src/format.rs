@@ -251,9 +251,11 @@ fn put_source(out: &mut Vec<u8>, from: &SourceQueue) {
     }
 }
 
-pub(super) type AddressedMetadata = (QueueKey, u64, Arc<[AddressedCopy]>);
+pub(super) type AddressedFrameMetadata = (QueueKey, u64, Arc<[AddressedCopy]>);
 
-pub(super) fn read_addressed_frame(metadata: &[u8]) -> Result<AddressedMetadata, StorageError> {
+pub(super) fn read_addressed_frame(
+    metadata: &[u8],
+) -> Result<AddressedFrameMetadata, StorageError> {
     let mut reader = open_record("addressed frame", metadata)?;
     let (key, incarnation) = read_queue(&mut reader)?;
     let mut copies = Vec::new();

@@ -40,7 +40,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 const ACK_PAUSE: Duration = Duration::from_millis(50);
 
 /// The state after recovery, before any loop runs.
-struct Recovered {
+struct RecoveredEngine {
     wal: Wal,
     tables: Arc<Tables>,
     queues: Arc<Queues>,
@@ -85,7 +85,7 @@ pub(super) fn build(
     startup: &StartupProgress,
 ) -> Result<(Embedded, Stores), StorageError> {
     let recovered = recover(disk, &*database, &config, startup)?;
-    let Recovered { wal, tables, queues, checkpoint, decided } = recovered;
+    let RecoveredEngine { wal, tables, queues, checkpoint, decided } = recovered;
     let end = wal.end();
     // If the dispatcher has never committed, it starts at the first segment.
     let committed = checkpoint.committed.max(wal.first());
@@ -212,7 +212,7 @@ fn recover(
     database: &dyn Database,
     config: &EmbeddedSettings,
     startup: &StartupProgress,
-) -> Result<Recovered, StorageError> {
+) -> Result<RecoveredEngine, StorageError> {
     startup.step("loading queues");
     let found = database.get(Space::Meta, CHECKPOINT_KEY)?;
     let stored_checkpoint = found.as_deref().map(Checkpoint::decode).transpose()?;
@@ -263,7 +263,7 @@ fn recover(
     changes.put(Space::Meta, CHECKPOINT_KEY.to_vec(), checkpoint.encode());
     database.commit(changes)?;
     database.sync()?;
-    Ok(Recovered { wal, tables, queues, checkpoint, decided })
+    Ok(RecoveredEngine { wal, tables, queues, checkpoint, decided })
 }
 
 fn load_queues(database: &dyn Database, config: &EmbeddedSettings) -> Result<Queues, StorageError> {

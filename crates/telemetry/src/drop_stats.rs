@@ -34,7 +34,7 @@ const NAME_BYTES_MAX: usize = 512;
 const MERGE_INTERVAL: Duration = Duration::from_secs(1);
 
 static ENABLED: AtomicBool = AtomicBool::new(false);
-static STATS: LazyLock<DropStats> = LazyLock::new(DropStats::default);
+static STATS: LazyLock<DropCollector> = LazyLock::new(DropCollector::default);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Key {
@@ -96,7 +96,7 @@ impl DroppedRow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     read_at_ms: u64,
-    /// The value of [`Table::removals`] at that time. `None`: nothing has been read.
+    /// The value of [`DropTable::removals`] at that time. `None`: nothing has been read.
     removals: Option<u64>,
 }
 
@@ -141,16 +141,16 @@ type DropKind = (DropReason, Direction);
 type Map<V> = HashMap<Key, V, RandomState>;
 
 #[derive(Debug)]
-struct DropStats {
+struct DropCollector {
     hasher: RandomState,
     /// Hash, key and count of drops that are not in the table yet.
     shards: [Mutex<hashbrown::HashTable<(u64, Key, u64)>>; SHARDS],
     /// Drops that connections count themselves.
     counters: DropCounters,
-    table: Mutex<Table>,
+    table: Mutex<DropTable>,
 }
 
-impl Default for DropStats {
+impl Default for DropCollector {
     fn default() -> Self {
         Self {
             hasher: RandomState::new(),
@@ -162,7 +162,7 @@ impl Default for DropStats {
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct DropTable {
     rows: Map<RowTotals>,
     /// Drops without a row of their own: the value of the metric minus the counts in `rows` and
     /// `deleted`.
@@ -173,7 +173,7 @@ struct Table {
     removals: u64,
 }
 
-impl DropStats {
+impl DropCollector {
     /// Counts a drop for a client and topic, unless a limit is reached.
     fn record(&self, reason: DropReason, direction: Direction, client: &str, topic: &str, n: u64) {
         if !has_valid_length(client, topic) {
@@ -218,7 +218,7 @@ impl DropStats {
     }
 }
 
-impl Table {
+impl DropTable {
     fn add(&mut self, key: Key, count: u64, now_ms: u64) {
         match self.rows.entry(key) {
             Entry::Occupied(mut row) => row.get_mut().add(count, now_ms, now_ms),
@@ -408,7 +408,7 @@ mod tests {
     /// same time.
     #[test]
     fn the_oldest_rows_are_removed_first() {
-        let mut table = Table::default();
+        let mut table = DropTable::default();
         for client in 0..ROWS_MAX + 50 {
             table.add(key(client), 1, (client / 7) as u64);
         }
@@ -420,7 +420,7 @@ mod tests {
     /// MET-2.
     #[test]
     fn rows_are_removed_a_week_after_their_last_drop() {
-        let stats = DropStats::default();
+        let stats = DropCollector::default();
         stats.record(REASON, Direction::Inbound, "old", "t", 1);
         stats.merge(1000);
         stats.record(REASON, Direction::Inbound, "new", "t", 2);
@@ -434,7 +434,7 @@ mod tests {
 
     #[test]
     fn the_number_of_new_rows_is_limited() {
-        let stats = DropStats::default();
+        let stats = DropCollector::default();
         for client in 0..100_000 {
             stats.record(REASON, Direction::Inbound, &client.to_string(), "t", 1);
         }
@@ -444,7 +444,7 @@ mod tests {
 
     #[test]
     fn a_drop_with_a_long_topic_has_no_row() {
-        let stats = DropStats::default();
+        let stats = DropCollector::default();
         stats.record(REASON, Direction::Inbound, "c", &"t".repeat(NAME_BYTES_MAX - 1), 1);
         stats.record(REASON, Direction::Inbound, "c", &"t".repeat(NAME_BYTES_MAX), 1);
         stats.merge(1);
@@ -481,7 +481,7 @@ mod tests {
             reason: REASON,
             direction: Direction::Inbound,
         };
-        let mut table = Table::default();
+        let mut table = DropTable::default();
         table.add(key("old"), 1, 10);
         table.add(key("new"), 1, 20);
         let names =

@@ -16,7 +16,7 @@ use sluice_storage::{
 use sluice_storage_embedded::{BackupReader, ClusterItem};
 use tokio::sync::mpsc;
 
-use super::writer::{PendingAppends, restore_packet_ids};
+use super::writer::{ImportAppends, restore_packet_ids};
 use crate::broker::BoxError;
 use crate::cluster_backup::{decode_message, decode_queue};
 
@@ -30,9 +30,9 @@ const PARALLEL_QUEUES: usize = 32;
 const KEEP_EVERYTHING: RetentionLimits =
     RetentionLimits { max_bytes: 1 << 60, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
 
-type Page = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
+type RestoredPage = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
 
-struct Queue {
+struct RestoredQueue {
     incarnation: u64,
     length: u64,
     /// The packet ids of the messages at the head of the queue that were in flight.
@@ -41,7 +41,7 @@ struct Queue {
 
 pub(super) struct RestoredQueues {
     store: Arc<dyn DurableQueues>,
-    queues: HashMap<QueueKey, Queue>,
+    queues: HashMap<QueueKey, RestoredQueue>,
 }
 
 impl RestoredQueues {
@@ -73,7 +73,8 @@ impl RestoredQueues {
                     // fetching from the queue's Kafka topic.
                     self.store.ack(&key, incarnation, &[], 0);
                 }
-                self.queues.insert(key, Queue { incarnation, length: 0, in_flight: Vec::new() });
+                self.queues
+                    .insert(key, RestoredQueue { incarnation, length: 0, in_flight: Vec::new() });
             }
         }
         Ok(())
@@ -88,8 +89,8 @@ impl RestoredQueues {
         }
         reading.await??;
         for chunk in Vec::from_iter(&self.queues).chunks(PARALLEL_QUEUES) {
-            let mut pending = PendingAppends::default();
-            for (key, Queue { incarnation, in_flight, .. }) in chunk {
+            let mut pending = ImportAppends::default();
+            for (key, RestoredQueue { incarnation, in_flight, .. }) in chunk {
                 restore_packet_ids(&*self.store, key, *incarnation, in_flight, &mut pending);
             }
             pending.stored().await?;
@@ -97,7 +98,7 @@ impl RestoredQueues {
         Ok(())
     }
 
-    async fn append(&mut self, page: Page) -> Result<(), BoxError> {
+    async fn append(&mut self, page: RestoredPage) -> Result<(), BoxError> {
         let mut appends: HashMap<QueueKey, QueueAppend> = HashMap::new();
         for (key, (queued, packet_id)) in page {
             let queue = self.queues.get_mut(&key).ok_or("the backup has an unknown queue")?;
@@ -142,9 +143,9 @@ impl RestoredQueues {
 }
 
 /// Reads the backup and sends its messages to `pages`. This function blocks.
-fn read_pages(backup: File, pages: &mpsc::Sender<Page>) -> Result<(), BoxError> {
+fn read_pages(backup: File, pages: &mpsc::Sender<RestoredPage>) -> Result<(), BoxError> {
     let cancelled = |_| StorageError::Unavailable("the restore was cancelled".into());
-    let mut page = Page::new();
+    let mut page = RestoredPage::new();
     let mut bytes = 0;
     let mut add = |item: ClusterItem<'_>| {
         let ClusterItem::Message { queue, message } = item else { return Ok(()) };

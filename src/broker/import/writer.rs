@@ -47,12 +47,12 @@ pub(super) struct ImportWriter {
 
 /// Appends that are being stored.
 #[derive(Default)]
-pub(super) struct PendingAppends {
+pub(super) struct ImportAppends {
     appends: Vec<PendingAppend>,
     bytes: usize,
 }
 
-impl PendingAppends {
+impl ImportAppends {
     /// Waits until everything is stored.
     pub(super) async fn stored(&mut self) -> Result<(), BoxError> {
         self.bytes = 0;
@@ -177,7 +177,7 @@ impl ImportWriter {
     pub(super) async fn put_sessions(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (sessions, others): (Vec<Row>, _) =
             rows.into_iter().partition(|row| row.table == Table::Sessions);
-        let mut pending = PendingAppends::default();
+        let mut pending = ImportAppends::default();
         for row in sessions {
             let (callback, append) = pending_append();
             self.stores.tables.put(vec![row], Durability::Durable, callback, 0);
@@ -212,7 +212,7 @@ impl ImportWriter {
     pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (callback, append) = pending_append();
         self.stores.tables.put(rows, Durability::Durable, callback, 0);
-        PendingAppends { appends: vec![append], bytes: 0 }.stored().await
+        ImportAppends { appends: vec![append], bytes: 0 }.stored().await
     }
 
     pub(super) async fn store_retained(
@@ -249,7 +249,7 @@ impl ImportWriter {
             .map(|((incarnation, _), key)| queues.open(key, *incarnation));
         try_join_all(opened).await?;
 
-        let mut pending = PendingAppends::default();
+        let mut pending = ImportAppends::default();
         for (incarnation, session) in &numbered {
             for (batch, copies) in queue_batches(&session.queue, self.now_ms) {
                 let (callback, append) = pending_append();
@@ -321,7 +321,7 @@ impl ImportWriter {
         if self.unreleased.is_empty() {
             return self.put(vec![last]).await;
         }
-        let mut pending = PendingAppends::default();
+        let mut pending = ImportAppends::default();
         for batch in std::mem::take(&mut self.unreleased) {
             let (callback, append) = pending_append();
             self.stores.log.append(Arc::clone(&batch), Durability::Durable, callback, 0);
@@ -349,7 +349,7 @@ pub(super) fn restore_packet_ids(
     key: &QueueKey,
     incarnation: u64,
     in_flight: &[ImportedInFlight],
-    pending: &mut PendingAppends,
+    pending: &mut ImportAppends,
 ) {
     let mut first_seq = 1;
     for run in in_flight.chunk_by(|one, next| one.packet_id.next() == next.packet_id) {

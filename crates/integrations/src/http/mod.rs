@@ -8,10 +8,10 @@ use hyper::{Method, Uri};
 use serde_json::{Value, json};
 use sluice_outbound::{HttpClient, HttpClientConfig, HttpResponse, RequestError, split_url};
 
-use crate::batch::{Failure, Item, TargetBatch};
+use crate::batch::{Failure, PreparedMessage, TargetBatch};
 use crate::credentials::{self, Credentials, is_secret};
 use crate::expression::View;
-use crate::fields::Fields;
+use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -55,7 +55,7 @@ enum RequestFormat {
     JsonLines,
 }
 
-struct Request {
+struct PreparedRequest {
     path: String,
     headers: HeaderMap,
     body: Bytes,
@@ -63,7 +63,7 @@ struct Request {
 
 impl HttpTarget {
     pub(crate) fn open(
-        settings: &mut Fields<'_>,
+        settings: &mut ConfigReader<'_>,
         permissions: &TargetRestrictions,
     ) -> Option<Self> {
         let url = settings.required_text(URL, "https://example.com/events");
@@ -123,7 +123,7 @@ impl HttpTarget {
 
     /// Rejects per-message templates if requests contain several messages, because those messages
     /// share one URL and one set of headers.
-    fn check_settings_for_batches(&self, settings: &mut Fields<'_>) {
+    fn check_settings_for_batches(&self, settings: &mut ConfigReader<'_>) {
         if self.request_format == RequestFormat::Single {
             return;
         }
@@ -163,7 +163,7 @@ impl HttpTarget {
     }
 
     /// Returns the request for one or several messages.
-    fn request(&self, items: &[Item<'_, Bytes>]) -> Result<Request, String> {
+    fn request(&self, items: &[PreparedMessage<'_, Bytes>]) -> Result<PreparedRequest, String> {
         let view = View::new(items[0].message);
         let mut headers = HeaderMap::new();
         headers.insert(CONTENT_TYPE, self.content_type(view.message));
@@ -176,10 +176,10 @@ impl HttpTarget {
         }
         headers.extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
         let path = self.path.fill(&view, Escape::Url)?;
-        Ok(Request { path, headers, body: self.body_of(items) })
+        Ok(PreparedRequest { path, headers, body: self.body_of(items) })
     }
 
-    fn body_of(&self, items: &[Item<'_, Bytes>]) -> Bytes {
+    fn body_of(&self, items: &[PreparedMessage<'_, Bytes>]) -> Bytes {
         let (start, separator, end): (&[u8], &[u8], &[u8]) = match self.request_format {
             RequestFormat::Single => return items[0].content.clone(),
             RequestFormat::JsonArray => (b"[", b",", b"]"),
@@ -202,8 +202,9 @@ impl HttpTarget {
         HeaderValue::from_static(default)
     }
 
-    async fn send(&self, items: &[Item<'_, Bytes>]) -> Result<(), Failure> {
-        let Request { path, headers, body } = self.request(items).map_err(Failure::Rejected)?;
+    async fn send(&self, items: &[PreparedMessage<'_, Bytes>]) -> Result<(), Failure> {
+        let PreparedRequest { path, headers, body } =
+            self.request(items).map_err(Failure::Rejected)?;
         match self.client.request(self.method.clone(), &path, headers, body).await {
             Ok(response) => self.check_status(&response),
             // `open` has validated the fixed part of the path, so a value from the message has made
@@ -304,7 +305,7 @@ fn parse_path(path: &str) -> Result<Template, String> {
     Ok(template)
 }
 
-fn headers(settings: &mut Fields<'_>) -> Vec<(HeaderName, Template)> {
+fn headers(settings: &mut ConfigReader<'_>) -> Vec<(HeaderName, Template)> {
     let mut headers = Vec::new();
     // An empty value removes the header. This is the only way to remove a secret header, because
     // `keep_secrets` restores those that are omitted.
@@ -318,7 +319,7 @@ fn headers(settings: &mut Fields<'_>) -> Vec<(HeaderName, Template)> {
     headers
 }
 
-fn body(settings: &mut Fields<'_>) -> Option<Template> {
+fn body(settings: &mut ConfigReader<'_>) -> Option<Template> {
     let template = settings.text(BODY).map(Template::parse).transpose();
     settings.checked(BODY, template)
 }

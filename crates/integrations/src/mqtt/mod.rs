@@ -21,7 +21,7 @@ use self::session::{BridgeError, BridgeSession, Publication};
 use crate::batch::TargetBatch;
 use crate::credentials::{self, Credentials};
 use crate::expression::View;
-use crate::fields::Fields;
+use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -36,7 +36,7 @@ const TOPIC: &str = "clientConfiguration.topicName";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct MqttTarget {
-    broker: Broker,
+    broker: RemoteBroker,
     /// If `None`, each message keeps its original topic.
     topic: Option<Template>,
     /// If `None`, each message keeps its original QoS. The same applies to `retain`.
@@ -50,7 +50,7 @@ pub(crate) struct MqttTarget {
     keep_alive_started: Once,
 }
 
-struct Broker {
+struct RemoteBroker {
     /// Identifies this bridge in the [`ORIGIN`] user property, which it adds to every message that
     /// it sends or receives. It is random, because bridges of different brokers can have the same
     /// client ID. It changes at every restart, so a message from before the restart can cross the
@@ -63,7 +63,7 @@ struct Broker {
 
 impl MqttTarget {
     pub(crate) fn open(
-        settings: &mut Fields<'_>,
+        settings: &mut ConfigReader<'_>,
         permissions: &TargetRestrictions,
     ) -> Option<Self> {
         let topic = settings.text(TOPIC).map(Template::parse).transpose();
@@ -81,7 +81,7 @@ impl MqttTarget {
         let retain = settings.flag("clientConfiguration.retained", false);
         let format = Format::read_for_mqtt(settings);
         let receiver = Receiver::read(settings);
-        let broker = Broker::read(settings, permissions)?;
+        let broker = RemoteBroker::read(settings, permissions)?;
         if receiver.is_some() && !broker.connect.version.is_v5() {
             let reason = "needs clientConfiguration.mqttVersion = 5 to detect message loops";
             settings.error(receiver::FILTERS, reason);
@@ -205,8 +205,8 @@ fn is_usable(result: &Result<(), BridgeError>) -> bool {
     matches!(result, Ok(()) | Err(BridgeError::NotAccepted(_)))
 }
 
-impl Broker {
-    fn read(settings: &mut Fields<'_>, permissions: &TargetRestrictions) -> Option<Self> {
+impl RemoteBroker {
+    fn read(settings: &mut ConfigReader<'_>, permissions: &TargetRestrictions) -> Option<Self> {
         let host = settings.required_text(HOST, "broker.example.com").to_owned();
         let has_tls = settings.flag("clientConfiguration.ssl", false);
         let default_port = if has_tls { 8883 } else { 1883 };

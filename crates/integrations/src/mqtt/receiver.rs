@@ -19,10 +19,10 @@ use sluice_mqtt::{
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio::sync::Mutex;
 
-use super::Broker;
+use super::RemoteBroker;
 use super::session::{BridgeError, BridgeSession, MAX_PACKET_BYTES, is_error};
 use crate::expression::View;
-use crate::fields::Fields;
+use crate::fields::ConfigReader;
 use crate::template::{Escape, Template};
 use crate::{BoxFuture, Inbox, Message, ReceivedMessage};
 
@@ -30,10 +30,10 @@ pub(super) const FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const TOPIC: &str = "clientConfiguration.receiveTopicName";
 
 /// The user property that prevents loops. A bridge adds it to every message, using
-/// [`Broker::origin_id`] as the value. On outgoing messages, a two-way bridge adds the property a
-/// second time, with its client ID, which does not change at a restart. A bridge never sends a
-/// message that already carries its origin ID, and ignores received messages that carry its origin
-/// ID or client ID.
+/// [`RemoteBroker::origin_id`] as the value. On outgoing messages, a two-way bridge adds the
+/// property a second time, with its client ID, which does not change at a restart. A bridge never
+/// sends a message that already carries its origin ID, and ignores received messages that carry its
+/// origin ID or client ID.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while Sluice is down.
@@ -61,7 +61,7 @@ struct PendingAck {
 impl Receiver {
     /// Creates the receiver from the bridge's settings. Returns `None` if the bridge is not
     /// configured to receive messages.
-    pub(super) fn read(settings: &mut Fields<'_>) -> Option<Self> {
+    pub(super) fn read(settings: &mut ConfigReader<'_>) -> Option<Self> {
         let topic = settings.text(TOPIC).map(Template::parse).transpose();
         let topic = settings.checked(TOPIC, topic);
         let filters = settings.value(FILTERS)?;
@@ -82,7 +82,7 @@ impl Receiver {
     /// connection fails.
     pub(super) async fn run(
         &self,
-        broker: &Broker,
+        broker: &RemoteBroker,
         inbox: &dyn Inbox,
     ) -> Result<Infallible, BridgeError> {
         let mut saved_ids = self.unreleased.lock().await;
@@ -168,7 +168,7 @@ impl Receiver {
         &self,
         packet: &Packet<'_>,
         unreleased: &mut HashSet<PacketId>,
-        broker: &Broker,
+        broker: &RemoteBroker,
         inbox: &dyn Inbox,
     ) -> Result<PendingAck, BridgeError> {
         let (storing, ack) = match packet {
@@ -204,7 +204,7 @@ impl Receiver {
     /// Converts a PUBLISH into a message for the inbox. Returns `None` for messages that have
     /// already crossed this bridge, and for those that match only stale subscriptions, which the
     /// other broker has kept from an earlier configuration.
-    fn message(&self, publish: &Publish<'_>, broker: &Broker) -> Option<ReceivedMessage> {
+    fn message(&self, publish: &Publish<'_>, broker: &RemoteBroker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
         let markers =
             [client_id, &broker.origin_id].map(|value| ForwardedProperty::User(ORIGIN, value));

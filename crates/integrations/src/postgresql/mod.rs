@@ -17,10 +17,10 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, NoTls};
 
-use crate::batch::{Failure, Item, TargetBatch};
+use crate::batch::{Failure, PreparedMessage, TargetBatch};
 use crate::credentials::{self, CREDENTIALS, Credentials};
 use crate::expression::View;
-use crate::fields::Fields;
+use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::{
     BoxFuture, FieldError, IsStopped, Message, Outcome, Target, TargetRestrictions, TemporaryError,
@@ -52,15 +52,15 @@ pub(crate) struct PostgresqlTarget {
     config: Config,
     format: Format,
     insert: String,
-    idle: Mutex<Vec<Session>>,
+    idle: Mutex<Vec<DatabaseConnection>>,
 }
 
-struct Session {
+struct DatabaseConnection {
     client: Client,
     connection: JoinHandle<()>,
 }
 
-impl Session {
+impl DatabaseConnection {
     /// Uses an explicit transaction, so that the server does not commit a statement that finishes
     /// after Sluice has stopped waiting for it.
     async fn execute(&self, statement: &str, rows: &str) -> Result<(), tokio_postgres::Error> {
@@ -72,7 +72,7 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for DatabaseConnection {
     fn drop(&mut self) {
         // Otherwise, the connection stays open until the server has answered all requests.
         self.connection.abort();
@@ -98,7 +98,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
 
 impl PostgresqlTarget {
     pub(crate) fn open(
-        settings: &mut Fields<'_>,
+        settings: &mut ConfigReader<'_>,
         permissions: &TargetRestrictions,
     ) -> Option<Self> {
         let host = settings.required_text(HOST, "db.example.com").to_owned();
@@ -153,14 +153,14 @@ impl PostgresqlTarget {
         Ok(())
     }
 
-    async fn connect(&self) -> Result<Session, PostgresError> {
+    async fn connect(&self) -> Result<DatabaseConnection, PostgresError> {
         let session = async {
             let stream = self.open_stream().await?;
             let (client, connection) = self.config.connect_raw(stream, NoTls).await?;
             // The result can be ignored, because calls on `client` also report connection errors.
             let connection =
                 task::spawn("PostgreSQL connection", async move { drop(connection.await) });
-            Ok(Session { client, connection })
+            Ok(DatabaseConnection { client, connection })
         };
         timeout(CONNECT_TIMEOUT, session)
             .await
@@ -178,7 +178,7 @@ impl PostgresqlTarget {
         Ok(self.endpoint.start_tls(stream).await?)
     }
 
-    async fn send(&self, items: &[Item<'_, Vec<u8>>]) -> Result<(), Failure> {
+    async fn send(&self, items: &[PreparedMessage<'_, Vec<u8>>]) -> Result<(), Failure> {
         let rows: Vec<&[u8]> = items.iter().map(|item| item.content.as_slice()).collect();
         let rows = [b"[", rows.join(&b","[..]).as_slice(), b"]"].concat();
         let rows = String::from_utf8(rows).map_err(Failure::temporary)?;

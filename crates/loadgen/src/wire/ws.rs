@@ -33,7 +33,7 @@ pub(super) fn header(length: usize) -> ([u8; 14], usize) {
 }
 
 #[derive(Debug)]
-enum Stage {
+enum WebSocketStage {
     /// Waiting for the response to the upgrade request. Holds the bytes received so far.
     Upgrade(Vec<u8>),
     /// The bytes of a frame header that have arrived so far, and their number.
@@ -49,7 +49,7 @@ enum Stage {
 #[derive(Debug)]
 pub(super) struct WsLayer {
     request: Vec<u8>,
-    stage: Stage,
+    stage: WebSocketStage,
     pongs: Vec<u8>,
 }
 
@@ -60,7 +60,7 @@ fn invalid(text: impl Into<String>) -> io::Error {
 impl WsLayer {
     pub(super) fn new(request: &str) -> WsLayer {
         let request = request.as_bytes().to_vec();
-        WsLayer { request, stage: Stage::Upgrade(Vec::new()), pongs: Vec::new() }
+        WsLayer { request, stage: WebSocketStage::Upgrade(Vec::new()), pongs: Vec::new() }
     }
 
     /// Returns the upgrade request.
@@ -69,7 +69,7 @@ impl WsLayer {
     }
 
     pub(super) fn is_handshake_complete(&self) -> bool {
-        !matches!(self.stage, Stage::Upgrade(_))
+        !matches!(self.stage, WebSocketStage::Upgrade(_))
     }
 
     /// Returns the frames that respond to pings.
@@ -84,7 +84,7 @@ impl WsLayer {
         while at < bytes.len() {
             let rest = bytes.len() - at;
             match &mut self.stage {
-                Stage::Upgrade(response) => {
+                WebSocketStage::Upgrade(response) => {
                     response.push(bytes[at]);
                     at += 1;
                     if response.ends_with(b"\r\n\r\n") {
@@ -98,12 +98,12 @@ impl WsLayer {
                                     .unwrap_or_default()
                             )));
                         }
-                        self.stage = Stage::Header([0; 10], 0);
+                        self.stage = WebSocketStage::Header([0; 10], 0);
                     } else if response.len() > RESPONSE_MAX {
                         return Err(invalid("the response to the WebSocket upgrade is too long"));
                     }
                 }
-                Stage::Header(header, length) => {
+                WebSocketStage::Header(header, length) => {
                     header[*length] = bytes[at];
                     *length += 1;
                     at += 1;
@@ -111,17 +111,17 @@ impl WsLayer {
                         self.stage = stage;
                     }
                 }
-                Stage::Payload(left) => {
+                WebSocketStage::Payload(left) => {
                     let taken = rest.min(*left as usize);
                     bytes.copy_within(at..at + taken, filled);
                     (at, filled, *left) = (at + taken, filled + taken, *left - taken as u64);
                 }
-                Stage::Ping(left, data) => {
+                WebSocketStage::Ping(left, data) => {
                     let taken = rest.min(*left as usize);
                     data.extend_from_slice(&bytes[at..at + taken]);
                     (at, *left) = (at + taken, *left - taken as u64);
                 }
-                Stage::Skip(left) => {
+                WebSocketStage::Skip(left) => {
                     let taken = rest.min(*left as usize);
                     (at, *left) = (at + taken, *left - taken as u64);
                 }
@@ -133,23 +133,23 @@ impl WsLayer {
 
     fn end_frame(&mut self) {
         match &self.stage {
-            Stage::Ping(0, data) => {
+            WebSocketStage::Ping(0, data) => {
                 self.pongs.extend([PONG, MASKED | data.len() as u8, 0, 0, 0, 0]);
                 self.pongs.extend_from_slice(data);
             }
-            Stage::Payload(0) | Stage::Skip(0) => {}
-            Stage::Upgrade(_)
-            | Stage::Header(..)
-            | Stage::Payload(_)
-            | Stage::Ping(..)
-            | Stage::Skip(_) => return,
+            WebSocketStage::Payload(0) | WebSocketStage::Skip(0) => {}
+            WebSocketStage::Upgrade(_)
+            | WebSocketStage::Header(..)
+            | WebSocketStage::Payload(_)
+            | WebSocketStage::Ping(..)
+            | WebSocketStage::Skip(_) => return,
         }
-        self.stage = Stage::Header([0; 10], 0);
+        self.stage = WebSocketStage::Header([0; 10], 0);
     }
 }
 
 /// Returns the stage after a frame header, or `None` if the header is incomplete.
-fn frame_stage(header: &[u8]) -> io::Result<Option<Stage>> {
+fn frame_stage(header: &[u8]) -> io::Result<Option<WebSocketStage>> {
     let [first, second, lengths @ ..] = header else { return Ok(None) };
     let left = match (second, lengths) {
         (126, [high, low]) => u64::from(u16::from_be_bytes([*high, *low])),
@@ -162,10 +162,10 @@ fn frame_stage(header: &[u8]) -> io::Result<Option<Stage>> {
         (128.., _) => return Err(invalid("the broker sent a masked frame")),
     };
     match first & 0x0F {
-        0 | 2 => Ok(Some(Stage::Payload(left))),
+        0 | 2 => Ok(Some(WebSocketStage::Payload(left))),
         8 => Err(invalid("the broker closed the WebSocket")),
-        9 if left < 126 => Ok(Some(Stage::Ping(left, Vec::new()))),
-        0xA => Ok(Some(Stage::Skip(left))),
+        9 if left < 126 => Ok(Some(WebSocketStage::Ping(left, Vec::new()))),
+        0xA => Ok(Some(WebSocketStage::Skip(left))),
         other => Err(invalid(format!("unexpected frame with opcode {other}"))),
     }
 }

@@ -7,7 +7,7 @@ const MAX_DEPTH: usize = 64;
 
 /// Returns the fields of the file. All values are strings, lists or objects.
 pub(super) fn parse(text: &str) -> Result<Value, String> {
-    let mut parser = Parser { text, at: 0 };
+    let mut parser = HoconParser { text, at: 0 };
     let fields = parser.fields(MAX_DEPTH)?;
     match parser.peek() {
         None => Ok(fields),
@@ -15,12 +15,12 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
     }
 }
 
-struct Parser<'a> {
+struct HoconParser<'a> {
     text: &'a str,
     at: usize,
 }
 
-impl<'a> Parser<'a> {
+impl<'a> HoconParser<'a> {
     fn rest(&self) -> &'a str {
         &self.text[self.at..]
     }

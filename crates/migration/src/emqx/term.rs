@@ -100,7 +100,7 @@ impl Term {
 
     /// Decodes what `erlang:term_to_binary/1` returns.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let mut reader = Reader(bytes);
+        let mut reader = BinaryTermReader(bytes);
         if reader.u8()? != VERSION {
             return Err("is not an encoded term".into());
         }
@@ -108,9 +108,9 @@ impl Term {
     }
 }
 
-struct Reader<'a>(&'a [u8]);
+struct BinaryTermReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> BinaryTermReader<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8], String> {
         let (taken, rest) = self.0.split_at_checked(length).ok_or("ends too early")?;
         self.0 = rest;
@@ -226,7 +226,7 @@ impl<'a> Reader<'a> {
 
 /// Parses dot-terminated terms, as in a file for `file:consult/1`.
 pub(super) fn parse(text: &str) -> Result<Vec<Term>, String> {
-    let mut parser = Parser(text);
+    let mut parser = TextTermParser(text);
     let mut terms = Vec::new();
     while parser.peek().is_some() {
         terms.push(parser.term(MAX_DEPTH)?);
@@ -235,9 +235,9 @@ pub(super) fn parse(text: &str) -> Result<Vec<Term>, String> {
     Ok(terms)
 }
 
-struct Parser<'a>(&'a str);
+struct TextTermParser<'a>(&'a str);
 
-impl Parser<'_> {
+impl TextTermParser<'_> {
     /// Skips spaces and comments, and returns the next character.
     fn peek(&mut self) -> Option<char> {
         loop {

@@ -16,7 +16,7 @@ use crate::Import;
 const SHARED_USERS: &str = "mqtt:global";
 
 /// How EMQX checks the passwords of its built-in database.
-struct Authenticator<'a> {
+struct PasswordSettings<'a> {
     algorithm: &'a Value,
     users_are_client_ids: bool,
 }
@@ -63,7 +63,7 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
         }
         return;
     };
-    let authenticator = Authenticator {
+    let authenticator = PasswordSettings {
         algorithm: &authenticator["password_hash_algorithm"],
         users_are_client_ids: authenticator["user_id_type"] == "clientid",
     };
@@ -93,7 +93,7 @@ fn add(credential: ImportedCredential, import: &mut Import) {
     }
 }
 
-impl Authenticator<'_> {
+impl PasswordSettings<'_> {
     /// Translates `{emqx_authn_mnesia, {Group, Name}, Hash, Salt, IsSuperuser}`. Fails with the
     /// name of a user whose password Sluice cannot check.
     fn credential(&self, row: &Term, rules: &Rules) -> Result<ImportedCredential, String> {

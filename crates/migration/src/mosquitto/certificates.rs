@@ -7,7 +7,7 @@
 use sluice_security::{AuthRules, Certificate, ClientType, CredentialDraft, CredentialValue};
 
 use super::acl::Acl;
-use super::listeners::{Listener, Login};
+use super::listeners::{Login, MosquittoListener};
 
 /// Matches every common name, even one with a line break. If no credential matched, Sluice would
 /// try the names of the intermediate CAs, and could apply the rules of another user.
@@ -17,9 +17,12 @@ const ANY_NAME: &str = "(?s).+";
 const ANY_KEYWORD: &str = "";
 
 /// Returns why Sluice cannot give the clients of `listener` the same permissions as Mosquitto.
-pub(super) fn unsupported_reason(listener: &Listener, all: &[Listener]) -> Option<&'static str> {
+pub(super) fn unsupported_reason(
+    listener: &MosquittoListener,
+    all: &[MosquittoListener],
+) -> Option<&'static str> {
     let acl_file = &listener.access.acl_file;
-    let differs = |other: &Listener| {
+    let differs = |other: &MosquittoListener| {
         other.is_imported
             && other.requires_certificate()
             && (other.login() != listener.login() || other.access.acl_file != *acl_file)

@@ -38,11 +38,11 @@ pub(super) struct ConfigLine {
 
 /// All settings, in order. Some apply to the last `listener` before them in the same file.
 #[derive(Debug)]
-pub(super) struct Config {
+pub(super) struct MosquittoConfig {
     pub(super) settings: Vec<ConfigLine>,
 }
 
-impl Config {
+impl MosquittoConfig {
     pub(super) fn read(path: &Path) -> Result<Self, ImportError> {
         let mut settings = Vec::new();
         for setting in parse(path, &read_text(path)?)? {

@@ -65,18 +65,18 @@ pub(super) fn read(
         Err(error) => return Err(ImportError::Read { path: path.into(), error }),
     };
     let file_error = |problem| ImportError::File { path: path.into(), problem };
-    let database = Database::parse(&bytes, now_s, users).map_err(file_error)?;
+    let database = MosquittoDatabase::parse(&bytes, now_s, users).map_err(file_error)?;
     database.add_to(path, import);
     Ok(())
 }
 
 /// Reads the fields of a chunk.
 #[derive(Clone, Copy)]
-struct Fields<'a>(&'a [u8]);
+struct ChunkReader<'a>(&'a [u8]);
 
 type Result<T, E = String> = std::result::Result<T, E>;
 
-impl<'a> Fields<'a> {
+impl<'a> ChunkReader<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(len).ok_or("a record is truncated")?;
         self.0 = rest;
@@ -110,7 +110,7 @@ impl<'a> Fields<'a> {
 }
 
 #[derive(Default)]
-struct Database {
+struct MosquittoDatabase {
     /// Unexpired messages, by their number (Mosquitto's store ID), which other chunks refer to.
     messages: HashMap<u64, Arc<ImportedMessage>>,
     retained: Vec<u64>,
@@ -124,9 +124,9 @@ struct Database {
     skipped_qos0: usize,
 }
 
-impl Database {
+impl MosquittoDatabase {
     fn parse(bytes: &[u8], now_s: u64, users: &Users) -> Result<Self> {
-        let mut file = Fields(bytes);
+        let mut file = ChunkReader(bytes);
         if file.take(MAGIC.len()).ok() != Some(MAGIC) {
             return Err("this is not a Mosquitto database".into());
         }
@@ -142,7 +142,7 @@ impl Database {
         while !file.0.is_empty() {
             let kind = file.u32()?;
             let len = file.u32()?;
-            let mut fields = Fields(file.take(len as usize)?);
+            let mut fields = ChunkReader(file.take(len as usize)?);
             match kind {
                 chunk::CONFIGURATION => database.add_configuration(fields)?,
                 chunk::MESSAGE => database.add_message(fields, now_s)?,
@@ -156,7 +156,7 @@ impl Database {
         Ok(database)
     }
 
-    fn add_configuration(&mut self, mut fields: Fields<'_>) -> Result<()> {
+    fn add_configuration(&mut self, mut fields: ChunkReader<'_>) -> Result<()> {
         let _last_message = fields.u64()?;
         self.written_at_shutdown = fields.u8()? == 1;
         match fields.u8()? {
@@ -165,7 +165,7 @@ impl Database {
         }
     }
 
-    fn add_message(&mut self, mut fields: Fields<'_>, now_s: u64) -> Result<()> {
+    fn add_message(&mut self, mut fields: ChunkReader<'_>, now_s: u64) -> Result<()> {
         let number = fields.u64()?;
         let expires_at_s = fields.u64()?;
         let payload_len = fields.u32()?;
@@ -200,7 +200,7 @@ impl Database {
 
     fn add_client(
         &mut self,
-        mut fields: Fields<'_>,
+        mut fields: ChunkReader<'_>,
         version: u32,
         now_s: u64,
         users: &Users,
@@ -244,7 +244,7 @@ impl Database {
         self.session_by_client.get(client_id).map(|index| &mut self.sessions[*index])
     }
 
-    fn add_client_message(&mut self, mut fields: Fields<'_>) -> Result<()> {
+    fn add_client_message(&mut self, mut fields: ChunkReader<'_>) -> Result<()> {
         let number = fields.u64()?;
         let packet_id = fields.u16()?;
         let id_len = fields.u16()?;
@@ -283,7 +283,7 @@ impl Database {
         Ok(())
     }
 
-    fn add_subscription(&mut self, mut fields: Fields<'_>) -> Result<()> {
+    fn add_subscription(&mut self, mut fields: ChunkReader<'_>) -> Result<()> {
         let identifier = fields.u32()?;
         let id_len = fields.u16()?;
         let filter_len = fields.u16()?;
@@ -372,7 +372,7 @@ mod tests {
 
     fn parse(bytes: &[u8], now_s: u64) -> Import {
         let mut import = Import::default();
-        Database::parse(bytes, now_s, &Users::default())
+        MosquittoDatabase::parse(bytes, now_s, &Users::default())
             .expect("the file is valid")
             .add_to("db".as_ref(), &mut import);
         import
@@ -425,13 +425,16 @@ mod tests {
     fn damaged_files_are_refused() {
         for len in 0..FILE.len() {
             // A file may end after any record.
-            let Err(error) = Database::parse(&FILE[..len], 0, &Users::default()) else { continue };
+            let Err(error) = MosquittoDatabase::parse(&FILE[..len], 0, &Users::default()) else {
+                continue;
+            };
             assert!(error.contains("truncated") || error.contains("not a Mosquitto"), "{error}");
         }
         let mut old = FILE.to_vec();
         old[22] = 4;
-        let error =
-            Database::parse(&old, 0, &Users::default()).err().expect("the format is too old");
+        let error = MosquittoDatabase::parse(&old, 0, &Users::default())
+            .err()
+            .expect("the format is too old");
         assert!(error.contains("format 4 is not supported"), "{error}");
     }
 }

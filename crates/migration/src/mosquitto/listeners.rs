@@ -67,7 +67,7 @@ pub(super) enum Login {
 
 /// A Mosquitto listener, with those of its settings that Sluice supports.
 #[derive(Debug)]
-pub(super) struct Listener {
+pub(super) struct MosquittoListener {
     /// Where it is defined.
     pub(super) location: String,
     pub(super) access: Access,
@@ -87,7 +87,7 @@ pub(super) struct Listener {
     settings: Vec<(&'static str, String)>,
 }
 
-impl Listener {
+impl MosquittoListener {
     fn at(location: String, address: Address) -> Self {
         Self {
             location,
@@ -328,9 +328,10 @@ fn absolute(path: String) -> String {
 /// Returns the listener whose password file and ACL file are imported: the first imported listener
 /// that has both files or, if there is none, the first with a password file, and then the first
 /// with an ACL file.
-pub(super) fn source_of_users(listeners: &[Listener]) -> Option<&Listener> {
-    let lacks =
-        |one: &Listener| (one.access.password_file.is_none(), one.access.acl_file.is_none());
+pub(super) fn source_of_users(listeners: &[MosquittoListener]) -> Option<&MosquittoListener> {
+    let lacks = |one: &MosquittoListener| {
+        (one.access.password_file.is_none(), one.access.acl_file.is_none())
+    };
     listeners
         .iter()
         .filter(|one| one.is_imported && one.login() == Login::Password && !one.access.has_plugin)
@@ -339,11 +340,12 @@ pub(super) fn source_of_users(listeners: &[Listener]) -> Option<&Listener> {
 }
 
 /// Replaces equivalent listeners for IPv4 and IPv6 by one. In Sluice, `::` accepts both.
-fn merge_ip_versions(listeners: &mut Vec<Listener>) {
+fn merge_ip_versions(listeners: &mut Vec<MosquittoListener>) {
     let mut merged = Vec::new();
     for (index, ipv6) in listeners.iter().enumerate() {
-        let is_twin =
-            |one: &Listener| one.listens_on_all("ipv4", "0.0.0.0") && one.is_equivalent(ipv6);
+        let is_twin = |one: &MosquittoListener| {
+            one.listens_on_all("ipv4", "0.0.0.0") && one.is_equivalent(ipv6)
+        };
         if ipv6.listens_on_all("ipv6", "::")
             && let Some(ipv4) = listeners.iter().position(is_twin)
         {
@@ -355,12 +357,12 @@ fn merge_ip_versions(listeners: &mut Vec<Listener>) {
 }
 
 /// Selects at most one listener of each kind, and adds notes for the others.
-fn select(listeners: &mut [Listener], notes: &mut Vec<String>) {
-    let mut skip = |listener: &Listener, reason: &str| {
+fn select(listeners: &mut [MosquittoListener], notes: &mut Vec<String>) {
+    let mut skip = |listener: &MosquittoListener, reason: &str| {
         notes.push(format!("{}: not imported, because {reason}", listener.location));
     };
     // Prefer listeners for remote clients, because local clients can usually reach them too.
-    listeners.sort_by_key(Listener::is_loopback);
+    listeners.sort_by_key(MosquittoListener::is_loopback);
     let mut sections = BTreeSet::new();
     for listener in listeners.iter_mut() {
         let section = listener.section();
@@ -386,14 +388,14 @@ fn select(listeners: &mut [Listener], notes: &mut Vec<String>) {
 /// Adds the settings for the listeners that Sluice can replace. `max_packet` is the size limit for
 /// packets, if one is configured.
 pub(super) fn translate(
-    listeners: &mut Vec<Listener>,
+    listeners: &mut Vec<MosquittoListener>,
     max_packet: Option<&str>,
     import: &mut Import,
 ) {
     merge_ip_versions(listeners);
     select(listeners, &mut import.notes);
     let mut unused: BTreeSet<_> =
-        listeners.iter().map(Listener::section).chain(ENABLED_BY_DEFAULT).collect();
+        listeners.iter().map(MosquittoListener::section).chain(ENABLED_BY_DEFAULT).collect();
     for listener in listeners.iter_mut().filter(|one| one.is_imported) {
         if listener.requires_certificate() {
             import.notes.push(format!(

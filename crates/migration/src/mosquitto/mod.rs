@@ -14,13 +14,13 @@ mod users;
 use std::path::{Path, PathBuf};
 
 use super::{Import, ImportError};
-use config::Config;
+use config::MosquittoConfig;
 use users::Users;
 
 /// Reads everything that this configuration file refers to. Sessions and messages that have expired
 /// at `now_s`, in seconds since the epoch, are left out.
 pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
-    let config = Config::read(path)?;
+    let config = MosquittoConfig::read(path)?;
     let mut import = Import::default();
     let listeners = settings::translate(&config, &mut import);
     if !listeners.iter().any(|listener| listener.is_imported) {
@@ -43,7 +43,7 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
 }
 
 /// Returns `None` if persistence is disabled.
-fn database_file(config: &Config) -> Option<PathBuf> {
+fn database_file(config: &MosquittoConfig) -> Option<PathBuf> {
     let name = config.last("persistence_file").unwrap_or("mosquitto.db");
     let folder = config.last("persistence_location").unwrap_or_default();
     (config.last("persistence") == Some("true")).then(|| Path::new(folder).join(name))

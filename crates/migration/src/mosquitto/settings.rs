@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use super::config::{Config, ConfigLine};
-use super::listeners::{self, Access, Listener};
+use super::config::{ConfigLine, MosquittoConfig};
+use super::listeners::{self, Access, MosquittoListener};
 use crate::Import;
 
 /// Settings that Sluice does not have, with the value that describes how it behaves.
@@ -71,7 +71,7 @@ const DEFAULT_IN_FLIGHT: usize = 20;
 
 /// Adds the settings of Sluice to `import`, and notes for those that have no counterpart. Returns
 /// all listeners, including those that are not imported.
-pub(super) fn translate(config: &Config, import: &mut Import) -> Vec<Listener> {
+pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<MosquittoListener> {
     let mut listeners = read_listeners(config, import);
     for setting in &config.settings {
         if GLOBAL_PLUGINS.contains(&setting.key.as_str()) {
@@ -80,7 +80,7 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Vec<Listener> {
             listeners.iter_mut().for_each(|listener| set_on_listener(listener, setting, import));
         }
     }
-    for Listener { access, .. } in &mut listeners {
+    for MosquittoListener { access, .. } in &mut listeners {
         access.allows_anonymous &= !access.has_plugin;
     }
     set_expiry(config, import);
@@ -89,12 +89,13 @@ pub(super) fn translate(config: &Config, import: &mut Import) -> Vec<Listener> {
 }
 
 /// Returns the listeners with their settings, and adds all other settings to `import`.
-fn read_listeners(config: &Config, import: &mut Import) -> Vec<Listener> {
+fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<MosquittoListener> {
     let has = |key| config.last(key).is_some();
     let has_default = has("port") || has("bind_address");
     // Without any listener, Mosquitto accepts local clients, by default also anonymous ones.
     let is_local = !has_default && !has("listener");
-    let mut listeners = vec![Listener::default_on(if is_local { "127.0.0.1" } else { "" })];
+    let mut listeners =
+        vec![MosquittoListener::default_on(if is_local { "127.0.0.1" } else { "" })];
     listeners[0].access.allows_anonymous = is_local;
     let per_listener = config.last("per_listener_settings") == Some("true");
     // In each file, settings before the first `listener` line belong to the default listener, which
@@ -114,7 +115,7 @@ fn read_listeners(config: &Config, import: &mut Import) -> Vec<Listener> {
             }
             "listener" => {
                 current.insert(&setting.path, listeners.len());
-                listeners.push(Listener::new(setting));
+                listeners.push(MosquittoListener::new(setting));
             }
             key if PLUGINS.contains(&key) || GLOBAL_PLUGINS.contains(&key) => {
                 access.has_plugin = true;
@@ -175,7 +176,7 @@ fn translate_global(setting: &ConfigLine) -> Option<(String, String)> {
     Some((key.to_owned(), value.to_owned()))
 }
 
-fn set_on_listener(listener: &mut Listener, setting: &ConfigLine, import: &mut Import) {
+fn set_on_listener(listener: &mut MosquittoListener, setting: &ConfigLine, import: &mut Import) {
     if !listener.set(setting) {
         import.notes.push(format!("{}: Sluice has no such setting", setting.location()));
     }
@@ -183,14 +184,14 @@ fn set_on_listener(listener: &mut Listener, setting: &ConfigLine, import: &mut I
 
 /// Returns the lower of Mosquitto's packet and payload size limits. Sluice applies it to the whole
 /// packet.
-fn max_packet(config: &Config) -> Option<&str> {
+fn max_packet(config: &MosquittoConfig) -> Option<&str> {
     let limits = ["max_packet_size", "message_size_limit"].map(|key| config.last(key));
     let limits = limits.into_iter().flatten().filter(|bytes| *bytes != "0");
     limits.min_by_key(|bytes| bytes.parse::<u64>().ok())
 }
 
 /// Without `persistent_client_expiration`, Mosquitto keeps sessions forever.
-fn set_expiry(config: &Config, import: &mut Import) {
+fn set_expiry(config: &MosquittoConfig, import: &mut Import) {
     let seconds = config.last("persistent_client_expiration").map_or(0, seconds).to_string();
     for key in ["max-expiry-interval", "ttl"] {
         import.settings.push((format!("mqtt.client-session-expiry.{key}"), seconds.clone()));
@@ -199,7 +200,7 @@ fn set_expiry(config: &Config, import: &mut Import) {
 
 /// Sets a queue limit that is large enough for every queue in `import`. A Mosquitto session can
 /// hold `max_queued_messages` plus `max_inflight_messages`, so the limit is at least their sum.
-pub(super) fn set_queue_limit(config: &Config, import: &mut Import) {
+pub(super) fn set_queue_limit(config: &MosquittoConfig, import: &mut Import) {
     let number = |key| config.last(key).and_then(|value| value.parse::<usize>().ok());
     let longest = import.sessions.iter().map(|session| session.queue.len()).max().unwrap_or(0);
     let in_flight = match number("max_inflight_messages") {
@@ -241,7 +242,7 @@ mod tests {
 
     /// Returns the settings as `key=value`, the notes, and the access of the first listener.
     fn translated(lines: &str) -> (Vec<String>, Vec<String>, Access) {
-        let config = Config::from_text(lines);
+        let config = MosquittoConfig::from_text(lines);
         let mut import = Import::default();
         let access = translate(&config, &mut import).swap_remove(0).access;
         let pairs = import.settings.iter().map(|(key, value)| format!("{key}={value}"));

@@ -7,7 +7,7 @@ use sluice_security::{
 };
 
 use super::acl::Acl;
-use super::listeners::{self, Listener, Login};
+use super::listeners::{self, Login, MosquittoListener};
 use super::{certificates, passwords};
 use crate::{Import, ImportError};
 
@@ -24,7 +24,10 @@ pub(super) struct Users {
 
 impl Users {
     /// Adds the credentials to `import`, and the settings that enable them.
-    pub(super) fn read(listeners: &[Listener], import: &mut Import) -> Result<Self, ImportError> {
+    pub(super) fn read(
+        listeners: &[MosquittoListener],
+        import: &mut Import,
+    ) -> Result<Self, ImportError> {
         let logins = listeners.iter().filter_map(|one| Some((one.port()?, one.login())));
         let mut users = Self { logins: logins.collect(), ..Self::default() };
         users.add_certificate_users(listeners, import)?;
@@ -48,7 +51,7 @@ impl Users {
 
     fn add_certificate_users(
         &mut self,
-        listeners: &[Listener],
+        listeners: &[MosquittoListener],
         import: &mut Import,
     ) -> Result<(), ImportError> {
         let Some(listener) = listeners.iter().find(|one| has_certificate_users(one)) else {
@@ -73,7 +76,7 @@ impl Users {
 
     fn add_password_users(
         &mut self,
-        all: &[Listener],
+        all: &[MosquittoListener],
         import: &mut Import,
     ) -> Result<(), ImportError> {
         let Some(listener) = listeners::source_of_users(all) else { return Ok(()) };
@@ -83,7 +86,7 @@ impl Users {
         // a password applies to all listeners, so it is safe only if all of them allowed clients
         // without a password.
         let is_open =
-            |one: &Listener| one.login() == Login::Password && one.access.allows_anonymous;
+            |one: &MosquittoListener| one.login() == Login::Password && one.access.allows_anonymous;
         let users: Vec<(String, Option<String>)> = match &listener.access.password_file {
             Some(file) => {
                 passwords::read(file)?.into_iter().map(|(name, hash)| (name, Some(hash))).collect()
@@ -116,11 +119,11 @@ impl Users {
     }
 }
 
-fn has_certificate_users(listener: &Listener) -> bool {
+fn has_certificate_users(listener: &MosquittoListener) -> bool {
     listener.is_imported && listener.login() != Login::Password
 }
 
-fn read_acl(listener: &Listener) -> Result<Option<Acl>, ImportError> {
+fn read_acl(listener: &MosquittoListener) -> Result<Option<Acl>, ImportError> {
     listener.access.acl_file.as_deref().map(Acl::read).transpose()
 }
 
@@ -139,8 +142,12 @@ fn credential(username: String, hash: Option<String>, acl: Option<&Acl>) -> Impo
 
 /// Anonymous clients can use all topics in Sluice, so they are allowed only on the listeners on
 /// which Mosquitto did not restrict them.
-fn set_anonymous_access(listeners: &[Listener], import: &mut Import) -> Result<(), ImportError> {
-    let imported: Vec<&Listener> = listeners.iter().filter(|one| one.is_imported).collect();
+fn set_anonymous_access(
+    listeners: &[MosquittoListener],
+    import: &mut Import,
+) -> Result<(), ImportError> {
+    let imported: Vec<&MosquittoListener> =
+        listeners.iter().filter(|one| one.is_imported).collect();
     let mut open = Vec::new();
     for listener in &imported {
         if !listener.access.allows_anonymous || has_certificate_users(listener) {
@@ -182,7 +189,7 @@ fn set_anonymous_access(listeners: &[Listener], import: &mut Import) -> Result<(
 
 #[cfg(test)]
 mod tests {
-    use super::super::config::Config;
+    use super::super::config::MosquittoConfig;
     use super::super::settings;
     use super::*;
 
@@ -190,7 +197,7 @@ mod tests {
 
     fn read(lines: &str) -> (Users, Import) {
         let mut import = Import::default();
-        let listeners = settings::translate(&Config::from_text(lines), &mut import);
+        let listeners = settings::translate(&MosquittoConfig::from_text(lines), &mut import);
         (Users::read(&listeners, &mut import).expect("no file is read"), import)
     }
 

@@ -24,7 +24,7 @@ const SCRAM_ITERATIONS: u32 = 4096;
 /// A credential in the REST API, or a row of the table `mqtt_client_credentials`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Credential {
+struct TbmqCredential {
     name: String,
     #[serde(alias = "client_type")]
     client_type: ClientType,
@@ -39,7 +39,7 @@ struct Credential {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Basic {
+struct TbmqBasicValue {
     client_id: Option<String>,
     user_name: Option<String>,
     password: Option<String>,
@@ -121,7 +121,7 @@ impl Skipped {
     }
 }
 
-fn add(credential: Credential, import: &mut Import, skipped: &mut Skipped) {
+fn add(credential: TbmqCredential, import: &mut Import, skipped: &mut Skipped) {
     if credential.name == CONSOLE_CREDENTIAL {
         return;
     }
@@ -143,14 +143,14 @@ fn add(credential: Credential, import: &mut Import, skipped: &mut Skipped) {
     }
 }
 
-impl Credential {
+impl TbmqCredential {
     fn value<'a, T: Deserialize<'a>>(&'a self) -> Result<T, String> {
         serde_json::from_str(&self.credentials_value).map_err(|error| error.to_string())
     }
 
     /// Returns `None` if the credential has a password, but TBMQ did not return its hash.
     fn basic(self) -> Result<Option<ImportedCredential>, String> {
-        let value: Basic = self.value()?;
+        let value: TbmqBasicValue = self.value()?;
         if value.password.is_none() && self.additional_info["mqttBasicPasswordIsSet"] == true {
             return Ok(None);
         }

@@ -85,10 +85,10 @@ fn read_rest_api(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Resu
 
 fn note_integrations(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
     #[derive(Deserialize)]
-    struct Integration {
+    struct TbmqIntegration {
         name: String,
     }
-    let integrations = pages::<Integration>(api, "/api/integrations")?;
+    let integrations = pages::<TbmqIntegration>(api, "/api/integrations")?;
     let names: Vec<String> = integrations.into_iter().map(|one| one.name).collect();
     if !names.is_empty() {
         import.notes.push(format!(
@@ -104,7 +104,7 @@ fn note_integrations(api: &mut dyn RestApi, import: &mut Import) -> Result<(), S
 fn pages<T: DeserializeOwned>(api: &mut dyn RestApi, path: &str) -> Result<Vec<T>, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Page<T> {
+    struct TbmqPage<T> {
         data: Vec<T>,
         has_next: bool,
     }
@@ -113,7 +113,7 @@ fn pages<T: DeserializeOwned>(api: &mut dyn RestApi, path: &str) -> Result<Vec<T
         let Some(body) = api.get(&format!("{path}?pageSize={PAGE_SIZE}&page={page}"))? else {
             break;
         };
-        let page: Page<T> =
+        let page: TbmqPage<T> =
             serde_json::from_value(body).map_err(|error| format!("{path}: {error}"))?;
         elements.extend(page.data);
         if !page.has_next {
@@ -161,11 +161,11 @@ struct RetainedMessage {
 
 #[derive(Deserialize)]
 struct UserProperties {
-    props: Vec<UserProperty>,
+    props: Vec<TbmqUserProperty>,
 }
 
 #[derive(Deserialize)]
-struct UserProperty {
+struct TbmqUserProperty {
     k: String,
     v: String,
 }
@@ -177,7 +177,8 @@ impl RetainedMessage {
             return Err(self.topic);
         }
         let mut properties = Vec::new();
-        for UserProperty { k, v } in self.user_properties.into_iter().flat_map(|all| all.props) {
+        for TbmqUserProperty { k, v } in self.user_properties.into_iter().flat_map(|all| all.props)
+        {
             // TBMQ has received these values in MQTT packets, so they are not too long.
             let _put = put_forwarded_property(&mut properties, ForwardedProperty::User(&k, &v));
         }
@@ -194,7 +195,7 @@ impl RetainedMessage {
 }
 
 #[derive(Deserialize)]
-struct Provider {
+struct TbmqProvider {
     #[serde(rename = "type")]
     kind: String,
     enabled: bool,
@@ -222,7 +223,7 @@ fn apply_basic_strategy(api: &mut dyn RestApi, import: &mut Import) -> Result<()
 
 /// Returns the types of the enabled providers.
 fn enabled_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<Vec<String>, String> {
-    let providers = pages::<Provider>(api, "/api/mqtt/auth/providers")?;
+    let providers = pages::<TbmqProvider>(api, "/api/mqtt/auth/providers")?;
     if !providers.is_empty() {
         let enabled = providers.into_iter().filter(|provider| provider.enabled);
         return Ok(enabled.map(|provider| provider.kind).collect());

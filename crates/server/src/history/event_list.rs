@@ -144,7 +144,7 @@ mod tests {
     use sluice_storage::{BoxFuture, StorageError};
     use sluice_telemetry::task;
 
-    use super::super::Change;
+    use super::super::AuditEntry;
     use super::*;
 
     const CONFIG: Config = Config { max_events: 8, ttl_ms: 60_000 };
@@ -178,9 +178,9 @@ mod tests {
         }
     }
 
-    fn change(time: u64) -> Change {
+    fn change(time: u64) -> AuditEntry {
         let target = time.to_string();
-        Change { time, username: "a".into(), address: None, action: "saved".into(), target }
+        AuditEntry { time, username: "a".into(), address: None, action: "saved".into(), target }
     }
 
     #[tokio::test(start_paused = true)]
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(list.find(None, 9, |_| true), []);
         *log.fails.lock() = false;
         tokio::time::sleep(INTERVAL * 2).await;
-        let times = |found: Vec<(u64, Change)>| -> Vec<u64> {
+        let times = |found: Vec<(u64, AuditEntry)>| -> Vec<u64> {
             found.into_iter().map(|(_, event)| event.time - now).collect()
         };
         assert_eq!(times(list.find(None, 3, |_| true)), [8, 7, 6]);
@@ -219,6 +219,6 @@ mod tests {
         tokio::join!(list.run(&log, CONFIG, |_| {}, &stop), shut_down);
         list.store(&log).await;
         let stored = log.read(0).await.expect("the log is available");
-        assert_eq!(decode::<Change>(stored), [(1, change(1)), (2, change(2))]);
+        assert_eq!(decode::<AuditEntry>(stored), [(1, change(1)), (2, change(2))]);
     }
 }

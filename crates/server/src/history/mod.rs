@@ -25,7 +25,7 @@ pub struct Config {
 /// An entry in the audit log: a change that an administrator has made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Change {
+pub struct AuditEntry {
     pub time: u64,
     pub username: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -36,7 +36,7 @@ pub struct Change {
     pub target: String,
 }
 
-impl Event for Change {
+impl Event for AuditEntry {
     fn time_ms(&self) -> u64 {
         self.time
     }
@@ -46,7 +46,7 @@ impl Event for Change {
 #[derive(Debug, Default)]
 pub struct History {
     pub clients: EventList<ClientEvent>,
-    pub changes: EventList<Change>,
+    pub changes: EventList<AuditEntry>,
 }
 
 impl History {
@@ -58,7 +58,7 @@ impl History {
         action: &str,
         target: &str,
     ) {
-        self.changes.record(Change {
+        self.changes.record(AuditEntry {
             time: clock::wall_ms(),
             username: username.to_owned(),
             address,

@@ -35,7 +35,7 @@ use self::status::SharedStatus;
 pub use self::status::{IntegrationState, ReceiveFailure, StatusView};
 pub use self::store::{DeadLetter, Integration};
 use self::store::{Store, StoredIntegration};
-use self::worker::{Sender, Worker, convert};
+use self::worker::{IntegrationSender, Worker, convert};
 use crate::session::{IntegrationQueue, Sessions};
 
 /// How often to check which integrations this node runs.
@@ -260,7 +260,7 @@ impl Integrations {
         }
         let target = self.open_target(integration)?;
         let inbox = SessionInbox::new(&self.sessions, &queue, status);
-        let sender = Sender {
+        let sender = IntegrationSender {
             id: Arc::from(id),
             target: Arc::clone(&target),
             store: Arc::clone(&self.store),

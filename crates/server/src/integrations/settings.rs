@@ -26,14 +26,14 @@ pub(super) struct IntegrationSettings {
 }
 
 /// Reads values, and collects errors.
-struct Fields<'a> {
+struct SettingsReader<'a> {
     configuration: &'a Value,
     errors: Vec<FieldError>,
 }
 
 impl IntegrationSettings {
     pub(super) fn read(configuration: &Value) -> Result<Self, Vec<FieldError>> {
-        let mut fields = Fields { configuration, errors: Vec::new() };
+        let mut fields = SettingsReader { configuration, errors: Vec::new() };
         let settings = Self {
             filters: fields.filters(),
             batch_messages: fields.number("batch.maxMessages", 500, 1..=10_000) as usize,
@@ -53,7 +53,7 @@ impl IntegrationSettings {
     }
 }
 
-impl Fields<'_> {
+impl SettingsReader<'_> {
     fn error(&mut self, field: &str, reason: impl Into<String>) {
         self.errors.push(FieldError { field: field.to_owned(), reason: reason.into() });
     }

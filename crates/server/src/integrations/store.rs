@@ -126,7 +126,9 @@ impl Store {
             }
         })?;
         loaded?;
-        store.tables.observe(Table::Integrations, Arc::new(Observer(Arc::downgrade(&store))));
+        store
+            .tables
+            .observe(Table::Integrations, Arc::new(IntegrationsObserver(Arc::downgrade(&store))));
         Ok(store)
     }
 
@@ -292,9 +294,9 @@ impl Store {
 }
 
 /// Holds a weak reference to avoid a cycle: the store owns the tables, which own this observer.
-struct Observer(Weak<Store>);
+struct IntegrationsObserver(Weak<Store>);
 
-impl TableObserver for Observer {
+impl TableObserver for IntegrationsObserver {
     fn apply(&self, position: Position, row: &Row) {
         let Some(store) = self.0.upgrade() else { return };
         if let Err(error) = store.set(position, &row.key, row.value.as_deref()) {

@@ -44,7 +44,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
 /// State shared by all requests of one integration.
 #[derive(Clone)]
-pub(super) struct Sender {
+pub(super) struct IntegrationSender {
     pub(super) id: Arc<str>,
     pub(super) target: Arc<dyn Target>,
     pub(super) store: Arc<Store>,
@@ -54,19 +54,19 @@ pub(super) struct Sender {
 }
 
 pub(super) struct Worker {
-    sender: Sender,
+    sender: IntegrationSender,
     settings: IntegrationSettings,
     queues: Arc<dyn DurableQueues>,
     queue: IntegrationQueue,
-    shards: Vec<Shard>,
+    shards: Vec<SendQueue>,
     hasher: ahash::RandomState,
     pending: PendingMessages,
     /// The requests in progress. Each returns the index of its shard, and its result.
     requests: JoinSet<(usize, SentBatch)>,
 }
 
-struct Shard {
-    waiting: VecDeque<Item>,
+struct SendQueue {
+    waiting: VecDeque<WaitingMessage>,
     /// When the next batch is sent even if it is not full.
     due: Instant,
     /// No batch is sent before this time, even if it is full.
@@ -76,7 +76,7 @@ struct Shard {
     is_sending: bool,
 }
 
-struct Item {
+struct WaitingMessage {
     seq: u64,
     stored: MessageRef,
     message: Message,
@@ -90,7 +90,7 @@ struct SentBatch {
     /// The size of the completed messages.
     done_bytes: usize,
     /// The messages to send again.
-    unsent: Vec<Item>,
+    unsent: Vec<WaitingMessage>,
     error: Option<TemporaryError>,
 }
 
@@ -142,14 +142,14 @@ fn size(message: &Message) -> usize {
 
 impl Worker {
     pub(super) fn new(
-        sender: Sender,
+        sender: IntegrationSender,
         settings: IntegrationSettings,
         queues: Arc<dyn DurableQueues>,
         queue: IntegrationQueue,
         position: u64,
     ) -> Self {
         let now = Instant::now();
-        let shard = |_| Shard {
+        let shard = |_| SendQueue {
             waiting: VecDeque::new(),
             due: now,
             retry_at: now,
@@ -231,7 +231,11 @@ impl Worker {
             if shard.waiting.is_empty() {
                 shard.due = Instant::now() + self.settings.batch_wait;
             }
-            shard.waiting.push_back(Item { seq: queued.seq, stored: queued.message, message });
+            shard.waiting.push_back(WaitingMessage {
+                seq: queued.seq,
+                stored: queued.message,
+                message,
+            });
         }
         self.report_position();
         Ok(read)
@@ -291,9 +295,9 @@ impl Worker {
     }
 }
 
-impl Sender {
+impl IntegrationSender {
     /// Makes one attempt to send the messages.
-    async fn send(&self, batch: Vec<Item>) -> SentBatch {
+    async fn send(&self, batch: Vec<WaitingMessage>) -> SentBatch {
         let (stored, messages): (Vec<(u64, MessageRef)>, Vec<Message>) =
             batch.into_iter().map(|item| ((item.seq, item.stored), item.message)).unzip();
         let is_stopped = || self.stop.is_cancelled();
@@ -310,7 +314,7 @@ impl Sender {
                 sent.done.push(seq);
                 sent.done_bytes += size(&message);
             } else {
-                sent.unsent.push(Item { seq, stored, message });
+                sent.unsent.push(WaitingMessage { seq, stored, message });
             }
         }
         sent
@@ -410,23 +414,23 @@ mod tests {
     use super::*;
 
     /// One batch of messages that are not JSON objects.
-    fn items(count: usize) -> Vec<Item> {
+    fn items(count: usize) -> Vec<WaitingMessage> {
         let batch = batch_of("publisher", &vec!["x".repeat(100).as_str(); count], None);
         let item = |index: usize| {
             let (seq, stored) = (index as u64 + 1, MessageRef::new(Arc::clone(&batch), index));
-            Item { seq, message: convert(1, seq, &stored), stored }
+            WaitingMessage { seq, message: convert(1, seq, &stored), stored }
         };
         (0..count).map(item).collect()
     }
 
-    fn rejecting_sender(storage: &Memory) -> Sender {
+    fn rejecting_sender(storage: &Memory) -> IntegrationSender {
         // The field `*` needs a payload that is a JSON object, so the target rejects the message
         // without sending anything.
         let configuration = json!({
             "fields": { "*": "payload" },
             "clientConfiguration": { "restEndpointUrl": "http://127.0.0.1:1/" },
         });
-        Sender {
+        IntegrationSender {
             id: Arc::from("id"),
             target: open("HTTP", &configuration, &TargetRestrictions::default())
                 .expect("valid settings"),

@@ -17,7 +17,7 @@ use sluice_storage::{NodeReports, StorageError};
 use sluice_telemetry::clock;
 use tokio::sync::watch;
 
-pub use report::{Load, NodeReport, Problem, Totals};
+pub use report::{Load, NodeReport, NodeTotals, Problem};
 pub use series::{Measure, TimeSeries};
 
 use report::Reporter;

@@ -95,7 +95,7 @@ impl NodeReport {
 
 /// This node's counters since startup.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Totals {
+pub struct NodeTotals {
     pub connects: u64,
     pub messages_in: u64,
     pub messages_out: u64,
@@ -107,7 +107,7 @@ pub struct Totals {
     pub log_sync_seconds: f64,
 }
 
-impl Totals {
+impl NodeTotals {
     pub fn now() -> Self {
         let directions = [Direction::Inbound, Direction::Outbound];
         let dropped = DropReason::ALL
@@ -135,7 +135,7 @@ impl Totals {
 pub(super) struct Reporter {
     node: Arc<str>,
     pub(super) started_at: u64,
-    last: Totals,
+    last: NodeTotals,
     last_at: Instant,
 }
 
@@ -143,12 +143,12 @@ impl Reporter {
     pub(super) fn new(node: Arc<str>) -> Self {
         let started_at = clock::wall_ms();
         let last_at = Instant::now();
-        Self { node, started_at, last: Totals::now(), last_at }
+        Self { node, started_at, last: NodeTotals::now(), last_at }
     }
 
     /// The rates are averages since the last report.
     pub(super) fn report(&mut self, problems: Vec<Problem>, draining: bool) -> NodeReport {
-        let (now, now_at) = (Totals::now(), Instant::now());
+        let (now, now_at) = (NodeTotals::now(), Instant::now());
         let seconds = now_at.duration_since(self.last_at).as_secs_f64().max(0.1);
         let last = std::mem::replace(&mut self.last, now);
         self.last_at = now_at;

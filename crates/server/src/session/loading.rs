@@ -18,7 +18,7 @@ use super::table_observer::{self, SessionsObserver};
 /// The maximum number of rows per write.
 const ROWS_PER_WRITE: usize = 1000;
 
-/// The maximum number of rows per [`Page`].
+/// The maximum number of rows per [`RowPage`].
 const PAGE_ROWS: usize = 1024;
 /// Reading pauses while this many pages are waiting to be applied.
 const MAX_WAITING_PAGES: usize = 8;
@@ -150,13 +150,13 @@ fn load_session(
 
 /// A page of rows. They share one buffer, which avoids an allocation per row.
 #[derive(Debug, Default)]
-struct Page {
+struct RowPage {
     bytes: Vec<u8>,
     /// For each row, its log position and the lengths of its key and value.
     rows: Vec<(Position, usize, usize)>,
 }
 
-impl Page {
+impl RowPage {
     fn each(&self, apply: &mut impl FnMut(Position, &[u8], &[u8])) {
         let mut rest = &self.bytes[..];
         for &(position, key_len, value_len) in &self.rows {
@@ -175,10 +175,10 @@ fn load_on_thread(
     table: Table,
     mut apply: impl FnMut(Position, &[u8], &[u8]) + Send,
 ) -> Result<(), StorageError> {
-    let (send, receive): (SyncSender<Page>, Receiver<Page>) = sync_channel(MAX_WAITING_PAGES);
+    let (send, receive): (SyncSender<RowPage>, Receiver<RowPage>) = sync_channel(MAX_WAITING_PAGES);
     std::thread::scope(|scope| {
         scope.spawn(move || receive.iter().for_each(|page| page.each(&mut apply)));
-        let mut page = Page::default();
+        let mut page = RowPage::default();
         tables.load(table, &mut |position, key, value| {
             page.bytes.extend_from_slice(key);
             page.bytes.extend_from_slice(value);

@@ -52,12 +52,13 @@ pub(super) fn replay(
         // A task is running, and sends these messages, too.
         return;
     }
-    let replay = Replay { context: Arc::clone(context), conn: Arc::clone(conn), handle, work: 0 };
+    let replay =
+        ReplayTask { context: Arc::clone(context), conn: Arc::clone(conn), handle, work: 0 };
     task::spawn("retained replay", replay.run());
 }
 
 /// The replay task of one connection.
-struct Replay {
+struct ReplayTask {
     context: Arc<Context>,
     conn: Arc<Conn>,
     handle: HandleId,
@@ -76,7 +77,7 @@ struct QueueSpace {
     appends: Vec<PendingAppend>,
 }
 
-impl Replay {
+impl ReplayTask {
     async fn run(mut self) {
         let conn = Arc::clone(&self.conn);
         tokio::select! {

@@ -60,7 +60,7 @@ pub(super) struct SessionRow {
     pub(super) pending_wills: Vec<PendingWill>,
     /// Present if this row is a claim that has not been evaluated yet. Only a cluster stores such
     /// rows. Their effect depends on the rows before them in the log.
-    claim: Option<Claim>,
+    claim: Option<ClaimFields>,
     /// In a cluster: details of the client for the other nodes.
     pub(super) client: Option<Box<ClientDetails>>,
     /// In a cluster: a command that an administrator has sent from another node.
@@ -98,7 +98,7 @@ pub(super) enum SessionCommand {
 
 /// The part of a CONNECT that determines the effect of its claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Claim {
+struct ClaimFields {
     clean_start: bool,
     at_ms: u64,
 }
@@ -193,7 +193,7 @@ impl SessionRow {
     /// Turns the row into a claim. [`Self::evaluate`] sets its epoch and its incarnation.
     pub(super) fn claiming(mut self, clean_start: bool) -> Self {
         (self.incarnation, self.epoch) = (0, 0);
-        self.claim = Some(Claim { clean_start, at_ms: clock::wall_ms() });
+        self.claim = Some(ClaimFields { clean_start, at_ms: clock::wall_ms() });
         self
     }
 
@@ -209,7 +209,7 @@ impl SessionRow {
     /// Turns the claim into one that only moves the existing session `known` to the claiming node,
     /// without connecting the client.
     pub(super) fn transfer_only(self, known: &SessionRow) -> Self {
-        let claim = self.claim.map(|claim| Claim { clean_start: false, ..claim });
+        let claim = self.claim.map(|claim| ClaimFields { clean_start: false, ..claim });
         let offline_since_ms = Some(clock::wall_ms());
         Self { claim, offline_since_ms, expiry_s: known.expiry_s, will: None, ..self }
     }

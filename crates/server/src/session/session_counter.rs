@@ -14,10 +14,10 @@ pub(super) fn session_bytes(text_bytes: usize) -> u64 {
 
 /// Counts sessions for `mqtt.sessions-limit` or `mqtt.application-clients-limit`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SessionCounter(Arc<Totals>);
+pub(super) struct SessionCounter(Arc<SessionUsage>);
 
 #[derive(Debug, Default)]
-struct Totals {
+struct SessionUsage {
     sessions: AtomicU64,
     bytes: AtomicU64,
 }
@@ -25,7 +25,7 @@ struct Totals {
 /// Counts one session for as long as this permit exists.
 #[derive(Debug)]
 pub(super) struct SessionPermit {
-    totals: Arc<Totals>,
+    totals: Arc<SessionUsage>,
     /// Memory of the session.
     bytes: AtomicU64,
 }

@@ -137,7 +137,7 @@ where
 }
 
 /// Why decoding has stopped, and what has to be done before it continues.
-enum Step {
+enum DecodeStop {
     /// The buffer contains no complete packet: read more.
     ReadMore,
     /// The batch is full, or too many messages await storage (`listener.read_ahead`): append the
@@ -237,16 +237,16 @@ impl SessionTask {
 
     /// Handles the buffered packets as far as possible without waiting. Returns `None` if the next
     /// read can follow at once.
-    fn handle_buffered(&mut self) -> Option<Box<Step>> {
+    fn handle_buffered(&mut self) -> Option<Box<DecodeStop>> {
         // Check each PUBLISH, and add it to the batch.
         let decoded = self.decode();
         // Remove the messages that the client has acknowledged from its queue.
         let acknowledged = self.handle_acks();
         match acknowledged.and(decoded) {
             // All packets are decoded: append the batch to the log.
-            Ok(Step::ReadMore) => self.append_before_next_read(),
+            Ok(DecodeStop::ReadMore) => self.append_before_next_read(),
             Ok(step) => Some(Box::new(step)),
-            Err(error) => Some(Box::new(Step::End(EndReason::ProtocolError(error)))),
+            Err(error) => Some(Box::new(DecodeStop::End(EndReason::ProtocolError(error)))),
         }
     }
 
@@ -261,17 +261,17 @@ impl SessionTask {
 
     /// Appends the batch, if there is one and memory is available for it. Returns `None` if the
     /// next read can follow at once.
-    fn append_before_next_read(&mut self) -> Option<Box<Step>> {
+    fn append_before_next_read(&mut self) -> Option<Box<DecodeStop>> {
         match self.inbound.as_deref_mut().map_or(Ok(true), Inbound::try_flush) {
             Ok(true) if !self.must_pause() => None,
-            Ok(_) => Some(Box::new(Step::ReadMore)),
-            Err(end) => Some(Box::new(Step::End(end))),
+            Ok(_) => Some(Box::new(DecodeStop::ReadMore)),
+            Err(end) => Some(Box::new(DecodeStop::End(end))),
         }
     }
 
     /// Appends the batch to the log, then carries out the step. This may wait until the quota has
     /// tokens, until a table row is stored, or until there is room for further packets.
-    async fn execute_step(&mut self, step: Step) -> Result<(), EndReason> {
+    async fn execute_step(&mut self, step: DecodeStop) -> Result<(), EndReason> {
         self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
             tokio::select! {
@@ -281,21 +281,23 @@ impl SessionTask {
             }
         }
         match step {
-            Step::ReadMore | Step::Flush if self.must_pause() => self.pause_reading().await,
-            Step::ReadMore | Step::Flush => Ok(()),
-            Step::WaitForQuota => self.inbound().wait_for_quota().await,
-            Step::Subscribe(packet) => self.subscriber().subscribe(packet).await,
-            Step::Unsubscribe(packet) => self.subscriber().unsubscribe(packet).await,
-            Step::Auth(packet) => {
+            DecodeStop::ReadMore | DecodeStop::Flush if self.must_pause() => {
+                self.pause_reading().await
+            }
+            DecodeStop::ReadMore | DecodeStop::Flush => Ok(()),
+            DecodeStop::WaitForQuota => self.inbound().wait_for_quota().await,
+            DecodeStop::Subscribe(packet) => self.subscriber().subscribe(packet).await,
+            DecodeStop::Unsubscribe(packet) => self.subscriber().unsubscribe(packet).await,
+            DecodeStop::Auth(packet) => {
                 let pending = &mut self.reauthentication;
                 reauthenticate(&self.context.security, &self.conn, pending, &packet)
             }
-            Step::End(end) => Err(end),
+            DecodeStop::End(end) => Err(end),
         }
     }
 
     /// Decodes and handles complete packets until none is left, or until one has to wait.
-    fn decode(&mut self) -> Result<Step, DecodeError> {
+    fn decode(&mut self) -> Result<DecodeStop, DecodeError> {
         let mut received = false;
         let mut is_active = false;
         if let Some(inbound) = &mut self.inbound {
@@ -305,14 +307,14 @@ impl SessionTask {
             if let Some(inbound) = &self.inbound
                 && (inbound.batch_fills_read_ahead() || inbound.batch_is_full())
             {
-                break Step::Flush;
+                break DecodeStop::Flush;
             }
             let unread = self.buffer.unread();
             let version = Some(self.conn.version);
             let frame = codec::frame_length(unread, version, Peer::Client, self.max_packet_bytes)?;
             self.needed = frame.map_or(0, |frame| frame.total);
             if frame.is_none() || unread.len() < self.needed {
-                break Step::ReadMore;
+                break DecodeStop::ReadMore;
             }
             received = true;
             let packet = codec::decode(&unread[..self.needed], version, Peer::Client)?;
@@ -330,8 +332,8 @@ impl SessionTask {
                 &self.conn,
                 packet,
             )?;
-            if matches!(step, Some(Step::WaitForQuota)) {
-                break Step::WaitForQuota;
+            if matches!(step, Some(DecodeStop::WaitForQuota)) {
+                break DecodeStop::WaitForQuota;
             }
             self.buffer.consume(self.needed);
             if let Some(step) = step {
@@ -353,11 +355,13 @@ impl SessionTask {
         acks: &mut Vec<ClientAck>,
         conn: &Conn,
         packet: Packet<'_>,
-    ) -> Result<Option<Step>, DecodeError> {
+    ) -> Result<Option<DecodeStop>, DecodeError> {
         match packet {
             Packet::Publish(publish) => {
                 let result = inbound().publish(&publish)?;
-                return Ok((result == PublishResult::WaitForQuota).then_some(Step::WaitForQuota));
+                return Ok(
+                    (result == PublishResult::WaitForQuota).then_some(DecodeStop::WaitForQuota)
+                );
             }
             Packet::Ack(AckKind::Pubrel, ack) => inbound().release(ack.packet_id),
             Packet::Ack(kind, ack) => {
@@ -371,12 +375,12 @@ impl SessionTask {
                 acknowledged.map_err(|WrongAck| WRONG_ACK)?;
                 conn.outbox.control(&Packet::Pingresp);
             }
-            Packet::Subscribe(packet) => return Ok(Some(Step::Subscribe(packet))),
-            Packet::Unsubscribe(packet) => return Ok(Some(Step::Unsubscribe(packet))),
+            Packet::Subscribe(packet) => return Ok(Some(DecodeStop::Subscribe(packet))),
+            Packet::Unsubscribe(packet) => return Ok(Some(DecodeStop::Unsubscribe(packet))),
             Packet::Disconnect(packet) => {
-                return Ok(Some(Step::End(EndReason::of_disconnect(&packet))));
+                return Ok(Some(DecodeStop::End(EndReason::of_disconnect(&packet))));
             }
-            Packet::Auth(packet) => return Ok(Some(Step::Auth(Box::new(packet)))),
+            Packet::Auth(packet) => return Ok(Some(DecodeStop::Auth(Box::new(packet)))),
             Packet::Connect(_)
             | Packet::Connack(_)
             | Packet::Suback(_)

@@ -32,7 +32,7 @@ const SHARES_DISABLED: DecodeError = DecodeError::protocol("shared subscriptions
     .with_reason(ReasonCode::SharedSubscriptionsNotSupported);
 
 /// Filters of one packet that were already handled.
-type Filters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
+type HandledFilters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
 
 /// How many more subscriptions the client may add, and how much more memory they may use.
 struct Allowance {
@@ -153,7 +153,7 @@ impl SubscribeHandler<'_> {
         &self,
         requested: &'f SubscribeFilter,
         handle: &SessionHandle,
-        new_filters: &mut Filters<'f>,
+        new_filters: &mut HandledFilters<'f>,
         allowance: &mut Allowance,
     ) -> Result<&'f TopicFilter, ReasonCode> {
         let filter = requested.filter.as_ref().map_err(|_| ReasonCode::TopicFilterInvalid)?;
@@ -278,7 +278,7 @@ impl SubscribeHandler<'_> {
         }
         let handle = self.context.session_handles.ensure(self.client_id());
         let mut rows = Vec::new();
-        let mut deleted = Filters::default();
+        let mut deleted = HandledFilters::default();
         let mut codes = Vec::with_capacity(packet.filters.len());
         for filter in &packet.filters {
             codes.push(match filter {

@@ -7,8 +7,8 @@ use sluice_routing::Subscriptions;
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-use super::Message;
-use crate::monitoring::{Measure, Monitoring, Totals};
+use super::SystemMessage;
+use crate::monitoring::{Measure, Monitoring, NodeTotals};
 
 pub(super) struct BrokerState {
     monitoring: Arc<Monitoring>,
@@ -24,7 +24,7 @@ impl BrokerState {
     }
 
     /// Returns a message for each topic.
-    pub(super) fn messages(&mut self, sessions: u64) -> Vec<Message> {
+    pub(super) fn messages(&mut self, sessions: u64) -> Vec<SystemMessage> {
         let version = format!("sluice version {}", env!("CARGO_PKG_VERSION"));
         let uptime = format!("{} seconds", self.started.elapsed().as_secs());
         let mut values = vec![("version".to_owned(), version), ("uptime".to_owned(), uptime)];
@@ -57,7 +57,7 @@ impl BrokerState {
 
     /// This node's counters since startup, and its memory use.
     fn node_counts(&self) -> [(&'static str, u64); 7] {
-        let totals = Totals::now();
+        let totals = NodeTotals::now();
         [
             ("clients/expired", metrics::SESSIONS_EXPIRED.get()),
             ("publish/messages/received", totals.messages_in),

@@ -29,7 +29,7 @@ pub struct SystemTopics {
 }
 
 /// A topic and its payload.
-type Message = (String, String);
+type SystemMessage = (String, String);
 
 impl SystemTopics {
     pub fn new(dispatcher: Dispatcher) -> Self {
@@ -75,18 +75,18 @@ impl SystemTopics {
     /// before this node started.
     pub fn publish_events(&self, events: &[(u64, ClientEvent)]) {
         let new = events.iter().map(|(_, event)| event).filter(|one| one.time >= self.started_ms);
-        let message = |event: &ClientEvent| -> Option<Message> {
+        let message = |event: &ClientEvent| -> Option<SystemMessage> {
             let topic = client_events::topic(event)?;
             let (_, subscriptions) = self.dispatcher.subscriptions.matching(&topic, 0);
             (subscriptions > 0).then(|| (topic, client_events::payload(event)))
         };
-        let messages: Vec<Message> = new.filter_map(message).collect();
+        let messages: Vec<SystemMessage> = new.filter_map(message).collect();
         if !messages.is_empty() {
             self.dispatcher.send_unlogged(self.batch(&messages, false));
         }
     }
 
-    fn batch(&self, messages: &[Message], retain: bool) -> Arc<Batch> {
+    fn batch(&self, messages: &[SystemMessage], retain: bool) -> Arc<Batch> {
         let mut batch = BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms());
         for (topic, payload) in messages {
             batch.push(&MessageView {

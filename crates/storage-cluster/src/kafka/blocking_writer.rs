@@ -25,12 +25,12 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts records that were not delivered.
-struct DeliveryReports {
+struct DeliveryFailureCounter {
     failed: Arc<AtomicU64>,
     health: Arc<KafkaHealth>,
 }
 
-impl ClientContext for DeliveryReports {
+impl ClientContext for DeliveryFailureCounter {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         log_line(level, facility, message);
     }
@@ -40,7 +40,7 @@ impl ClientContext for DeliveryReports {
     }
 }
 
-impl ProducerContext for DeliveryReports {
+impl ProducerContext for DeliveryFailureCounter {
     type DeliveryOpaque = ();
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
@@ -69,7 +69,7 @@ pub(super) struct BlockingWriter {
     health: Arc<KafkaHealth>,
     failed: Arc<AtomicU64>,
     /// Created when it is needed, and again after each error.
-    producer: Option<BaseProducer<DeliveryReports>>,
+    producer: Option<BaseProducer<DeliveryFailureCounter>>,
 }
 
 impl BlockingWriter {
@@ -77,10 +77,10 @@ impl BlockingWriter {
         Self { config, health, failed: Arc::default(), producer: None }
     }
 
-    fn producer(&mut self) -> Result<&BaseProducer<DeliveryReports>, StorageError> {
+    fn producer(&mut self) -> Result<&BaseProducer<DeliveryFailureCounter>, StorageError> {
         if self.producer.is_none() {
             let failed = Arc::clone(&self.failed);
-            let reports = DeliveryReports { failed, health: Arc::clone(&self.health) };
+            let reports = DeliveryFailureCounter { failed, health: Arc::clone(&self.health) };
             let producer = BaseProducer::from_config_and_context(&self.config, reports)
                 .map_err(|error| unavailable("cannot create a Kafka producer", &error))?;
             self.producer = Some(producer);

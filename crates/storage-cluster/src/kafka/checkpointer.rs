@@ -20,7 +20,7 @@ use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::consumer_queue::ConsumerQueue;
 use super::format::{Commit, RecordHeader, RecordKind, encode_state, encode_value};
 use super::health::KafkaHealth;
-use super::tables::Tables;
+use super::tables::KafkaTableState;
 use super::{KafkaSettings, position};
 
 /// Encoding the dispatcher's state above this size is expensive, so it is done less often.
@@ -34,7 +34,7 @@ const TICK: Duration = Duration::from_millis(5);
 
 /// The next commit to write.
 #[derive(Default)]
-pub(super) struct PendingCommit {
+pub(super) struct NextCommit {
     commit: Option<Commit>,
     state_bytes: usize,
     state_encoded_at: Option<Instant>,
@@ -42,7 +42,7 @@ pub(super) struct PendingCommit {
     is_woken: bool,
 }
 
-pub(super) struct Checkpointer {
+pub(super) struct KafkaCheckpointer {
     pub(super) settings: Arc<KafkaSettings>,
     pub(super) admin: TopicAdmin,
     pub(super) log_topic: String,
@@ -50,15 +50,15 @@ pub(super) struct Checkpointer {
     /// The id of this run of the process.
     pub(super) run: u64,
     pub(super) queue: Arc<ConsumerQueue>,
-    pub(super) tables: Arc<Tables>,
+    pub(super) tables: Arc<KafkaTableState>,
     pub(super) health: Arc<KafkaHealth>,
     pub(super) peers: Arc<Peers>,
-    pub(super) pending: Mutex<PendingCommit>,
+    pub(super) pending: Mutex<NextCommit>,
     pub(super) wakeup: Condvar,
 }
 
 /// State that only the thread uses.
-struct ThreadState {
+struct CheckpointerState {
     commit_writer: BlockingWriter,
     /// `None` unless this node is the table writer: the one node that writes the table topics.
     row_writer: Option<BlockingWriter>,
@@ -73,7 +73,7 @@ struct ThreadState {
     last_error: Option<String>,
 }
 
-impl Checkpointer {
+impl KafkaCheckpointer {
     /// Requests a commit: the dispatcher has processed everything below `position`. The request is
     /// ignored if the dispatcher's state is large and was encoded recently.
     pub(super) fn commit(
@@ -114,7 +114,7 @@ impl Checkpointer {
         stopped: &dyn Fn() -> bool,
         should_flush: &dyn Fn() -> bool,
     ) {
-        let mut thread = ThreadState {
+        let mut thread = CheckpointerState {
             commit_writer: BlockingWriter::new(
                 self.settings.state_producer(),
                 Arc::clone(&self.health),
@@ -155,7 +155,7 @@ impl Checkpointer {
 
     /// Writes the pending commit, and then the rows that are ready. After an error, it schedules
     /// another attempt.
-    fn checkpoint(&self, thread: &mut ThreadState, cancelled: &dyn Fn() -> bool) {
+    fn checkpoint(&self, thread: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
         let commit = self.pending.lock().commit.take();
         let mut written = match commit {
             Some(commit) => self.write_commit(thread, commit, cancelled),
@@ -178,7 +178,7 @@ impl Checkpointer {
 
     fn write_commit(
         &self,
-        thread: &mut ThreadState,
+        thread: &mut CheckpointerState,
         mut commit: Commit,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<(), StorageError> {
@@ -221,7 +221,7 @@ impl Checkpointer {
 
     fn write_rows(
         &self,
-        thread: &mut ThreadState,
+        thread: &mut CheckpointerState,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<(), StorageError> {
         let tables = &self.tables;
@@ -289,7 +289,7 @@ impl Checkpointer {
     /// still the table writer. Any later writer fences this node in turn.
     fn become_table_writer(
         &self,
-        thread: &mut ThreadState,
+        thread: &mut CheckpointerState,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<bool, StorageError> {
         let is_table_writer = || self.peers.is_table_writer() && !self.peers.is_fenced();
@@ -327,7 +327,7 @@ impl Checkpointer {
         true
     }
 
-    fn maintain(&self, thread: &mut ThreadState) {
+    fn maintain(&self, thread: &mut CheckpointerState) {
         if thread.last_maintenance.elapsed() < MAINTENANCE_INTERVAL {
             return;
         }
@@ -342,7 +342,7 @@ impl Checkpointer {
 
     /// Deletes the commits of nodes that have left for good. The next start would otherwise read
     /// the log from their outdated positions.
-    fn delete_old_commits(&self, thread: &mut ThreadState) {
+    fn delete_old_commits(&self, thread: &mut CheckpointerState) {
         let members = self.peers.members();
         let current: BTreeSet<String> = members.names().map(str::to_owned).collect();
         if self.peers.is_table_writer() {
@@ -366,7 +366,7 @@ impl Checkpointer {
     }
 
     /// Deletes the log records that no node has needed for the configured time.
-    fn delete_old_log_records(&self, thread: &mut ThreadState) {
+    fn delete_old_log_records(&self, thread: &mut CheckpointerState) {
         let mut unneeded_below =
             thread.committed.position.min(thread.committed.tables_written_below);
         if let Some(needed) = self.peers.members().min_commit_except(self.peers.node()) {

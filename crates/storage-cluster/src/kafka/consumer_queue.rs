@@ -16,8 +16,8 @@ use sluice_storage::{
 use sluice_telemetry::clock::wall_ms;
 use tokio::sync::Notify;
 
-use super::checkpointer::Checkpointer;
-use super::tables::Tables;
+use super::checkpointer::KafkaCheckpointer;
+use super::tables::KafkaTableState;
 
 /// Limits on the messages buffered for the dispatcher. The rest stay in Kafka.
 const QUEUE_BYTES: usize = 32 << 20;
@@ -190,7 +190,7 @@ impl ConsumerQueue {
         (inner.unrouted_bytes, age_ms)
     }
 
-    fn take(&self, incarnation: u64) -> Next {
+    fn take(&self, incarnation: u64) -> TakeResult {
         let mut inner = self.inner.lock();
         let mut items = Vec::new();
         let mut changes = Vec::new();
@@ -229,7 +229,7 @@ impl ConsumerQueue {
                 Some((offset, ConsumerEntry::Retained(rows)))
                     if items.is_empty() && changes.is_empty() =>
                 {
-                    return Next::Retained(at(offset), rows);
+                    return TakeResult::Retained(at(offset), rows);
                 }
                 Some(entry) => {
                     inner.entries.push_front(entry);
@@ -242,10 +242,10 @@ impl ConsumerQueue {
         // The batch also covers the skipped records after it.
         let end = inner.entries.front().map_or(inner.read_to, |(next, _)| *next);
         if end <= inner.delivered_to && changes.is_empty() {
-            return inner.error.clone().map_or(Next::Nothing, Next::Error);
+            return inner.error.clone().map_or(TakeResult::Nothing, TakeResult::Error);
         }
         inner.delivered_to = inner.delivered_to.max(end);
-        Next::Batch(LogBatch { incarnation, changes, items, end: at(end) }, retained)
+        TakeResult::Batch(LogBatch { incarnation, changes, items, end: at(end) }, retained)
     }
 }
 
@@ -254,7 +254,7 @@ fn at(offset: u64) -> Position {
 }
 
 /// The result of [`ConsumerQueue::take`].
-enum Next {
+enum TakeResult {
     /// A batch, and the retained rows of its last record, if there are any.
     Batch(LogBatch, Option<(Position, Vec<Row>)>),
     Retained(Position, Vec<Row>),
@@ -265,8 +265,8 @@ enum Next {
 /// The dispatcher's end of the queue.
 pub(super) struct KafkaLogConsumer {
     pub(super) queue: Arc<ConsumerQueue>,
-    pub(super) checkpointer: Arc<Checkpointer>,
-    pub(super) tables: Arc<Tables>,
+    pub(super) checkpointer: Arc<KafkaCheckpointer>,
+    pub(super) tables: Arc<KafkaTableState>,
     pub(super) incarnation: u64,
     /// The cluster members at the last commit and after each later change, by log offset.
     pub(super) members: VecDeque<(u64, Arc<Members>)>,
@@ -290,7 +290,7 @@ impl LogConsumer for KafkaLogConsumer {
             loop {
                 let has_entries = self.queue.has_entries.notified();
                 match self.queue.take(self.incarnation) {
-                    Next::Batch(batch, retained) => {
+                    TakeResult::Batch(batch, retained) => {
                         self.retained = retained;
                         for (position, change) in &batch.changes {
                             if let ClusterChange::Nodes(members) = change {
@@ -299,9 +299,11 @@ impl LogConsumer for KafkaLogConsumer {
                         }
                         return Ok(batch);
                     }
-                    Next::Retained(position, rows) => self.tables.apply_retained(position, &rows),
-                    Next::Error(error) => return Err(error),
-                    Next::Nothing => has_entries.await,
+                    TakeResult::Retained(position, rows) => {
+                        self.tables.apply_retained(position, &rows)
+                    }
+                    TakeResult::Error(error) => return Err(error),
+                    TakeResult::Nothing => has_entries.await,
                 }
             }
         })
@@ -347,10 +349,10 @@ mod tests {
     fn an_error_is_cleared_when_the_log_can_be_read_again() {
         let queue = ConsumerQueue::new(1);
         queue.fail(StorageError::Unavailable("not authorized".into()));
-        assert!(matches!(queue.take(1), Next::Error(_)));
+        assert!(matches!(queue.take(1), TakeResult::Error(_)));
         queue.push_messages(1, item(), Vec::new());
-        assert!(matches!(queue.take(1), Next::Batch(..)));
-        assert!(matches!(queue.take(1), Next::Nothing));
+        assert!(matches!(queue.take(1), TakeResult::Batch(..)));
+        assert!(matches!(queue.take(1), TakeResult::Nothing));
     }
 
     /// No batch contains messages from both before and after a retained row.
@@ -362,12 +364,12 @@ mod tests {
         queue.push_retained(2, retained());
         queue.push_messages(3, item(), Vec::new());
         queue.skip(4);
-        let Next::Batch(first, _) = queue.take(9) else { panic!("expected a batch") };
+        let TakeResult::Batch(first, _) = queue.take(9) else { panic!("expected a batch") };
         assert_eq!((first.items.len(), first.end.offset, first.incarnation), (1, 2, 9));
-        assert!(matches!(queue.take(9), Next::Retained(position, _) if position == at(2)));
-        let Next::Batch(second, _) = queue.take(9) else { panic!("expected a batch") };
+        assert!(matches!(queue.take(9), TakeResult::Retained(position, _) if position == at(2)));
+        let TakeResult::Batch(second, _) = queue.take(9) else { panic!("expected a batch") };
         assert_eq!((second.items[0].0, second.end), (at(3), at(5)));
-        assert!(matches!(queue.take(9), Next::Nothing));
+        assert!(matches!(queue.take(9), TakeResult::Nothing));
         assert!(queue.lag().0 > 0);
         queue.mark_routed(4);
         assert_eq!(queue.lag(), (0, 0));
@@ -380,10 +382,10 @@ mod tests {
         queue.push_messages(1, item(), Vec::new());
         queue.push_messages(2, item(), retained());
         queue.push_messages(3, item(), Vec::new());
-        let Next::Batch(first, rows) = queue.take(9) else { panic!("expected a batch") };
+        let TakeResult::Batch(first, rows) = queue.take(9) else { panic!("expected a batch") };
         assert_eq!((first.items.len(), first.end), (2, at(3)));
         assert_eq!(rows, Some((at(2), retained())));
-        let Next::Batch(second, rows) = queue.take(9) else { panic!("expected a batch") };
+        let TakeResult::Batch(second, rows) = queue.take(9) else { panic!("expected a batch") };
         assert_eq!((second.items.len(), second.end, rows), (1, at(4), None));
     }
 
@@ -397,8 +399,10 @@ mod tests {
             queue.push_messages(offset, item, Vec::new());
         }
         assert!(!queue.wait_for_space(Duration::from_millis(1)));
-        assert!(matches!(queue.take(1), Next::Batch(..)));
-        assert!(queue.wait_for_space(Duration::ZERO) || matches!(queue.take(1), Next::Batch(..)));
+        assert!(matches!(queue.take(1), TakeResult::Batch(..)));
+        assert!(
+            queue.wait_for_space(Duration::ZERO) || matches!(queue.take(1), TakeResult::Batch(..))
+        );
         assert!(queue.wait_for_space(Duration::ZERO));
     }
 }

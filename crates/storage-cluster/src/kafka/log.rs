@@ -10,19 +10,19 @@ use sluice_storage::{
     Position, PublishLog, QueueKey, ReturnedMessages,
 };
 
-use super::checkpointer::Checkpointer;
+use super::checkpointer::KafkaCheckpointer;
 use super::consumer_queue::{ConsumerQueue, KafkaLogConsumer};
 use super::format::{Commit, RecordKind, encode_addressed, encode_publishes_with_retained};
 use super::health::KafkaHealth;
-use super::tables::Tables;
+use super::tables::KafkaTableState;
 use super::writer::{LogWriter, RecordContent};
 
 pub(super) struct KafkaLog {
     pub(super) incarnation: u64,
     pub(super) writer: Arc<LogWriter>,
     pub(super) queue: Arc<ConsumerQueue>,
-    pub(super) checkpointer: Arc<Checkpointer>,
-    pub(super) tables: Arc<Tables>,
+    pub(super) checkpointer: Arc<KafkaCheckpointer>,
+    pub(super) tables: Arc<KafkaTableState>,
     pub(super) health: Arc<KafkaHealth>,
     /// The commit that this node started from.
     pub(super) committed: Commit,

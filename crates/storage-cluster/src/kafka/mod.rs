@@ -90,7 +90,7 @@ impl Kafka {
     }
 
     pub fn tables(&self) -> Arc<dyn TableStore> {
-        Arc::<tables::Tables>::clone(&self.log.tables)
+        Arc::<tables::KafkaTableState>::clone(&self.log.tables)
     }
 
     /// Access to the log and all queues, for backups. Call it inside a Tokio runtime.

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::admin::{RequiredTopic, TopicAdmin, TopicKind, await_broker};
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
-use super::checkpointer::{Checkpointer, commit_key_prefix};
+use super::checkpointer::{KafkaCheckpointer, commit_key_prefix};
 use super::consumer_queue::ConsumerQueue;
 use super::format::{
     Commit, FORMAT_KEY, PINNED_KEY, PinnedProperties, RecordHeader, RecordKind, decode_messages,
@@ -31,7 +31,7 @@ use super::heartbeat::{Heartbeat, announce};
 use super::log::KafkaLog;
 use super::reader::{LogReader, is_will, kafka_offset};
 use super::scan::{StoredRecord, open_consumer, scan_topic};
-use super::tables::Tables;
+use super::tables::KafkaTableState;
 use super::writer::LogWriter;
 use super::{Kafka, KafkaSettings, RUNNING, STOPPED, STOPPING, position};
 
@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The contents of the state topic.
 #[derive(Default)]
-struct StoredState {
+struct StateTopicContents {
     pinned: Option<PinnedProperties>,
     /// The commit of each node.
     commits: BTreeMap<String, Commit>,
@@ -48,7 +48,7 @@ struct StoredState {
     format: Option<DataFormat>,
 }
 
-impl StoredState {
+impl StateTopicContents {
     fn apply(
         &mut self,
         commit_prefix: &str,
@@ -106,7 +106,7 @@ fn pinned_key(run: u64) -> String {
 }
 
 /// The state of the backend during startup.
-struct Startup {
+struct KafkaStartup {
     settings: Arc<KafkaSettings>,
     health: Arc<KafkaHealth>,
     admin: TopicAdmin,
@@ -138,7 +138,7 @@ pub(super) fn open(settings: KafkaSettings) -> Result<Kafka, StorageError> {
     let partitions = admin.ensure_topics(&settings, &required)?;
     let writer = BlockingWriter::new(settings.state_producer(), Arc::clone(&health));
     let phase = Arc::new(AtomicU8::new(RUNNING));
-    let startup = Startup {
+    let startup = KafkaStartup {
         log_topic: settings.topic_name(&topics.log),
         state_topic: settings.topic_name(&topics.state),
         settings: Arc::clone(&settings),
@@ -176,7 +176,7 @@ struct LogTail {
     members: Members,
 }
 
-impl Startup {
+impl KafkaStartup {
     fn open(self) -> Result<Kafka, StorageError> {
         let stored = self.read_state()?;
         if let Some(format) = &stored.format {
@@ -217,7 +217,7 @@ impl Startup {
             self.settings.max_record_bytes,
             Arc::clone(&self.health),
         )?);
-        let tables = Arc::new(Tables::new(
+        let tables = Arc::new(KafkaTableState::new(
             Arc::clone(&self.settings),
             self.partitions.clone(),
             Arc::clone(&self.health),
@@ -242,7 +242,7 @@ impl Startup {
             members: Mutex::new(committed.members.clone()),
             returned: Arc::default(),
         };
-        let checkpointer = Arc::new(Checkpointer {
+        let checkpointer = Arc::new(KafkaCheckpointer {
             settings: Arc::clone(&self.settings),
             admin: self.admin,
             log_topic: self.log_topic,
@@ -280,8 +280,8 @@ impl Startup {
         Ok(kafka)
     }
 
-    fn read_state(&self) -> Result<StoredState, StorageError> {
-        let mut stored = StoredState::default();
+    fn read_state(&self) -> Result<StateTopicContents, StorageError> {
+        let mut stored = StateTopicContents::default();
         let commit_prefix = commit_key_prefix(&self.settings);
         let config = self.settings.consumer(&self.settings.config.topics.state);
         let partitions = self.partitions.get(&self.state_topic).copied().unwrap_or(1);
@@ -410,7 +410,7 @@ impl Startup {
     /// topics yet if that is earlier. Passes these missing rows to `tables`.
     fn read_tail(
         &self,
-        tables: &Tables,
+        tables: &KafkaTableState,
         committed: &Commit,
         end: u64,
     ) -> Result<LogTail, StorageError> {
@@ -518,7 +518,7 @@ mod tests {
             (pinned_key(run), encode_state(&pinned))
         });
         let read = |records: &[&(String, Vec<u8>)]| {
-            let mut stored = StoredState::default();
+            let mut stored = StateTopicContents::default();
             for (key, payload) in records {
                 stored.apply("commit/", key, Some(payload)).expect("can be decoded");
             }

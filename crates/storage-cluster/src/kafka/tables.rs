@@ -27,19 +27,19 @@ use super::scan::{StoredRecord, scan_topic};
 use super::writer::{LogWriter, RecordContent};
 
 /// A valid claim: the client, and the node that claimed its session.
-type Claim = (ClientId, Arc<str>);
+type ValidClaim = (ClientId, Arc<str>);
 
 /// Rows for observers that are not registered yet.
 ///
 /// It grows only during startup, and shares most of its data with [`UnwrittenRows`]. It has no
 /// limit of its own: a node that skipped a row would route with the wrong subscriptions or
 /// sessions, and a node that refused to start would find the same rows at its next start.
-type Backlog = BTreeMap<Table, VecDeque<(Position, Row)>>;
+type UnobservedRows = BTreeMap<Table, VecDeque<(Position, Row)>>;
 
 #[derive(Default)]
 struct Observers {
     by_table: BTreeMap<Table, Arc<dyn TableObserver>>,
-    backlog: Backlog,
+    backlog: UnobservedRows,
     /// The resolvers of loaded tables. Only tables that several nodes write have one.
     resolvers: BTreeMap<Table, Resolver>,
     /// Resolvers of tables that are not loaded yet. Without the table's content they would reject
@@ -174,7 +174,7 @@ fn is_outdated(newest: &NewestRows, row: &Row) -> bool {
     new.batch().publisher().is_before(current.batch().publisher())
 }
 
-pub(super) struct Tables {
+pub(super) struct KafkaTableState {
     settings: Arc<KafkaSettings>,
     /// The number of partitions of each topic.
     partitions: BTreeMap<String, u32>,
@@ -198,11 +198,11 @@ fn at(offset: u64) -> Position {
     Position { partition: 0, offset }
 }
 
-fn add_to_backlog(backlog: &mut Backlog, position: u64, row: &Row) {
+fn add_to_backlog(backlog: &mut UnobservedRows, position: u64, row: &Row) {
     backlog.entry(row.table).or_default().push_back((at(position), row.clone()));
 }
 
-impl Tables {
+impl KafkaTableState {
     pub(super) fn new(
         settings: Arc<KafkaSettings>,
         partitions: BTreeMap<String, u32>,
@@ -240,7 +240,7 @@ impl Tables {
 
     /// Applies the rows of a put, and returns the session claims among them. `durable` rows are
     /// also copied to their table topics.
-    pub(super) fn apply(&self, position: u64, rows: Vec<Row>, durable: bool) -> Vec<Claim> {
+    pub(super) fn apply(&self, position: u64, rows: Vec<Row>, durable: bool) -> Vec<ValidClaim> {
         // Hold the lock throughout, so that a concurrent `observe` or `load` sees each row once.
         let mut observers = self.observers.lock();
         let mut claims = Vec::new();
@@ -349,7 +349,7 @@ impl Tables {
     }
 }
 
-impl TableStore for Tables {
+impl TableStore for KafkaTableState {
     /// `Unsynced` rows are records of the log, too, but are not copied to their table's topic.
     fn put(
         &self,
@@ -436,7 +436,7 @@ mod tests {
     #[test]
     fn a_large_backlog_loses_no_rows() {
         let row = Row { table: Table::Subscriptions, key: Bytes::new(), value: None };
-        let mut backlog = Backlog::new();
+        let mut backlog = UnobservedRows::new();
         (0..1_100_000).for_each(|position| add_to_backlog(&mut backlog, position, &row));
         assert_eq!(backlog[&row.table].len(), 1_100_000);
     }

@@ -27,7 +27,7 @@ pub(super) struct Appender {
 }
 
 /// An append that has not been executed yet.
-struct PendingAppend<'a> {
+struct PendingQueueAppend<'a> {
     append: &'a QueueAppend,
     keys: Arc<RedisKeys>,
     /// The index of its reply.
@@ -45,12 +45,12 @@ impl Appender {
         appends: &[QueueAppend],
     ) -> Result<Vec<Appended>, StorageError> {
         let prefix = &self.shards.settings.prefix;
-        let mut pending: Vec<PendingAppend<'_>> = appends
+        let mut pending: Vec<PendingQueueAppend<'_>> = appends
             .iter()
             .enumerate()
             .map(|(index, append)| {
                 let keys = Arc::new(RedisKeys::new(prefix, &append.queue));
-                PendingAppend { append, keys, index }
+                PendingQueueAppend { append, keys, index }
             })
             .collect();
         let mut replies = vec![Appended::NoQueue; appends.len()];
@@ -79,9 +79,9 @@ impl Appender {
 
     fn group_by_shard<'a>(
         &self,
-        appends: Vec<PendingAppend<'a>>,
-    ) -> Vec<(Arc<Shard>, Vec<PendingAppend<'a>>)> {
-        let mut groups: Vec<(Arc<Shard>, Vec<PendingAppend<'a>>)> = Vec::new();
+        appends: Vec<PendingQueueAppend<'a>>,
+    ) -> Vec<(Arc<Shard>, Vec<PendingQueueAppend<'a>>)> {
+        let mut groups: Vec<(Arc<Shard>, Vec<PendingQueueAppend<'a>>)> = Vec::new();
         for append in appends {
             let shard = self.shards.of_slot(append.keys.slot);
             match groups.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &shard)) {
@@ -96,9 +96,9 @@ impl Appender {
     async fn send<'a>(
         &self,
         shard: &Arc<Shard>,
-        appends: Vec<PendingAppend<'a>>,
+        appends: Vec<PendingQueueAppend<'a>>,
         replies: &mut [Appended],
-    ) -> Result<Vec<PendingAppend<'a>>, StorageError> {
+    ) -> Result<Vec<PendingQueueAppend<'a>>, StorageError> {
         let connection = self.shards.connection(shard, ConnectionPurpose::Append).await?;
         let mut pipeline = Pipeline::with_capacity(appends.len());
         let mut writes = Vec::with_capacity(appends.len());
@@ -169,9 +169,9 @@ impl Appender {
         &self,
         shard: &Arc<Shard>,
         connection: &Arc<MasterConnection>,
-        answered: impl Iterator<Item = ((PendingAppend<'a>, RecentWrite), Value)>,
+        answered: impl Iterator<Item = ((PendingQueueAppend<'a>, RecentWrite), Value)>,
         replies: &mut [Appended],
-    ) -> Result<(Vec<PendingAppend<'a>>, bool), StorageError> {
+    ) -> Result<(Vec<PendingQueueAppend<'a>>, bool), StorageError> {
         let mut retries = Vec::new();
         let mut needs_scripts = false;
         let mut executed = Vec::new();
@@ -226,7 +226,7 @@ impl Appender {
 
     fn parse_reply(
         &self,
-        append: &PendingAppend<'_>,
+        append: &PendingQueueAppend<'_>,
         value: Value,
     ) -> Result<Appended, StorageError> {
         let unexpected =

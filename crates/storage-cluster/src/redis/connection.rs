@@ -20,7 +20,7 @@ use sluice_storage::{StorageError, StorageUse};
 use tokio::time::Instant;
 
 use super::script::SCRIPTS;
-use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, RedisTls, Secret};
+use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
 /// A replica that disappears may have been promoted to master. Sentinel announces a promotion
 /// within this time. Until then, writes still wait for a replica.
@@ -76,7 +76,7 @@ fn server_error(server: &str, error: &RedisError) -> StorageError {
 pub(super) async fn connect(
     settings: &RedisSettings,
     address: &RedisAddress,
-    password: Option<&Secret>,
+    password: Option<&RedisPassword>,
     username: Option<&str>,
 ) -> Result<MultiplexedConnection, StorageError> {
     let certificates = match settings.tls.clone() {
@@ -99,7 +99,7 @@ pub(super) async fn connect(
 fn client(
     settings: &RedisSettings,
     address: &RedisAddress,
-    password: Option<&Secret>,
+    password: Option<&RedisPassword>,
     username: Option<&str>,
     certificates: Option<TlsCertificates>,
 ) -> Result<Client, RedisError> {

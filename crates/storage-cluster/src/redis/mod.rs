@@ -41,7 +41,7 @@ use self::bucket::RedisBucket;
 use self::drop_stats::ClusterDropStats;
 use self::keys::RedisKeys;
 use self::operator_data::{ClusterNodeReports, EventStream};
-use self::pipeline::{Call, QueueOperation, SendPositionKind, Waiter};
+use self::pipeline::{Call, QueueOperation, ReplyWaiter, SendPositionKind};
 use self::queues::RedisQueues;
 use self::shards::{ConnectionPurpose, Shards, monitor};
 
@@ -154,7 +154,7 @@ impl Redis {
                     incarnation: 0,
                     epoch: 0,
                     operation: QueueOperation::BarrierAll,
-                    waiter: Waiter::Task { reply, deadline },
+                    waiter: ReplyWaiter::Task { reply, deadline },
                 });
                 tokio::time::timeout_at(deadline, executed)
                     .await
@@ -178,7 +178,7 @@ impl Redis {
                 kind: SendPositionKind::Final,
             };
             let incarnation = position.incarnation;
-            let waiter = Waiter::None;
+            let waiter = ReplyWaiter::None;
             shard.general.push(Call { keys, incarnation, epoch, operation, waiter });
         }
     }

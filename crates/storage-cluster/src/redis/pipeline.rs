@@ -40,11 +40,11 @@ pub(super) struct Call {
     pub(super) incarnation: u64,
     pub(super) epoch: u64,
     pub(super) operation: QueueOperation,
-    pub(super) waiter: Waiter,
+    pub(super) waiter: ReplyWaiter,
 }
 
 /// The recipient of the reply to a call.
-pub(super) enum Waiter {
+pub(super) enum ReplyWaiter {
     None,
     /// A task, which gives up at the deadline.
     Task {
@@ -191,20 +191,20 @@ impl Call {
 
     fn deadline(&self) -> Option<Instant> {
         match &self.waiter {
-            Waiter::Task { deadline, .. } => Some(*deadline),
-            Waiter::Callback(..) | Waiter::None => None,
+            ReplyWaiter::Task { deadline, .. } => Some(*deadline),
+            ReplyWaiter::Callback(..) | ReplyWaiter::None => None,
         }
     }
 
     fn fail(self, error: StorageError) {
         match self.waiter {
             // Sending fails only if the task is no longer waiting.
-            Waiter::Task { reply, .. } => drop(reply.send(Err(error))),
-            Waiter::Callback(callback, append_id) => {
+            ReplyWaiter::Task { reply, .. } => drop(reply.send(Err(error))),
+            ReplyWaiter::Callback(callback, append_id) => {
                 tracing::error!(%error, "cannot store a PUBREC or packet ids in Redis");
                 callback.on_complete(append_id, AppendOutcome::InDoubt);
             }
-            Waiter::None => {
+            ReplyWaiter::None => {
                 tracing::error!(%error, "cannot remove messages from a queue in Redis");
             }
         }
@@ -301,17 +301,17 @@ impl Call {
         let is_removal = matches!(self.operation, QueueOperation::Remove);
         match (self.waiter, value) {
             // Sending fails only if the task is no longer waiting.
-            (Waiter::Task { reply, .. }, value) => drop(reply.send(Ok(value))),
-            (Waiter::Callback(callback, append_id), _) => {
+            (ReplyWaiter::Task { reply, .. }, value) => drop(reply.send(Ok(value))),
+            (ReplyWaiter::Callback(callback, append_id), _) => {
                 callback.on_complete(append_id, AppendOutcome::Stored(Position::default()));
             }
-            (Waiter::None, Value::Int(dropped @ 1..)) if is_removal => {
+            (ReplyWaiter::None, Value::Int(dropped @ 1..)) if is_removal => {
                 self.keys.count_dropped(DropReason::SessionEnded, dropped as u64);
             }
-            (Waiter::None, Value::Int(depth @ 0..)) if !is_removal => {
+            (ReplyWaiter::None, Value::Int(depth @ 0..)) if !is_removal => {
                 open_queues.set_depth(self.keys.tag, depth as u64);
             }
-            (Waiter::None, _) => {}
+            (ReplyWaiter::None, _) => {}
         }
     }
 }

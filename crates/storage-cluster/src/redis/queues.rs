@@ -18,7 +18,7 @@ use super::connection::unavailable;
 use super::entry::EntryDecoder;
 use super::keys::RedisKeys;
 use super::open_queues::{OpenQueue, PreviousSendPosition};
-use super::pipeline::{Call, QueueOperation, SendPositionKind, Waiter};
+use super::pipeline::{Call, QueueOperation, ReplyWaiter, SendPositionKind};
 use super::shards::Shards;
 
 pub(super) struct RedisQueues {
@@ -62,7 +62,7 @@ impl RedisQueues {
     ) -> oneshot::Receiver<Result<Value, StorageError>> {
         let (sender, reply) = oneshot::channel();
         let deadline = Instant::now() + self.shards.settings.read_timeout;
-        let waiter = Waiter::Task { reply: sender, deadline };
+        let waiter = ReplyWaiter::Task { reply: sender, deadline };
         self.push(Call { keys, incarnation, epoch, operation, waiter });
         reply
     }
@@ -123,7 +123,13 @@ impl RedisQueues {
                     let sent_below = state.sent_below;
                     let kind = SendPositionKind::Final;
                     let operation = QueueOperation::Ack { seqs: Vec::new(), sent_below, kind };
-                    self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::None });
+                    self.push(Call {
+                        keys,
+                        incarnation,
+                        epoch,
+                        operation,
+                        waiter: ReplyWaiter::None,
+                    });
                 }
                 return Err(error);
             }
@@ -281,7 +287,7 @@ impl DurableQueues for RedisQueues {
             SendPositionKind::Provisional
         };
         let operation = QueueOperation::Ack { seqs: seqs.to_vec(), sent_below, kind };
-        self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::None });
+        self.push(Call { keys, incarnation, epoch, operation, waiter: ReplyWaiter::None });
     }
 
     fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64) {
@@ -291,7 +297,7 @@ impl DurableQueues for RedisQueues {
         open_queues.discard_previous_position(keys.tag);
         let kind = SendPositionKind::Provisional;
         let operation = QueueOperation::Ack { seqs: Vec::new(), sent_below, kind };
-        self.push(Call { keys, incarnation, epoch, operation, waiter: Waiter::None });
+        self.push(Call { keys, incarnation, epoch, operation, waiter: ReplyWaiter::None });
     }
 
     fn message_limit(&self, _queue: &QueueKey) -> Option<u64> {
@@ -316,7 +322,7 @@ impl DurableQueues for RedisQueues {
                 incarnation,
                 epoch: 0,
                 operation,
-                waiter: Waiter::None,
+                waiter: ReplyWaiter::None,
             };
             self.push(removal);
             // The barrier is in the same pipeline, so it is executed after the removal.
@@ -340,7 +346,7 @@ impl DurableQueues for RedisQueues {
             incarnation,
             epoch,
             operation,
-            waiter: Waiter::Callback(callback, append_id),
+            waiter: ReplyWaiter::Callback(callback, append_id),
         });
     }
 
@@ -361,7 +367,7 @@ impl DurableQueues for RedisQueues {
             incarnation,
             epoch,
             operation,
-            waiter: Waiter::Callback(callback, append_id),
+            waiter: ReplyWaiter::Callback(callback, append_id),
         });
     }
 
@@ -369,7 +375,7 @@ impl DurableQueues for RedisQueues {
         let keys = self.keys(queue);
         self.shards.open_queues.remove(keys.tag);
         let operation = QueueOperation::Remove;
-        self.push(Call { keys, incarnation, epoch: 0, operation, waiter: Waiter::None });
+        self.push(Call { keys, incarnation, epoch: 0, operation, waiter: ReplyWaiter::None });
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::{connect, unavailable};
-use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings, Secret};
+use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings};
 
 /// How long to wait for the other Sentinels once the first one has answered.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
@@ -93,7 +93,7 @@ async fn query_all(
 async fn query(
     settings: RedisSettings,
     sentinel: RedisAddress,
-    password: Option<Secret>,
+    password: Option<RedisPassword>,
     master: String,
 ) -> Result<Answer, StorageError> {
     let mut connection = connect(&settings, &sentinel, password.as_ref(), None).await?;

@@ -46,7 +46,8 @@ pub use types::{
 };
 
 /// Receives each frame during recovery, in order: offset, kind, metadata, body.
-pub type Replay<'a> = &'a mut dyn FnMut(u64, FrameKind, Bytes, Bytes) -> Result<(), StorageError>;
+pub type ReplayCallback<'a> =
+    &'a mut dyn FnMut(u64, FrameKind, Bytes, Bytes) -> Result<(), StorageError>;
 
 /// Receives a frame: offset, kind, metadata, body. Returns `false` to stop before this frame.
 pub type VisitFrame<'a> =
@@ -89,7 +90,7 @@ impl Wal {
         disk: Arc<dyn Disk>,
         config: WalConfig,
         replay_from: u64,
-        replay: Replay<'_>,
+        replay: ReplayCallback<'_>,
     ) -> Result<Wal, StorageError> {
         let recovered = recover::recover(&disk, &config, replay_from, replay)?;
         let problem = Arc::new(Mutex::new(None));

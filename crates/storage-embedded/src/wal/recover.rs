@@ -12,14 +12,14 @@ use std::sync::Arc;
 use sluice_storage::StorageError;
 use sluice_storage_io::Disk;
 
-use super::Replay;
+use super::ReplayCallback;
 use super::format::{self, SegmentHeader};
 use super::next_segment::{self, PreparedSegment};
 use super::segment_reader::{SegmentReader, Stop, StopReason};
 use super::segments::Segments;
 use super::types::{SegmentDamage, SegmentInfo, SyncMode, WalConfig};
 
-pub(super) struct Recovered {
+pub(super) struct RecoveredLog {
     pub(super) segments: Arc<Segments>,
     /// The segment that is written next.
     pub(super) prepared: PreparedSegment,
@@ -31,8 +31,8 @@ pub(super) fn recover(
     disk: &Arc<dyn Disk>,
     config: &WalConfig,
     replay_from: u64,
-    replay: Replay<'_>,
-) -> Result<Recovered, StorageError> {
+    replay: ReplayCallback<'_>,
+) -> Result<RecoveredLog, StorageError> {
     let (all, mut damage) = find_segments(disk, replay_from)?;
     let incarnation = incarnation(&all, config)?;
     let top = all.iter().map(|segment| segment.header.capacity_end()).max();
@@ -75,7 +75,7 @@ pub(super) fn recover(
     // end of the log must not decrease.
     let end = if header.previous_end == 0 { base } else { header.previous_end };
     segments.set_end(end.max(replay_from));
-    Ok(Recovered { segments, prepared, damage })
+    Ok(RecoveredLog { segments, prepared, damage })
 }
 
 /// Opens all segments, in order of their base offset. Removes unfinished files.
@@ -189,7 +189,7 @@ fn replay_segments(
     valid: &mut Vec<SegmentReader>,
     abandoned: &mut Vec<SegmentReader>,
     replay_from: u64,
-    replay: Replay<'_>,
+    replay: ReplayCallback<'_>,
 ) -> Result<Option<u64>, StorageError> {
     let first_after = valid.partition_point(|segment| segment.header.base <= replay_from);
     let mut tail = None;

@@ -24,12 +24,12 @@ const KEEP_BYTES: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Staging {
     buffer: Vec<u8>,
-    parts: Vec<Part>,
+    parts: Vec<StagedPart>,
     bytes: u64,
 }
 
 #[derive(Debug)]
-enum Part {
+enum StagedPart {
     Buffered(Range<usize>),
     Body(Bytes),
 }
@@ -66,7 +66,7 @@ impl Staging {
         if frame.body.len() <= COPY_MAX {
             self.copy_to_buffer(&frame.body);
         } else {
-            self.parts.push(Part::Body(frame.body.clone()));
+            self.parts.push(StagedPart::Body(frame.body.clone()));
         }
         let data_len = FRAME_HEADER + frame.metadata.len() + frame.body.len();
         self.copy_to_buffer(&[0; 8][..padded(data_len) - data_len]);
@@ -87,8 +87,8 @@ impl Staging {
         self.buffer.extend_from_slice(bytes);
         let to = self.buffer.len();
         match self.parts.last_mut() {
-            Some(Part::Buffered(range)) => range.end = to,
-            Some(Part::Body(_)) | None => self.parts.push(Part::Buffered(from..to)),
+            Some(StagedPart::Buffered(range)) => range.end = to,
+            Some(StagedPart::Body(_)) | None => self.parts.push(StagedPart::Buffered(from..to)),
         }
     }
 
@@ -105,8 +105,8 @@ impl Staging {
             while slices.len() < PARTS_MAX && bytes < CALL_BYTES_MAX {
                 if left.is_empty() {
                     left = match parts.next() {
-                        Some(Part::Buffered(range)) => &self.buffer[range.clone()],
-                        Some(Part::Body(body)) => body,
+                        Some(StagedPart::Buffered(range)) => &self.buffer[range.clone()],
+                        Some(StagedPart::Body(body)) => body,
                         None => break,
                     };
                 }

@@ -22,14 +22,14 @@ const FULL_GROUP_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct SubmissionQueue {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<WaitingSubmissions>,
     wake: Notify,
     /// Ends the wait for more messages early.
     became_urgent: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct WaitingSubmissions {
     submissions: Vec<Submission>,
     bytes: usize,
     /// The number of submissions that need a sync, and when the last one arrived.
@@ -117,7 +117,7 @@ pub(super) struct WriterLoop {
 }
 
 /// What the loop does next.
-enum Step {
+enum LoopAction {
     Continue,
     /// Sleeps until a submission arrives, or at most this long.
     Sleep(Option<Duration>),
@@ -135,13 +135,13 @@ impl WriterLoop {
         Self { writer, applier, queue, group: Vec::new(), retry_after, group_commit }
     }
 
-    fn step(&mut self) -> Step {
+    fn step(&mut self) -> LoopAction {
         if !self.queue.take(&mut self.group) {
-            return Step::Stop;
+            return LoopAction::Stop;
         }
         if self.group.is_empty() {
             self.writer.retry();
-            return Step::Sleep(self.writer.needs_retry().then_some(self.retry_after));
+            return LoopAction::Sleep(self.writer.needs_retry().then_some(self.retry_after));
         }
         let started = Instant::now();
         let needs_sync =
@@ -151,12 +151,12 @@ impl WriterLoop {
         if needs_sync && let Some(deadline) = self.group_commit.deadline(started, Instant::now()) {
             self.queue.collect_until(deadline, &mut self.group_commit);
         }
-        Step::Continue
+        LoopAction::Continue
     }
 
     /// Writes everything that was submitted, and closes the log.
     pub(super) fn finish(mut self) {
-        while let Step::Continue = self.step() {}
+        while let LoopAction::Continue = self.step() {}
         self.writer.close();
     }
 }
@@ -179,11 +179,11 @@ pub(super) async fn run(
         // completes its group.
         let Some(mut writer) = state.lock().take() else { return };
         match writer.step() {
-            Step::Continue => {
+            LoopAction::Continue => {
                 *state.lock() = Some(writer);
                 tokio::task::yield_now().await;
             }
-            Step::Sleep(at_most) => {
+            LoopAction::Sleep(at_most) => {
                 *state.lock() = Some(writer);
                 match at_most {
                     None => queue.wake.notified().await,
@@ -193,7 +193,7 @@ pub(super) async fn run(
                     }
                 }
             }
-            Step::Stop => return writer.finish(),
+            LoopAction::Stop => return writer.finish(),
         }
     }
 }

@@ -14,7 +14,7 @@ use super::node::{INCARNATION, NodeLog, at};
 /// The maximum number of items in a batch.
 const BATCH_ITEMS: u64 = 64;
 
-enum ConsumerEntry {
+enum UnroutedEntry {
     /// Messages, and the table rows of those that are retained. The rows take effect once the
     /// messages have been routed.
     Messages(LogItem, Vec<Row>),
@@ -22,12 +22,12 @@ enum ConsumerEntry {
     /// before them has been routed.
     Retained(Vec<Row>),
     /// A change that the dispatcher must apply before the records after it.
-    Change(ClusterChange, NewBatch),
+    Change(ClusterChange, BatchBoundary),
 }
 
 /// Whether a [`ClusterChange`] must start a new batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NewBatch {
+pub(super) enum BatchBoundary {
     Never,
     /// Only if the batch contains messages addressed to one queue or session
     /// (`LogItem::Addressed`). Such a record may move a message out of a session's queue, so it
@@ -42,7 +42,7 @@ pub(super) struct Unrouted {
 }
 
 struct Inner {
-    entries: VecDeque<(u64, ConsumerEntry)>,
+    entries: VecDeque<(u64, UnroutedEntry)>,
     /// The node has read everything below this position.
     read_to: u64,
     /// The end of the last batch.
@@ -51,7 +51,7 @@ struct Inner {
     lag: VecDeque<(u64, u64, u64)>,
 }
 
-enum Next {
+enum ConsumerStep {
     Batch(LogBatch, Option<(u64, Vec<Row>)>),
     Retained(u64, Vec<Row>),
     Nothing,
@@ -64,7 +64,7 @@ impl Unrouted {
         Self { inner: Mutex::new(inner), has_entries: Notify::new() }
     }
 
-    fn push(&self, position: u64, entry: Option<ConsumerEntry>) {
+    fn push(&self, position: u64, entry: Option<UnroutedEntry>) {
         let mut inner = self.inner.lock();
         inner.entries.extend(entry.map(|entry| (position, entry)));
         inner.read_to = inner.read_to.max(position + 1);
@@ -76,15 +76,20 @@ impl Unrouted {
         let batch = item.batch();
         let lag = (position, batch.body().len() as u64, batch.received_at_ms());
         self.inner.lock().lag.push_back(lag);
-        self.push(position, Some(ConsumerEntry::Messages(item, retained)));
+        self.push(position, Some(UnroutedEntry::Messages(item, retained)));
     }
 
     pub(super) fn push_retained(&self, position: u64, rows: Vec<Row>) {
-        self.push(position, (!rows.is_empty()).then_some(ConsumerEntry::Retained(rows)));
+        self.push(position, (!rows.is_empty()).then_some(UnroutedEntry::Retained(rows)));
     }
 
-    pub(super) fn push_change(&self, position: u64, change: ClusterChange, new_batch: NewBatch) {
-        self.push(position, Some(ConsumerEntry::Change(change, new_batch)));
+    pub(super) fn push_change(
+        &self,
+        position: u64,
+        change: ClusterChange,
+        new_batch: BatchBoundary,
+    ) {
+        self.push(position, Some(UnroutedEntry::Change(change, new_batch)));
     }
 
     /// Skips a record that contains nothing for the dispatcher.
@@ -107,31 +112,31 @@ impl Unrouted {
         self.inner.lock().lag.retain(|(position, _, _)| *position >= below);
     }
 
-    fn take(&self, max_items: usize) -> Next {
+    fn take(&self, max_items: usize) -> ConsumerStep {
         let mut inner = self.inner.lock();
         let (mut items, mut changes, mut retained) = (Vec::new(), Vec::new(), None);
         while let Some((position, entry)) = inner.entries.pop_front() {
             let has_addressed =
                 || items.iter().any(|(_, item)| matches!(item, LogItem::Addressed { .. }));
             match entry {
-                ConsumerEntry::Messages(item, rows) if items.len() < max_items => {
+                UnroutedEntry::Messages(item, rows) if items.len() < max_items => {
                     items.push((at(position), item));
                     if !rows.is_empty() {
                         retained = Some((position, rows));
                         break;
                     }
                 }
-                ConsumerEntry::Change(change, new_batch)
+                UnroutedEntry::Change(change, new_batch)
                     if match new_batch {
-                        NewBatch::Never => true,
-                        NewBatch::AfterAddressedCopies => !has_addressed(),
-                        NewBatch::Always => items.is_empty(),
+                        BatchBoundary::Never => true,
+                        BatchBoundary::AfterAddressedCopies => !has_addressed(),
+                        BatchBoundary::Always => items.is_empty(),
                     } =>
                 {
                     changes.push((at(position), change));
                 }
-                ConsumerEntry::Retained(rows) if items.is_empty() && changes.is_empty() => {
-                    return Next::Retained(position, rows);
+                UnroutedEntry::Retained(rows) if items.is_empty() && changes.is_empty() => {
+                    return ConsumerStep::Retained(position, rows);
                 }
                 entry => {
                     inner.entries.push_front((position, entry));
@@ -141,10 +146,13 @@ impl Unrouted {
         }
         let end = inner.entries.front().map_or(inner.read_to, |(next, _)| *next);
         if end <= inner.delivered_to && changes.is_empty() {
-            return Next::Nothing;
+            return ConsumerStep::Nothing;
         }
         inner.delivered_to = inner.delivered_to.max(end);
-        Next::Batch(LogBatch { incarnation: INCARNATION, changes, items, end: at(end) }, retained)
+        ConsumerStep::Batch(
+            LogBatch { incarnation: INCARNATION, changes, items, end: at(end) },
+            retained,
+        )
     }
 }
 
@@ -168,12 +176,14 @@ impl LogConsumer for NodeConsumer {
                 // The size of batches varies, so that callers cannot rely on it.
                 let max_items = 1 + self.node.link().random_below(BATCH_ITEMS) as usize;
                 match self.node.unrouted.take(max_items) {
-                    Next::Batch(batch, retained) => {
+                    ConsumerStep::Batch(batch, retained) => {
                         self.retained = retained;
                         return Ok(batch);
                     }
-                    Next::Retained(position, rows) => self.node.apply_retained(position, &rows),
-                    Next::Nothing => has_entries.await,
+                    ConsumerStep::Retained(position, rows) => {
+                        self.node.apply_retained(position, &rows)
+                    }
+                    ConsumerStep::Nothing => has_entries.await,
                 }
             }
         })

@@ -5,18 +5,18 @@ use std::sync::{Arc, OnceLock};
 use sluice_storage::cluster::MembershipRecord;
 use sluice_storage::{Batch, LogItem, QueueEntry};
 
-use super::queue_server::{Change, Reply, Write};
-use super::shared_log::Record;
+use super::queue_server::{QueueChange, ServerReply, ServerWrite};
+use super::shared_log::SharedRecord;
 
 /// Receives the name of a node, and what it has done.
-type Observer = Box<dyn Fn(&str, String) + Send + Sync>;
+type JournalObserver = Box<dyn Fn(&str, String) + Send + Sync>;
 
 /// Does nothing until an observer is set.
 #[derive(Clone, Default)]
-pub(super) struct Journal(Arc<OnceLock<Observer>>);
+pub(super) struct Journal(Arc<OnceLock<JournalObserver>>);
 
 impl Journal {
-    pub(super) fn observe(&self, observer: Observer) {
+    pub(super) fn observe(&self, observer: JournalObserver) {
         // An existing observer is not replaced.
         drop(self.0.set(observer));
     }
@@ -47,14 +47,18 @@ fn messages(batch: &Batch) -> String {
 
 /// Returns `None` for heartbeats. `is_void` means that the record has no effect, because its writer
 /// had been declared dead.
-pub(super) fn describe_record(position: u64, record: &Record, is_void: bool) -> Option<String> {
+pub(super) fn describe_record(
+    position: u64,
+    record: &SharedRecord,
+    is_void: bool,
+) -> Option<String> {
     let text = match record {
-        Record::Messages { item: LogItem::Publishes(batch), .. } => messages(batch),
-        Record::Messages { item: LogItem::Addressed { to, batch, copies, .. }, .. } => {
+        SharedRecord::Messages { item: LogItem::Publishes(batch), .. } => messages(batch),
+        SharedRecord::Messages { item: LogItem::Addressed { to, batch, copies, .. }, .. } => {
             let origins: Vec<_> = copies.iter().map(|copy| &copy.origin).collect();
             format!("for {to}: {} {origins:?}", messages(batch))
         }
-        Record::Rows { rows, .. } => {
+        SharedRecord::Rows { rows, .. } => {
             let row = |row: &sluice_storage::Row| {
                 let key = String::from_utf8_lossy(&row.key);
                 let bytes = row.value.as_ref().map(|value| value.len());
@@ -62,22 +66,22 @@ pub(super) fn describe_record(position: u64, record: &Record, is_void: bool) -> 
             };
             rows.iter().map(row).collect::<Vec<_>>().join(", ")
         }
-        Record::Membership(MembershipRecord::Heartbeat { .. }) => return None,
-        Record::Membership(membership) => format!("{membership:?}"),
+        SharedRecord::Membership(MembershipRecord::Heartbeat { .. }) => return None,
+        SharedRecord::Membership(membership) => format!("{membership:?}"),
     };
     Some(format!("log {position}{}: {text}", if is_void { " (void)" } else { "" }))
 }
 
-pub(super) fn describe_write(write: &Write, reply: &Reply) -> String {
+pub(super) fn describe_write(write: &ServerWrite, reply: &ServerReply) -> String {
     let entry = |entry: &QueueEntry| {
         format!("{} {:?}", entry.source.position.offset, payload(entry.message.view().payload))
     };
     let change = match &write.change {
-        Change::Append(entries) => {
+        QueueChange::Append(entries) => {
             format!("append {}", entries.iter().map(entry).collect::<Vec<_>>().join(", "))
         }
         other => format!("{other:?}"),
     };
-    let Write { queue, incarnation, epoch, .. } = write;
+    let ServerWrite { queue, incarnation, epoch, .. } = write;
     format!("queue of {queue}, session {incarnation}, epoch {epoch}: {change} => {reply:?}")
 }

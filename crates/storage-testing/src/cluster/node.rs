@@ -16,11 +16,11 @@ use sluice_telemetry::clock::wall_ms;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::consumer::{NewBatch, NodeConsumer, Unrouted};
+use super::consumer::{BatchBoundary, NodeConsumer, Unrouted};
 use super::link::Link;
-use super::pending::PendingAppends;
-use super::shared_log::{Commit, LoggedRecord, Record, SharedLog};
-use super::tables::Observers;
+use super::pending::NodeAppends;
+use super::shared_log::{SharedLog, SharedLogEntry, SharedRecord, SimulatedCommit};
+use super::tables::SimulatedObservers;
 use crate::memory::Rng;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub(super) struct NodeLog {
     link: Arc<Link>,
     pub(super) peers: Arc<Peers>,
     /// The commit from which the node has started.
-    pub(super) committed: Commit,
+    pub(super) committed: SimulatedCommit,
     /// The end of the log when the node loaded its tables.
     pub(super) end_at_start: u64,
     /// Higher than every position that this node has reported as the outcome of a message append.
@@ -46,19 +46,19 @@ pub(super) struct NodeLog {
     /// identifies its append.
     unsent: Mutex<Unsent>,
     has_unsent: Notify,
-    messages: PendingAppends,
+    messages: NodeAppends,
     /// An append of table rows completes only when this node has read it back from the log.
-    rows: PendingAppends,
-    pub(super) observers: Mutex<Observers>,
+    rows: NodeAppends,
+    pub(super) observers: Mutex<SimulatedObservers>,
     pub(super) unrouted: Unrouted,
-    new_commit: Mutex<Option<Commit>>,
+    new_commit: Mutex<Option<SimulatedCommit>>,
     has_commit: Notify,
     has_consumer: AtomicBool,
 }
 
 #[derive(Default)]
 struct Unsent {
-    records: VecDeque<(u64, Record)>,
+    records: VecDeque<(u64, SharedRecord)>,
     last_number: u64,
 }
 
@@ -73,7 +73,7 @@ impl NodeLog {
         peers.record_commit(committed.position, committed.position);
         let joined = MembershipRecord::Joined { node: name.to_owned(), commit: committed.position };
         sleep(link.random_delay(Duration::from_millis(200))).await;
-        shared.append(run, name, vec![(0, Record::Membership(joined))]);
+        shared.append(run, name, vec![(0, SharedRecord::Membership(joined))]);
         shared.store_first_commit(name, &committed);
         // Other nodes write while this one reads.
         sleep(link.random_delay(Duration::from_millis(500))).await;
@@ -89,8 +89,8 @@ impl NodeLog {
             known_end: AtomicU64::new(end_at_start),
             unsent: Mutex::default(),
             has_unsent: Notify::new(),
-            messages: PendingAppends::default(),
-            rows: PendingAppends::default(),
+            messages: NodeAppends::default(),
+            rows: NodeAppends::default(),
             observers: Mutex::default(),
             new_commit: Mutex::default(),
             has_commit: Notify::new(),
@@ -107,7 +107,12 @@ impl NodeLog {
     }
 
     /// Adds a record to the next request.
-    pub(super) fn submit(&self, record: Record, callback: Arc<dyn AppendCallback>, append_id: u64) {
+    pub(super) fn submit(
+        &self,
+        record: SharedRecord,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
         // After a crash, the old process must not report any outcome.
         if self.link.is_closed() {
             return;
@@ -121,20 +126,20 @@ impl NodeLog {
         self.has_unsent.notify_one();
     }
 
-    fn pending(&self, record: &Record) -> &PendingAppends {
+    fn pending(&self, record: &SharedRecord) -> &NodeAppends {
         match record {
-            Record::Rows { .. } => &self.rows,
-            Record::Messages { .. } | Record::Membership(_) => &self.messages,
+            SharedRecord::Rows { .. } => &self.rows,
+            SharedRecord::Messages { .. } | SharedRecord::Membership(_) => &self.messages,
         }
     }
 
-    fn take_request(&self) -> Vec<(u64, Record)> {
+    fn take_request(&self) -> Vec<(u64, SharedRecord)> {
         self.unsent.lock().records.drain(..).collect()
     }
 
     /// Called after a crash. Returns a random prefix of the unsent records, which simulates
     /// requests that had already left the node and will still arrive.
-    pub(super) fn take_sent_requests(&self) -> Vec<(u64, Record)> {
+    pub(super) fn take_sent_requests(&self) -> Vec<(u64, SharedRecord)> {
         self.messages.clear();
         self.rows.clear();
         let mut request = self.take_request();
@@ -155,14 +160,14 @@ impl NodeLog {
             self.shared.append(
                 self.peers.run(),
                 self.peers.node(),
-                vec![(0, Record::Membership(left))],
+                vec![(0, SharedRecord::Membership(left))],
             );
         }
     }
 
     pub(super) fn commit(&self, position: u64, state: Vec<u8>) {
         let members = self.shared.members_at(position);
-        *self.new_commit.lock() = Some(Commit { position, members, state });
+        *self.new_commit.lock() = Some(SimulatedCommit { position, members, state });
         self.has_commit.notify_one();
     }
 
@@ -183,8 +188,9 @@ impl NodeLog {
         let mut decided = Vec::new();
         for position in from..self.end_at_start {
             let logged = self.shared.get(position).filter(|logged| !logged.is_void);
-            if let Some(Record::Messages { item: LogItem::Addressed { copies, .. }, .. }) =
-                logged.as_ref().map(|logged| &logged.record)
+            if let Some(SharedRecord::Messages {
+                item: LogItem::Addressed { copies, .. }, ..
+            }) = logged.as_ref().map(|logged| &logged.record)
             {
                 let decisions = copies.iter().filter_map(AddressedCopy::decision);
                 let new = decisions.filter(|decision| decision.position.offset >= from);
@@ -196,7 +202,7 @@ impl NodeLog {
 
     // === reading ===
 
-    fn read(&self, position: u64, logged: &Arc<LoggedRecord>) {
+    fn read(&self, position: u64, logged: &Arc<SharedLogEntry>) {
         let is_own = logged.run == self.peers.run();
         let complete = |outcome| {
             if is_own {
@@ -210,7 +216,7 @@ impl NodeLog {
         // The tables and the member list that the node loaded at startup include older records.
         let is_new = position >= self.end_at_start;
         match &logged.record {
-            Record::Messages { item, retained } => {
+            SharedRecord::Messages { item, retained } => {
                 if is_new {
                     self.shared.store_rows(position, retained);
                 }
@@ -219,22 +225,23 @@ impl NodeLog {
                 complete(AppendOutcome::Stored(at(position)));
                 self.unrouted.push_messages(position, item.clone(), retained.clone());
             }
-            Record::Rows { rows, is_durable } => {
+            SharedRecord::Rows { rows, is_durable } => {
                 let claims =
                     if is_new { self.apply_rows(position, rows, *is_durable) } else { vec![] };
                 for claim in claims {
-                    self.unrouted.push_change(position, claim, NewBatch::AfterAddressedCopies);
+                    self.unrouted.push_change(position, claim, BatchBoundary::AfterAddressedCopies);
                 }
                 let retained = rows.iter().filter(|row| row.table == Table::Retained);
                 self.unrouted.push_retained(position, retained.cloned().collect());
                 complete(AppendOutcome::Stored(at(position)));
             }
-            Record::Membership(membership) => {
+            SharedRecord::Membership(membership) => {
                 if is_new {
                     self.peers.apply(position, logged.run, membership);
                 }
                 let has_changed = logged.members.last_change() == position;
-                let new_batch = if has_changed { NewBatch::Always } else { NewBatch::Never };
+                let new_batch =
+                    if has_changed { BatchBoundary::Always } else { BatchBoundary::Never };
                 let nodes = ClusterChange::Nodes(Arc::clone(&logged.members));
                 self.unrouted.push_change(position, nodes, new_batch);
             }
@@ -261,7 +268,7 @@ pub(super) async fn write(node: Arc<NodeLog>) {
             }
             let request = node.take_request();
             let is_message =
-                |(_, record): &(u64, Record)| matches!(record, Record::Messages { .. });
+                |(_, record): &(u64, SharedRecord)| matches!(record, SharedRecord::Messages { .. });
             let message_numbers: Vec<_> =
                 request.iter().map(|append| is_message(append).then_some(append.0)).collect();
             let first = node.shared.append(node.peers.run(), node.peers.node(), request);
@@ -291,7 +298,7 @@ pub(super) async fn read(node: Arc<NodeLog>) {
 /// Writes this node's heartbeats into the log, and declares silent nodes dead.
 pub(super) async fn send_heartbeats(node: Arc<NodeLog>) {
     let send = |record| {
-        let record = vec![(0, Record::Membership(record))];
+        let record = vec![(0, SharedRecord::Membership(record))];
         node.shared.append(node.peers.run(), node.peers.node(), record)
     };
     while !node.peers.is_fenced() {
@@ -329,7 +336,7 @@ impl PublishLog for LogStores {
         append_id: u64,
     ) {
         let item = LogItem::Publishes(batch);
-        self.0.submit(Record::Messages { item, retained: Vec::new() }, callback, append_id);
+        self.0.submit(SharedRecord::Messages { item, retained: Vec::new() }, callback, append_id);
     }
 
     fn supports_append_retaining(&self) -> bool {
@@ -346,7 +353,7 @@ impl PublishLog for LogStores {
         let row = |index: &u32| retained_row(&MessageRef::new(Arc::clone(&batch), *index as usize));
         let retained = retained.iter().map(row).collect();
         self.0.submit(
-            Record::Messages { item: LogItem::Publishes(batch), retained },
+            SharedRecord::Messages { item: LogItem::Publishes(batch), retained },
             callback,
             append_id,
         );
@@ -362,14 +369,14 @@ impl PublishLog for LogStores {
         append_id: u64,
     ) {
         let item = LogItem::Addressed { to, incarnation, batch, copies };
-        self.0.submit(Record::Messages { item, retained: Vec::new() }, callback, append_id);
+        self.0.submit(SharedRecord::Messages { item, retained: Vec::new() }, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
         assert_eq!(partition, 0, "the log has one partition");
         let had_consumer = self.0.has_consumer.swap(true, Ordering::Relaxed);
         assert!(!had_consumer, "a partition has one consumer");
-        let Commit { position, state, .. } = self.0.committed.clone();
+        let SimulatedCommit { position, state, .. } = self.0.committed.clone();
         let committed = Committed { position: at(position), state, decided: self.0.decided() };
         (committed, Box::new(NodeConsumer::new(Arc::clone(&self.0))))
     }

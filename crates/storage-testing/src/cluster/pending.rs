@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_storage::{AppendCallback, AppendOutcome};
 
-struct PendingAppend {
+struct NodeAppend {
     /// The node numbers its appends consecutively. The record in the log has the same number.
     number: u64,
     callback: Arc<dyn AppendCallback>,
@@ -16,11 +16,11 @@ struct PendingAppend {
 
 /// Pending appends, in the order in which they complete.
 #[derive(Default)]
-pub(super) struct PendingAppends(Mutex<VecDeque<PendingAppend>>);
+pub(super) struct NodeAppends(Mutex<VecDeque<NodeAppend>>);
 
-impl PendingAppends {
+impl NodeAppends {
     pub(super) fn push(&self, number: u64, callback: Arc<dyn AppendCallback>, append_id: u64) {
-        self.0.lock().push_back(PendingAppend { number, callback, append_id, outcome: None });
+        self.0.lock().push_back(NodeAppend { number, callback, append_id, outcome: None });
     }
 
     /// Sets the outcome of an append, unless it is already known.

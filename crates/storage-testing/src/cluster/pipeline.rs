@@ -13,23 +13,23 @@ use sluice_storage::{QueueKey, StorageError};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::queue_server::{Read, Reply, Write};
+use super::queue_server::{QueueRead, ServerReply, ServerWrite};
 use super::queues::NodeQueues;
 
 /// How long a caller waits for a reply.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) enum Request {
-    Write(Write),
-    Read(QueueKey, u64, Read),
+pub(super) enum ServerRequest {
+    Write(ServerWrite),
+    Read(QueueKey, u64, QueueRead),
     /// Answered once all earlier calls have been executed.
     Barrier,
 }
 
-pub(super) type OnReply = Box<dyn FnOnce(Result<Reply, StorageError>) + Send>;
+pub(super) type OnReply = Box<dyn FnOnce(Result<ServerReply, StorageError>) + Send>;
 
-pub(super) struct Call {
-    pub(super) request: Request,
+pub(super) struct SimulatedCall {
+    pub(super) request: ServerRequest,
     pub(super) on_reply: OnReply,
     /// `None`: the call is repeated until it is answered.
     pub(super) deadline: Option<Instant>,
@@ -37,13 +37,13 @@ pub(super) struct Call {
 
 #[derive(Default)]
 pub(super) struct Pipeline {
-    waiting: Mutex<VecDeque<Call>>,
+    waiting: Mutex<VecDeque<SimulatedCall>>,
     has_calls: Notify,
     in_progress: Mutex<usize>,
 }
 
 impl Pipeline {
-    pub(super) fn push(&self, call: Call) {
+    pub(super) fn push(&self, call: SimulatedCall) {
         self.waiting.lock().push_back(call);
         self.has_calls.notify_one();
     }
@@ -52,18 +52,20 @@ impl Pipeline {
         self.waiting.lock().is_empty() && *self.in_progress.lock() == 0
     }
 
-    fn take(&self) -> Vec<Call> {
-        let calls: Vec<Call> = self.waiting.lock().drain(..).collect();
+    fn take(&self) -> Vec<SimulatedCall> {
+        let calls: Vec<SimulatedCall> = self.waiting.lock().drain(..).collect();
         *self.in_progress.lock() = calls.len();
         calls
     }
 
     /// Puts calls that were not answered back at the front, except those whose callers have given
     /// up.
-    fn put_back(&self, calls: Vec<Call>) {
+    fn put_back(&self, calls: Vec<SimulatedCall>) {
         let now = Instant::now();
-        let is_overdue = |call: &Call| call.deadline.is_some_and(|deadline| deadline <= now);
-        let (overdue, others): (Vec<Call>, Vec<Call>) = calls.into_iter().partition(is_overdue);
+        let is_overdue =
+            |call: &SimulatedCall| call.deadline.is_some_and(|deadline| deadline <= now);
+        let (overdue, others): (Vec<SimulatedCall>, Vec<SimulatedCall>) =
+            calls.into_iter().partition(is_overdue);
         let mut waiting = self.waiting.lock();
         others.into_iter().rev().for_each(|call| waiting.push_front(call));
         *self.in_progress.lock() = 0;
@@ -87,7 +89,8 @@ pub(super) async fn run(node: Arc<NodeQueues>, pipeline: Arc<Pipeline>, durable:
         }
         let calls = pipeline.take();
         let term = node.replay_if_new_master();
-        let replies: Vec<Reply> = calls.iter().map(|call| node.execute(&call.request)).collect();
+        let replies: Vec<ServerReply> =
+            calls.iter().map(|call| node.execute(&call.request)).collect();
         if durable {
             node.server.wait_for_replica().await;
         }

@@ -16,16 +16,16 @@ pub(super) const QUEUE_LIMIT: u64 = 10_000;
 
 /// An idempotent change to one queue.
 #[derive(Clone, Debug)]
-pub(super) struct Write {
+pub(super) struct ServerWrite {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
     /// The epoch of the connection that makes the change. 0: the node itself makes it.
     pub(super) epoch: u64,
-    pub(super) change: Change,
+    pub(super) change: QueueChange,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Change {
+pub(super) enum QueueChange {
     Open,
     Append(Vec<QueueEntry>),
     Ack {
@@ -49,13 +49,13 @@ pub(super) enum Change {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Read {
+pub(super) enum QueueRead {
     Page { epoch: u64, after: u64, max_messages: usize, max_bytes: usize },
     Backlog,
 }
 
 #[derive(Debug)]
-pub(super) enum Reply {
+pub(super) enum ServerReply {
     /// The queue's state, and the `sent_below` that a connection last reported.
     Opened(QueueState, u64),
     Appended(Appended),
@@ -66,7 +66,7 @@ pub(super) enum Reply {
     Fenced,
 }
 
-type Queues = BTreeMap<QueueKey, Arc<MemoryQueue>>;
+type ServerQueues = BTreeMap<QueueKey, Arc<MemoryQueue>>;
 
 #[derive(Default)]
 pub(super) struct QueueServer {
@@ -76,9 +76,9 @@ pub(super) struct QueueServer {
 
 #[derive(Default)]
 struct QueueServerState {
-    queues: Queues,
+    queues: ServerQueues,
     /// The queues of a replica that lags behind. `None`: it has all writes.
-    replica: Option<Queues>,
+    replica: Option<ServerQueues>,
     /// Increases with each new master.
     term: u64,
 }
@@ -88,28 +88,28 @@ impl QueueServer {
         self.state.lock().term
     }
 
-    pub(super) fn write(&self, write: Write) -> Reply {
+    pub(super) fn write(&self, write: ServerWrite) -> ServerReply {
         let mut state = self.state.lock();
-        let Write { queue: key, incarnation, epoch, change } = write;
+        let ServerWrite { queue: key, incarnation, epoch, change } = write;
         let term = state.term;
         match change {
-            Change::Open => return state.open(key, incarnation, epoch),
-            Change::Restore(start) => {
+            QueueChange::Open => return state.open(key, incarnation, epoch),
+            QueueChange::Restore(start) => {
                 state.restore(key, incarnation, start);
-                return Reply::Done;
+                return ServerReply::Done;
             }
             _ => {}
         }
-        let Some(queue) = state.queue(&key, incarnation) else { return Reply::Fenced };
+        let Some(queue) = state.queue(&key, incarnation) else { return ServerReply::Fenced };
         if queue.record_epoch_and_check_fenced(epoch) {
-            return Reply::Fenced;
+            return ServerReply::Fenced;
         }
         match change {
-            Change::Append(entries) => {
+            QueueChange::Append(entries) => {
                 let limit = if key.is_application() { u64::MAX } else { QUEUE_LIMIT };
-                return Reply::Appended(queue.append(entries, limit));
+                return ServerReply::Appended(queue.append(entries, limit));
             }
-            Change::Ack { seqs, sent_below, term_when_sent } => {
+            QueueChange::Ack { seqs, sent_below, term_when_sent } => {
                 queue.ack(&seqs, sent_below);
                 // After a failover, do not treat `sent_below` as exact: the new master may not know
                 // that a later connection sent more messages.
@@ -117,28 +117,30 @@ impl QueueServer {
                     queue.mark_sent_below_inexact();
                 }
             }
-            Change::Sent(sent_below) => queue.mark_sent(sent_below),
-            Change::RemoveEntries(seqs) => queue.remove_entries(&seqs),
-            Change::Received(seqs) => queue.mark_received(&seqs),
-            Change::Reserve(range) => queue.reserve(range),
-            Change::Remove => {
+            QueueChange::Sent(sent_below) => queue.mark_sent(sent_below),
+            QueueChange::RemoveEntries(seqs) => queue.remove_entries(&seqs),
+            QueueChange::Received(seqs) => queue.mark_received(&seqs),
+            QueueChange::Reserve(range) => queue.reserve(range),
+            QueueChange::Remove => {
                 queue.count_discarded();
                 state.queues.remove(&key);
             }
-            Change::Open | Change::Restore(_) => {}
+            QueueChange::Open | QueueChange::Restore(_) => {}
         }
-        Reply::Done
+        ServerReply::Done
     }
 
-    pub(super) fn read(&self, key: &QueueKey, incarnation: u64, read: &Read) -> Reply {
+    pub(super) fn read(&self, key: &QueueKey, incarnation: u64, read: &QueueRead) -> ServerReply {
         let mut state = self.state.lock();
-        let Some(queue) = state.queue(key, incarnation) else { return Reply::Fenced };
+        let Some(queue) = state.queue(key, incarnation) else { return ServerReply::Fenced };
         match *read {
-            Read::Page { epoch, .. } if queue.record_epoch_and_check_fenced(epoch) => Reply::Fenced,
-            Read::Page { after, max_messages, max_bytes, .. } => {
-                Reply::Page(queue.page(after, max_messages, max_bytes))
+            QueueRead::Page { epoch, .. } if queue.record_epoch_and_check_fenced(epoch) => {
+                ServerReply::Fenced
             }
-            Read::Backlog => Reply::Backlog(queue.backlog()),
+            QueueRead::Page { after, max_messages, max_bytes, .. } => {
+                ServerReply::Page(queue.page(after, max_messages, max_bytes))
+            }
+            QueueRead::Backlog => ServerReply::Backlog(queue.backlog()),
         }
     }
 
@@ -197,12 +199,12 @@ impl QueueServerState {
         (queue.incarnation == incarnation).then(|| Arc::make_mut(queue))
     }
 
-    fn open(&mut self, key: QueueKey, incarnation: u64, epoch: u64) -> Reply {
+    fn open(&mut self, key: QueueKey, incarnation: u64, epoch: u64) -> ServerReply {
         let queue =
             self.queues.entry(key).or_insert_with(|| Arc::new(MemoryQueue::new(incarnation)));
         let queue = Arc::make_mut(queue);
         if queue.record_epoch_and_check_fenced(epoch) {
-            return Reply::Fenced;
+            return ServerReply::Fenced;
         }
         if queue.incarnation != incarnation {
             queue.count_discarded();
@@ -212,7 +214,7 @@ impl QueueServerState {
         let reported = queue.sent_below;
         let opened = queue.attach();
         queue.mark_sent_below_inexact();
-        Reply::Opened(opened, reported)
+        ServerReply::Opened(opened, reported)
     }
 
     fn restore(&mut self, key: QueueKey, incarnation: u64, start: ReplayStart) {
@@ -229,7 +231,7 @@ impl QueueServerState {
     }
 }
 
-impl Reply {
+impl ServerReply {
     pub(super) fn unexpected(&self) -> StorageError {
         StorageError::Damaged(format!("unexpected reply {self:?}"))
     }

@@ -18,8 +18,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::REPLICA_LAG;
 use super::journal::{self, Journal};
 use super::link::Link;
-use super::pipeline::{Call, OnReply, Pipeline, Request, TIMEOUT, run};
-use super::queue_server::{Change, QUEUE_LIMIT, QueueServer, Read, Reply, Write};
+use super::pipeline::{OnReply, Pipeline, ServerRequest, SimulatedCall, TIMEOUT, run};
+use super::queue_server::{
+    QUEUE_LIMIT, QueueChange, QueueRead, QueueServer, ServerReply, ServerWrite,
+};
 
 const TTL_MS: u64 = 604_800_000;
 /// How often a node checks whether there is a new master.
@@ -27,14 +29,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Cached state of a queue that this node has opened.
 #[derive(Clone, Copy, Debug, Default)]
-struct OpenQueue {
+struct CachedQueue {
     epoch: u64,
     next_seq: u64,
 }
 
 /// The master that this node uses.
 #[derive(Clone, Copy, Debug)]
-struct Master {
+struct SimulatedMaster {
     /// Increases with each failover.
     term: u64,
     since: Instant,
@@ -42,9 +44,9 @@ struct Master {
 }
 
 /// A write that a new master may lack.
-struct RecentWrite {
+struct UnreplicatedWrite {
     at: Instant,
-    write: Write,
+    write: ServerWrite,
     /// The next sequence number of the queue before this write.
     next_seq: Option<u64>,
     /// The number of entries in an append, if the queue already had all of them; otherwise 0.
@@ -52,9 +54,9 @@ struct RecentWrite {
 }
 
 /// For each queue and incarnation, the sequence number at which the replay starts.
-fn replay_starts(writes: &VecDeque<RecentWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
+fn replay_starts(writes: &VecDeque<UnreplicatedWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
     let mut replay_starts = BTreeMap::new();
-    for RecentWrite { write, next_seq, repeated, .. } in writes.iter().rev() {
+    for UnreplicatedWrite { write, next_seq, repeated, .. } in writes.iter().rev() {
         let Some(next_seq) = *next_seq else { continue };
         let queue = (write.queue.clone(), write.incarnation);
         replay_starts
@@ -70,9 +72,9 @@ pub(super) struct NodeQueues {
     journal: Journal,
     pub(super) server: Arc<QueueServer>,
     pub(super) link: Arc<Link>,
-    open: Mutex<BTreeMap<QueueKey, OpenQueue>>,
-    master: Mutex<Master>,
-    recent_writes: Mutex<VecDeque<RecentWrite>>,
+    open: Mutex<BTreeMap<QueueKey, CachedQueue>>,
+    master: Mutex<SimulatedMaster>,
+    recent_writes: Mutex<VecDeque<UnreplicatedWrite>>,
     /// As with Redis, there are three pipelines: for new messages, for calls from sessions, and for
     /// those calls from sessions that must reach a replica.
     appends: Arc<Pipeline>,
@@ -94,7 +96,7 @@ impl NodeQueues {
             server: Arc::clone(server),
             link: Arc::clone(link),
             open: Mutex::default(),
-            master: Mutex::new(Master { term, since, last_reply: since }),
+            master: Mutex::new(SimulatedMaster { term, since, last_reply: since }),
             recent_writes: Mutex::default(),
             appends: Arc::default(),
             sessions: Arc::default(),
@@ -129,13 +131,13 @@ impl NodeQueues {
         if master.term != term {
             let mut recent = self.recent_writes.lock();
             let mut replay_starts = replay_starts(&recent);
-            for RecentWrite { at, write, .. } in &mut *recent {
+            for UnreplicatedWrite { at, write, .. } in &mut *recent {
                 // The new master may lack the queue, or the entries before the first replayed
                 // write.
                 let queue = (write.queue.clone(), write.incarnation);
                 if let Some(start) = replay_starts.remove(&queue) {
-                    let change = Change::Restore(start);
-                    self.execute_write(&Write { epoch: 0, change, ..write.clone() });
+                    let change = QueueChange::Restore(start);
+                    self.execute_write(&ServerWrite { epoch: 0, change, ..write.clone() });
                 }
                 self.execute_write(write);
                 // The replayed write can be lost again.
@@ -144,56 +146,61 @@ impl NodeQueues {
             // After a take-over, this node may have appended duplicates of entries that it had
             // already removed. The old master skipped them, but the new one may store them, so
             // repeat the removals.
-            for RecentWrite { write, .. } in &*recent {
-                if matches!(write.change, Change::RemoveEntries(_)) {
+            for UnreplicatedWrite { write, .. } in &*recent {
+                if matches!(write.change, QueueChange::RemoveEntries(_)) {
                     self.execute_write(write);
                 }
             }
-            *master = Master { term, since: now, last_reply: now };
+            *master = SimulatedMaster { term, since: now, last_reply: now };
         }
         term
     }
 
-    fn execute_write(&self, write: &Write) -> Reply {
+    fn execute_write(&self, write: &ServerWrite) -> ServerReply {
         let reply = self.server.write(write.clone());
         self.journal.note(&self.name, || Some(journal::describe_write(write, &reply)));
         reply
     }
 
-    pub(super) fn execute(&self, request: &Request) -> Reply {
+    pub(super) fn execute(&self, request: &ServerRequest) -> ServerReply {
         match request {
-            Request::Write(write) => self.execute_write(write),
-            Request::Read(queue, incarnation, read) => self.server.read(queue, *incarnation, read),
-            Request::Barrier => Reply::Done,
+            ServerRequest::Write(write) => self.execute_write(write),
+            ServerRequest::Read(queue, incarnation, read) => {
+                self.server.read(queue, *incarnation, read)
+            }
+            ServerRequest::Barrier => ServerReply::Done,
         }
     }
 
     /// Updates the cached queue state after a request, and keeps a write for replay.
-    pub(super) fn record(&self, request: Request, reply: &Reply) {
+    pub(super) fn record(&self, request: ServerRequest, reply: &ServerReply) {
         let now = Instant::now();
         self.master.lock().last_reply = now;
         let mut open = self.open.lock();
         let write = match request {
-            Request::Write(write) => write,
-            Request::Read(queue, ..) => {
-                if let Reply::Page(page) = reply {
+            ServerRequest::Write(write) => write,
+            ServerRequest::Read(queue, ..) => {
+                if let ServerReply::Page(page) = reply {
                     let known = open.entry(queue).or_default();
                     known.next_seq = known.next_seq.max(page.next_seq);
                 }
                 return;
             }
-            Request::Barrier => return,
+            ServerRequest::Barrier => return,
         };
         let (next_seq, repeated) = match (&write.change, reply) {
-            (Change::Open, Reply::Opened(state, _)) => {
+            (QueueChange::Open, ServerReply::Opened(state, _)) => {
                 let (epoch, next_seq) = (write.epoch, state.next_seq);
-                open.insert(write.queue.clone(), OpenQueue { epoch, next_seq });
+                open.insert(write.queue.clone(), CachedQueue { epoch, next_seq });
                 // As with Redis, opening a backlog does not determine where a replay starts.
                 (write.queue.client().map(|_| next_seq), 0)
             }
             // An empty append changes nothing, so there is nothing to replay.
-            (Change::Append(entries), _) if entries.is_empty() => return,
-            (Change::Append(entries), Reply::Appended(Appended::Added { first_seq, skipped })) => {
+            (QueueChange::Append(entries), _) if entries.is_empty() => return,
+            (
+                QueueChange::Append(entries),
+                ServerReply::Appended(Appended::Added { first_seq, skipped }),
+            ) => {
                 if let Some(known) = open.get_mut(&write.queue) {
                     let next_seq = first_seq + (entries.len() - skipped) as u64;
                     known.next_seq = known.next_seq.max(next_seq);
@@ -203,12 +210,12 @@ impl NodeQueues {
                     false => (Some(first_seq.saturating_sub(*skipped as u64).max(1)), 0),
                 }
             }
-            (Change::Open | Change::Append(_), _) => return,
+            (QueueChange::Open | QueueChange::Append(_), _) => return,
             _ => (None, 0),
         };
         drop(open);
         let mut recent = self.recent_writes.lock();
-        recent.push_back(RecentWrite { at: now, write, next_seq, repeated });
+        recent.push_back(UnreplicatedWrite { at: now, write, next_seq, repeated });
         while recent.front().is_some_and(|first| now.duration_since(first.at) > REPLICA_LAG) {
             recent.pop_front();
         }
@@ -225,34 +232,43 @@ impl NodeQueues {
         queue: &QueueKey,
         incarnation: u64,
         epoch: u64,
-        change: Change,
-    ) -> Request {
-        Request::Write(Write { queue: queue.clone(), incarnation, epoch, change })
+        change: QueueChange,
+    ) -> ServerRequest {
+        ServerRequest::Write(ServerWrite { queue: queue.clone(), incarnation, epoch, change })
     }
 
     /// Sends a call without waiting for the reply.
-    fn send(&self, request: Request) {
-        self.sessions.push(Call { request, on_reply: Box::new(drop), deadline: None });
+    fn send(&self, request: ServerRequest) {
+        self.sessions.push(SimulatedCall { request, on_reply: Box::new(drop), deadline: None });
     }
 
     /// Sends a call, and runs the callback when a replica has the write.
-    fn send_durable(&self, request: Request, callback: Arc<dyn AppendCallback>, append_id: u64) {
+    fn send_durable(
+        &self,
+        request: ServerRequest,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
         let on_reply: OnReply = Box::new(move |_| {
             callback.on_complete(append_id, AppendOutcome::Stored(Position::default()))
         });
-        self.durable.push(Call { request, on_reply, deadline: None });
+        self.durable.push(SimulatedCall { request, on_reply, deadline: None });
     }
 
     /// Sends a call at once. The future returns the reply.
     fn call(
         &self,
         pipeline: &Pipeline,
-        request: Request,
-    ) -> impl Future<Output = Result<Reply, StorageError>> + Send + use<> {
+        request: ServerRequest,
+    ) -> impl Future<Output = Result<ServerReply, StorageError>> + Send + use<> {
         let (sender, reply) = oneshot::channel();
         // Sending fails only if the caller is no longer waiting.
         let on_reply: OnReply = Box::new(|reply| drop(sender.send(reply)));
-        pipeline.push(Call { request, on_reply, deadline: Some(Instant::now() + TIMEOUT) });
+        pipeline.push(SimulatedCall {
+            request,
+            on_reply,
+            deadline: Some(Instant::now() + TIMEOUT),
+        });
         async move {
             match reply.await {
                 Ok(reply) => reply,
@@ -279,20 +295,20 @@ impl DurableQueues for NodeQueues {
         incarnation: u64,
         epoch: u64,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
-        let open = self.write_request(queue, incarnation, epoch, Change::Open);
+        let open = self.write_request(queue, incarnation, epoch, QueueChange::Open);
         let reply = self.call(&self.sessions, open);
         let queue = queue.clone();
         Box::pin(async move {
             let (state, reported_sent_below) = match reply.await? {
-                Reply::Opened(state, reported) => (state, reported),
-                Reply::Fenced => return Err(StorageError::Fenced),
+                ServerReply::Opened(state, reported) => (state, reported),
+                ServerReply::Fenced => return Err(StorageError::Fenced),
                 other => return Err(other.unexpected()),
             };
             // The connection that reserved these ids may have ended before the reservation reached
             // a replica. Repeat the reservation, and wait for a replica to confirm it.
             if let Some(range) = state.unconfirmed_range(reported_sent_below) {
                 let reserve =
-                    self.write_request(&queue, incarnation, epoch, Change::Reserve(range));
+                    self.write_request(&queue, incarnation, epoch, QueueChange::Reserve(range));
                 let replicated = self.call(&self.durable, reserve);
                 let no_replica = |_| StorageError::Unavailable("no replica is responding".into());
                 timeout(TIMEOUT, replicated).await.map_err(no_replica)??;
@@ -311,15 +327,15 @@ impl DurableQueues for NodeQueues {
                 let received_ms = entry.message.batch().received_at_ms();
                 entry.expires_at_ms.get_or_insert(received_ms + TTL_MS);
             }
-            let append = self.write_request(&queue, incarnation, 0, Change::Append(entries));
+            let append = self.write_request(&queue, incarnation, 0, QueueChange::Append(entries));
             replies.push(self.call(&self.appends, append));
         }
         Box::pin(async move {
             let mut appended = Vec::with_capacity(replies.len());
             for reply in replies {
                 appended.push(match reply.await? {
-                    Reply::Appended(appended) => appended,
-                    Reply::Fenced => Appended::NoQueue,
+                    ServerReply::Appended(appended) => appended,
+                    ServerReply::Fenced => Appended::NoQueue,
                     other => return Err(other.unexpected()),
                 });
             }
@@ -336,8 +352,10 @@ impl DurableQueues for NodeQueues {
         // current time in milliseconds as the next sequence number. It exceeds all earlier ones, so
         // it is safe for every node.
         let known = self.open.lock().get(queue).map(|open| open.next_seq);
-        let restore =
-            Change::Restore(ReplayStart { seq: known.unwrap_or_else(wall_ms), is_estimate: false });
+        let restore = QueueChange::Restore(ReplayStart {
+            seq: known.unwrap_or_else(wall_ms),
+            is_estimate: false,
+        });
         let reply = self.call(&self.sessions, self.write_request(queue, incarnation, 0, restore));
         Box::pin(async move { reply.await.map(|_| ()) })
     }
@@ -357,12 +375,13 @@ impl DurableQueues for NodeQueues {
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Page, StorageError>> {
         let epoch = self.epoch(queue);
-        let read = Read::Page { epoch, after, max_messages, max_bytes };
-        let reply = self.call(&self.sessions, Request::Read(queue.clone(), incarnation, read));
+        let read = QueueRead::Page { epoch, after, max_messages, max_bytes };
+        let reply =
+            self.call(&self.sessions, ServerRequest::Read(queue.clone(), incarnation, read));
         Box::pin(async move {
             match reply.await? {
-                Reply::Page(page) => Ok(page),
-                Reply::Fenced => Err(StorageError::Fenced),
+                ServerReply::Page(page) => Ok(page),
+                ServerReply::Fenced => Err(StorageError::Fenced),
                 other => Err(other.unexpected()),
             }
         })
@@ -375,13 +394,13 @@ impl DurableQueues for NodeQueues {
             self.open.lock().remove(queue);
         }
         let term_when_sent = self.master.lock().term;
-        let ack = Change::Ack { seqs: seqs.to_vec(), sent_below, term_when_sent };
+        let ack = QueueChange::Ack { seqs: seqs.to_vec(), sent_below, term_when_sent };
         self.send(self.write_request(queue, incarnation, epoch, ack));
     }
 
     fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64) {
         let epoch = self.epoch(queue);
-        self.send(self.write_request(queue, incarnation, epoch, Change::Sent(sent_below)));
+        self.send(self.write_request(queue, incarnation, epoch, QueueChange::Sent(sent_below)));
     }
 
     fn message_limit(&self, queue: &QueueKey) -> Option<u64> {
@@ -394,9 +413,9 @@ impl DurableQueues for NodeQueues {
         incarnation: u64,
         seqs: &[u64],
     ) -> BoxFuture<'_, Result<(), StorageError>> {
-        let removal = Change::RemoveEntries(seqs.to_vec());
+        let removal = QueueChange::RemoveEntries(seqs.to_vec());
         self.send(self.write_request(queue, incarnation, 0, removal));
-        let executed = self.call(&self.sessions, Request::Barrier);
+        let executed = self.call(&self.sessions, ServerRequest::Barrier);
         Box::pin(async move { executed.await.map(|_| ()) })
     }
 
@@ -408,7 +427,7 @@ impl DurableQueues for NodeQueues {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let received = Change::Received(seqs.to_vec());
+        let received = QueueChange::Received(seqs.to_vec());
         let change = self.write_request(queue, incarnation, self.epoch(queue), received);
         self.send_durable(change, callback, append_id);
     }
@@ -422,13 +441,13 @@ impl DurableQueues for NodeQueues {
         append_id: u64,
     ) {
         let change =
-            self.write_request(queue, incarnation, self.epoch(queue), Change::Reserve(range));
+            self.write_request(queue, incarnation, self.epoch(queue), QueueChange::Reserve(range));
         self.send_durable(change, callback, append_id);
     }
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {
         self.open.lock().remove(queue);
-        self.send(self.write_request(queue, incarnation, 0, Change::Remove));
+        self.send(self.write_request(queue, incarnation, 0, QueueChange::Remove));
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {
@@ -441,12 +460,12 @@ impl DurableQueues for NodeQueues {
         queue: &QueueKey,
         incarnation: u64,
     ) -> BoxFuture<'_, Result<Backlog, StorageError>> {
-        let request = Request::Read(queue.clone(), incarnation, Read::Backlog);
+        let request = ServerRequest::Read(queue.clone(), incarnation, QueueRead::Backlog);
         let reply = self.call(&self.sessions, request);
         Box::pin(async move {
             match reply.await? {
-                Reply::Backlog(backlog) => Ok(backlog),
-                Reply::Fenced => Err(StorageError::Fenced),
+                ServerReply::Backlog(backlog) => Ok(backlog),
+                ServerReply::Fenced => Err(StorageError::Fenced),
                 other => Err(other.unexpected()),
             }
         })

@@ -17,19 +17,19 @@ use super::journal::{self, Journal};
 const MAX_RECORDS: u64 = 20_000;
 
 /// A record of the log. Its position is its index plus 1.
-pub(super) struct LoggedRecord {
+pub(super) struct SharedLogEntry {
     /// The run of the node that wrote it.
     pub(super) run: u64,
     /// Identifies the append within that run.
     pub(super) number: u64,
-    pub(super) record: Record,
+    pub(super) record: SharedRecord,
     /// Set if the record has no effect because its writer had already been declared dead.
     pub(super) is_void: bool,
     /// The cluster members after this record.
     pub(super) members: Arc<Members>,
 }
 
-pub(super) enum Record {
+pub(super) enum SharedRecord {
     /// Messages, and the rows of those that are retained.
     Messages {
         item: LogItem,
@@ -43,7 +43,7 @@ pub(super) enum Record {
     Membership(MembershipRecord),
 }
 
-impl Record {
+impl SharedRecord {
     /// Whether the record takes effect only if a live node wrote it. Messages that clients have
     /// published always take effect, but wills do not.
     fn needs_live_node(&self) -> bool {
@@ -59,7 +59,7 @@ impl Record {
 
 /// How far a node has routed the log, and the dispatcher's state there.
 #[derive(Clone, Default)]
-pub(super) struct Commit {
+pub(super) struct SimulatedCommit {
     pub(super) position: u64,
     pub(super) members: Arc<Members>,
     pub(super) state: Vec<u8>,
@@ -81,10 +81,10 @@ pub(super) struct SharedLog {
 
 #[derive(Default)]
 struct SharedLogState {
-    log: Vec<Arc<LoggedRecord>>,
+    log: Vec<Arc<SharedLogEntry>>,
     members: Arc<Members>,
     heartbeats: u64,
-    commits: BTreeMap<String, Commit>,
+    commits: BTreeMap<String, SimulatedCommit>,
     tables: BTreeMap<Table, TableRows>,
 }
 
@@ -94,7 +94,7 @@ impl SharedLog {
     }
 
     /// Appends the records that `node` sent in one request. Returns the position of the first one.
-    pub(super) fn append(&self, run: u64, node: &str, records: Vec<(u64, Record)>) -> u64 {
+    pub(super) fn append(&self, run: u64, node: &str, records: Vec<(u64, SharedRecord)>) -> u64 {
         let mut state = self.state.lock();
         let first = state.log.len() as u64 + 1;
         for (number, record) in records {
@@ -102,13 +102,13 @@ impl SharedLog {
             assert!(position <= MAX_RECORDS, "the nodes are stuck in a loop writing to the log");
             let is_void = record.needs_live_node() && !state.members.is_active(run);
             self.journal.note(node, || journal::describe_record(position, &record, is_void));
-            if let Record::Membership(membership) = &record {
+            if let SharedRecord::Membership(membership) = &record {
                 let is_heartbeat = matches!(membership, MembershipRecord::Heartbeat { .. });
                 state.heartbeats += u64::from(is_heartbeat);
                 Arc::make_mut(&mut state.members).apply(position, run, membership);
             }
             let members = Arc::clone(&state.members);
-            state.log.push(Arc::new(LoggedRecord { run, number, record, is_void, members }));
+            state.log.push(Arc::new(SharedLogEntry { run, number, record, is_void, members }));
         }
         drop(state);
         self.arrived.notify_waiters();
@@ -120,7 +120,7 @@ impl SharedLog {
         self.state.lock().log.len() as u64 + 1
     }
 
-    pub(super) fn get(&self, position: u64) -> Option<Arc<LoggedRecord>> {
+    pub(super) fn get(&self, position: u64) -> Option<Arc<SharedLogEntry>> {
         self.state.lock().log.get(position as usize - 1).cloned()
     }
 
@@ -151,13 +151,13 @@ impl SharedLog {
 
     // === commits ===
 
-    pub(super) fn store_commit(&self, node: &str, commit: Commit) {
+    pub(super) fn store_commit(&self, node: &str, commit: SimulatedCommit) {
         self.state.lock().commits.insert(node.to_owned(), commit);
     }
 
     /// Stores a new node's starting commit, so that no other node starts from a later position
     /// before the new node commits for the first time.
-    pub(super) fn store_first_commit(&self, node: &str, commit: &Commit) {
+    pub(super) fn store_first_commit(&self, node: &str, commit: &SimulatedCommit) {
         let mut state = self.state.lock();
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());
     }
@@ -165,12 +165,12 @@ impl SharedLog {
     /// Returns how far an earlier run of the node routed the log, and the commit to start from.
     /// The commit to start from is the oldest commit of any member, because every member has routed
     /// everything below it.
-    pub(super) fn start_commit(&self, node: &str) -> (u64, Commit) {
+    pub(super) fn start_commit(&self, node: &str) -> (u64, SimulatedCommit) {
         let state = self.state.lock();
         let own = state.commits.get(node).map_or(0, |commit| commit.position);
         let newest = state.commits.values().max_by_key(|commit| commit.position);
         let Some(newest) = newest else {
-            return (own, Commit { position: 1, ..Commit::default() });
+            return (own, SimulatedCommit { position: 1, ..SimulatedCommit::default() });
         };
         let members = state.commits.iter().filter(|(node, _)| newest.members.contains(node));
         let oldest = members.map(|(_, commit)| commit).min_by_key(|commit| commit.position);
@@ -199,9 +199,9 @@ impl SharedLog {
                 continue;
             }
             let rows = match &logged.record {
-                Record::Rows { rows, is_durable: true }
-                | Record::Messages { retained: rows, .. } => rows,
-                Record::Rows { .. } | Record::Membership(_) => continue,
+                SharedRecord::Rows { rows, is_durable: true }
+                | SharedRecord::Messages { retained: rows, .. } => rows,
+                SharedRecord::Rows { .. } | SharedRecord::Membership(_) => continue,
             };
             for row in rows.iter().filter(|row| row.table == table) {
                 if let Some(row) = resolve(position, row.clone(), &known.rows) {

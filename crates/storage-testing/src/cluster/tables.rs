@@ -11,16 +11,16 @@ use sluice_storage::{
 };
 
 use super::node::{LogStores, NodeLog, at};
-use super::shared_log::Record;
+use super::shared_log::SharedRecord;
 
 #[derive(Default)]
-pub(super) struct Observers {
+pub(super) struct SimulatedObservers {
     by_table: BTreeMap<Table, Arc<dyn TableObserver>>,
     /// For tables that several nodes write.
     resolvers: BTreeMap<Table, Resolver>,
 }
 
-impl Observers {
+impl SimulatedObservers {
     /// Applies the table's resolver. Returns `None` if the row has no effect.
     fn resolve(&self, position: u64, row: Row) -> Option<ResolvedRow> {
         let observer = self.by_table.get(&row.table);
@@ -107,7 +107,7 @@ impl TableStore for LogStores {
         append_id: u64,
     ) {
         let is_durable = durability == Durability::Durable;
-        self.0.submit(Record::Rows { rows, is_durable }, callback, append_id);
+        self.0.submit(SharedRecord::Rows { rows, is_durable }, callback, append_id);
     }
 
     fn load(

@@ -10,9 +10,9 @@ use super::{Factory, Harness, Options};
 
 /// A xorshift generator.
 #[derive(Debug)]
-pub(super) struct Rng(u64);
+pub(super) struct Xorshift(u64);
 
-impl Rng {
+impl Xorshift {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -78,7 +78,7 @@ async fn read_all(harness: &Harness, queue: &QueueKey) -> Vec<(u64, String, bool
     }
 }
 
-async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &mut Rng) {
+async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &mut Xorshift) {
     match rng.below(12) {
         0..4 => {
             let texts = model.publish(1 + rng.below(4));
@@ -136,7 +136,7 @@ pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
     for seed in 1..=factory.seeds() {
         let options = Options { seed, ..Options::default() };
         let mut harness = Harness::with(factory, options).await;
-        let mut rng = Rng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
+        let mut rng = Xorshift(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let (mut model, queue) = (Model::default(), client("c"));
         harness.open(&queue, 1).await;
         for number in 0..120 {

@@ -21,7 +21,7 @@ use super::{Faults, MemoryConfig};
 const SNAPSHOTS: usize = 4;
 
 #[derive(Clone, Debug)]
-pub(super) enum Record {
+pub(super) enum MemoryRecord {
     Item(LogItem),
     Rows { rows: Arc<[Row]>, unsynced: bool },
     Open(QueueKey, u64),
@@ -33,19 +33,19 @@ pub(super) enum Record {
 #[derive(Clone, Debug)]
 pub(super) struct LoggedRecord {
     pub(super) offset: u64,
-    pub(super) record: Record,
+    pub(super) record: MemoryRecord,
     pub(super) durable: bool,
 }
 
-pub(super) struct PendingAppend {
-    record: Record,
+pub(super) struct SubmittedAppend {
+    record: MemoryRecord,
     durability: Durability,
     callback: Arc<dyn AppendCallback>,
     append_id: u64,
 }
 
-pub(super) type Rows = BTreeMap<(Table, Bytes), (u64, Bytes)>;
-pub(super) type Queues = BTreeMap<QueueKey, Arc<MemoryQueue>>;
+pub(super) type RowsByKey = BTreeMap<(Table, Bytes), (u64, Bytes)>;
+pub(super) type QueuesByKey = BTreeMap<QueueKey, Arc<MemoryQueue>>;
 
 /// The commit, the queues and the rows at one moment.
 #[derive(Clone, Debug)]
@@ -53,9 +53,9 @@ struct Snapshot {
     /// The snapshot includes all records below this offset.
     applied: u64,
     commit: (u64, Vec<u8>),
-    queues: Queues,
-    rows: Arc<Rows>,
-    routing_rows: Arc<Rows>,
+    queues: QueuesByKey,
+    rows: Arc<RowsByKey>,
+    routing_rows: Arc<RowsByKey>,
 }
 
 /// A linear congruential generator.
@@ -85,7 +85,7 @@ pub(super) struct EngineState {
     pub(super) limit: u64,
     pub(super) ttl_ms: u64,
     pub(super) stopped: bool,
-    pending: VecDeque<PendingAppend>,
+    pending: VecDeque<SubmittedAppend>,
     pub(super) log: VecDeque<LoggedRecord>,
     /// The offset of the next record.
     pub(super) end: u64,
@@ -100,10 +100,10 @@ pub(super) struct EngineState {
     pub(super) processed: u64,
     /// The offset of the last commit, and the consumer's state.
     pub(super) commit: (u64, Vec<u8>),
-    pub(super) rows: Arc<Rows>,
+    pub(super) rows: Arc<RowsByKey>,
     /// Subscriptions and retained messages as of the last commit.
-    pub(super) routing_rows: Arc<Rows>,
-    pub(super) queues: Queues,
+    pub(super) routing_rows: Arc<RowsByKey>,
+    pub(super) queues: QueuesByKey,
     pub(super) observers: BTreeMap<Table, Arc<dyn TableObserver>>,
     snapshots: VecDeque<Snapshot>,
 }
@@ -162,7 +162,7 @@ impl Engine {
 
     pub(super) fn submit(
         &self,
-        record: Record,
+        record: MemoryRecord,
         durability: Durability,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -170,7 +170,7 @@ impl Engine {
         let mut state = self.state.lock();
         // After a crash, the old process must not report any outcome.
         if !state.stopped {
-            state.pending.push_back(PendingAppend { record, durability, callback, append_id });
+            state.pending.push_back(SubmittedAppend { record, durability, callback, append_id });
             drop(state);
             self.work.notify_one();
         }
@@ -203,9 +203,9 @@ pub(super) fn complete_now(engine: &Engine) {
     loop {
         let mut state = engine.state.lock();
         let Some(pending) = state.pending.pop_front() else { return };
-        let PendingAppend { record, durability, callback, append_id } = pending;
+        let SubmittedAppend { record, durability, callback, append_id } = pending;
         let (stored, doubt) = match &record {
-            Record::Item(_) if state.faults.reject_messages => (false, false),
+            MemoryRecord::Item(_) if state.faults.reject_messages => (false, false),
             _ => state.draw_outcome(),
         };
         let outcome = match (stored, doubt) {
@@ -225,7 +225,7 @@ pub(super) fn complete_now(engine: &Engine) {
     }
 }
 
-fn put(rows: &mut Rows, offset: u64, row: &Row) {
+fn put(rows: &mut RowsByKey, offset: u64, row: &Row) {
     let key = (row.table, row.key.clone());
     match &row.value {
         Some(value) => rows.insert(key, (offset, value.clone())),
@@ -249,7 +249,7 @@ impl EngineState {
         }
     }
 
-    fn store(&mut self, record: Record, durability: Durability) -> Notifications {
+    fn store(&mut self, record: MemoryRecord, durability: Durability) -> Notifications {
         let offset = self.end;
         self.end += 1;
         let durable = durability == Durability::Durable;
@@ -258,10 +258,10 @@ impl EngineState {
     }
 
     /// Applies a record, and returns the rows for observers.
-    fn apply(&mut self, offset: u64, record: &Record) -> Notifications {
+    fn apply(&mut self, offset: u64, record: &MemoryRecord) -> Notifications {
         match record {
-            Record::Item(_) => {}
-            Record::Rows { rows, unsynced } => {
+            MemoryRecord::Item(_) => {}
+            MemoryRecord::Rows { rows, unsynced } => {
                 let position = Position { partition: 0, offset };
                 if !unsynced {
                     rows.iter().for_each(|row| self.record_row(offset, row));
@@ -273,7 +273,7 @@ impl EngineState {
                 });
                 return notifications.collect();
             }
-            Record::Open(key, incarnation) => {
+            MemoryRecord::Open(key, incarnation) => {
                 let known = self.queues.get(key);
                 if known.is_none_or(|queue| queue.incarnation != *incarnation) {
                     let fresh = Arc::new(MemoryQueue::new(*incarnation));
@@ -282,7 +282,7 @@ impl EngineState {
                     }
                 }
             }
-            Record::Remove(key, incarnation) => {
+            MemoryRecord::Remove(key, incarnation) => {
                 let known = self.queues.get(key);
                 if known.is_some_and(|queue| queue.incarnation == *incarnation)
                     && let Some(old) = self.queues.remove(key)
@@ -290,12 +290,12 @@ impl EngineState {
                     old.count_discarded();
                 }
             }
-            Record::Received(key, incarnation, seqs) => {
+            MemoryRecord::Received(key, incarnation, seqs) => {
                 if let Some(queue) = self.queue(key, *incarnation) {
                     queue.mark_received(seqs);
                 }
             }
-            Record::PacketIdRange(key, incarnation, range) => {
+            MemoryRecord::PacketIdRange(key, incarnation, range) => {
                 if let Some(queue) = self.queue(key, *incarnation) {
                     queue.reserve(*range);
                 }
@@ -323,7 +323,7 @@ impl EngineState {
         let first = self.log.partition_point(|logged| logged.offset < from);
         let mut found = Vec::new();
         for LoggedRecord { offset, record, .. } in self.log.range(first..) {
-            if let Record::Rows { rows, unsynced: false } = record {
+            if let MemoryRecord::Rows { rows, unsynced: false } = record {
                 let routing_tables = [Table::Subscriptions, Table::Retained];
                 let routing_rows = rows.iter().filter(|row| routing_tables.contains(&row.table));
                 found.extend(routing_rows.map(|row| (*offset, row.clone())));

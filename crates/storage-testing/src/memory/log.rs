@@ -9,7 +9,7 @@ use sluice_storage::{
 };
 use sluice_telemetry::clock::wall_ms;
 
-use super::engine::{Engine, EngineState, LoggedRecord, Record};
+use super::engine::{Engine, EngineState, LoggedRecord, MemoryRecord};
 
 /// The maximum number of items in a batch.
 const BATCH_ITEMS: u64 = 64;
@@ -39,7 +39,7 @@ impl PublishLog for MemoryLog {
         append_id: u64,
     ) {
         self.engine.submit(
-            Record::Item(LogItem::Publishes(batch)),
+            MemoryRecord::Item(LogItem::Publishes(batch)),
             durability,
             callback,
             append_id,
@@ -56,7 +56,7 @@ impl PublishLog for MemoryLog {
         append_id: u64,
     ) {
         let item = LogItem::Addressed { to, incarnation, batch, copies };
-        self.engine.submit(Record::Item(item), Durability::Durable, callback, append_id);
+        self.engine.submit(MemoryRecord::Item(item), Durability::Durable, callback, append_id);
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
@@ -96,23 +96,25 @@ impl PublishLog for MemoryLog {
 
 fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
     match &logged.record {
-        Record::Item(LogItem::Publishes(batch) | LogItem::Addressed { batch, .. }) => Some(batch),
-        Record::Rows { .. }
-        | Record::Open(..)
-        | Record::Remove(..)
-        | Record::Received(..)
-        | Record::PacketIdRange(..) => None,
+        MemoryRecord::Item(LogItem::Publishes(batch) | LogItem::Addressed { batch, .. }) => {
+            Some(batch)
+        }
+        MemoryRecord::Rows { .. }
+        | MemoryRecord::Open(..)
+        | MemoryRecord::Remove(..)
+        | MemoryRecord::Received(..)
+        | MemoryRecord::PacketIdRange(..) => None,
     }
 }
 
 fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, GroupDecision)> {
-    let Record::Item(LogItem::Addressed { copies, .. }) = &logged.record else {
+    let MemoryRecord::Item(LogItem::Addressed { copies, .. }) = &logged.record else {
         return Vec::new();
     };
     copies.iter().filter_map(|copy| Some((at(logged.offset), copy.decision()?))).collect()
 }
 
-enum Read {
+enum LogRead {
     Batch(LogBatch),
     /// Rows of retained messages, which the consumer applies before it reads on.
     Retained(Option<Arc<dyn TableObserver>>, Position, Vec<Row>),
@@ -120,7 +122,7 @@ enum Read {
 }
 
 impl EngineState {
-    fn read_batch(&mut self) -> Read {
+    fn read_batch(&mut self) -> LogRead {
         self.processed = self.processed.max(self.next);
         // The size of batches varies, so that callers cannot rely on it.
         let max_items = 1 + self.rng.below(BATCH_ITEMS);
@@ -133,8 +135,8 @@ impl EngineState {
                 break;
             }
             match &logged.record {
-                Record::Item(item) => items.push((at(logged.offset), item.clone())),
-                Record::Rows { rows, .. } => {
+                MemoryRecord::Item(item) => items.push((at(logged.offset), item.clone())),
+                MemoryRecord::Rows { rows, .. } => {
                     let retained = rows.iter().filter(|row| row.table == Table::Retained);
                     let rows: Vec<Row> = retained.cloned().collect();
                     if !rows.is_empty() {
@@ -144,13 +146,13 @@ impl EngineState {
                         }
                         self.next = logged.offset + 1;
                         let observer = self.observers.get(&Table::Retained).cloned();
-                        return Read::Retained(observer, at(logged.offset), rows);
+                        return LogRead::Retained(observer, at(logged.offset), rows);
                     }
                 }
-                Record::Open(..)
-                | Record::Remove(..)
-                | Record::Received(..)
-                | Record::PacketIdRange(..) => {}
+                MemoryRecord::Open(..)
+                | MemoryRecord::Remove(..)
+                | MemoryRecord::Received(..)
+                | MemoryRecord::PacketIdRange(..) => {}
             }
             self.next = logged.offset + 1;
         }
@@ -158,10 +160,10 @@ impl EngineState {
             self.next = self.visible.max(self.next);
         }
         if self.next <= self.batch_end {
-            return Read::Nothing;
+            return LogRead::Nothing;
         }
         self.batch_end = self.next;
-        Read::Batch(LogBatch {
+        LogRead::Batch(LogBatch {
             incarnation: self.incarnation,
             changes: Vec::new(),
             items,
@@ -177,15 +179,15 @@ impl LogConsumer for MemoryConsumer {
                 let arrived = self.engine.arrived.notified();
                 let read = self.engine.state.lock().read_batch();
                 match read {
-                    Read::Batch(batch) => return Ok(batch),
-                    Read::Retained(observer, position, rows) => {
+                    LogRead::Batch(batch) => return Ok(batch),
+                    LogRead::Retained(observer, position, rows) => {
                         for row in observer.iter().flat_map(|_| &rows) {
                             if let Some(observer) = &observer {
                                 observer.apply(position, row);
                             }
                         }
                     }
-                    Read::Nothing => arrived.await,
+                    LogRead::Nothing => arrived.await,
                 }
             }
         })

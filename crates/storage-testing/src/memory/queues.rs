@@ -7,7 +7,7 @@ use sluice_storage::{
     PacketIdRange, Page, QueueAppend, QueueKey, QueueState, StorageError, pending_append,
 };
 
-use super::engine::{Engine, Record};
+use super::engine::{Engine, MemoryRecord};
 
 #[derive(Debug)]
 pub(super) struct MemoryQueues {
@@ -34,7 +34,7 @@ impl MemoryQueues {
             return Ok(state);
         }
         let (callback, mut pending) = pending_append();
-        let record = Record::Open(key.clone(), incarnation);
+        let record = MemoryRecord::Open(key.clone(), incarnation);
         self.engine.submit(record, Durability::Durable, callback, 0);
         match pending.outcome().await {
             AppendOutcome::Stored(_) => self.attach(&key, incarnation).ok_or(StorageError::Fenced),
@@ -145,7 +145,7 @@ impl DurableQueues for MemoryQueues {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let record = Record::Received(queue.clone(), incarnation, seqs.to_vec());
+        let record = MemoryRecord::Received(queue.clone(), incarnation, seqs.to_vec());
         self.engine.submit(record, Durability::Durable, callback, append_id);
     }
 
@@ -157,7 +157,7 @@ impl DurableQueues for MemoryQueues {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let record = Record::PacketIdRange(queue.clone(), incarnation, range);
+        let record = MemoryRecord::PacketIdRange(queue.clone(), incarnation, range);
         self.engine.submit(record, Durability::Durable, callback, append_id);
     }
 
@@ -165,7 +165,7 @@ impl DurableQueues for MemoryQueues {
         if let Some(found) = self.engine.state.lock().queue(queue, incarnation) {
             found.removal_pending = true;
         }
-        let record = Record::Remove(queue.clone(), incarnation);
+        let record = MemoryRecord::Remove(queue.clone(), incarnation);
         let (callback, _) = pending_append();
         self.engine.submit(record, Durability::Durable, callback, 0);
     }

@@ -6,7 +6,7 @@ use sluice_storage::{
     AppendCallback, Durability, Position, Row, StorageError, Table, TableObserver, TableStore,
 };
 
-use super::engine::{Engine, Record};
+use super::engine::{Engine, MemoryRecord};
 
 #[derive(Debug)]
 pub(super) struct MemoryTables {
@@ -22,7 +22,7 @@ impl TableStore for MemoryTables {
         append_id: u64,
     ) {
         let unsynced = durability == Durability::Unsynced;
-        let record = Record::Rows { rows: rows.into(), unsynced };
+        let record = MemoryRecord::Rows { rows: rows.into(), unsynced };
         self.engine.submit(record, durability, callback, append_id);
     }
 

@@ -8,7 +8,7 @@ use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 
 /// The previous values of the keys that a batch has changed, in order.
 type Undo = Vec<(Space, Vec<u8>, Option<Vec<u8>>)>;
-type Contents = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
+type KeyValues = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
 
 /// A database in memory. A simulated power failure can discard batches that were not synced.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub struct MemoryDatabase {
 
 #[derive(Debug, Default)]
 struct MemoryState {
-    contents: Contents,
+    contents: KeyValues,
     /// One entry for each batch since the last sync.
     unsynced: Vec<Undo>,
     failing: bool,

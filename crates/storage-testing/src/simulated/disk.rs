@@ -45,7 +45,7 @@ struct DiskState {
     names: BTreeMap<String, SharedInode>,
     durable_names: BTreeMap<String, SharedInode>,
     name_ops: Vec<NameOp>,
-    faults: Faults,
+    faults: DiskFaults,
     random: Random,
     syncs: u64,
     trace: Vec<SimOp>,
@@ -54,7 +54,7 @@ struct DiskState {
 }
 
 #[derive(Debug, Default)]
-struct Faults {
+struct DiskFaults {
     /// The number of upcoming writes that fail.
     writes: u64,
     /// This many bytes can be written before one write fails.
@@ -75,11 +75,11 @@ struct Inode {
     data: Vec<u8>,
     durable: Vec<u8>,
     /// Changes since the last sync, in order.
-    pending: Vec<Change>,
+    pending: Vec<FileChange>,
 }
 
 #[derive(Clone, Debug)]
-enum Change {
+enum FileChange {
     Bytes(usize, Vec<u8>),
     Len(usize),
 }
@@ -112,15 +112,15 @@ impl Random {
 impl Inode {
     fn resize(&mut self, len: usize) {
         self.data.resize(len, 0);
-        self.pending.push(Change::Len(len));
+        self.pending.push(FileChange::Len(len));
     }
 
     /// Makes all pending changes durable.
     fn sync(&mut self) {
         for change in std::mem::take(&mut self.pending) {
             match change {
-                Change::Bytes(at, bytes) => put(&mut self.durable, at, &bytes),
-                Change::Len(len) => self.durable.resize(len, 0),
+                FileChange::Bytes(at, bytes) => put(&mut self.durable, at, &bytes),
+                FileChange::Len(len) => self.durable.resize(len, 0),
             }
         }
     }
@@ -133,9 +133,9 @@ impl Inode {
         let keep = [0, 4, 2][random.below(3) as usize];
         for change in std::mem::take(&mut self.pending) {
             match change {
-                Change::Len(len) if random.below(4) < keep => self.durable.resize(len, 0),
-                Change::Len(_) => {}
-                Change::Bytes(at, bytes) => {
+                FileChange::Len(len) if random.below(4) < keep => self.durable.resize(len, 0),
+                FileChange::Len(_) => {}
+                FileChange::Bytes(at, bytes) => {
                     let mut from = 0;
                     while from < bytes.len() {
                         let to = (from + SECTOR - (at + from) % SECTOR).min(bytes.len());
@@ -235,7 +235,7 @@ impl SimDisk {
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
             name_ops: Vec::new(),
-            faults: Faults::default(),
+            faults: DiskFaults::default(),
             random: Random(seed),
             syncs: 0,
             trace: Vec::new(),
@@ -329,7 +329,7 @@ impl Disk for SimDisk {
         state.tick();
         state.check_space(bytes)?;
         let data = vec![0; bytes as usize];
-        let pending = vec![Change::Len(data.len())];
+        let pending = vec![FileChange::Len(data.len())];
         let inode = Arc::new(Mutex::new(Inode { data, durable: Vec::new(), pending }));
         state.change(NameOp::Created(name.into(), Arc::clone(&inode)));
         state.record(SimOp::Create(name.into()));
@@ -401,7 +401,7 @@ impl DiskFile for SimFile {
         let count = bytes.len();
         let mut inode = self.inode.lock();
         put(&mut inode.data, at_byte, &bytes);
-        inode.pending.push(Change::Bytes(at_byte, bytes));
+        inode.pending.push(FileChange::Bytes(at_byte, bytes));
         drop(inode);
         state.record(SimOp::Write { at, bytes: count });
         Ok(count)

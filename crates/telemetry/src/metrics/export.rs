@@ -12,7 +12,7 @@ use super::super::listeners::{ListenerKind, RejectReason};
 use super::authentications::{self, Authentications};
 use super::integrations::{self, IntegrationMetrics};
 use super::values::{BOUNDS_US, Timer};
-use super::{CATALOGUE, Series, Source, process};
+use super::{CATALOGUE, MetricSource, Series, process};
 
 pub(super) const DROPPED: (&str, &str) = (
     "droppedMsgs_total",
@@ -101,11 +101,13 @@ pub(super) fn families() -> Vec<Family> {
     families
 }
 
-fn kind(source: &Source) -> MetricType {
+fn kind(source: &MetricSource) -> MetricType {
     match source {
-        Source::Counter(_) | Source::ReadCounter(_) => MetricType::COUNTER,
-        Source::Gauge(_) | Source::UpDownCounter(_) | Source::ReadGauge(_) => MetricType::GAUGE,
-        Source::Timer(_) => MetricType::HISTOGRAM,
+        MetricSource::Counter(_) | MetricSource::ReadCounter(_) => MetricType::COUNTER,
+        MetricSource::Gauge(_) | MetricSource::UpDownCounter(_) | MetricSource::ReadGauge(_) => {
+            MetricType::GAUGE
+        }
+        MetricSource::Timer(_) => MetricType::HISTOGRAM,
     }
 }
 
@@ -239,16 +241,16 @@ fn integration_metrics(family: &str) -> Option<Vec<proto::Metric>> {
 fn metric(series: &Series) -> Option<proto::Metric> {
     let mut out = labelled(series.labels);
     match series.source {
-        Source::Counter(value) => return Some(counter(series.labels, value.get())),
-        Source::ReadCounter(read) => {
+        MetricSource::Counter(value) => return Some(counter(series.labels, value.get())),
+        MetricSource::ReadCounter(read) => {
             let mut value = proto::Counter::default();
             value.set_value(read()?);
             out.set_counter(value);
         }
-        Source::Gauge(value) => out.set_gauge(gauge(value.get() as f64)),
-        Source::UpDownCounter(value) => out.set_gauge(gauge(value.get() as f64)),
-        Source::ReadGauge(read) => out.set_gauge(gauge(read()?)),
-        Source::Timer(timer) => out.set_histogram(histogram(timer)),
+        MetricSource::Gauge(value) => out.set_gauge(gauge(value.get() as f64)),
+        MetricSource::UpDownCounter(value) => out.set_gauge(gauge(value.get() as f64)),
+        MetricSource::ReadGauge(read) => out.set_gauge(gauge(read()?)),
+        MetricSource::Timer(timer) => out.set_histogram(histogram(timer)),
     }
     Some(out)
 }

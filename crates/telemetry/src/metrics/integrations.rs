@@ -30,9 +30,9 @@ pub struct IntegrationMetrics {
     pub lag_seconds: f64,
 }
 
-type Source = Box<dyn Fn() -> Vec<IntegrationMetrics> + Send + Sync>;
+type IntegrationMetricsFn = Box<dyn Fn() -> Vec<IntegrationMetrics> + Send + Sync>;
 
-static SOURCE: Mutex<Option<Source>> = Mutex::new(None);
+static SOURCE: Mutex<Option<IntegrationMetricsFn>> = Mutex::new(None);
 
 /// Sets the function that returns the current values of all integrations on this node.
 pub fn observe_integrations(read: impl Fn() -> Vec<IntegrationMetrics> + Send + Sync + 'static) {

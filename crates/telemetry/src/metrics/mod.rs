@@ -21,10 +21,10 @@ struct Series {
     name: &'static str,
     labels: &'static [(&'static str, &'static str)],
     help: &'static str,
-    source: Source,
+    source: MetricSource,
 }
 
-enum Source {
+enum MetricSource {
     Counter(&'static Counter),
     Gauge(&'static Gauge),
     UpDownCounter(&'static UpDownCounter),
@@ -46,7 +46,7 @@ macro_rules! catalogue {
             name: $name,
             labels: &[$($(($label, $value)),+)?],
             help: $help,
-            source: Source::$kind(&$ident),
+            source: MetricSource::$kind(&$ident),
         }),+),+];
     };
 }

@@ -8,14 +8,14 @@ use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::super::clock::wall_ms;
-use super::{Series, Source};
+use super::{MetricSource, Series};
 
 const fn gauge(name: &'static str, help: &'static str, read: fn() -> Option<f64>) -> Series {
-    Series { name, labels: &[], help, source: Source::ReadGauge(read) }
+    Series { name, labels: &[], help, source: MetricSource::ReadGauge(read) }
 }
 
 const fn counter(name: &'static str, help: &'static str, read: fn() -> Option<f64>) -> Series {
-    Series { name, labels: &[], help, source: Source::ReadCounter(read) }
+    Series { name, labels: &[], help, source: MetricSource::ReadCounter(read) }
 }
 
 pub(super) const SERIES: [Series; 6] = [

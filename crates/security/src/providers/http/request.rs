@@ -9,26 +9,26 @@ use sluice_outbound::{percent_encode, split_url};
 
 use super::HttpConfig;
 use crate::identity::ConnectAttempt;
-use crate::template::Template;
+use crate::template::PlaceholderTemplate;
 
 /// The configured URL and body, split at their placeholders.
 #[derive(Debug)]
 pub(super) struct RequestTemplate {
     method: Method,
-    path: Template,
+    path: PlaceholderTemplate,
     /// Begins with `?`, or is empty.
-    query: Template,
+    query: PlaceholderTemplate,
     /// `None`: a JSON object with one field for each of [`PLACEHOLDERS`].
-    body: Option<Template>,
+    body: Option<PlaceholderTemplate>,
     content_type: HeaderValue,
-    encoding: Encoding,
+    encoding: BodyEscaping,
 }
 
 const PLACEHOLDERS: [&str; 5] = ["clientId", "username", "password", "commonName", "ipAddress"];
 
 /// How values are escaped in a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Encoding {
+enum BodyEscaping {
     Json,
     PercentEncoded,
     Plain,
@@ -42,26 +42,27 @@ impl RequestTemplate {
         let url = &config.service.url;
         let (host, path) = split_url(url);
         let (path, query) = path.split_at(path.find('?').unwrap_or(path.len()));
-        if Template::parse(host, &PLACEHOLDERS)?.has_placeholders() {
+        if PlaceholderTemplate::parse(host, &PLACEHOLDERS)?.has_placeholders() {
             return Err("the URL may only contain placeholders after the host".into());
         }
         let content_type = config.content_type.to_ascii_lowercase();
         let encoding = match content_type.as_str() {
-            text if text.contains("json") => Encoding::Json,
-            text if text.contains("x-www-form-urlencoded") => Encoding::PercentEncoded,
-            _ => Encoding::Plain,
+            text if text.contains("json") => BodyEscaping::Json,
+            text if text.contains("x-www-form-urlencoded") => BodyEscaping::PercentEncoded,
+            _ => BodyEscaping::Plain,
         };
-        let body = config.body.as_deref().map(|body| Template::parse(body, &PLACEHOLDERS));
+        let body =
+            config.body.as_deref().map(|body| PlaceholderTemplate::parse(body, &PLACEHOLDERS));
         let body = body.transpose()?;
-        if body.is_none() && encoding != Encoding::Json {
+        if body.is_none() && encoding != BodyEscaping::Json {
             return Err(
                 "security.mqtt.http.body is required if the content type is not JSON".into()
             );
         }
         Ok(Self {
             method: if config.is_post { Method::POST } else { Method::GET },
-            path: Template::parse(path, &PLACEHOLDERS)?,
-            query: Template::parse(query, &PLACEHOLDERS)?,
+            path: PlaceholderTemplate::parse(path, &PLACEHOLDERS)?,
+            query: PlaceholderTemplate::parse(query, &PLACEHOLDERS)?,
             body,
             content_type: HeaderValue::from_str(&config.content_type)
                 .map_err(|_| "invalid content type")?,
@@ -81,7 +82,7 @@ impl RequestTemplate {
             "ipAddress" => address.as_deref(),
             _ => Some(attempt.client_id),
         };
-        let fill = |template: &Template, encoding: Encoding| {
+        let fill = |template: &PlaceholderTemplate, encoding: BodyEscaping| {
             let encoded = |name: &str| Ok(encoding.encode(value(name).unwrap_or_default()));
             template.fill(encoded).unwrap_or_default()
         };
@@ -104,16 +105,16 @@ impl RequestTemplate {
             "" | "." | ".." => Err(format!("{name} is not a valid segment of a URL path")),
             text => Ok(percent_encode(text)),
         })?;
-        Ok((self.method.clone(), path + &fill(&self.query, Encoding::PercentEncoded), body))
+        Ok((self.method.clone(), path + &fill(&self.query, BodyEscaping::PercentEncoded), body))
     }
 }
 
-impl Encoding {
+impl BodyEscaping {
     fn encode(self, value: &str) -> String {
         match self {
-            Encoding::Plain => value.to_owned(),
-            Encoding::PercentEncoded => percent_encode(value),
-            Encoding::Json => {
+            BodyEscaping::Plain => value.to_owned(),
+            BodyEscaping::PercentEncoded => percent_encode(value),
+            BodyEscaping::Json => {
                 let quoted = serde_json::Value::from(value).to_string();
                 quoted[1..quoted.len() - 1].to_owned()
             }

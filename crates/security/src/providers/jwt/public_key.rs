@@ -20,10 +20,10 @@ const MIN_RSA_BITS: usize = 2048;
 const UNSUPPORTED: &str = "contains no RSA, EC or Ed25519 public key in PEM format";
 
 /// The key, and the algorithms that it can verify.
-type PublicKey = (&'static [Algorithm], DecodingKey);
+type KeyWithAlgorithms = (&'static [Algorithm], DecodingKey);
 
 /// Reads a public key, or the one in a certificate.
-pub(super) fn from_pem(pem: &[u8]) -> Result<PublicKey, &'static str> {
+pub(super) fn from_pem(pem: &[u8]) -> Result<KeyWithAlgorithms, &'static str> {
     let pem = pem::parse(pem).map_err(|_| UNSUPPORTED)?;
     let der = pem.contents();
     match pem.tag() {
@@ -38,7 +38,7 @@ pub(super) fn from_pem(pem: &[u8]) -> Result<PublicKey, &'static str> {
     }
 }
 
-fn from_spki(der: &[u8]) -> Result<PublicKey, &'static str> {
+fn from_spki(der: &[u8]) -> Result<KeyWithAlgorithms, &'static str> {
     let info = SubjectPublicKeyInfoRef::from_der(der).map_err(|_| UNSUPPORTED)?;
     let key = info.subject_public_key.raw_bytes();
     match (info.algorithm.oid, key.len()) {
@@ -51,7 +51,7 @@ fn from_spki(der: &[u8]) -> Result<PublicKey, &'static str> {
     }
 }
 
-fn rsa(der: &[u8]) -> Result<PublicKey, &'static str> {
+fn rsa(der: &[u8]) -> Result<KeyWithAlgorithms, &'static str> {
     let numbers = Vec::<UintRef<'_>>::from_der(der).map_err(|_| UNSUPPORTED)?;
     let [modulus, exponent] = numbers[..] else { return Err(UNSUPPORTED) };
     if modulus.as_bytes().len() * 8 < MIN_RSA_BITS {

@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use sluice_limits::{WS_FRAME_BYTES, WS_FRAME_OUT_BYTES};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use self::frame::{Decoder, End, code};
+use self::frame::{CloseCause, Decoder, code};
 use self::upgrade::Upgraded;
 use super::WsConfig;
 use super::networks::Networks;
@@ -46,7 +46,7 @@ pub(super) struct Ws<S> {
     decoder: Decoder,
     /// Bytes that arrived together with the upgrade request.
     early: Vec<u8>,
-    end: Option<End>,
+    end: Option<CloseCause>,
     frame: OutgoingFrame,
     /// Control frames to send. The first `control_at` bytes have already been written.
     control: Vec<u8>,
@@ -176,8 +176,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         }
         self.close_is_queued = true;
         let payload = match self.end.take() {
-            Some(End::Closed(payload)) => payload,
-            Some(End::Error(code)) => code.to_be_bytes().to_vec(),
+            Some(CloseCause::Closed(payload)) => payload,
+            Some(CloseCause::Error(code)) => code.to_be_bytes().to_vec(),
             None => code::NORMAL.to_be_bytes().to_vec(),
         };
         // No frame may follow a close frame. Drop a pong, unless a part of it has been sent.
@@ -185,7 +185,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             self.control.clear();
         }
         self.control.extend(frame::close(&payload));
-        self.end = Some(End::Closed(Vec::new()));
+        self.end = Some(CloseCause::Closed(Vec::new()));
     }
 }
 
@@ -223,8 +223,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Ws<S> {
         loop {
             match this.end {
                 None => {}
-                Some(End::Closed(_)) => return Poll::Ready(Ok(())),
-                Some(End::Error(_)) => return Poll::Ready(Err(io::ErrorKind::InvalidData.into())),
+                Some(CloseCause::Closed(_)) => return Poll::Ready(Ok(())),
+                Some(CloseCause::Error(_)) => {
+                    return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
+                }
             }
             this.try_control(cx);
             let before = buf.filled().len();
@@ -239,7 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Ws<S> {
                 this.queue_pong(&ping);
                 this.try_control(cx);
             }
-            if let Some(End::Error(code)) = decoded.end {
+            if let Some(CloseCause::Error(code)) = decoded.end {
                 tracing::debug!(code, "invalid WebSocket frame");
             }
             this.end = decoded.end.or(this.end.take());

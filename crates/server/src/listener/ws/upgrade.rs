@@ -47,7 +47,7 @@ const TOO_LARGE: ErrorResponse = ErrorResponse(
 
 /// A valid upgrade request.
 #[derive(Debug, PartialEq, Eq)]
-struct Request {
+struct UpgradeRequest {
     /// The selected subprotocol.
     protocol: String,
     /// The value of `Sec-WebSocket-Accept`.
@@ -90,7 +90,7 @@ pub(super) async fn upgrade(
         Err(response) => return refuse(io, response).await,
     };
     drop(head);
-    let Request { protocol, accept, forwarded, is_forwarded, is_from_remote_page } = request;
+    let UpgradeRequest { protocol, accept, forwarded, is_forwarded, is_from_remote_page } = request;
     let response = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: {protocol}\r\n\r\n"
@@ -145,7 +145,7 @@ async fn refuse<T>(io: &mut (impl AsyncWrite + Unpin), response: ErrorResponse) 
     Err(io::Error::new(io::ErrorKind::InvalidInput, status))
 }
 
-fn parse(head: &[u8], config: &WsConfig) -> Result<Request, ErrorResponse> {
+fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse> {
     let mut headers = [httparse::EMPTY_HEADER; UPGRADE_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
     match request.parse(head) {
@@ -194,7 +194,7 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<Request, ErrorResponse> {
     if forwarded.is_empty() {
         forwarded = values("X-Real-IP").map(str::to_owned).collect();
     }
-    Ok(Request {
+    Ok(UpgradeRequest {
         protocol,
         accept: BASE64.encode(hash),
         is_forwarded: !forwarded.is_empty() || values("Forwarded").next().is_some(),
@@ -249,7 +249,7 @@ mod tests {
         WsConfig { sub_protocols, forwarded: true, allowed_origins: Vec::new(), any_path: false }
     }
 
-    fn parse_lines(request_line: &str, lines: &[&str]) -> Result<Request, ErrorResponse> {
+    fn parse_lines(request_line: &str, lines: &[&str]) -> Result<UpgradeRequest, ErrorResponse> {
         let head = format!("{request_line}\r\n{}\r\n\r\n", lines.join("\r\n"));
         parse(head.as_bytes(), &config())
     }

@@ -260,7 +260,9 @@ impl AppendCallback for AckWindow {
             pending.failed = Some(AppendOutcome::InDoubt);
         }
         self.budget.give_back(append.bytes);
-        tracing::trace!(step = 7, client = %self.conn.client_id, append_id, ?outcome, "append completed");
+        tracing::trace!(
+            step = 7, client = %self.conn.client_id, append_id, ?outcome, "append completed"
+        );
         match pending.failed {
             None => metrics::PUBLISHED_SUCCESSFUL.add(append.messages as u64),
             Some(_) => metrics::PUBLISHED_FAILED.add(append.messages as u64),

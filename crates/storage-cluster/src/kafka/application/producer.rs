@@ -103,9 +103,9 @@ impl PendingDelivery {
     }
 }
 
-struct DeliveryReports(Arc<KafkaHealth>);
+struct ApplicationDeliveryReports(Arc<KafkaHealth>);
 
-impl ClientContext for DeliveryReports {
+impl ClientContext for ApplicationDeliveryReports {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         log_line(level, facility, message);
     }
@@ -115,7 +115,7 @@ impl ClientContext for DeliveryReports {
     }
 }
 
-impl ProducerContext for DeliveryReports {
+impl ProducerContext for ApplicationDeliveryReports {
     type DeliveryOpaque = Arc<PendingDelivery>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, delivery: Arc<PendingDelivery>) {
@@ -152,7 +152,7 @@ fn is_rejection(reason: &str) -> bool {
 pub(super) struct ApplicationProducer {
     config: ClientConfig,
     health: Arc<KafkaHealth>,
-    producer: RwLock<Option<BaseProducer<DeliveryReports>>>,
+    producer: RwLock<Option<BaseProducer<ApplicationDeliveryReports>>>,
     /// Increases each time the producer is replaced.
     generation: AtomicU64,
     /// The generation of the last producer that failed because a topic rejected a record.
@@ -175,8 +175,8 @@ impl ApplicationProducer {
         Ok(producer)
     }
 
-    fn create_producer(&self) -> Result<BaseProducer<DeliveryReports>, StorageError> {
-        let reports = DeliveryReports(Arc::clone(&self.health));
+    fn create_producer(&self) -> Result<BaseProducer<ApplicationDeliveryReports>, StorageError> {
+        let reports = ApplicationDeliveryReports(Arc::clone(&self.health));
         BaseProducer::from_config_and_context(&self.config, reports)
             .map_err(|error| unavailable("cannot create a Kafka producer", &error))
     }

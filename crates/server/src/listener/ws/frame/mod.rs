@@ -25,7 +25,7 @@ mod opcode {
 
 /// Why the client will send no more data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum CloseCause {
     /// The client has sent a close frame. Contains the payload for the response.
     Closed(Vec<u8>),
     /// The client has violated the protocol. Contains the close code to send.
@@ -39,7 +39,7 @@ pub(super) struct DecodeOutcome {
     /// The payload of the last ping. Earlier pings need no response (section 5.5.3).
     pub(super) ping: Option<Vec<u8>>,
     /// If set, the rest of the input was ignored.
-    pub(super) end: Option<End>,
+    pub(super) end: Option<CloseCause>,
 }
 
 /// Decodes frames. It buffers only frame headers and the payloads of control frames.
@@ -98,7 +98,7 @@ impl Decoder {
         self.head[0] & 0x0F
     }
 
-    fn decode_head_byte(&mut self, byte: u8) -> ControlFlow<End> {
+    fn decode_head_byte(&mut self, byte: u8) -> ControlFlow<CloseCause> {
         self.head[self.head_len] = byte;
         self.head_len += 1;
         if self.head_len < 2 {
@@ -120,10 +120,10 @@ impl Decoder {
         let length = short_length + long_length.fold(0, |sum, byte| sum << 8 | u64::from(*byte));
         let is_overlong = length_bytes == 2 && length < 126 || length_bytes == 8 && length < 65_536;
         if is_overlong || length >> 63 == 1 {
-            return ControlFlow::Break(End::Error(code::PROTOCOL));
+            return ControlFlow::Break(CloseCause::Error(code::PROTOCOL));
         }
         if length > self.max_frame {
-            return ControlFlow::Break(End::Error(code::TOO_BIG));
+            return ControlFlow::Break(CloseCause::Error(code::TOO_BIG));
         }
         if self.head_len == 6 + length_bytes {
             self.mask.copy_from_slice(&head[2 + length_bytes..6 + length_bytes]);
@@ -141,7 +141,7 @@ impl Decoder {
         at: usize,
         left: u64,
         decoded: &mut DecodeOutcome,
-    ) -> ControlFlow<End, usize> {
+    ) -> ControlFlow<CloseCause, usize> {
         let taken = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len() - at);
         let payload = &mut bytes[at..at + taken];
         unmask(payload, self.mask, self.mask_at);
@@ -161,7 +161,7 @@ impl Decoder {
         ControlFlow::Continue(taken)
     }
 
-    fn end_frame(&mut self, decoded: &mut DecodeOutcome) -> ControlFlow<End> {
+    fn end_frame(&mut self, decoded: &mut DecodeOutcome) -> ControlFlow<CloseCause> {
         let is_final = self.head[0] & 0x80 != 0;
         match self.opcode() {
             opcode::CLOSE => {
@@ -176,7 +176,7 @@ impl Decoder {
 }
 
 /// Checks the flags and the opcode of a frame, and its size if it is a control frame.
-fn check_first_bytes(first: u8, second: u8, in_message: bool) -> ControlFlow<End> {
+fn check_first_bytes(first: u8, second: u8, in_message: bool) -> ControlFlow<CloseCause> {
     let is_final = first & 0x80 != 0;
     let reserved = first & 0x70;
     let is_valid_control = is_final && usize::from(second & 0x7F) <= CONTROL_BYTES;
@@ -191,26 +191,26 @@ fn check_first_bytes(first: u8, second: u8, in_message: bool) -> ControlFlow<End
         _ => Some(code::PROTOCOL),
     };
     match error {
-        Some(code) => ControlFlow::Break(End::Error(code)),
+        Some(code) => ControlFlow::Break(CloseCause::Error(code)),
         None => ControlFlow::Continue(()),
     }
 }
 
 /// Validates the payload of a close frame. The response echoes its close code.
-fn parse_close(payload: Vec<u8>) -> End {
+fn parse_close(payload: Vec<u8>) -> CloseCause {
     match payload.as_slice() {
-        [] => End::Closed(Vec::new()),
+        [] => CloseCause::Closed(Vec::new()),
         [high, low, ..] => {
             let code = u16::from_be_bytes([*high, *low]);
             let is_valid_code = matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999);
             let is_valid_reason = std::str::from_utf8(&payload[2..]).is_ok();
             if is_valid_code && is_valid_reason {
-                End::Closed(vec![*high, *low])
+                CloseCause::Closed(vec![*high, *low])
             } else {
-                End::Error(code::PROTOCOL)
+                CloseCause::Error(code::PROTOCOL)
             }
         }
-        [_] => End::Error(code::PROTOCOL),
+        [_] => CloseCause::Error(code::PROTOCOL),
     }
 }
 

@@ -26,7 +26,7 @@ fn decode(
     decoder: &mut Decoder,
     bytes: &[u8],
     piece: usize,
-) -> (Vec<u8>, Vec<Vec<u8>>, Option<End>) {
+) -> (Vec<u8>, Vec<Vec<u8>>, Option<CloseCause>) {
     let (mut payload, mut pings) = (Vec::new(), Vec::new());
     for piece in bytes.chunks(piece) {
         let mut piece = piece.to_vec();
@@ -105,7 +105,7 @@ fn each_protocol_violation_has_its_close_code() {
     for (name, bytes, code) in cases {
         for piece in [1, bytes.len()] {
             let (_, _, end) = decode(&mut Decoder::new(1 << 20), &bytes, piece);
-            assert_eq!(end, Some(End::Error(code)), "{name}");
+            assert_eq!(end, Some(CloseCause::Error(code)), "{name}");
         }
     }
 }
@@ -114,9 +114,9 @@ fn each_protocol_violation_has_its_close_code() {
 fn nothing_is_decoded_after_a_close_frame() {
     let bytes = [frame(0x88, MASK, b"\x03\xE9bye"), frame(0x82, MASK, b"late")].concat();
     let (payload, _, end) = decode(&mut Decoder::new(1000), &bytes, 1000);
-    assert_eq!((payload, end), (Vec::new(), Some(End::Closed(vec![3, 0xE9]))));
+    assert_eq!((payload, end), (Vec::new(), Some(CloseCause::Closed(vec![3, 0xE9]))));
     let (_, _, end) = decode(&mut Decoder::new(1000), &frame(0x88, MASK, b""), 1);
-    assert_eq!(end, Some(End::Closed(Vec::new())));
+    assert_eq!(end, Some(CloseCause::Closed(Vec::new())));
 }
 
 /// The example in RFC 6455 section 5.7, and headers with each form of the length.
