@@ -62,7 +62,7 @@ impl SubscriptionOptions {
     }
 }
 
-/// How a message is sent to one subscriber. Routing decides it.
+/// The QoS and the RETAIN flag that routing has chosen for one subscriber's copy of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
     /// The lower of the message's QoS and the subscription's QoS.

@@ -146,8 +146,9 @@ fn check_wildcards(filter: &str) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// Whether a filter matches a topic (MQTT 5 section 4.7). `filter` must not be a shared one. Tests
-/// compare the faster indexes for subscriptions and retained messages with this function.
+/// Whether a filter matches a topic (MQTT 5 section 4.7). `filter` must not have a `$share/`
+/// prefix. Tests compare the faster indexes for subscriptions and retained messages with this
+/// function.
 pub fn matches(filter: &str, topic: &str) -> bool {
     if topic.starts_with('$') && filter.starts_with(['+', '#']) {
         return false;

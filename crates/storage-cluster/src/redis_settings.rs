@@ -58,7 +58,7 @@ impl RedisPassword {
 
 impl fmt::Debug for RedisPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(…)")
+        f.write_str("RedisPassword(…)")
     }
 }
 

@@ -62,12 +62,12 @@ impl DroppedRow {
     /// Encodes the row as key and value, to share it with other nodes. Neither client ids nor
     /// topics contain U+0000, which separates them.
     pub fn to_pair(&self) -> (Vec<u8>, Vec<u8>) {
-        let side = match self.direction {
+        let direction = match self.direction {
             Direction::Inbound => "in",
             Direction::Outbound => "out",
         };
         let Self { client, topic, count, first_ms, last_ms, .. } = self;
-        let key = format!("{}\0{side}\0{client}\0{topic}", self.reason.text());
+        let key = format!("{}\0{direction}\0{client}\0{topic}", self.reason.text());
         (key.into_bytes(), format!("{count} {first_ms} {last_ms}").into_bytes())
     }
 
@@ -226,8 +226,8 @@ impl DropTable {
         }
     }
 
-    /// Removes the oldest rows if there are too many. It removes a tenth of them at once, because
-    /// it has to look at all rows.
+    /// Removes the oldest rows if there are too many. This scans the whole table, so it shrinks the
+    /// table to 90% of the limit in one step.
     fn remove_surplus(&mut self) {
         if self.rows.len() <= ROWS_MAX {
             return;

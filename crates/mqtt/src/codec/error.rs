@@ -16,7 +16,7 @@ pub enum DecodeErrorKind {
 #[error("{detail}")]
 pub struct DecodeError {
     pub kind: DecodeErrorKind,
-    /// For a CONNACK or DISCONNECT of MQTT 5.
+    /// The reason code to send in an MQTT 5 CONNACK or DISCONNECT.
     pub reason: ReasonCode,
     /// The return code for a CONNACK of v3.x. `None`: there is no matching code, and the connection
     /// is closed without a response.

@@ -10,8 +10,8 @@ pub const MAX_PACKET_SIZE: u32 = 5 + MAX_VARINT;
 /// The largest Variable Byte Integer (section 1.5.5).
 pub(super) const MAX_VARINT: u32 = 268_435_455;
 
-/// The sender of a packet. A broker decodes packets from clients; tests and tools also decode
-/// packets from servers.
+/// The sender of a packet. A broker decodes packets from clients; bridges, tests and tools also
+/// decode packets from servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Peer {
     Client,

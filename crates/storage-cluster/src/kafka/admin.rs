@@ -369,8 +369,9 @@ impl TopicAdmin {
 /// The inner error is the first topic that Kafka refused, and the reason.
 type CreateResult = Result<Result<(), (String, RDKafkaErrorCode)>, StorageError>;
 
-/// Calls `create` with the number of all brokers and, if Kafka refuses that, of the live ones.
-/// Kafka can place a replica on a broker that is down in KRaft mode, but not in ZooKeeper mode.
+/// Calls `create` with the larger of `replicas` and `live_brokers`. If Kafka refuses that many
+/// replicas because a broker is down, tries again with `live_brokers`. In KRaft mode, Kafka can
+/// place a replica on a broker that is down; in ZooKeeper mode, it cannot.
 fn create_with_fallback(
     topic: &str,
     replicas: usize,

@@ -80,8 +80,8 @@ impl BlockingWriter {
     fn producer(&mut self) -> Result<&BaseProducer<DeliveryFailureCounter>, StorageError> {
         if self.producer.is_none() {
             let failed = Arc::clone(&self.failed);
-            let reports = DeliveryFailureCounter { failed, health: Arc::clone(&self.health) };
-            let producer = BaseProducer::from_config_and_context(&self.config, reports)
+            let counter = DeliveryFailureCounter { failed, health: Arc::clone(&self.health) };
+            let producer = BaseProducer::from_config_and_context(&self.config, counter)
                 .map_err(|error| unavailable("cannot create a Kafka producer", &error))?;
             self.producer = Some(producer);
         }

@@ -20,7 +20,7 @@ use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::consumer_queue::ConsumerQueue;
 use super::format::{Commit, RecordHeader, RecordKind, encode_state, encode_value};
 use super::health::KafkaHealth;
-use super::tables::KafkaTableState;
+use super::tables::KafkaTableStore;
 use super::{KafkaSettings, position};
 
 /// Encoding the dispatcher's state above this size is expensive, so it is done less often.
@@ -50,14 +50,14 @@ pub(super) struct KafkaCheckpointer {
     /// The id of this run of the process.
     pub(super) run: u64,
     pub(super) queue: Arc<ConsumerQueue>,
-    pub(super) tables: Arc<KafkaTableState>,
+    pub(super) tables: Arc<KafkaTableStore>,
     pub(super) health: Arc<KafkaHealth>,
     pub(super) peers: Arc<Peers>,
     pub(super) pending: Mutex<NextCommit>,
     pub(super) wakeup: Condvar,
 }
 
-/// State that only the thread uses.
+/// State that only the checkpointer thread uses.
 struct CheckpointerState {
     commit_writer: BlockingWriter,
     /// `None` unless this node is the table writer: the one node that writes the table topics.
@@ -114,7 +114,7 @@ impl KafkaCheckpointer {
         stopped: &dyn Fn() -> bool,
         should_flush: &dyn Fn() -> bool,
     ) {
-        let mut thread = CheckpointerState {
+        let mut state = CheckpointerState {
             commit_writer: BlockingWriter::new(
                 self.settings.state_producer(),
                 Arc::clone(&self.health),
@@ -127,8 +127,8 @@ impl KafkaCheckpointer {
             last_error: None,
         };
         while !stopped() {
-            self.checkpoint(&mut thread, stopped);
-            self.maintain(&mut thread);
+            self.checkpoint(&mut state, stopped);
+            self.maintain(&mut state);
             let mut pending = self.pending.lock();
             if !pending.is_woken {
                 self.wakeup.wait_for(&mut pending, MAINTENANCE_INTERVAL);
@@ -143,42 +143,42 @@ impl KafkaCheckpointer {
         if should_flush() {
             let deadline = Instant::now() + self.settings.config.command_timeout;
             let is_timed_out = || Instant::now() > deadline;
-            self.checkpoint(&mut thread, &is_timed_out);
+            self.checkpoint(&mut state, &is_timed_out);
             // A checkpoint writes its commit first and the rows second. Commit again to record that
             // these rows are in their topics, so that the next start need not read them from the
             // log.
-            let commit = thread.committed.clone();
+            let commit = state.committed.clone();
             self.pending.lock().commit.get_or_insert(commit);
-            self.checkpoint(&mut thread, &is_timed_out);
+            self.checkpoint(&mut state, &is_timed_out);
         }
     }
 
     /// Writes the pending commit, and then the rows that are ready. After an error, it schedules
     /// another attempt.
-    fn checkpoint(&self, thread: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
+    fn checkpoint(&self, state: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
         let commit = self.pending.lock().commit.take();
         let mut written = match commit {
-            Some(commit) => self.write_commit(thread, commit, cancelled),
+            Some(commit) => self.write_commit(state, commit, cancelled),
             None => Ok(()),
         };
         if written.is_ok() {
-            written = self.write_rows(thread, cancelled);
+            written = self.write_rows(state, cancelled);
         }
         let Err(error) = written else {
-            thread.last_error = None;
+            state.last_error = None;
             return;
         };
         let text = error.to_string();
-        if thread.last_error.as_ref() != Some(&text) && !cancelled() {
+        if state.last_error.as_ref() != Some(&text) && !cancelled() {
             tracing::warn!(%error, "cannot write a checkpoint to Kafka, will retry");
-            thread.last_error = Some(text);
+            state.last_error = Some(text);
         }
         self.pending.lock().is_woken = true;
     }
 
     fn write_commit(
         &self,
-        thread: &mut CheckpointerState,
+        state: &mut CheckpointerState,
         mut commit: Commit,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<(), StorageError> {
@@ -197,7 +197,7 @@ impl KafkaCheckpointer {
                 number: commit.position,
             },
         };
-        let written = thread.commit_writer.write(&[record], cancelled);
+        let written = state.commit_writer.write(&[record], cancelled);
         if written.is_err() {
             // Retry this commit, unless a newer one has been requested in the meantime.
             self.pending.lock().commit.get_or_insert(commit);
@@ -206,7 +206,7 @@ impl KafkaCheckpointer {
         fail_point::hit("commit.written");
         *self.tables.committed.lock() = commit.position;
         self.peers.record_commit(commit.position, commit.tables_written_below);
-        thread.committed = commit;
+        state.committed = commit;
         Ok(())
     }
 
@@ -221,27 +221,27 @@ impl KafkaCheckpointer {
 
     fn write_rows(
         &self,
-        thread: &mut CheckpointerState,
+        state: &mut CheckpointerState,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<(), StorageError> {
         let tables = &self.tables;
         if !tables.is_loaded() {
             return Ok(());
         }
-        if !self.become_table_writer(thread, cancelled)? {
-            thread.row_writer = None;
+        if !self.become_table_writer(state, cancelled)? {
+            state.row_writer = None;
             // Another node is the table writer, so discard the rows that it has already written.
             let members = self.peers.members();
             let writer = members.table_writer().and_then(|node| members.get(node));
             tables.discard_written_below(writer.map_or(0, |writer| writer.tables_written_below));
             return Ok(());
         }
-        let Some(row_writer) = &mut thread.row_writer else { return Ok(()) };
+        let Some(row_writer) = &mut state.row_writer else { return Ok(()) };
         // Another node may have to start from an older commit. It needs the subscriptions and
         // retained messages as they were then.
         let members = self.peers.members();
         let oldest_other = members.min_commit_except(self.peers.node()).unwrap_or(u64::MAX);
-        let committed = thread.committed.position.min(oldest_other);
+        let committed = state.committed.position.min(oldest_other);
         loop {
             let _writing = tables.write_lock.lock();
             let unwritten = tables.unwritten.lock();
@@ -289,14 +289,14 @@ impl KafkaCheckpointer {
     /// still the table writer. Any later writer fences this node in turn.
     fn become_table_writer(
         &self,
-        thread: &mut CheckpointerState,
+        state: &mut CheckpointerState,
         cancelled: &dyn Fn() -> bool,
     ) -> Result<bool, StorageError> {
         let is_table_writer = || self.peers.is_table_writer() && !self.peers.is_fenced();
         if !is_table_writer() {
             return Ok(false);
         }
-        let row_writer = thread.row_writer.get_or_insert_with(|| {
+        let row_writer = state.row_writer.get_or_insert_with(|| {
             BlockingWriter::new(self.settings.row_producer(), Arc::clone(&self.health))
         });
         if !row_writer.fence_others()? {
@@ -310,7 +310,7 @@ impl KafkaCheckpointer {
             .map(|(_, end)| self.wait_until_read(position(end).offset, &should_stop));
         if !matches!(is_up_to_date, Ok(true)) {
             // The next call fences and reads again.
-            thread.row_writer = None;
+            state.row_writer = None;
         }
         is_up_to_date.map(|is_up_to_date| is_up_to_date && is_table_writer())
     }
@@ -327,26 +327,26 @@ impl KafkaCheckpointer {
         true
     }
 
-    fn maintain(&self, thread: &mut CheckpointerState) {
-        if thread.last_maintenance.elapsed() < MAINTENANCE_INTERVAL {
+    fn maintain(&self, state: &mut CheckpointerState) {
+        if state.last_maintenance.elapsed() < MAINTENANCE_INTERVAL {
             return;
         }
-        thread.last_maintenance = Instant::now();
-        self.delete_old_commits(thread);
+        state.last_maintenance = Instant::now();
+        self.delete_old_commits(state);
         // Without traffic, nothing else would notice that Kafka is available again.
         if self.health.has_problem() && self.admin.ping(&self.log_topic, PING_TIMEOUT) {
             self.health.clear_problem();
         }
-        self.delete_old_log_records(thread);
+        self.delete_old_log_records(state);
     }
 
     /// Deletes the commits of nodes that have left for good. The next start would otherwise read
     /// the log from their outdated positions.
-    fn delete_old_commits(&self, thread: &mut CheckpointerState) {
+    fn delete_old_commits(&self, state: &mut CheckpointerState) {
         let members = self.peers.members();
         let current: BTreeSet<String> = members.names().map(str::to_owned).collect();
         if self.peers.is_table_writer() {
-            for node in thread.previous_members.difference(&current) {
+            for node in state.previous_members.difference(&current) {
                 let record = OutgoingRecord {
                     topic: self.state_topic.clone(),
                     partition: 0,
@@ -356,31 +356,30 @@ impl KafkaCheckpointer {
                 };
                 let deadline = Instant::now() + self.settings.config.command_timeout;
                 let is_timed_out = || Instant::now() > deadline;
-                let deleted = thread.commit_writer.write(&[record], &is_timed_out);
+                let deleted = state.commit_writer.write(&[record], &is_timed_out);
                 if let Err(error) = deleted {
                     tracing::debug!(node, %error, "cannot delete the commit of a former node");
                 }
             }
         }
-        thread.previous_members = current;
+        state.previous_members = current;
     }
 
     /// Deletes the log records that no node has needed for the configured time.
-    fn delete_old_log_records(&self, thread: &mut CheckpointerState) {
-        let mut unneeded_below =
-            thread.committed.position.min(thread.committed.tables_written_below);
+    fn delete_old_log_records(&self, state: &mut CheckpointerState) {
+        let mut unneeded_below = state.committed.position.min(state.committed.tables_written_below);
         if let Some(needed) = self.peers.members().min_commit_except(self.peers.node()) {
             unneeded_below = unneeded_below.min(needed);
         }
-        if thread.unneeded_below.back().is_none_or(|(_, newest)| *newest < unneeded_below) {
-            thread.unneeded_below.push_back((Instant::now(), unneeded_below));
+        if state.unneeded_below.back().is_none_or(|(_, newest)| *newest < unneeded_below) {
+            state.unneeded_below.push_back((Instant::now(), unneeded_below));
         }
         let mut delete_below = None;
-        while let Some((since, position)) = thread.unneeded_below.front()
+        while let Some((since, position)) = state.unneeded_below.front()
             && since.elapsed() >= self.settings.log_retention
         {
             delete_below = Some(*position);
-            thread.unneeded_below.pop_front();
+            state.unneeded_below.pop_front();
         }
         // Positions begin at 1, so the Kafka offset is `position - 1`.
         if let Some(position) = delete_below

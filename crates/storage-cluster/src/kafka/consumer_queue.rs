@@ -17,7 +17,7 @@ use sluice_telemetry::clock::wall_ms;
 use tokio::sync::Notify;
 
 use super::checkpointer::KafkaCheckpointer;
-use super::tables::KafkaTableState;
+use super::tables::KafkaTableStore;
 
 /// Limits on the messages buffered for the dispatcher. The rest stay in Kafka.
 const QUEUE_BYTES: usize = 32 << 20;
@@ -266,7 +266,7 @@ enum TakeResult {
 pub(super) struct KafkaLogConsumer {
     pub(super) queue: Arc<ConsumerQueue>,
     pub(super) checkpointer: Arc<KafkaCheckpointer>,
-    pub(super) tables: Arc<KafkaTableState>,
+    pub(super) tables: Arc<KafkaTableStore>,
     pub(super) incarnation: u64,
     /// The cluster members at the last commit and after each later change, by log offset.
     pub(super) members: VecDeque<(u64, Arc<Members>)>,

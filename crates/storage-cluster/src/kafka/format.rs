@@ -56,7 +56,7 @@ pub(super) enum RecordKind {
     State = 5,
     /// Rows that may be lost in a restart: they are applied, but not copied to their table's topic.
     UnsyncedRows = 6,
-    /// A node has joined, has left, sends a heartbeat, or declares another node dead.
+    /// A node joins, leaves, sends a heartbeat, or declares another node dead.
     Membership = 7,
     /// Like `Publishes`, but some of the messages set or delete a retained message.
     PublishesWithRetained = 8,
@@ -247,7 +247,7 @@ fn decode_entries(metadata: &MovedMetadata<'_>) -> Result<Vec<Option<SourceEntry
 }
 
 fn decode_addressed(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError> {
-    let truncated = || damaged("the metadata of an addressed record is truncated");
+    let truncated = || damaged("the metadata of addressed copies is truncated");
     let (length, rest) = payload.split_first_chunk::<4>().ok_or_else(truncated)?;
     let length = u32::from_le_bytes(*length) as usize;
     let (metadata, body) = rest.split_at_checked(length).ok_or_else(truncated)?;
@@ -256,7 +256,7 @@ fn decode_addressed(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageEr
         let entries = decode_entries(&metadata)?;
         (metadata.addressed, entries)
     } else {
-        (decode(metadata, "an addressed record")?, Vec::new())
+        (decode(metadata, "a record of addressed copies")?, Vec::new())
     };
     let mut entries = entries.into_iter();
     let mut copies = Vec::with_capacity(metadata.copies.len());
@@ -283,7 +283,7 @@ fn decode_addressed(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageEr
     let to = queue_key(metadata.queue_kind, metadata.queue)?;
     let batch = Arc::new(Batch::parse(Bytes::copy_from_slice(body))?);
     if batch.len() != copies.len() {
-        return Err(damaged("an addressed record's delivery and message counts differ"));
+        return Err(damaged("a record has different numbers of addressed copies and messages"));
     }
     let copies = Arc::from(copies);
     Ok(LogItem::Addressed { to, incarnation: metadata.incarnation, batch, copies })
@@ -467,7 +467,7 @@ mod tests {
             let item = decode_messages(kind, &payload).expect("decodes");
             let LogItem::Addressed { to: found, incarnation, batch: read, copies: decoded } = item
             else {
-                panic!("{item:?} is not an addressed record");
+                panic!("{item:?} does not contain addressed copies");
             };
             assert_eq!((found, incarnation, decoded), (to.clone(), 7, copies));
             assert_eq!(read.body(), batch.body());

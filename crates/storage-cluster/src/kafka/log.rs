@@ -14,7 +14,7 @@ use super::checkpointer::KafkaCheckpointer;
 use super::consumer_queue::{ConsumerQueue, KafkaLogConsumer};
 use super::format::{Commit, RecordKind, encode_addressed, encode_publishes_with_retained};
 use super::health::KafkaHealth;
-use super::tables::KafkaTableState;
+use super::tables::KafkaTableStore;
 use super::writer::{LogWriter, RecordContent};
 
 pub(super) struct KafkaLog {
@@ -22,7 +22,7 @@ pub(super) struct KafkaLog {
     pub(super) writer: Arc<LogWriter>,
     pub(super) queue: Arc<ConsumerQueue>,
     pub(super) checkpointer: Arc<KafkaCheckpointer>,
-    pub(super) tables: Arc<KafkaTableState>,
+    pub(super) tables: Arc<KafkaTableStore>,
     pub(super) health: Arc<KafkaHealth>,
     /// The commit that this node started from.
     pub(super) committed: Commit,

@@ -11,8 +11,8 @@
 //!
 //! ```text
 //! append, put ─▶ LogWriter ─▶ log topic ─▶ LogReader ─┬─▶ ConsumerQueue ─▶ dispatcher
-//!                                                     └─▶ Tables ─▶ observers
-//! commits of the dispatcher, rows of Tables ─▶ Checkpointer ─▶ state topic, table topics
+//!                                                     └─▶ KafkaTableStore ─▶ observers
+//! dispatcher commits, table rows ─▶ KafkaCheckpointer ─▶ state topic, table topics
 //! ```
 
 mod accumulator;
@@ -90,7 +90,7 @@ impl Kafka {
     }
 
     pub fn tables(&self) -> Arc<dyn TableStore> {
-        Arc::<tables::KafkaTableState>::clone(&self.log.tables)
+        Arc::<tables::KafkaTableStore>::clone(&self.log.tables)
     }
 
     /// Access to the log and all queues, for backups. Call it inside a Tokio runtime.

@@ -31,7 +31,7 @@ use super::heartbeat::{Heartbeat, announce};
 use super::log::KafkaLog;
 use super::reader::{LogReader, is_will, kafka_offset};
 use super::scan::{StoredRecord, open_consumer, scan_topic};
-use super::tables::KafkaTableState;
+use super::tables::KafkaTableStore;
 use super::writer::LogWriter;
 use super::{Kafka, KafkaSettings, RUNNING, STOPPED, STOPPING, position};
 
@@ -89,8 +89,8 @@ impl StateTopicContents {
         let is_member = |(node, _): &(&String, &Commit)| newest.members.contains(node);
         let members = self.commits.iter().filter(is_member).map(|(_, commit)| commit);
         let oldest = members.min_by_key(|commit| commit.position).unwrap_or(newest);
-        // All nodes share the table topics, so use the highest position up to which any node knows
-        // them to be written.
+        // All nodes share the table topics, so use the highest `tables_written_below` that any node
+        // has committed.
         let written_below = self.commits.values().map(|commit| commit.tables_written_below).max();
         Commit { tables_written_below: written_below.unwrap_or(1), ..oldest.clone() }
     }
@@ -217,7 +217,7 @@ impl KafkaStartup {
             self.settings.max_record_bytes,
             Arc::clone(&self.health),
         )?);
-        let tables = Arc::new(KafkaTableState::new(
+        let tables = Arc::new(KafkaTableStore::new(
             Arc::clone(&self.settings),
             self.partitions.clone(),
             Arc::clone(&self.health),
@@ -410,7 +410,7 @@ impl KafkaStartup {
     /// topics yet if that is earlier. Passes these missing rows to `tables`.
     fn read_tail(
         &self,
-        tables: &KafkaTableState,
+        tables: &KafkaTableStore,
         committed: &Commit,
         end: u64,
     ) -> Result<LogTail, StorageError> {
@@ -439,7 +439,8 @@ impl KafkaStartup {
                 }
                 RecordKind::PublishesWithRetained if is_unwritten => {
                     let item = decode_messages(kind, payload)?;
-                    // As in `LogReader::is_void`, a dead node's messages count, but not its Wills.
+                    // As in `LogReader::is_void`, a dead node's messages take effect, but its Wills
+                    // do not.
                     if is_valid || !is_will(item.batch()) {
                         tables.add_recovered(at.offset, retained_rows(payload, item.batch())?);
                     }

@@ -76,7 +76,8 @@ impl PendingAppends {
         }
     }
 
-    /// Sets the outcome of an append that the reader has read back.
+    /// Sets the outcome of an append that the reader has read back. If the append has already
+    /// completed, only subtracts its size from the unread bytes.
     pub(super) fn set_read_outcome(&self, number: u64, bytes: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         match inner.get_mut(number) {
@@ -95,7 +96,7 @@ impl PendingAppends {
         }
     }
 
-    /// Reports outcomes to callers, up to the first append that has none.
+    /// Runs the callbacks in order, and stops at the first append that has no outcome yet.
     pub(super) fn run_callbacks(&self) {
         let _in_order = self.callback_order.lock();
         loop {

@@ -23,7 +23,7 @@ use super::format::{RecordKind, decode_messages, decode_rows, decode_state, reta
 use super::health::{HealthCallbacks, KafkaHealth};
 use super::position;
 use super::scan::{StoredRecord, is_missing, is_permanent, parse, unreadable};
-use super::tables::KafkaTableState;
+use super::tables::KafkaTableStore;
 use super::writer::LogWriter;
 
 /// `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls for the
@@ -36,7 +36,7 @@ pub(super) struct LogReader {
     pub(super) topic: String,
     pub(super) queue: Arc<ConsumerQueue>,
     pub(super) writer: Arc<LogWriter>,
-    pub(super) tables: Arc<KafkaTableState>,
+    pub(super) tables: Arc<KafkaTableStore>,
     pub(super) health: Arc<KafkaHealth>,
     /// The rows and membership records below this position were applied when the node started.
     pub(super) applied_at_start: u64,

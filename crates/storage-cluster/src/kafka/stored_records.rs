@@ -55,6 +55,8 @@ fn commit() -> Commit {
     Commit { position: 12, tables_written_below: 11, members, state: vec![1, 2, 3] }
 }
 
+/// The names are also in the stored files, so they cannot change. `direct` is an `Addressed`
+/// record.
 fn samples() -> Vec<(&'static str, Vec<u8>)> {
     let header = RecordHeader { kind: RecordKind::Rows, writer: 7, number: u64::MAX };
     let header = header.to_headers().get(0).value.expect("has a value").to_vec();

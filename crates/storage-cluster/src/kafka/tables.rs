@@ -39,7 +39,7 @@ type UnobservedRows = BTreeMap<Table, VecDeque<(Position, Row)>>;
 #[derive(Default)]
 struct Observers {
     by_table: BTreeMap<Table, Arc<dyn TableObserver>>,
-    backlog: UnobservedRows,
+    unobserved: UnobservedRows,
     /// The resolvers of loaded tables. Only tables that several nodes write have one.
     resolvers: BTreeMap<Table, Resolver>,
     /// Resolvers of tables that are not loaded yet. Without the table's content they would reject
@@ -101,7 +101,7 @@ impl Observers {
                 Some((key.clone(), (*position, value.clone()?)))
             });
             self.current = live.collect();
-            self.backlog.remove(&table);
+            self.unobserved.remove(&table);
         }
         let rows = unwritten.queue_for(table);
         for (position, row) in std::mem::take(rows) {
@@ -174,7 +174,7 @@ fn is_outdated(newest: &NewestRows, row: &Row) -> bool {
     new.batch().publisher().is_before(current.batch().publisher())
 }
 
-pub(super) struct KafkaTableState {
+pub(super) struct KafkaTableStore {
     settings: Arc<KafkaSettings>,
     /// The number of partitions of each topic.
     partitions: BTreeMap<String, u32>,
@@ -198,11 +198,11 @@ fn at(offset: u64) -> Position {
     Position { partition: 0, offset }
 }
 
-fn add_to_backlog(backlog: &mut UnobservedRows, position: u64, row: &Row) {
-    backlog.entry(row.table).or_default().push_back((at(position), row.clone()));
+fn add_unobserved(unobserved: &mut UnobservedRows, position: u64, row: &Row) {
+    unobserved.entry(row.table).or_default().push_back((at(position), row.clone()));
 }
 
-impl KafkaTableState {
+impl KafkaTableStore {
     pub(super) fn new(
         settings: Arc<KafkaSettings>,
         partitions: BTreeMap<String, u32>,
@@ -230,9 +230,9 @@ impl KafkaTableState {
         // existed at its position. `load` therefore omits subscription rows after the commit, and
         // the observer gets them in log order instead.
         if position >= *self.committed.lock() {
-            let backlog = &mut self.observers.lock().backlog;
+            let unobserved = &mut self.observers.lock().unobserved;
             for row in rows.iter().filter(|row| row.table == Table::Subscriptions) {
-                add_to_backlog(backlog, position, row);
+                add_unobserved(unobserved, position, row);
             }
         }
         self.unwritten.lock().push(position, rows);
@@ -260,7 +260,7 @@ impl KafkaTableState {
                 if let Some(observer) = observers.by_table.get(&row.table) {
                     observer.apply(at(position), &row);
                 } else if !is_startup_over {
-                    add_to_backlog(&mut observers.backlog, position, &row);
+                    add_unobserved(&mut observers.unobserved, position, &row);
                 }
             }
             accepted.push(row);
@@ -349,8 +349,8 @@ impl KafkaTableState {
     }
 }
 
-impl TableStore for KafkaTableState {
-    /// `Unsynced` rows are records of the log, too, but are not copied to their table's topic.
+impl TableStore for KafkaTableStore {
+    /// `Unsynced` rows are also written to the log, but are not copied to their table's topic.
     fn put(
         &self,
         rows: Vec<Row>,
@@ -359,7 +359,7 @@ impl TableStore for KafkaTableState {
         append_id: u64,
     ) {
         if !self.is_startup_over.swap(true, Ordering::AcqRel) {
-            self.observers.lock().backlog.clear();
+            self.observers.lock().unobserved.clear();
             self.set_loaded();
         }
         let kind = match durability {
@@ -391,7 +391,7 @@ impl TableStore for KafkaTableState {
         let mut observers = self.observers.lock();
         let needs_previous =
             observers.resolvers.get(&table).is_some_and(|resolver| resolver.needs_previous);
-        for (position, row) in observers.backlog.remove(&table).unwrap_or_default() {
+        for (position, row) in observers.unobserved.remove(&table).unwrap_or_default() {
             // If the resolver needs previous values, the rows were already resolved on arrival.
             let row = if needs_previous {
                 Some(row)
@@ -434,10 +434,10 @@ mod tests {
     }
 
     #[test]
-    fn a_large_backlog_loses_no_rows() {
+    fn unobserved_rows_are_kept_without_a_limit() {
         let row = Row { table: Table::Subscriptions, key: Bytes::new(), value: None };
-        let mut backlog = UnobservedRows::new();
-        (0..1_100_000).for_each(|position| add_to_backlog(&mut backlog, position, &row));
-        assert_eq!(backlog[&row.table].len(), 1_100_000);
+        let mut unobserved = UnobservedRows::new();
+        (0..1_100_000).for_each(|position| add_unobserved(&mut unobserved, position, &row));
+        assert_eq!(unobserved[&row.table].len(), 1_100_000);
     }
 }

@@ -202,14 +202,14 @@ async fn only_the_record_that_is_too_large_is_rejected() {
     fixture.stop().await;
 }
 
-/// A starting node must come to the same retained messages as the nodes that are running.
+/// A starting node must end up with the same retained messages as the nodes that are running.
 #[tokio::test]
 async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
     let example = batch_of("p", &["text"], None);
     let record = |kind| {
         let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), 1);
         batch.push(&MessageView { kind, retain: true, ..example.view(0) });
-        // No member of the cluster has this run.
+        // The writer, run 7, is not a member of the cluster.
         let header = RecordHeader { kind: RecordKind::PublishesWithRetained, writer: 7, number: 0 };
         (header, encode_publishes_with_retained(&[0], &batch.finish()))
     };

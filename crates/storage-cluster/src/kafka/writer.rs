@@ -37,9 +37,10 @@ const RECORD_OVERHEAD: usize = 128;
 /// How long to wait for the last delivery reports of a producer that is being replaced.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Appends that wait for their outcome.
+/// The appends that wait for their outcome, in one list for messages and one for table rows.
 pub(super) struct AllPendingAppends {
-    /// An append of messages completes when its delivery report arrives.
+    /// An append of messages completes when its delivery report arrives, or when the log reader
+    /// reads the record back, whichever happens first.
     pub(super) messages: PendingAppends,
     /// An append of table rows completes when the log reader has applied them. Its delivery report
     /// is used only to detect a failure.

@@ -165,9 +165,10 @@ impl Redis {
         Ok(())
     }
 
-    /// When a connection ends, it stores how far it has sent its queue: its final send position.
-    /// Opening the queue again marks that position as provisional. This method makes it final again
-    /// if nothing has been sent since, so that the next connection does not set DUP needlessly.
+    /// When a connection ends, it stores its final send position, which marks the entries that it
+    /// has sent. Opening the queue again marks that position as provisional. This method makes it
+    /// final again if nothing has been sent since, so that the next connection does not set DUP
+    /// needlessly.
     fn restore_send_positions(&self) {
         for (epoch, position) in self.shards.open_queues.previous_positions() {
             let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &position.queue));

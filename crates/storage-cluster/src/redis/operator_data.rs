@@ -67,7 +67,7 @@ impl EventLog for EventStream {
     }
 }
 
-/// The reports of all nodes in one hash, and the drained nodes in another.
+/// The reports of all nodes in one hash, and the requests to drain a node in another.
 pub(super) struct ClusterNodeReports {
     keys: SharedKeys,
     shards: Arc<Shards>,
@@ -95,7 +95,7 @@ impl ClusterNodeReports {
         self.keys.run(&commands).await
     }
 
-    async fn store_drained(&self, node: &str, run: Option<u64>) -> Result<(), StorageError> {
+    async fn store_drain_request(&self, node: &str, run: Option<u64>) -> Result<(), StorageError> {
         let mut commands = Pipeline::new();
         let key = self.keys.key("drained");
         let command = match run {
@@ -105,7 +105,7 @@ impl ClusterNodeReports {
         self.keys.run(command.ignore()).await
     }
 
-    async fn drained_nodes(&self) -> Result<Vec<(String, u64)>, StorageError> {
+    async fn read_drain_requests(&self) -> Result<Vec<(String, u64)>, StorageError> {
         let (nodes,) = self.keys.run(Pipeline::new().hgetall(self.keys.key("drained"))).await?;
         Ok(nodes)
     }
@@ -138,11 +138,11 @@ impl NodeReports for ClusterNodeReports {
         node: &'a str,
         run: Option<u64>,
     ) -> BoxFuture<'a, Result<(), StorageError>> {
-        Box::pin(self.store_drained(node, run))
+        Box::pin(self.store_drain_request(node, run))
     }
 
     fn drain_requests(&self) -> BoxFuture<'_, Result<Vec<(String, u64)>, StorageError>> {
-        Box::pin(self.drained_nodes())
+        Box::pin(self.read_drain_requests())
     }
 
     fn memory(&self) -> BoxFuture<'_, Result<StorageUse, StorageError>> {

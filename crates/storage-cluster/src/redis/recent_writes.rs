@@ -40,6 +40,7 @@ pub(super) struct RecentWrite {
     pub(super) removes_entries: bool,
     /// Whether the write opens the backlog of a shared group.
     pub(super) opens_backlog: bool,
+    /// The approximate size of the command's arguments.
     pub(super) bytes: usize,
 }
 
@@ -127,8 +128,9 @@ impl RecentWrites {
 /// For each queue and incarnation, the sequence number at which the replay starts. A new master may
 /// not have the queue, or may have lost its newest entries.
 ///
-/// Opening a backlog says nothing about this number. All nodes append the same entries to a backlog,
-/// so a node that lags behind has yet to append entries that already had lower numbers.
+/// Writes that open the backlog of a shared group are ignored. All nodes append the same entries to
+/// a backlog. So after a lagging node has opened it, the node may still append entries that other
+/// nodes have already stored with lower sequence numbers.
 pub(super) fn first_seqs(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> HashMap<(u128, u64), ReplayStart> {

@@ -175,7 +175,7 @@ catalogue! {
     "redisMastersAway", "Redis masters that do not respond." =>
         Gauge REDIS_MASTERS_UNAVAILABLE;
     "redisMasterChanges_total",
-    "Redis masters that were replaced. After each change, the nodes repeat their recent writes." =>
+    "Redis masters that were replaced. After each change, the nodes replay their recent writes." =>
         Counter REDIS_MASTER_CHANGES;
     "redisReplicaLate_total",
     "Number of times that no Redis replica confirmed a write within half a second. Applies to \

@@ -26,8 +26,7 @@ pub(super) fn encode(
                 put_properties(&connack.properties, diagnostics, out)
             });
         }
-        // Convert a reason code of v5, so that the client never gets a code that v3.x does not
-        // have.
+        // Convert v5 reason codes, so that the client never gets a code that v3.x does not have.
         let code = match ReasonCode::from_byte(connack.code) {
             Some(reason) if connack.code > 5 => connack_v3_code(reason),
             Some(_) | None => connack.code,

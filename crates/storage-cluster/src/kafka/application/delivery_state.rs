@@ -31,9 +31,11 @@ pub(super) struct DeliveryState {
     received: BTreeSet<u64>,
     /// The packet ids that are reserved for messages from `acked_below` on.
     id_ranges: VecDeque<PacketIdRange>,
-    /// The connection last reported that it had sent the messages below this sequence number.
+    /// The send position: the connection last reported that it had sent the messages below this
+    /// sequence number.
     sent_below: u64,
-    /// The connection has ended after it reported `sent_below`, so no later message was sent.
+    /// The send position is final: the connection reported it when it ended, so no later message
+    /// was sent.
     sent_below_exact: bool,
 }
 
@@ -74,8 +76,8 @@ impl DeliveryState {
         end.saturating_sub(self.acked_below).saturating_sub(self.acked.len() as u64 + skipped)
     }
 
-    /// Handles a record that was read. Returns `None` if it must not be delivered, otherwise
-    /// whether its PUBREC has arrived.
+    /// Registers a record that was read. Returns `None` if it must not be delivered. Otherwise,
+    /// returns whether its PUBREC has arrived.
     pub(super) fn register_record(&mut self, seq: u64, source: SourceId) -> Option<bool> {
         let index = seq.checked_sub(self.acked_below)? as usize;
         if index >= self.window.len() {

@@ -30,7 +30,7 @@ local function trimmed(seq)
   dropped = dropped + 1
 end
 if m.depth > limit then
-  -- Entries that were sent stay, because their exchange continues on the next connection. They are
+  -- Entries that were sent stay, because their delivery resumes on the next connection. They are
   -- parked, so that the list starts with an entry that may be removed.
   local sent = math.min(m.sent_below, m.next) - m.base
   if sent > 0 then
@@ -61,7 +61,7 @@ if m.depth > limit then
     end
   end
   -- Drop the oldest entries without a PUBREC. The first `gone` elements can be cut off the list.
-  -- Behind an entry that is kept, dropped entries are replaced by empty strings.
+  -- Dropped entries that follow a kept entry are replaced by empty strings.
   local at, length, kept, gone = 0, m.next - m.base, false, 0
   while m.depth > limit and at < length do
     for _, entry in ipairs(call('LRANGE', KEYS[2], at, at + math.min(m.depth - limit, 1000) - 1)) do

@@ -1,9 +1,10 @@
 -- Removes expired entries from the list of a full queue. Returns their number.
 --
 -- The search continues where the last call stopped, so it normally reads only the new entries. It
--- starts again at the head when an entry that it has passed is due. Both values, the next sequence
--- number I6 and the due time I6, are stored as the last source of a partition that cannot exist.
--- Earlier versions keep this record unchanged, and the entries that they append are searched later.
+-- starts again at the head when an entry that it has already checked expires. The next sequence
+-- number (I6) and the time of that restart (I6) are stored in `last_sources`, under a key that no
+-- real partition has. Earlier versions of Sluice keep this record unchanged, and the entries that
+-- they append are searched later.
 local function remove_expired(m, limit, now)
   local key = string.rep('\255', 12)
   local never = 2 ^ 48 - 1
@@ -30,7 +31,7 @@ local function remove_expired(m, limit, now)
     return false
   end
 
-  -- Redis serves nobody else during a script. So a call reads about 512 KiB at most, and the next
+  -- A script blocks all other Redis clients. So a call reads about 512 KiB at most, and the next
   -- search waits 1 ms per entry, even if entries expire all the time.
   local budget, not_before, removed = 512 * 1024, now + m.depth, 0
   while budget > 0 do
@@ -44,7 +45,8 @@ local function remove_expired(m, limit, now)
       budget = budget - (entry == '' and 32 or 256 + #entry)
       if entry ~= '' then
         local expires_at = unpack_at('<I6', entry, 2)
-        -- A removed entry leaves an empty string. Reads have to skip them, so they are limited, too.
+        -- A removed entry leaves an empty string. Reads have to skip these strings, so their number
+        -- is limited, too.
         if expires_at < now and not may_be_sent(entry) and count_empty(m) < 256 + limit then
           call('LSET', KEYS[2], seq - m.base, '')
           m.depth, removed = m.depth - 1, removed + 1

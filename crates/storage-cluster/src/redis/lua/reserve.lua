@@ -1,5 +1,5 @@
 -- Reserves packet ids. ARGV: identity, incarnation, epoch, range (first sequence number I6, first
--- id H, count H).
+-- id H, count H). Returns 1 if the range was added, and otherwise 0.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
 local first, _, count = unpack_at('<I6HH', ARGV[4])
