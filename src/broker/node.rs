@@ -12,7 +12,7 @@ use sluice_routing::{
 };
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
-use sluice_server::session::{Handles, Sessions};
+use sluice_server::session::{Dependencies, Sessions};
 use sluice_server::system_topics::SystemTopics;
 use sluice_storage::{Committed, LogConsumer, NodeId, PublishLog, Stores};
 use tokio::task::JoinHandle;
@@ -53,7 +53,7 @@ impl Node {
         let incomplete_marker =
             IncompleteMarker::new(Arc::clone(dispatcher.subscriptions.shared()) as _);
         security.load(Arc::clone(&incomplete_marker) as _)?;
-        let sessions = Sessions::new(handles(config, stores, &dispatcher, &security));
+        let sessions = Sessions::new(session_dependencies(config, stores, &dispatcher, &security));
         let integrations = Integrations::load(
             sessions.clone(),
             config.integrations.clone(),
@@ -197,17 +197,17 @@ fn dispatcher(
     })
 }
 
-fn handles(
+fn session_dependencies(
     config: &Config,
     stores: &Stores,
     dispatcher: &Dispatcher,
     security: &Arc<Security>,
-) -> Handles {
+) -> Dependencies {
     let storage = &config.storage;
     let application_ttls = [storage.application.ttl, storage.application_shared.ttl];
     let max_message_ttl =
         application_ttls.into_iter().flatten().fold(storage.device_message_ttl, Duration::max);
-    Handles {
+    Dependencies {
         config: config.session.clone(),
         delivery: Arc::new(config.delivery.clone()),
         node: NodeId(Arc::clone(&config.service.id)),

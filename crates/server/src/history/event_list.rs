@@ -178,7 +178,7 @@ mod tests {
         }
     }
 
-    fn change(time: u64) -> AuditEntry {
+    fn audit_entry(time: u64) -> AuditEntry {
         let target = time.to_string();
         AuditEntry { time, username: "a".into(), address: None, action: "saved".into(), target }
     }
@@ -188,7 +188,7 @@ mod tests {
         let (log, list) = (Arc::new(MemoryLog::default()), Arc::new(EventList::default()));
         let now = clock::wall_ms();
         *log.fails.lock() = true;
-        (0..9).for_each(|n| list.record(change(now + n)));
+        (0..9).for_each(|n| list.record(audit_entry(now + n)));
         let (list_to_run, stored) = (Arc::clone(&list), Arc::clone(&log));
         let running = task::spawn("history", async move {
             list_to_run.run(&*stored, CONFIG, |_| {}, &CancellationToken::new()).await;
@@ -210,15 +210,15 @@ mod tests {
     async fn a_shutdown_during_an_append_stores_every_event_once() {
         let (log, list) = (MemoryLog::default(), EventList::default());
         let stop = CancellationToken::new();
-        list.record(change(1));
+        list.record(audit_entry(1));
         let shut_down = async {
             log.append_started.notified().await;
-            list.record(change(2));
+            list.record(audit_entry(2));
             stop.cancel();
         };
         tokio::join!(list.run(&log, CONFIG, |_| {}, &stop), shut_down);
         list.store(&log).await;
         let stored = log.read(0).await.expect("the log is available");
-        assert_eq!(decode::<AuditEntry>(stored), [(1, change(1)), (2, change(2))]);
+        assert_eq!(decode::<AuditEntry>(stored), [(1, audit_entry(1)), (2, audit_entry(2))]);
     }
 }

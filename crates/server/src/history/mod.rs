@@ -80,18 +80,18 @@ pub struct EventLogs {
 /// with new ones.
 pub async fn run(
     history: Arc<History>,
-    stores: EventLogs,
+    logs: EventLogs,
     config: Config,
     on_client_events: impl Fn(&[(u64, ClientEvent)]),
     stop: CancellationToken,
 ) {
-    let clients = history.clients.run(&*stores.clients, config, on_client_events, &stop);
-    let changes = history.changes.run(&*stores.changes, config, |_| {}, &stop);
+    let clients = history.clients.run(&*logs.clients, config, on_client_events, &stop);
+    let changes = history.changes.run(&*logs.changes, config, |_| {}, &stop);
     tokio::join!(clients, changes);
 }
 
 /// Stores any pending events before the process exits. Call this after [`run`] has returned.
-pub async fn flush(history: &History, stores: &EventLogs) {
-    history.clients.store(&*stores.clients).await;
-    history.changes.store(&*stores.changes).await;
+pub async fn flush(history: &History, logs: &EventLogs) {
+    history.clients.store(&*logs.clients).await;
+    history.changes.store(&*logs.changes).await;
 }

@@ -89,13 +89,13 @@ fn invalid(field: &str, reason: impl Into<String>) -> IntegrationError {
 /// All integrations. Every node knows them, and each one runs on one node.
 pub struct Integrations {
     sessions: Sessions,
-    permissions: TargetRestrictions,
+    restrictions: TargetRestrictions,
     store: Arc<Store>,
     /// The status of each integration that runs on this node.
     statuses: Mutex<HashMap<String, Arc<SharedStatus>>>,
     targets: Mutex<HashMap<String, OpenTarget>>,
     /// Serializes changes.
-    changes: tokio::sync::Mutex<()>,
+    change_lock: tokio::sync::Mutex<()>,
 }
 
 /// The target of an integration that is running or resending its dead letters.
@@ -126,17 +126,17 @@ impl Integrations {
     /// Loads the stored integrations. Call this at startup, before any row is written.
     pub fn load(
         sessions: Sessions,
-        permissions: TargetRestrictions,
+        restrictions: TargetRestrictions,
         tables: Arc<dyn TableStore>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load(tables)?;
         Ok(Arc::new(Self {
             sessions,
-            permissions,
+            restrictions,
             store,
             statuses: Mutex::default(),
             targets: Mutex::default(),
-            changes: tokio::sync::Mutex::default(),
+            change_lock: tokio::sync::Mutex::default(),
         }))
     }
 
@@ -290,7 +290,7 @@ impl Integrations {
         if let Some(target) = open {
             return Ok(target);
         }
-        let target = sluice_integrations::open(r#type, configuration, &self.permissions);
+        let target = sluice_integrations::open(r#type, configuration, &self.restrictions);
         let target = target.map_err(IntegrationError::Invalid)?;
         targets.retain(|_, open| open.target.strong_count() > 0);
         let open = OpenTarget {
@@ -319,7 +319,7 @@ impl Integrations {
         // Clear `rewind_to_ms` only after the position is durable, so that a crash cannot lose the
         // rewind.
         queues.flush_position(key, incarnation).await?;
-        let _change = self.changes.lock().await;
+        let _guard = self.change_lock.lock().await;
         let is_current = |latest: &Arc<StoredIntegration>| latest.revision == stored.revision;
         if self.store.get(&stored.integration.id).as_ref().is_some_and(is_current) {
             let integration = Integration { rewind_to_ms: None, ..stored.integration.clone() };
@@ -451,7 +451,7 @@ impl Integrations {
         }
         let settings =
             IntegrationSettings::read(&configuration).map_err(|found| errors.extend(found)).ok();
-        let target = sluice_integrations::open(&draft.r#type, &configuration, &self.permissions);
+        let target = sluice_integrations::open(&draft.r#type, &configuration, &self.restrictions);
         let target = target.map_err(|found| errors.extend(found)).ok();
         let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
             return Err(IntegrationError::Invalid(errors));
@@ -518,7 +518,7 @@ impl Integrations {
         draft: Draft,
         test_connection: bool,
     ) -> Result<Integration, IntegrationError> {
-        let _change = self.changes.lock().await;
+        let _guard = self.change_lock.lock().await;
         let Prepared { integration, settings, target, is_new } = self.prepare(draft)?;
         if test_connection {
             check_target(&*target).await?;
@@ -536,7 +536,7 @@ impl Integrations {
         id: &str,
         change: impl FnOnce(&mut Integration),
     ) -> Result<Integration, IntegrationError> {
-        let _change = self.changes.lock().await;
+        let _guard = self.change_lock.lock().await;
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let mut integration = stored.integration.clone();
         change(&mut integration);
@@ -565,7 +565,7 @@ impl Integrations {
 
     /// Deletes the integration with its queue and its dead letters.
     pub async fn delete(&self, id: &str) -> Result<Integration, IntegrationError> {
-        let _change = self.changes.lock().await;
+        let _guard = self.change_lock.lock().await;
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         self.store.delete(id).await?;
         self.sessions.remove_integration(id).await;

@@ -33,23 +33,23 @@ struct SettingsReader<'a> {
 
 impl IntegrationSettings {
     pub(super) fn read(configuration: &Value) -> Result<Self, Vec<FieldError>> {
-        let mut fields = SettingsReader { configuration, errors: Vec::new() };
+        let mut reader = SettingsReader { configuration, errors: Vec::new() };
         let settings = Self {
-            filters: fields.filters(),
-            batch_messages: fields.number("batch.maxMessages", 500, 1..=10_000) as usize,
-            batch_bytes: fields.number("batch.maxBytes", 1 << 20, 1..=64 << 20) as usize,
-            batch_wait: Duration::from_millis(fields.number("batch.maxWaitMs", 0, 0..=60_000)),
-            parallel_requests: fields.number("parallelRequests", 4, 1..=64) as usize,
+            filters: reader.filters(),
+            batch_messages: reader.number("batch.maxMessages", 500, 1..=10_000) as usize,
+            batch_bytes: reader.number("batch.maxBytes", 1 << 20, 1..=64 << 20) as usize,
+            batch_wait: Duration::from_millis(reader.number("batch.maxWaitMs", 0, 0..=60_000)),
+            parallel_requests: reader.number("parallelRequests", 4, 1..=64) as usize,
             retention: RetentionLimits {
-                max_bytes: fields.number("retention.maxBytes", 1 << 30, 1 << 20..=1 << 50),
-                max_age: Duration::from_millis(fields.number(
+                max_bytes: reader.number("retention.maxBytes", 1 << 30, 1 << 20..=1 << 50),
+                max_age: Duration::from_millis(reader.number(
                     "retention.maxAgeMs",
                     7 * 24 * 3600 * 1000,
                     1000..=u64::from(u32::MAX) * 1000,
                 )),
             },
         };
-        if fields.errors.is_empty() { Ok(settings) } else { Err(fields.errors) }
+        if reader.errors.is_empty() { Ok(settings) } else { Err(reader.errors) }
     }
 }
 

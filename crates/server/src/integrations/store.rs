@@ -87,15 +87,16 @@ impl DeadLetter {
     }
 }
 
+/// The decoded rows of the integrations table.
 #[derive(Default)]
-struct IntegrationTables {
+struct IntegrationRows {
     integrations: BTreeMap<String, Arc<StoredIntegration>>,
     dead_letters: BTreeMap<String, BTreeMap<u64, Arc<DeadLetter>>>,
 }
 
 pub(super) struct Store {
     tables: Arc<dyn TableStore>,
-    state: Mutex<IntegrationTables>,
+    state: Mutex<IntegrationRows>,
     /// Notifies when an integration has changed.
     pub(super) changed: watch::Sender<()>,
 }

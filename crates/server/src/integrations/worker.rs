@@ -1,10 +1,10 @@
 //! Sends the messages of one integration to its target.
 //!
-//! The worker reads the queue in order, and distributes the messages among shards by publisher and
-//! topic. A shard sends one batch at a time. Messages that the target has neither accepted nor
-//! rejected go to the front of the next batch, so messages of one publisher and topic stay in
-//! order. The integration's position advances only past *completed* messages: those that were
-//! delivered, skipped, or stored as dead letters.
+//! The worker reads the durable queue in order, and distributes the messages among in-memory *send
+//! queues* by publisher and topic. Each send queue has at most one request in progress. Messages
+//! that the target has neither accepted nor rejected go to the front of the next batch, so messages
+//! of one publisher and topic stay in order. The integration's position advances only past
+//! *completed* messages: those that were delivered, skipped, or stored as dead letters.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use super::status::{IntegrationState, SharedStatus};
 use super::store::{DeadLetter, Store};
 use crate::session::IntegrationQueue;
 
-/// How many batches per shard may be read but not yet completed. At this limit, the worker stops
-/// reading.
-const BATCHES_PER_SHARD: usize = 2;
-/// The byte limit for messages that were read but not yet completed, across all shards. It can be
-/// exceeded by one page.
+/// How many batches per send queue may be read but not yet completed. At this limit, the worker
+/// stops reading.
+const BATCHES_PER_SEND_QUEUE: usize = 2;
+/// The byte limit for messages that were read but not yet completed, across all send queues. It can
+/// be exceeded by one page.
 const MAX_PENDING_BYTES: usize = 32 << 20;
 const PAGE_MESSAGES: usize = 1000;
 const PAGE_BYTES: usize = 4 << 20;
@@ -58,13 +58,14 @@ pub(super) struct Worker {
     settings: IntegrationSettings,
     queues: Arc<dyn DurableQueues>,
     queue: IntegrationQueue,
-    shards: Vec<SendQueue>,
+    send_queues: Vec<SendQueue>,
     hasher: ahash::RandomState,
     pending: PendingMessages,
-    /// The requests in progress. Each returns the index of its shard, and its result.
+    /// The requests in progress. Each returns the index of its send queue, and its result.
     requests: JoinSet<(usize, SentBatch)>,
 }
 
+/// Messages that wait for a request. There is one send queue for each parallel request.
 struct SendQueue {
     waiting: VecDeque<WaitingMessage>,
     /// When the next batch is sent even if it is not full.
@@ -82,19 +83,19 @@ struct WaitingMessage {
     message: Message,
 }
 
-/// The result of a shard's batch.
+/// The result of one attempt to send a batch.
 #[derive(Default)]
 struct SentBatch {
     /// The sequence numbers of the completed messages.
-    done: Vec<u64>,
+    completed: Vec<u64>,
     /// The size of the completed messages.
-    done_bytes: usize,
+    completed_bytes: usize,
     /// The messages to send again.
     unsent: Vec<WaitingMessage>,
     error: Option<TemporaryError>,
 }
 
-/// Tracks each message read from the queue until it and all earlier ones are done.
+/// Tracks each message read from the queue until it and all earlier ones are completed.
 struct PendingMessages {
     /// The last sequence number that was read.
     read_to: u64,
@@ -107,7 +108,7 @@ struct PendingMessages {
 struct PendingMessage {
     seq: u64,
     received_ms: u64,
-    is_done: bool,
+    is_completed: bool,
 }
 
 impl PendingMessages {
@@ -115,13 +116,13 @@ impl PendingMessages {
         for seq in seqs {
             let at = self.messages.partition_point(|message| message.seq < *seq);
             if let Some(message) = self.messages.get_mut(at) {
-                message.is_done = true;
+                message.is_completed = true;
             }
         }
-        while self.messages.pop_front_if(|message| message.is_done).is_some() {}
+        while self.messages.pop_front_if(|message| message.is_completed).is_some() {}
     }
 
-    /// All messages below this sequence number are done.
+    /// All messages below this sequence number are completed.
     fn position(&self) -> u64 {
         self.messages.front().map_or(self.read_to + 1, |first| first.seq)
     }
@@ -149,19 +150,19 @@ impl Worker {
         position: u64,
     ) -> Self {
         let now = Instant::now();
-        let shard = |_| SendQueue {
+        let send_queue = |_| SendQueue {
             waiting: VecDeque::new(),
             due: now,
             retry_at: now,
             failures: 0,
             is_sending: false,
         };
-        let shards = (0..settings.parallel_requests).map(shard).collect();
+        let send_queues = (0..settings.parallel_requests).map(send_queue).collect();
         let read_to = position.max(1) - 1;
         let pending = PendingMessages { read_to, next_seq: 0, messages: VecDeque::new(), bytes: 0 };
         let hasher = ahash::RandomState::new();
         let requests = JoinSet::new();
-        Self { sender, settings, queues, queue, shards, hasher, pending, requests }
+        Self { sender, settings, queues, queue, send_queues, hasher, pending, requests }
     }
 
     /// Sends messages until the integration is stopped. Then it waits for the requests in progress.
@@ -200,7 +201,7 @@ impl Worker {
     }
 
     fn has_capacity(&self) -> bool {
-        let max = self.shards.len() * self.settings.batch_messages * BATCHES_PER_SHARD;
+        let max = self.send_queues.len() * self.settings.batch_messages * BATCHES_PER_SEND_QUEUE;
         self.pending.messages.len() < max && self.pending.bytes < MAX_PENDING_BYTES
     }
 
@@ -223,15 +224,19 @@ impl Worker {
             let message = convert(*incarnation, queued.seq, &queued.message);
             let seq = queued.seq;
             let received_ms = message.received_ms;
-            self.pending.messages.push_back(PendingMessage { seq, received_ms, is_done: false });
+            self.pending.messages.push_back(PendingMessage {
+                seq,
+                received_ms,
+                is_completed: false,
+            });
             self.pending.bytes += size(&message);
             let hash = self.hasher.hash_one((&message.client_id, &message.topic));
-            let shard = (hash % self.shards.len() as u64) as usize;
-            let shard = &mut self.shards[shard];
-            if shard.waiting.is_empty() {
-                shard.due = Instant::now() + self.settings.batch_wait;
+            let index = (hash % self.send_queues.len() as u64) as usize;
+            let send_queue = &mut self.send_queues[index];
+            if send_queue.waiting.is_empty() {
+                send_queue.due = Instant::now() + self.settings.batch_wait;
             }
-            shard.waiting.push_back(WaitingMessage {
+            send_queue.waiting.push_back(WaitingMessage {
                 seq: queued.seq,
                 stored: queued.message,
                 message,
@@ -247,45 +252,47 @@ impl Worker {
         status.set_oldest(self.pending.messages.front().map(|first| first.received_ms));
     }
 
-    /// Starts the next batch of every shard that is idle.
+    /// Starts the next batch of every send queue that is idle.
     fn send(&mut self) {
-        for (number, shard) in self.shards.iter_mut().enumerate() {
-            let is_full = shard.waiting.len() >= self.settings.batch_messages;
+        for (index, send_queue) in self.send_queues.iter_mut().enumerate() {
+            let is_full = send_queue.waiting.len() >= self.settings.batch_messages;
             let now = Instant::now();
-            let is_due = (is_full || now >= shard.due) && now >= shard.retry_at;
-            if shard.is_sending || shard.waiting.is_empty() || !is_due {
+            let is_due = (is_full || now >= send_queue.due) && now >= send_queue.retry_at;
+            if send_queue.is_sending || send_queue.waiting.is_empty() || !is_due {
                 continue;
             }
             let mut batch = Vec::new();
             let mut bytes = 0;
             while batch.len() < self.settings.batch_messages
-                && let Some(item) = shard.waiting.front()
-                && (batch.is_empty() || bytes + size(&item.message) <= self.settings.batch_bytes)
+                && let Some(waiting) = send_queue.waiting.front()
+                && (batch.is_empty() || bytes + size(&waiting.message) <= self.settings.batch_bytes)
             {
-                bytes += size(&item.message);
-                batch.extend(shard.waiting.pop_front());
+                bytes += size(&waiting.message);
+                batch.extend(send_queue.waiting.pop_front());
             }
-            shard.is_sending = true;
+            send_queue.is_sending = true;
             let sender = self.sender.clone();
-            self.requests.spawn(async move { (number, sender.send(batch).await) });
+            self.requests.spawn(async move { (index, sender.send(batch).await) });
         }
     }
 
     fn finish(&mut self, sent: Result<(usize, SentBatch), JoinError>) -> Result<(), StorageError> {
-        let (shard, SentBatch { done, done_bytes, unsent, error }) = sent.map_err(|error| {
-            StorageError::Unavailable(format!("the integration's task failed: {error}"))
-        })?;
-        let shard = &mut self.shards[shard];
-        shard.is_sending = false;
-        shard.failures = if done.is_empty() { shard.failures + 1 } else { 0 };
+        let (index, SentBatch { completed, completed_bytes, unsent, error }) =
+            sent.map_err(|error| {
+                StorageError::Unavailable(format!("the integration's task failed: {error}"))
+            })?;
+        let send_queue = &mut self.send_queues[index];
+        send_queue.is_sending = false;
+        send_queue.failures = if completed.is_empty() { send_queue.failures + 1 } else { 0 };
         if let Some(error) = error.filter(|_| !self.sender.stop.is_cancelled()) {
-            shard.retry_at = Instant::now() + self.sender.report_retry(error, shard.failures);
-            shard.due = shard.retry_at;
+            send_queue.retry_at =
+                Instant::now() + self.sender.report_retry(error, send_queue.failures);
+            send_queue.due = send_queue.retry_at;
         }
-        unsent.into_iter().rev().for_each(|item| shard.waiting.push_front(item));
-        self.pending.bytes -= done_bytes;
+        unsent.into_iter().rev().for_each(|waiting| send_queue.waiting.push_front(waiting));
+        self.pending.bytes -= completed_bytes;
         let before = self.pending.position();
-        self.pending.finish(&done);
+        self.pending.finish(&completed);
         let position = self.pending.position();
         if position > before {
             self.queues.set_position(&self.queue.key, self.queue.incarnation, position);
@@ -298,8 +305,10 @@ impl Worker {
 impl IntegrationSender {
     /// Makes one attempt to send the messages.
     async fn send(&self, batch: Vec<WaitingMessage>) -> SentBatch {
-        let (stored, messages): (Vec<(u64, MessageRef)>, Vec<Message>) =
-            batch.into_iter().map(|item| ((item.seq, item.stored), item.message)).unzip();
+        let (stored, messages): (Vec<(u64, MessageRef)>, Vec<Message>) = batch
+            .into_iter()
+            .map(|waiting| ((waiting.seq, waiting.stored), waiting.message))
+            .unzip();
         let is_stopped = || self.stop.is_cancelled();
         let (mut outcomes, error) = match self.target.deliver_until(&messages, &is_stopped).await {
             Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
@@ -311,8 +320,8 @@ impl IntegrationSender {
         let mut sent = SentBatch { error, ..SentBatch::default() };
         for (index, ((seq, stored), message)) in stored.into_iter().zip(messages).enumerate() {
             if outcomes.get(index).is_some_and(Option::is_some) {
-                sent.done.push(seq);
-                sent.done_bytes += size(&message);
+                sent.completed.push(seq);
+                sent.completed_bytes += size(&message);
             } else {
                 sent.unsent.push(WaitingMessage { seq, stored, message });
             }
@@ -349,7 +358,9 @@ impl IntegrationSender {
         while !rejected.is_empty()
             && let Err(error) = self.store.add_dead_letters(&self.id, &rejected).await
         {
-            tracing::warn!(integration = %self.id, %error, "cannot store rejected messages; will retry");
+            tracing::warn!(
+                integration = %self.id, %error, "cannot store rejected messages; will retry"
+            );
             tokio::select! {
                 () = tokio::time::sleep(STORE_RETRY) => {}
                 () = self.stop.cancelled() => return None,
@@ -373,7 +384,9 @@ impl IntegrationSender {
         let pause = backoff / 2 + backoff * jitter as u32 / 1024;
         let pause = pause.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
         let next_ms = clock::wall_ms() + pause.as_millis() as u64;
-        tracing::debug!(integration = %self.id, error = message, ?pause, "request failed; will retry");
+        tracing::debug!(
+            integration = %self.id, error = message, ?pause, "request failed; will retry"
+        );
         self.status.set_state(IntegrationState::Retrying { error: message, next_ms });
         self.status.retries.fetch_add(1, Ordering::Relaxed);
         pause
@@ -414,13 +427,13 @@ mod tests {
     use super::*;
 
     /// One batch of messages that are not JSON objects.
-    fn items(count: usize) -> Vec<WaitingMessage> {
+    fn waiting_messages(count: usize) -> Vec<WaitingMessage> {
         let batch = batch_of("publisher", &vec!["x".repeat(100).as_str(); count], None);
-        let item = |index: usize| {
+        let waiting = |index: usize| {
             let (seq, stored) = (index as u64 + 1, MessageRef::new(Arc::clone(&batch), index));
             WaitingMessage { seq, message: convert(1, seq, &stored), stored }
         };
-        (0..count).map(item).collect()
+        (0..count).map(waiting).collect()
     }
 
     fn rejecting_sender(storage: &Memory) -> IntegrationSender {
@@ -445,7 +458,7 @@ mod tests {
     async fn the_size_of_a_dead_letter_excludes_its_batch() {
         let storage = Memory::new(MemoryConfig::default());
         let sender = rejecting_sender(&storage);
-        sender.send(items(500)).await;
+        sender.send(waiting_messages(500)).await;
         assert_eq!(sender.store.dead_letter_count("id"), 500);
     }
 
@@ -457,7 +470,7 @@ mod tests {
         let sender = rejecting_sender(&storage);
         let send = || {
             let sender = sender.clone();
-            task::spawn("test", async move { sender.send(items(1)).await.done })
+            task::spawn("test", async move { sender.send(waiting_messages(1)).await.completed })
         };
         storage.set_faults(Faults { not_stored_per_mille: 1000, ..Faults::default() });
         let sending = send();

@@ -24,7 +24,7 @@ use super::ws::Ws;
 use super::{Config, WsConfig, proxy};
 use crate::session::{IncomingConnection, PeerInfo, Sessions};
 
-static REJECTED: Throttle = Throttle::every(Duration::from_secs(10));
+static REJECTION_LOG: Throttle = Throttle::every(Duration::from_secs(10));
 
 /// The settings of one listener, and the state that its connections share.
 pub(super) struct ListenerContext {
@@ -269,7 +269,7 @@ impl PendingConnection {
         // These usually mean that the configuration of the broker, a proxy or a client is wrong.
         let is_setup_error =
             matches!(reason, RejectReason::Tls | RejectReason::Certificate | RejectReason::Proxy);
-        if is_setup_error && let Some(suppressed) = REJECTED.ready() {
+        if is_setup_error && let Some(suppressed) = REJECTION_LOG.ready() {
             tracing::info!(
                 %peer, reason = text, error, suppressed, "connection rejected before CONNECT"
             );

@@ -105,10 +105,10 @@ impl Monitoring {
             let found = tokio::task::spawn_blocking(move || check()).await.unwrap_or_default();
             // If the store is not available, the node keeps its current drain state.
             if let Some(store) = &self.store
-                && let Ok(drained) = store.drain_requests().await
+                && let Ok(requests) = store.drain_requests().await
             {
                 let run = (self.node.to_string(), reporter.started_at);
-                let wanted = drained.contains(&run);
+                let wanted = requests.contains(&run);
                 self.draining.send_if_modified(|now| std::mem::replace(now, wanted) != wanted);
             }
             let mut own = reporter.report(found, *self.draining.borrow());

@@ -144,10 +144,10 @@ impl Sessions {
 
     /// Returns the number of subscriptions that match a topic, and up to `limit` of them.
     pub fn subscribers(&self, topic: &str, limit: usize) -> (usize, Vec<SubscriptionView>) {
-        let (session_handles, total) = self.context.subscriptions.matching(topic, limit);
+        let (handle_ids, total) = self.context.subscriptions.matching(topic, limit);
         let mut views = Vec::new();
-        for handle in session_handles {
-            let Some(handle) = self.context.session_handles.by_id(handle) else { continue };
+        for handle_id in handle_ids {
+            let Some(handle) = self.context.session_handles.by_id(handle_id) else { continue };
             let all = self.subscriptions(handle.client_id().as_str()).into_iter();
             views.extend(all.filter(|one| sluice_mqtt::matches(one.filter.plain(), topic)));
         }

@@ -1,4 +1,4 @@
-//! Tests when a session appends its batch of messages to the log (IN-6).
+//! Tests the conditions under which a session appends its batch of messages to the log (IN-6).
 
 use std::sync::Arc;
 use std::time::Duration;

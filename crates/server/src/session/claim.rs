@@ -23,7 +23,7 @@ use super::session_counter::SessionPermit;
 use super::session_index::ExceededLimit;
 use super::{groups, lifecycle, wills};
 
-// Rate limits for log lines about rejected clients.
+// These throttle the log lines about rejected clients.
 static MEMORY_LOG: Throttle = Throttle::per_minute();
 static PLAN_LOG: Throttle = Throttle::per_minute();
 static QUEUE_LOG: Throttle = Throttle::per_minute();
@@ -37,7 +37,7 @@ pub(super) async fn claim(
 ) -> Result<Arc<Conn>, ReasonCode> {
     let client_id = request.client_id.clone();
     let deadlines = Deadlines::from_now(&context.config);
-    let claimed = match timeout_at(deadlines.claim, context.claim_order.next(&client_id)).await {
+    let claimed = match timeout_at(deadlines.claim, context.claim_order.lock(&client_id)).await {
         Ok(_guard) => claim_exclusively(context, request, connack, deadlines).await,
         Err(_) => Err(ReasonCode::ServerUnavailable),
     };
@@ -86,11 +86,11 @@ impl Permits {
     fn acquire(
         context: &Arc<Context>,
         request: &ConnectRequest,
-        known: Option<&Session>,
+        existing: Option<&Session>,
     ) -> Result<Self, ReasonCode> {
         Ok(Self {
-            session: session_permit(context, request, known)?,
-            application: application_permit(context, request, known)?,
+            session: session_permit(context, request, existing)?,
+            application: application_permit(context, request, existing)?,
         })
     }
 }
@@ -98,8 +98,8 @@ impl Permits {
 /// The connection that has taken over a session.
 struct NewOwner {
     conn: Arc<Conn>,
-    /// The session as the dispatcher will see it.
-    view: SessionSnapshot,
+    /// The values for the session's handle, which the dispatcher reads.
+    snapshot: SessionSnapshot,
     session_present: bool,
 }
 
@@ -150,8 +150,8 @@ fn take_over(
     }
     lifecycle::displace(context, client_id, old, session_present);
     lifecycle::publish_wills(context, client_id, session);
-    let view = SessionSnapshot { incarnation, persistent, application, outbox: Some(outbox) };
-    NewOwner { conn, view, session_present }
+    let snapshot = SessionSnapshot { incarnation, persistent, application, outbox: Some(outbox) };
+    NewOwner { conn, snapshot, session_present }
 }
 
 /// Puts CONNACK into the outbox, and connects the outbox to the dispatcher and to the session's
@@ -160,13 +160,13 @@ async fn start_delivery(
     context: &Arc<Context>,
     locked: &mut Locked<'_>,
     request: &ConnectRequest,
-    NewOwner { conn, view, session_present }: NewOwner,
+    NewOwner { conn, snapshot, session_present }: NewOwner,
     mut connack: Connack,
 ) -> Result<Arc<Conn>, ReasonCode> {
     let client_id = &request.client_id;
     let incarnation = conn.incarnation;
     let epoch = conn.epoch;
-    let queue = view.persistent.then(|| QueueKey::of(client_id, view.application));
+    let queue = snapshot.persistent.then(|| QueueKey::of(client_id, snapshot.application));
     let store = ClaimStore::new(context, client_id);
     let remote_queue = queue.as_ref().filter(|_| store.has_remote_queues());
     let Ok(opened) = open_before_connack(context, remote_queue, incarnation, epoch).await else {
@@ -183,7 +183,7 @@ async fn start_delivery(
     connack.session_present = session_present && request.settings.version != ProtocolVersion::V31;
     // CONNACK must be in the outbox before routing adds messages to it.
     conn.outbox.control(&Packet::Connack(Box::new(connack)));
-    store.attach_to_routing(view);
+    store.attach_to_routing(snapshot);
     groups::client_connected(context, client_id);
     if let Some(queue) = queue {
         attach_queue(context, &conn, queue, incarnation, opened).await;
@@ -216,12 +216,12 @@ async fn lock<'a>(
 fn session_permit(
     context: &Arc<Context>,
     request: &ConnectRequest,
-    known: Option<&Session>,
+    existing: Option<&Session>,
 ) -> Result<Arc<SessionPermit>, ReasonCode> {
     let client_id = &request.client_id;
     let bytes = memory_of(client_id, request.will.as_deref());
     let store = ClaimStore::new(context, client_id);
-    let before = store.session_bytes(known);
+    let before = store.session_bytes(existing);
     if bytes.saturating_sub(before) > context.free_bytes() {
         if let Some(suppressed) = MEMORY_LOG.ready() {
             let text = "rejecting new sessions: mqtt.sessions-max-bytes is reached";
@@ -229,11 +229,11 @@ fn session_permit(
         }
         return Err(ExceededLimit::Sessions.reject());
     }
-    if let Some(known) = known {
+    if let Some(existing) = existing {
         // Do not update the permit's byte count yet, because the claim may still be refused.
-        let can_add_will = known.pending_wills.len() < wills::MAX_PENDING_WILLS;
+        let can_add_will = existing.pending_wills.len() < wills::MAX_PENDING_WILLS;
         return can_add_will
-            .then(|| Arc::clone(&known.permit))
+            .then(|| Arc::clone(&existing.permit))
             .ok_or(ReasonCode::ServerUnavailable);
     }
     if context.config.new_sessions_until_ms.is_some_and(|until_ms| clock::wall_ms() >= until_ms)
@@ -255,12 +255,12 @@ fn session_permit(
 fn application_permit(
     context: &Arc<Context>,
     request: &ConnectRequest,
-    known: Option<&Session>,
+    existing: Option<&Session>,
 ) -> Result<Option<Arc<SessionPermit>>, ReasonCode> {
-    if let Some(permit) = known.and_then(|known| known.application.clone()) {
+    if let Some(permit) = existing.and_then(|existing| existing.application.clone()) {
         return Ok(Some(permit));
     }
-    let resumes = !request.clean_start && known.is_some_and(Session::is_resumable);
+    let resumes = !request.clean_start && existing.is_some_and(Session::is_resumable);
     if !request.application || resumes {
         return Ok(None);
     }

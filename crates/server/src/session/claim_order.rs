@@ -24,7 +24,7 @@ pub(super) struct ClaimGuard<'a> {
 
 impl ClaimOrder {
     /// Waits for the claims before this one. Cancel safe: yes.
-    pub(super) async fn next<'a>(&'a self, client_id: &'a ClientId) -> ClaimGuard<'a> {
+    pub(super) async fn lock<'a>(&'a self, client_id: &'a ClientId) -> ClaimGuard<'a> {
         // Create the guard first. If the wait is cancelled, the guard is then dropped after the
         // reference to the mutex, and can remove the entry.
         let mut guard = ClaimGuard { claim_order: self, client_id, held: None };
@@ -60,12 +60,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn claims_run_in_order_of_arrival() {
         let (claim_order, client_id) = (ClaimOrder::default(), ClientId::new("c"));
-        let first = claim_order.next(&client_id).await;
+        let first = claim_order.lock(&client_id).await;
         let short = Duration::from_millis(1);
-        assert!(timeout(short, claim_order.next(&client_id)).await.is_err());
+        assert!(timeout(short, claim_order.lock(&client_id)).await.is_err());
         let order = Mutex::new(Vec::new());
         let wait = async |number: usize| {
-            let _guard = claim_order.next(&client_id).await;
+            let _guard = claim_order.lock(&client_id).await;
             order.lock().push(number);
             tokio::time::sleep(short).await;
         };
@@ -78,8 +78,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cancelled_claim_removes_the_entry_if_it_is_the_last() {
         let (claim_order, client_id) = (ClaimOrder::default(), ClientId::new("c"));
-        let first = claim_order.next(&client_id).await;
-        let mut waiting = Box::pin(claim_order.next(&client_id));
+        let first = claim_order.lock(&client_id).await;
+        let mut waiting = Box::pin(claim_order.lock(&client_id));
         assert!(timeout(Duration::from_millis(1), &mut waiting).await.is_err());
         drop(first);
         assert_eq!(claim_order.0.lock().len(), 1);

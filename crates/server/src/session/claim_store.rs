@@ -322,23 +322,24 @@ impl ClaimStore<'_> {
         matches!(self.mode, Mode::Cluster(_))
     }
 
-    /// Makes the claimed session current to the dispatcher.
-    pub(super) fn attach_to_routing(self, view: SessionSnapshot) {
+    /// Updates the session's handle, so that the dispatcher delivers to the claimed session.
+    pub(super) fn attach_to_routing(self, snapshot: SessionSnapshot) {
         let Self { context, client_id, .. } = self;
         match self.mode {
             Mode::SingleNode => {
                 let handle = context.session_handles.ensure(client_id);
-                if handle.is_persistent() != view.persistent {
+                if handle.is_persistent() != snapshot.persistent {
                     context.subscriptions.increase_version();
                 }
-                handle.set(view);
+                handle.set(snapshot);
             }
-            // `table_observer` set the handle's other fields when it read the claim from the log.
+            // Only the outbox is missing: `table_observer` updated the rest of the handle when it
+            // read the claim from the log.
             Mode::Cluster(_) => {
                 if let (Some(handle), Some(outbox)) =
-                    (context.session_handles.by_client(client_id.as_str()), view.outbox)
+                    (context.session_handles.by_client(client_id.as_str()), snapshot.outbox)
                 {
-                    handle.attach(view.incarnation, outbox);
+                    handle.attach(snapshot.incarnation, outbox);
                 }
             }
         }

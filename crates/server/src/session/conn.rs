@@ -260,7 +260,8 @@ impl Conn {
     /// Asks the session task to process all packets that its socket has already received, because
     /// they may include a DISCONNECT. Returns the number of the request, for `wait_for_read`. The
     /// caller must hold the session's lock. Otherwise, the connection could end and call
-    /// [`Self::complete_all_read_requests`] just before this request, which would then never complete.
+    /// [`Self::complete_all_read_requests`] just before this request, which would then never
+    /// complete.
     pub(super) fn request_read(&self) -> u32 {
         let request = self.read_requests.fetch_add(1, Ordering::SeqCst) + 1;
         self.wake_reader();
@@ -285,14 +286,14 @@ impl Conn {
         }
     }
 
-    /// Reads once, unless the connection has to end. `frame` is the length of the current packet,
-    /// or 0 if it is not known yet.
+    /// Reads once, unless the connection has to end. `packet_len` is the length of the current
+    /// packet, or 0 if it is not known yet.
     pub(super) fn poll_read(
         &self,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuffer,
         read: &mut (impl AsyncRead + Unpin),
-        frame: usize,
+        packet_len: usize,
     ) -> Poll<Result<usize, EndReason>> {
         // Register the waker first, so that any change after the checks below wakes the task.
         self.set_reader_waker(cx.waker());
@@ -301,7 +302,7 @@ impl Conn {
         }
         // Load this before reading: this read cannot complete read requests made after it.
         let read_requests = self.read_requests.load(Ordering::SeqCst);
-        let filled = buffer.poll_fill(cx, read, frame);
+        let filled = buffer.poll_fill(cx, read, packet_len);
         // `Pending` means that all received data has been read, unless the task has exhausted its
         // Tokio budget: then the socket was not read at all.
         if filled.is_pending() && has_budget_remaining() {

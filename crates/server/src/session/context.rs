@@ -38,7 +38,7 @@ use crate::history::{ClientEvent, ClientEventKind, History};
 use crate::system_topics::SystemTopics;
 
 /// The components of the broker that sessions use.
-pub struct Handles {
+pub struct Dependencies {
     pub config: Config,
     pub delivery: Arc<delivery::Config>,
     pub node: NodeId,
@@ -82,7 +82,7 @@ pub(super) struct GroupMembers {
 
 /// The broker's components, and the state of all sessions of this node.
 pub(super) struct Context {
-    handles: Handles,
+    dependencies: Dependencies,
     pub(super) registry: Registry,
     /// Orders the claims of one client id.
     pub(super) claim_order: ClaimOrder,
@@ -120,18 +120,19 @@ pub(super) struct Context {
 }
 
 impl std::ops::Deref for Context {
-    type Target = Handles;
+    type Target = Dependencies;
 
-    fn deref(&self) -> &Handles {
-        &self.handles
+    fn deref(&self) -> &Dependencies {
+        &self.dependencies
     }
 }
 
 impl Context {
-    pub(super) fn new(handles: Handles) -> Arc<Self> {
-        let budget = Arc::new(Budget::new(handles.config.inbound_budget_bytes));
-        let large_packets = LargePackets::new(handles.config.inbound_budget_bytes);
-        let directory = handles.peers.clone().map(|peers| Directory::new(peers, &handles.config));
+    pub(super) fn new(dependencies: Dependencies) -> Arc<Self> {
+        let budget = Arc::new(Budget::new(dependencies.config.inbound_budget_bytes));
+        let large_packets = LargePackets::new(dependencies.config.inbound_budget_bytes);
+        let directory =
+            dependencies.peers.clone().map(|peers| Directory::new(peers, &dependencies.config));
         Arc::new(Self {
             directory,
             registry: Registry::default(),
@@ -152,8 +153,8 @@ impl Context {
             connections: TaskTracker::new(),
             draining: watch::Sender::new(false),
             log_problem: Mutex::new(None),
-            disconnect_log: handles.config.disconnects_logged_per_minute.map(Throttle::bursts),
-            handles,
+            disconnect_log: dependencies.config.disconnects_logged_per_minute.map(Throttle::bursts),
+            dependencies,
         })
     }
 

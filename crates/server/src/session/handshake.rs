@@ -72,9 +72,9 @@ where
                 }
             }
         }
-        Err(NoConnect { why, connack }) => {
-            peer.listener.connection_rejected(why);
-            tracing::debug!(%peer, reason = why.text(), "connection rejected before CONNECT");
+        Err(NoConnect { reason, connack }) => {
+            peer.listener.connection_rejected(reason);
+            tracing::debug!(%peer, reason = reason.text(), "connection rejected before CONNECT");
             connack
         }
     };
@@ -149,8 +149,8 @@ fn check_will_permission(
     Ok(())
 }
 
-/// Logs a warning, because an MQTT 3.x CONNACK cannot carry the reason, and a bridge sets its Will
-/// without being configured to.
+/// Logs a warning, because an MQTT 3.x CONNACK cannot carry the reason, and a Mosquitto bridge
+/// sets a Will by default, so its operator may not know about it.
 fn log_refused_will(client_id: &str, topic: &str, reason: &str) {
     if let Some(suppressed) = REFUSED_WILL_LOG.ready() {
         tracing::warn!(
@@ -221,14 +221,14 @@ fn connack(
 
 /// The client sent no valid CONNECT.
 struct NoConnect {
-    why: RejectReason,
+    reason: RejectReason,
     /// The response, or `None` if the connection is closed without one.
     connack: Option<ErrorConnack>,
 }
 
 impl From<RejectReason> for NoConnect {
-    fn from(why: RejectReason) -> Self {
-        Self { why, connack: None }
+    fn from(reason: RejectReason) -> Self {
+        Self { reason, connack: None }
     }
 }
 
@@ -238,7 +238,7 @@ where
     W: AsyncWrite + Unpin,
 {
     let malformed = |unread: &[u8], error| NoConnect {
-        why: RejectReason::InvalidConnect,
+        reason: RejectReason::InvalidConnect,
         connack: connack_for_malformed(unread, error),
     };
     let length = match stream.next_packet(None).await {

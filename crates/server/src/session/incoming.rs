@@ -26,8 +26,8 @@ pub struct PeerInfo {
     /// socket.
     pub address: Option<SocketAddr>,
     /// Set if the client may be remote even though `address` is local: a web page from another site
-    /// has opened the connection in a local browser, or a proxy that is untrusted or on another
-    /// machine has forwarded it.
+    /// has opened the connection in a local browser, an HTTP proxy has forwarded it, or its PROXY
+    /// header came from another machine.
     pub may_be_remote: bool,
     /// `None` if the connection is not encrypted.
     pub tls: Option<Arc<TlsPeer>>,

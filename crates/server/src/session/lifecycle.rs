@@ -264,8 +264,8 @@ fn subscription_tombstones(context: &Context, client_id: &ClientId, session: &Se
     context.subscriptions.filters(handle.id()).iter().map(row).collect()
 }
 
-/// Deletes what an ended session has besides its table rows: its subscriptions in memory, its
-/// queue, and its QoS 2 exchanges.
+/// Deletes the in-memory subscriptions, the queue and the QoS 2 exchanges of an ended session, but
+/// not its table rows.
 fn delete_data(context: &Context, client_id: &ClientId, session: &Session) {
     if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
         context.subscriptions.remove_all(handle.id());

@@ -114,8 +114,9 @@ fn load_session(
         }
     } else {
         // A session can have a queue although its expiry interval is 0: it was resumed with that
-        // interval, or the interval changed when the client disconnected. The replay must add
-        // assigned messages to this queue, so that the session can return them to their groups.
+        // interval, or the interval changed when the client disconnected. Log replay must add the
+        // messages that shared groups assigned to the session to this queue, so that the session
+        // can return them to their groups.
         let may_have_queue = row.incarnation != row.epoch || row.offline_since_ms.is_some();
         context.session_handles.ensure(client_id).set(SessionSnapshot {
             incarnation: row.incarnation,

@@ -5,9 +5,9 @@
 //! does not write to the socket itself, and does not match messages with subscriptions. The broker
 //! starts and stops this module.
 //!
-//! To follow a client through the code, read ARCHITECTURE.md, starting at "Life of
-//! a CONNECT". This table lists only the main modules. Each imports only modules on the same or a
-//! lower line, and never in a cycle:
+//! To follow a client through the code, read ARCHITECTURE.md, starting at "Life of a CONNECT". The
+//! table below lists only the main modules. Each imports only modules on the same or a lower line,
+//! and never in a cycle:
 //!
 //! ```text
 //! sessions, drain, overview, shares, orphan_topics,  the interface for other modules
@@ -78,7 +78,7 @@ mod wills;
 
 pub use administration_publish::{PublishError, ServerMessage};
 pub use config::{Config, TopicRestriction, TotalRate};
-pub use context::Handles;
+pub use context::Dependencies;
 pub use delivery_state::{ConnectionState, DeliverySnapshot};
 #[doc(hidden)]
 pub use inbound::{LimitDecision, PublishLimiter};

@@ -417,8 +417,8 @@ impl Sessions {
         let wait = tokio::time::timeout(self.context.config.append_timeout, pending.outcome());
         let Ok(AppendOutcome::Stored(at)) = wait.await else { return false };
         // The deletion takes effect for all clients when the dispatcher has reached it.
-        let passed = self.context.progress.wait_routed(at.offset + 1);
-        tokio::time::timeout(self.context.config.append_timeout, passed).await.is_ok()
+        let routed = self.context.progress.wait_routed(at.offset + 1);
+        tokio::time::timeout(self.context.config.append_timeout, routed).await.is_ok()
     }
 }
 

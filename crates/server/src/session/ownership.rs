@@ -147,13 +147,13 @@ pub(super) async fn claim_offline(
 ) -> Result<(), ClaimError> {
     let deadlines = Deadlines::from_now(&context.config);
     let claimed = claim_session(context, client_id, locked, claim, deadlines).await?;
-    let view = SessionSnapshot {
+    let snapshot = SessionSnapshot {
         incarnation: claimed.row.incarnation,
         persistent: true,
         application: claimed.row.is_application(),
         outbox: None,
     };
-    ClaimStore::new(context, client_id).attach_to_routing(view);
+    ClaimStore::new(context, client_id).attach_to_routing(snapshot);
     insert_offline_session(context, client_id, locked, claimed);
     Ok(())
 }

@@ -1,10 +1,10 @@
 //! Sends retained messages to new subscribers (OUT-2, docs/decisions/022).
 //!
-//! Each connection has one task for this. It handles SUBSCRIBE packets in order, and sends as fast
-//! as the client reads. Messages for the queue of a persistent session go through the log. Their
-//! number is limited, so that they never displace live messages from the queue. A long replay is
-//! split into short steps, and only a few such steps run at the same time, so that replays do not
-//! delay other connections.
+//! A connection has at most one task for this. It handles SUBSCRIBE packets in order, and sends as
+//! fast as the client reads. Messages for the queue of a persistent session go through the log.
+//! Their number is limited, so that they never displace live messages from the queue. A long replay
+//! is split into short steps, and only a few such steps run at the same time, so that replays do
+//! not delay other connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ const SEARCH_COST: usize = 16;
 pub(super) fn replay(
     context: &Arc<Context>,
     conn: &Arc<Conn>,
-    handle: HandleId,
+    handle_id: HandleId,
     filters: Vec<TopicFilter>,
     sender: RetainedSender,
 ) {
@@ -53,7 +53,7 @@ pub(super) fn replay(
         return;
     }
     let replay =
-        ReplayTask { context: Arc::clone(context), conn: Arc::clone(conn), handle, work: 0 };
+        ReplayTask { context: Arc::clone(context), conn: Arc::clone(conn), handle_id, work: 0 };
     task::spawn("retained replay", replay.run());
 }
 
@@ -61,7 +61,7 @@ pub(super) fn replay(
 struct ReplayTask {
     context: Arc<Context>,
     conn: Arc<Conn>,
-    handle: HandleId,
+    handle_id: HandleId,
     /// The cost of the replay so far; see [`SHORT_REPLAY`].
     work: usize,
 }
@@ -127,14 +127,14 @@ impl ReplayTask {
         let delivery = Delivery { qos: QoS::AtMostOnce, retain: true };
         let copies: Vec<RetainedCopy> =
             state.into_iter().map(|message| (message, delivery)).collect();
-        let ids: Vec<u32> = options.subscription_id.into_iter().collect();
-        self.send(request, &copies, &ids).await;
+        let subscription_ids: Vec<u32> = options.subscription_id.into_iter().collect();
+        self.send(request, &copies, &subscription_ids).await;
     }
 
     /// Returns the current subscription, which the client may have replaced. Returns `None` if it
     /// was deleted, after which nothing more is sent (MQTT-3.10.4-2).
     fn subscription(&self, filter: &TopicFilter) -> Option<SubscriptionOptions> {
-        self.context.subscriptions.get(self.handle, filter).map(|entry| entry.options)
+        self.context.subscriptions.get(self.handle_id, filter).map(|entry| entry.options)
     }
 
     /// Waits for a permit for one step of work. The caller must not wait for anything else while it
@@ -174,9 +174,9 @@ impl ReplayTask {
             |(_, delivery): &RetainedCopy| self.conn.persistent && delivery.qos.is_acknowledged();
         let (queued, unqueued): (Vec<RetainedCopy>, Vec<RetainedCopy>) =
             copies.into_iter().partition(is_queued);
-        let ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
-        self.send(request, &unqueued, &ids).await
-            && self.enqueue(request, &queued, &ids, space).await
+        let subscription_ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
+        self.send(request, &unqueued, &subscription_ids).await
+            && self.enqueue(request, &queued, &subscription_ids, space).await
             && !is_incomplete
     }
 
@@ -196,7 +196,7 @@ impl ReplayTask {
         &self,
         request: &ReplayRequest,
         mut copies: &[RetainedCopy],
-        ids: &[u32],
+        subscription_ids: &[u32],
     ) -> bool {
         while let Some((_, next)) = copies.first() {
             if !self.conn.outbox.ready(next.qos.is_acknowledged()).await {
@@ -211,7 +211,7 @@ impl ReplayTask {
                 batch: message.batch(),
                 index: message.index(),
                 delivery: *delivery,
-                subscription_ids: ids,
+                subscription_ids,
                 charged: true,
                 group: None,
             });
@@ -227,7 +227,7 @@ impl ReplayTask {
         &self,
         request: &ReplayRequest,
         mut copies: &[RetainedCopy],
-        ids: &Arc<[u32]>,
+        subscription_ids: &Arc<[u32]>,
         space: &mut QueueSpace,
     ) -> bool {
         while !copies.is_empty() {
@@ -238,7 +238,7 @@ impl ReplayTask {
             if self.subscription(&request.filter).is_none() {
                 return false;
             }
-            let appended = self.append(&request.sender, copies, ids, space);
+            let appended = self.append(&request.sender, copies, subscription_ids, space);
             copies = &copies[appended..];
         }
         true
@@ -272,7 +272,7 @@ impl ReplayTask {
         &self,
         sender: &RetainedSender,
         copies: &[RetainedCopy],
-        ids: &Arc<[u32]>,
+        subscription_ids: &Arc<[u32]>,
         space: &mut QueueSpace,
     ) -> usize {
         let mut rest = copies;
@@ -298,7 +298,7 @@ impl ReplayTask {
             let batch = batch_of(first, &chunk);
             space.copies -= chunk.len();
             space.bytes = space.bytes.saturating_sub(batch.body().len());
-            space.appends.push(self.append_batch(batch, &chunk, ids));
+            space.appends.push(self.append_batch(batch, &chunk, subscription_ids));
         }
         copies.len() - rest.len()
     }
@@ -307,13 +307,13 @@ impl ReplayTask {
         &self,
         batch: Arc<Batch>,
         copies: &[&RetainedCopy],
-        ids: &Arc<[u32]>,
+        subscription_ids: &Arc<[u32]>,
     ) -> PendingAppend {
         let (callback, pending) = pending_append();
         let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
         let addressed = |(_, delivery): &&RetainedCopy| AddressedCopy {
             delivery: *delivery,
-            subscription_ids: Arc::clone(ids),
+            subscription_ids: Arc::clone(subscription_ids),
             origin: CopyOrigin::Retained,
         };
         let copies = copies.iter().map(addressed).collect();

@@ -25,7 +25,7 @@ struct SessionUsage {
 /// Counts one session for as long as this permit exists.
 #[derive(Debug)]
 pub(super) struct SessionPermit {
-    totals: Arc<SessionUsage>,
+    usage: Arc<SessionUsage>,
     /// Memory of the session.
     bytes: AtomicU64,
 }
@@ -36,13 +36,13 @@ impl SessionCounter {
         let limit = limit.unwrap_or(u64::MAX);
         let one_more = |count: u64| (count < limit).then_some(count + 1);
         self.0.sessions.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
-        Some(SessionPermit { totals: Arc::clone(&self.0), bytes: AtomicU64::new(0) })
+        Some(SessionPermit { usage: Arc::clone(&self.0), bytes: AtomicU64::new(0) })
     }
 
     /// Counts a session without checking the limit. Use this for sessions that already exist.
     pub(super) fn acquire(&self) -> SessionPermit {
         self.0.sessions.fetch_add(1, Ordering::Relaxed);
-        SessionPermit { totals: Arc::clone(&self.0), bytes: AtomicU64::new(0) }
+        SessionPermit { usage: Arc::clone(&self.0), bytes: AtomicU64::new(0) }
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -61,15 +61,15 @@ impl SessionPermit {
 
     pub(super) fn set_bytes(&self, bytes: u64) {
         // Add first: the total must not fall below 0.
-        self.totals.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.usage.bytes.fetch_add(bytes, Ordering::Relaxed);
         let before = self.bytes.swap(bytes, Ordering::Relaxed);
-        self.totals.bytes.fetch_sub(before, Ordering::Relaxed);
+        self.usage.bytes.fetch_sub(before, Ordering::Relaxed);
     }
 }
 
 impl Drop for SessionPermit {
     fn drop(&mut self) {
-        self.totals.sessions.fetch_sub(1, Ordering::Relaxed);
+        self.usage.sessions.fetch_sub(1, Ordering::Relaxed);
         self.set_bytes(0);
     }
 }

@@ -189,9 +189,9 @@ impl SessionTask {
         let mut read_first = self.buffer.unread().is_empty();
         loop {
             if !std::mem::take(&mut read_first)
-                && let Some(step) = self.handle_buffered()
+                && let Some(stop) = self.handle_buffered()
             {
-                Box::pin(self.execute_step(*step)).await?;
+                Box::pin(self.handle_decode_stop(*stop)).await?;
                 continue;
             }
             // All earlier packets have been appended to the log, so their memory can be released.
@@ -245,7 +245,7 @@ impl SessionTask {
         match acknowledged.and(decoded) {
             // All packets are decoded: append the batch to the log.
             Ok(DecodeStop::ReadMore) => self.append_before_next_read(),
-            Ok(step) => Some(Box::new(step)),
+            Ok(stop) => Some(Box::new(stop)),
             Err(error) => Some(Box::new(DecodeStop::End(EndReason::ProtocolError(error)))),
         }
     }
@@ -269,9 +269,10 @@ impl SessionTask {
         }
     }
 
-    /// Appends the batch to the log, then carries out the step. This may wait until the quota has
-    /// tokens, until a table row is stored, or until there is room for further packets.
-    async fn execute_step(&mut self, step: DecodeStop) -> Result<(), EndReason> {
+    /// Appends the batch to the log, then does the work for which decoding has stopped. This may
+    /// wait until the quota has tokens, until a table row is stored, or until there is room for
+    /// further packets.
+    async fn handle_decode_stop(&mut self, stop: DecodeStop) -> Result<(), EndReason> {
         self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
             tokio::select! {
@@ -280,14 +281,14 @@ impl SessionTask {
                 end = self.conn.ended() => return Err(end),
             }
         }
-        match step {
+        match stop {
             DecodeStop::ReadMore | DecodeStop::Flush if self.must_pause() => {
                 self.pause_reading().await
             }
             DecodeStop::ReadMore | DecodeStop::Flush => Ok(()),
             DecodeStop::WaitForQuota => self.inbound().wait_for_quota().await,
-            DecodeStop::Subscribe(packet) => self.subscriber().subscribe(packet).await,
-            DecodeStop::Unsubscribe(packet) => self.subscriber().unsubscribe(packet).await,
+            DecodeStop::Subscribe(packet) => self.subscribe_handler().subscribe(packet).await,
+            DecodeStop::Unsubscribe(packet) => self.subscribe_handler().unsubscribe(packet).await,
             DecodeStop::Auth(packet) => {
                 let pending = &mut self.reauthentication;
                 reauthenticate(&self.context.security, &self.conn, pending, &packet)
@@ -303,7 +304,7 @@ impl SessionTask {
         if let Some(inbound) = &mut self.inbound {
             inbound.refresh_pending();
         }
-        let step = loop {
+        let stop = loop {
             if let Some(inbound) = &self.inbound
                 && (inbound.batch_fills_read_ahead() || inbound.batch_is_full())
             {
@@ -326,18 +327,18 @@ impl SessionTask {
                 Packet::Pingreq => self.conn.silence_ms() < RAPID_PING_MS,
                 _ => false,
             };
-            let step = Self::handle_packet(
+            let stop = Self::handle_packet(
                 || Inbound::get_or_create(&mut self.inbound, &self.context, &self.conn),
                 &mut self.acks,
                 &self.conn,
                 packet,
             )?;
-            if matches!(step, Some(DecodeStop::WaitForQuota)) {
+            if matches!(stop, Some(DecodeStop::WaitForQuota)) {
                 break DecodeStop::WaitForQuota;
             }
             self.buffer.consume(self.needed);
-            if let Some(step) = step {
-                break step;
+            if let Some(stop) = stop {
+                break stop;
             }
         };
         if received {
@@ -346,10 +347,10 @@ impl SessionTask {
         if is_active {
             self.conn.set_active();
         }
-        Ok(step)
+        Ok(stop)
     }
 
-    /// Handles one packet. Returns a step if decoding has to stop.
+    /// Handles one packet. Returns the reason if decoding has to stop.
     fn handle_packet<'a>(
         inbound: impl FnOnce() -> &'a mut Inbound,
         acks: &mut Vec<ClientAck>,
@@ -451,7 +452,7 @@ impl SessionTask {
         Inbound::get_or_create(&mut self.inbound, &self.context, &self.conn)
     }
 
-    fn subscriber(&self) -> SubscribeHandler<'_> {
+    fn subscribe_handler(&self) -> SubscribeHandler<'_> {
         SubscribeHandler { context: &self.context, conn: &self.conn }
     }
 

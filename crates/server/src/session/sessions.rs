@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::conn::EndReason;
-use super::context::{Context, Handles};
+use super::context::{Context, Dependencies};
 use super::inbound_state::ExchangeState;
 use super::incoming::IncomingConnection;
 use super::session_task::AcceptedClient;
@@ -29,8 +29,8 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    pub fn new(handles: Handles) -> Self {
-        Self { context: Context::new(handles) }
+    pub fn new(dependencies: Dependencies) -> Self {
+        Self { context: Context::new(dependencies) }
     }
 
     /// Loads stored sessions, then subscriptions, then retained messages, before clients can
@@ -69,13 +69,13 @@ impl Sessions {
     /// client events under `$SYS`.
     pub fn start_history(
         &self,
-        stores: history::EventLogs,
+        logs: history::EventLogs,
         config: history::Config,
         stop: CancellationToken,
     ) -> JoinHandle<()> {
         let system_topics = Arc::clone(self.system_topics());
         let publish = move |events: &[(u64, ClientEvent)]| system_topics.publish_events(events);
-        let run = history::run(Arc::clone(self.history()), stores, config, publish, stop);
+        let run = history::run(Arc::clone(self.history()), logs, config, publish, stop);
         task::spawn("history", run)
     }
 

@@ -183,15 +183,15 @@ impl Sessions {
         let shares = context.subscriptions.shared();
         let groups = context.subscriptions.groups().into_iter();
         let view = |(filter, members): (TopicFilter, Vec<_>)| {
-            let member = |(handle, entry): (_, sluice_routing::SubscriptionEntry)| {
-                let handle = context.session_handles.by_id(handle)?;
-                let view = handle.view();
+            let member = |(handle_id, entry): (_, sluice_routing::SubscriptionEntry)| {
+                let handle = context.session_handles.by_id(handle_id)?;
+                let snapshot = handle.view();
                 let qos = entry.options.qos.bits();
-                let client_type = match view.application {
+                let client_type = match snapshot.application {
                     true => ClientType::Application,
                     false => ClientType::Device,
                 };
-                let connected = view.outbox.is_some() || handle.is_connected_remotely();
+                let connected = snapshot.outbox.is_some() || handle.is_connected_remotely();
                 Some(MemberView {
                     client_id: handle.client_id().clone(),
                     connected,

@@ -41,7 +41,7 @@ struct Allowance {
     bytes: u64,
     /// Whether the client may request retained messages. `false` while too many of its earlier
     /// requests are waiting.
-    replays: bool,
+    may_replay: bool,
 }
 
 impl Allowance {
@@ -145,7 +145,7 @@ impl SubscribeHandler<'_> {
             bytes: free_bytes.min(self.context.free_bytes()),
             // Excess requests are refused. Pausing the reader instead could deadlock, because a
             // replay may be waiting for the client's acknowledgements.
-            replays: self.conn.replays.len() <= count + PENDING_REPLAYS,
+            may_replay: self.conn.replays.len() <= count + PENDING_REPLAYS,
         }
     }
 
@@ -177,7 +177,7 @@ impl SubscribeHandler<'_> {
         if filter.is_shared() {
             self.check_share(filter)?;
         }
-        if !allowance.replays && self.retained_filter(requested, filter, handle).is_some() {
+        if !allowance.may_replay && self.retained_filter(requested, filter, handle).is_some() {
             return Err(ReasonCode::QuotaExceeded);
         }
         // A filter that occurs twice in one packet is one subscription.

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
 use super::{
-    Config, Handles, IncomingConnection, PeerInfo, PublishError, ServerMessage, SessionError,
+    Config, Dependencies, IncomingConnection, PeerInfo, PublishError, ServerMessage, SessionError,
     Sessions,
 };
 use crate::system_topics::SystemTopics;
@@ -128,7 +128,7 @@ impl Node {
         let max_count = DataLimit { total: MAX_RETAINED, per_client: MAX_RETAINED };
         dispatcher.retained = Arc::new(RetainedTable::new(Some(max_count), None));
         let security = Security::new(security::Config::default(), Arc::clone(&stores.tables));
-        let sessions = Sessions::new(Handles {
+        let sessions = Sessions::new(Dependencies {
             config,
             delivery: Arc::new(delivery()),
             node: NodeId(Arc::from("n")),

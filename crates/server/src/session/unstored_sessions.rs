@@ -11,7 +11,7 @@ use sluice_storage::{AppendCallback, AppendOutcome};
 use sluice_telemetry::Throttle;
 use tokio::sync::Notify;
 
-static FAILED: Throttle = Throttle::per_minute();
+static FAILED_WRITE_LOG: Throttle = Throttle::per_minute();
 
 /// A row that could not be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl AppendCallback for SessionRowCallback {
         if let AppendOutcome::Stored(_) = outcome {
             return;
         }
-        if let Some(suppressed) = FAILED.ready() {
+        if let Some(suppressed) = FAILED_WRITE_LOG.ready() {
             let client = &self.client_id;
             tracing::warn!(%client, ?outcome, suppressed, "cannot store a session; will retry");
         }

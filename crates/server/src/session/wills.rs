@@ -103,9 +103,9 @@ pub(super) fn publish(
     }
 }
 
-/// Charges a Will, or a message that an administrator publishes, to the throughput quota, like any
-/// other message (QUO-2). If the quota is exhausted, counts the message as dropped and returns
-/// `false`.
+/// Charges a Will, or a message from an administrator or an integration, to the throughput quota,
+/// like any other message (QUO-2). If the quota is exhausted, counts the message as dropped and
+/// returns `false`.
 pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
     let Some(quota) = &context.limits.throughput else { return true };
     let view = batch.view(0);

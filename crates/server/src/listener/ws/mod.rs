@@ -46,7 +46,7 @@ pub(super) struct Ws<S> {
     decoder: Decoder,
     /// Bytes that arrived together with the upgrade request.
     early: Vec<u8>,
-    end: Option<CloseCause>,
+    close_cause: Option<CloseCause>,
     frame: OutgoingFrame,
     /// Control frames to send. The first `control_at` bytes have already been written.
     control: Vec<u8>,
@@ -74,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             io,
             decoder: Decoder::new(max_frame),
             early,
-            end: None,
+            close_cause: None,
             frame: OutgoingFrame::default(),
             control: Vec::new(),
             control_at: 0,
@@ -175,7 +175,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             return;
         }
         self.close_is_queued = true;
-        let payload = match self.end.take() {
+        let payload = match self.close_cause.take() {
             Some(CloseCause::Closed(payload)) => payload,
             Some(CloseCause::Error(code)) => code.to_be_bytes().to_vec(),
             None => code::NORMAL.to_be_bytes().to_vec(),
@@ -185,7 +185,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             self.control.clear();
         }
         self.control.extend(frame::close(&payload));
-        self.end = Some(CloseCause::Closed(Vec::new()));
+        self.close_cause = Some(CloseCause::Closed(Vec::new()));
     }
 }
 
@@ -221,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Ws<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         loop {
-            match this.end {
+            match this.close_cause {
                 None => {}
                 Some(CloseCause::Closed(_)) => return Poll::Ready(Ok(())),
                 Some(CloseCause::Error(_)) => {
@@ -241,10 +241,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Ws<S> {
                 this.queue_pong(&ping);
                 this.try_control(cx);
             }
-            if let Some(CloseCause::Error(code)) = decoded.end {
+            if let Some(CloseCause::Error(code)) = decoded.close_cause {
                 tracing::debug!(code, "invalid WebSocket frame");
             }
-            this.end = decoded.end.or(this.end.take());
+            this.close_cause = decoded.close_cause.or(this.close_cause.take());
             if decoded.payload > 0 {
                 return Poll::Ready(Ok(()));
             }

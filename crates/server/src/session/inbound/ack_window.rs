@@ -79,10 +79,10 @@ pub(super) struct Append {
     pub(super) bytes: usize,
     /// Number of QoS 1 and 2 messages, which count towards the broker's Receive Maximum (RM-3).
     pub(super) exchanges: usize,
-    /// Number of results still expected: one for the batch, and one for its retained rows. If it
+    /// Number of outcomes still expected: one for the batch, and one for its retained rows. If it
     /// starts at 0, there is nothing to store, but the acknowledgements have to wait for earlier
     /// ones.
-    pub(super) pending_results: u8,
+    pub(super) pending_outcomes: u8,
     /// Retained messages of the batch, for which the retained table has reserved space.
     pub(super) retained: Vec<MessageRef>,
     /// The amount charged to the quota for the batch.
@@ -110,7 +110,7 @@ impl AckWindow {
         inner.messages += append.messages;
         inner.exchanges += append.exchanges;
         inner.bytes += append.bytes;
-        let is_complete = append.pending_results == 0;
+        let is_complete = append.pending_outcomes == 0;
         let since = Instant::now();
         inner.pending.push_back(UnackedAppend {
             append,
@@ -147,7 +147,7 @@ impl AckWindow {
     /// lock of the outbox.
     fn send_completed(&self, inner: &mut Inner) {
         let mut out: Vec<OutgoingAck> = Vec::new();
-        while inner.pending.front().is_some_and(|pending| pending.append.pending_results == 0) {
+        while inner.pending.front().is_some_and(|pending| pending.append.pending_outcomes == 0) {
             let Some(UnackedAppend { append, failed, .. }) = inner.pending.pop_front() else {
                 break;
             };
@@ -165,7 +165,7 @@ impl AckWindow {
                     other => other,
                 };
                 for ack in append.acks {
-                    let Some(ack) = self.ack_for_result(ack, failed) else { continue };
+                    let Some(ack) = self.ack_for_outcome(ack, failed) else { continue };
                     self.update_exchange(inner, ack);
                     out.push(ack);
                 }
@@ -181,9 +181,9 @@ impl AckWindow {
         self.progress.notify_one();
     }
 
-    /// Returns the acknowledgement for the result of the append, or `None` if the connection ends
+    /// Returns the acknowledgement for the outcome of the append, or `None` if the connection ends
     /// instead.
-    fn ack_for_result(
+    fn ack_for_outcome(
         &self,
         mut ack: OutgoingAck,
         failed: Option<AppendOutcome>,
@@ -241,7 +241,7 @@ impl AppendCallback for AckWindow {
             return;
         };
         let append = &mut pending.append;
-        append.pending_results = append.pending_results.saturating_sub(1);
+        append.pending_outcomes = append.pending_outcomes.saturating_sub(1);
         fail_point::hit("publish.stored");
         match outcome {
             AppendOutcome::Stored(_) => pending.stored = true,
@@ -251,7 +251,7 @@ impl AppendCallback for AckWindow {
                 pending.failed.get_or_insert(outcome);
             }
         }
-        if append.pending_results > 0 {
+        if append.pending_outcomes > 0 {
             return;
         }
         if pending.failed.is_some() && pending.stored {
@@ -268,7 +268,7 @@ impl AppendCallback for AckWindow {
             Some(_) => metrics::PUBLISHED_FAILED.add(append.messages as u64),
         }
         if let (Some(AppendOutcome::NotStored), Some(quota)) = (pending.failed, &self.quota) {
-            // Refund the quota (QUO-2). If the result is in doubt instead, the message may still be
+            // Refund the quota (QUO-2). If the append is in doubt instead, the message may still be
             // routed and stays charged (docs/decisions/021).
             quota.give_back(append.charge);
         }

@@ -456,7 +456,7 @@ impl Inbound {
             qos0_messages: current.qos0_messages,
             bytes,
             exchanges: current.exchanges,
-            pending_results: if has_separate_rows { 2 } else { 1 },
+            pending_outcomes: if has_separate_rows { 2 } else { 1 },
             retained: messages_at(batch, retained).collect(),
             charge: current.charge,
         });

@@ -39,7 +39,7 @@ pub(super) struct DecodeOutcome {
     /// The payload of the last ping. Earlier pings need no response (section 5.5.3).
     pub(super) ping: Option<Vec<u8>>,
     /// If set, the rest of the input was ignored.
-    pub(super) end: Option<CloseCause>,
+    pub(super) close_cause: Option<CloseCause>,
 }
 
 /// Decodes frames. It buffers only frame headers and the payloads of control frames.
@@ -85,8 +85,8 @@ impl Decoder {
             };
             match result {
                 ControlFlow::Continue(consumed) => at += consumed,
-                ControlFlow::Break(end) => {
-                    decoded.end = Some(end);
+                ControlFlow::Break(cause) => {
+                    decoded.close_cause = Some(cause);
                     break;
                 }
             }

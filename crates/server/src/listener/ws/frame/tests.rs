@@ -33,8 +33,8 @@ fn decode(
         let decoded = decoder.decode(&mut piece);
         payload.extend_from_slice(&piece[..decoded.payload]);
         pings.extend(decoded.ping);
-        if decoded.end.is_some() {
-            return (payload, pings, decoded.end);
+        if decoded.close_cause.is_some() {
+            return (payload, pings, decoded.close_cause);
         }
     }
     (payload, pings, None)
@@ -63,11 +63,11 @@ proptest! {
             expected.extend(payload);
         }
         let mut decoder = Decoder::new(70_000);
-        let (payload, answered, end) = decode(&mut decoder, &bytes, piece);
+        let (payload, answered, close_cause) = decode(&mut decoder, &bytes, piece);
         prop_assert_eq!(payload, expected);
         prop_assert!(answered.len() <= pings && (pings == 0 || !answered.is_empty()));
         prop_assert!(answered.iter().all(|ping| ping == b"ping"));
-        prop_assert_eq!(end, None);
+        prop_assert_eq!(close_cause, None);
     }
 
     #[test]
@@ -104,8 +104,8 @@ fn each_protocol_violation_has_its_close_code() {
     ];
     for (name, bytes, code) in cases {
         for piece in [1, bytes.len()] {
-            let (_, _, end) = decode(&mut Decoder::new(1 << 20), &bytes, piece);
-            assert_eq!(end, Some(CloseCause::Error(code)), "{name}");
+            let (_, _, close_cause) = decode(&mut Decoder::new(1 << 20), &bytes, piece);
+            assert_eq!(close_cause, Some(CloseCause::Error(code)), "{name}");
         }
     }
 }
@@ -113,10 +113,10 @@ fn each_protocol_violation_has_its_close_code() {
 #[test]
 fn nothing_is_decoded_after_a_close_frame() {
     let bytes = [frame(0x88, MASK, b"\x03\xE9bye"), frame(0x82, MASK, b"late")].concat();
-    let (payload, _, end) = decode(&mut Decoder::new(1000), &bytes, 1000);
-    assert_eq!((payload, end), (Vec::new(), Some(CloseCause::Closed(vec![3, 0xE9]))));
-    let (_, _, end) = decode(&mut Decoder::new(1000), &frame(0x88, MASK, b""), 1);
-    assert_eq!(end, Some(CloseCause::Closed(Vec::new())));
+    let (payload, _, close_cause) = decode(&mut Decoder::new(1000), &bytes, 1000);
+    assert_eq!((payload, close_cause), (Vec::new(), Some(CloseCause::Closed(vec![3, 0xE9]))));
+    let (_, _, close_cause) = decode(&mut Decoder::new(1000), &frame(0x88, MASK, b""), 1);
+    assert_eq!(close_cause, Some(CloseCause::Closed(Vec::new())));
 }
 
 /// The example in RFC 6455 section 5.7, and headers with each form of the length.
