@@ -334,7 +334,8 @@ async fn probe(sim: Arc<Simulation>) {
             .iter()
             .flat_map(|session_handles| names.iter().map(move |name| (session_handles, name)))
         {
-            let outbox = session_handles.by_client(name).and_then(|handle| handle.view().outbox);
+            let outbox =
+                session_handles.by_client(name).and_then(|handle| handle.snapshot().outbox);
             let buffered = outbox.map_or(0, |outbox| outbox.buffered());
             if buffered > bound {
                 sim.trace.report_violation(

@@ -15,12 +15,12 @@ use super::Outbox;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct HandleId(pub u32);
 
-/// Counts the sessions that began in this process, see [`SessionHandle::view_as_of`].
-static SESSIONS: AtomicU64 = AtomicU64::new(0);
+/// Counts the sessions that began in this process, see [`SessionHandle::snapshot_as_of`].
+static LAST_SESSION_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// The number of the newest session. Sessions are numbered in the order in which they begin.
 pub fn last_session_number() -> u64 {
-    SESSIONS.load(Ordering::Acquire)
+    LAST_SESSION_NUMBER.load(Ordering::Acquire)
 }
 
 /// Routing's handle to one session.
@@ -47,7 +47,7 @@ type NodeClaim = (Arc<str>, u64);
 /// A snapshot of a session.
 #[derive(Clone, Default)]
 pub struct SessionSnapshot {
-    /// 0 in the default view, which stands for a session that has ended.
+    /// 0 in the default snapshot, which stands for a session that has ended.
     pub incarnation: u64,
     /// QoS 1 and 2 messages are stored in the session's queue.
     pub persistent: bool,
@@ -66,15 +66,15 @@ impl SessionHandle {
         &self.client_id
     }
 
-    pub fn view(&self) -> SessionSnapshot {
+    pub fn snapshot(&self) -> SessionSnapshot {
         self.state.lock().clone()
     }
 
-    /// Like [`Self::view`], but ignores newer sessions. `number` is the [`last_session_number`] at
-    /// the time when a message was matched. If the handle's session began later, the handle or its
-    /// [`HandleId`] has been reused, and this returns the view of an ended session. This keeps a
-    /// session from receiving a message that was matched for an earlier one.
-    pub fn view_as_of(&self, number: u64) -> SessionSnapshot {
+    /// Like [`Self::snapshot`], but ignores newer sessions. `number` is the [`last_session_number`]
+    /// at the time when a message was matched. If the handle's session began later, the handle or
+    /// its [`HandleId`] has been reused, and this returns the snapshot of an ended session. This
+    /// keeps a session from receiving a message that was matched for an earlier one.
+    pub fn snapshot_as_of(&self, number: u64) -> SessionSnapshot {
         let state = self.state.lock();
         match self.session_number.load(Ordering::Relaxed) <= number {
             true => state.clone(),
@@ -122,13 +122,13 @@ impl SessionHandle {
         self.finished_epoch.fetch_max(epoch, Ordering::Relaxed);
     }
 
-    pub fn set(&self, view: SessionSnapshot) {
+    pub fn set(&self, snapshot: SessionSnapshot) {
         let mut state = self.state.lock();
-        if state.incarnation != view.incarnation {
-            let number = SESSIONS.fetch_add(1, Ordering::AcqRel) + 1;
+        if state.incarnation != snapshot.incarnation {
+            let number = LAST_SESSION_NUMBER.fetch_add(1, Ordering::AcqRel) + 1;
             self.session_number.store(number, Ordering::Relaxed);
         }
-        *state = view;
+        *state = snapshot;
     }
 
     /// Attaches the outbox of a connection. Returns `false` if the handle now belongs to another
@@ -209,9 +209,9 @@ impl SessionHandles {
 
     /// Calls `visit` for every handle, without holding the lock.
     pub fn each(&self, visit: impl FnMut(&Arc<SessionHandle>)) {
-        let session_handles: Vec<Arc<SessionHandle>> =
+        let handles: Vec<Arc<SessionHandle>> =
             self.inner.read().by_id.iter().flatten().cloned().collect();
-        session_handles.iter().for_each(visit);
+        handles.iter().for_each(visit);
     }
 
     /// An exclusive upper bound for all handle IDs.

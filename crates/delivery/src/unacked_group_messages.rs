@@ -12,14 +12,14 @@ use super::Outgoing;
 /// The shared group that a copy belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCopy {
-    /// The number that identifies the group: the hash of its filter.
+    /// The hash of the group's filter, which identifies the group.
     pub group: u64,
     /// The message comes from the group's backlog. If the client has no room for it, it goes back
     /// to the backlog instead of being dropped.
     pub from_backlog: bool,
 }
 
-/// A message that goes back to its shared group, and the group's [`GroupCopy::group`] number.
+/// A message that goes back to its shared group, and the hash of the group's filter.
 pub type ReturnedMessage = (MessageRef, u64);
 
 /// Bounded by Receive Maximum. No allocation while it is empty.

@@ -39,8 +39,8 @@ enum WriterExit {
 /// for the read side of the connection (INV-10). Ends when the socket fails, when the outbox is
 /// closed and empty, or when there is nothing to do and the outbox can start another task.
 pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner: Weak<dyn Owner>) {
-    let end = run(&outbox, &mut io).await.unwrap_or(WriterExit::Failed);
-    if end == WriterExit::Idle {
+    let exit = run(&outbox, &mut io).await.unwrap_or(WriterExit::Failed);
+    if exit == WriterExit::Idle {
         return;
     }
     // The session task notices a broken socket by itself, but not a client that keeps its side open
@@ -48,7 +48,7 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
     // to end, whether or not the last write succeeded.
     let must_notify = outbox.is_closing();
     outbox.close(None);
-    if end == WriterExit::Closed {
+    if exit == WriterExit::Closed {
         let shutdown = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
         // The socket is closed in any case, so the result does not matter.
         drop(Box::pin(timeout(CLOSE_TIMEOUT, shutdown)).await);

@@ -91,7 +91,7 @@ impl Dispatcher {
                     continue;
                 }
                 if let CopyOrigin::Moved(moved_from) = &copy.origin {
-                    self.note_return(&message, moved_from);
+                    self.record_return(&message, moved_from);
                     add_removal(&mut removals, moved_from);
                 }
                 live |= copy.origin != CopyOrigin::Retained;
@@ -121,7 +121,7 @@ impl Dispatcher {
             // Read the session handle before calling `is_replaced`. In the opposite order, both
             // lookups could miss a member that a claim replaces in between.
             let handle = self.handle_of(to);
-            let view = handle.as_ref().map(|handle| handle.view()).unwrap_or_default();
+            let session = handle.as_ref().map(|handle| handle.snapshot()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no
             // owner any more. Only the return that reaches the log first takes effect.
             if has_ended
@@ -136,7 +136,7 @@ impl Dispatcher {
             let append = QueueAppend { queue, incarnation, entries };
             match handle {
                 Some(handle) if live || self.cluster.is_some() => {
-                    self.deliver_addressed(append, handle, view, live, removals, &mut result);
+                    self.deliver_addressed(append, handle, session, live, removals, &mut result);
                 }
                 handle => result.writes.push(QueueWrite { append, handle, live, removals }),
             }
@@ -198,15 +198,15 @@ impl Dispatcher {
         &self,
         append: QueueAppend,
         handle: Arc<SessionHandle>,
-        view: SessionSnapshot,
+        session: SessionSnapshot,
         live: bool,
         removals: Removals,
         result: &mut AddressedWork,
     ) {
         let is_remote = self.is_remote(&handle);
         let QueueAppend { queue, incarnation, entries } = append;
-        let is_current = view.incarnation == incarnation;
-        let outbox = view.outbox.filter(|_| is_current);
+        let is_current = session.incarnation == incarnation;
+        let outbox = session.outbox.filter(|_| is_current);
         // The member may have been picked by another node, which does not know its permissions.
         let is_denied = |entry: &QueueEntry| {
             let topic = entry.message.view().topic;
@@ -220,7 +220,7 @@ impl Dispatcher {
         };
         result.returned.extend(self.build_returns(&queue, incarnation, &denied, NOT_AUTHORIZED));
         let (queued, unqueued): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| {
-            (view.persistent || !is_current) && entry.delivery.qos.is_acknowledged()
+            (session.persistent || !is_current) && entry.delivery.qos.is_acknowledged()
         });
         if let Some(outbox) = outbox.filter(|_| !unqueued.is_empty()) {
             if self.cluster.is_none() {
@@ -307,7 +307,7 @@ impl Dispatcher {
 
     /// Records that a member returned this message. A busy member is skipped for a while, and an
     /// unauthorized member is skipped for this topic.
-    fn note_return(&self, message: &MessageRef, MovedFrom { from, seq, .. }: &MovedFrom) {
+    fn record_return(&self, message: &MessageRef, MovedFrom { from, seq, .. }: &MovedFrom) {
         let Some(client_id) = from.queue.client() else { return };
         match seq & NOT_AUTHORIZED {
             NOT_AUTHORIZED => {
@@ -332,17 +332,19 @@ impl Dispatcher {
     /// like the queue of an APPLICATION client.
     pub(super) fn backlog(&self, group: &Group<HandleId, SubscriptionEntry>) -> QueueKey {
         let is_application = |member: &Subscriber<HandleId, SubscriptionEntry>| {
-            self.session_handles.by_id(member.key).is_some_and(|handle| handle.view().application)
+            self.session_handles
+                .by_id(member.key)
+                .is_some_and(|handle| handle.snapshot().application)
         };
         let filter = Arc::from(group.filter().as_str());
         self.backlogs.queue(&filter, || group.members().any(is_application))
     }
 
-    /// Like [`Self::backlog`], for the group with this number. Returns `None` if the group has no
-    /// members.
+    /// Like [`Self::backlog`], for the group whose filter has this hash. Returns `None` if the
+    /// group has no members.
     pub(super) fn backlog_of(&self, group: u64) -> Option<QueueKey> {
         let subscriptions = self.subscriptions.read();
-        subscriptions.index.groups().by_number(group).map(|group| self.backlog(group))
+        subscriptions.index.groups().by_filter_hash(group).map(|group| self.backlog(group))
     }
 
     /// Records that a message for this backlog is about to be appended to the log.

@@ -153,11 +153,11 @@ impl Dispatcher {
         }
         let mut wanted: Vec<(u32, u32)> = Vec::new();
         for recipient in matches.iter() {
-            let Some(handle) = self.session_handles.by_id(recipient.handle) else { continue };
+            let Some(handle) = self.session_handles.by_id(recipient.handle_id) else { continue };
             if self.is_remote(&handle) {
                 continue;
             }
-            let SessionSnapshot { persistent, application, .. } = handle.view();
+            let SessionSnapshot { persistent, application, .. } = handle.snapshot();
             if persistent && !application {
                 let queued = recipient.copies.iter().filter(|copy| copy.is_queued());
                 wanted.extend(queued.map(|copy| (copy.item, copy.index)));
@@ -201,8 +201,10 @@ impl Dispatcher {
         let Some(quota) = &self.limits.throughput else { return TokenReservation::UNLIMITED };
         let mut copies = 0;
         for recipient in matches.iter() {
-            let handle =
-                self.session_handles.by_id(recipient.handle).filter(|handle| handle.is_connected());
+            let handle = self
+                .session_handles
+                .by_id(recipient.handle_id)
+                .filter(|handle| handle.is_connected());
             let Some(handle) = handle else { continue };
             let persistent = handle.is_persistent();
             let is_charged =

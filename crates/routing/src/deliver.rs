@@ -49,7 +49,7 @@ struct ParallelRecipient {
     /// Its index in the matched copies.
     index: usize,
     handle: Arc<SessionHandle>,
-    view: SessionSnapshot,
+    session: SessionSnapshot,
     /// Whether the job must also store the copies for the session's queue.
     must_store: bool,
 }
@@ -86,48 +86,53 @@ impl Dispatcher {
         let jobs_may_store = self.cluster.is_none() && admission.admits_all(decisions);
         let mut job_recipients = Vec::new();
         for (index, recipient) in matches.iter().enumerate() {
-            let Some(handle) = self.session_handles.by_id(recipient.handle) else {
+            let Some(handle) = self.session_handles.by_id(recipient.handle_id) else {
                 undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));
                 continue;
             };
             let mut copies = Cow::Borrowed(recipient.copies.as_slice());
-            let view = handle.view_as_of(matches.last_session_number);
-            if recipient.has_group_copies && view.incarnation == 0 && self.cluster.is_some() {
+            let session = handle.snapshot_as_of(matches.last_session_number);
+            if recipient.has_group_copies && session.incarnation == 0 && self.cluster.is_some() {
                 // The session has ended since it was picked.
                 undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));
                 continue;
             }
-            if self.try_append_pointers(batch, &handle, &view, &copies) {
+            if self.try_append_pointers(batch, &handle, &session, &copies) {
                 continue;
             }
             let goes_to_job = in_parallel && !recipient.has_group_copies;
             if goes_to_job && jobs_may_store {
-                job_recipients.push(ParallelRecipient { index, handle, view, must_store: true });
+                job_recipients.push(ParallelRecipient { index, handle, session, must_store: true });
                 continue;
             }
-            if view.persistent && !view.application && !self.is_remote(&handle) {
+            if session.persistent && !session.application && !self.is_remote(&handle) {
                 copies = admission.filter(batch, &handle, &recipient.copies, decisions);
             }
-            appends.extend(self.member_appends(batch, &handle, &view, &copies));
-            writes.extend(self.queue_writes(batch, &handle, &view, &copies));
+            appends.extend(self.member_appends(batch, &handle, &session, &copies));
+            writes.extend(self.queue_writes(batch, &handle, &session, &copies));
             if recipient.has_group_copies
-                && !view.persistent
+                && !session.persistent
                 && self.cluster.is_none()
-                && let Some(outbox) = &view.outbox
+                && let Some(outbox) = &session.outbox
             {
-                self.backlogs.unacknowledged_without_queue.add_member(view.incarnation, outbox);
+                self.backlogs.unacknowledged_without_queue.add_member(session.incarnation, outbox);
             }
-            if all_are_queued(&view, &recipient.copies) {
+            if all_are_queued(&session, &recipient.copies) {
                 continue;
             }
-            if goes_to_job && view.outbox.is_some() {
-                job_recipients.push(ParallelRecipient { index, handle, view, must_store: false });
+            if goes_to_job && session.outbox.is_some() {
+                job_recipients.push(ParallelRecipient {
+                    index,
+                    handle,
+                    session,
+                    must_store: false,
+                });
                 continue;
             }
             undelivered.extend(self.offer_unqueued(
                 batch,
                 &handle,
-                view,
+                session,
                 &recipient.copies,
                 &mut tokens,
             ));
@@ -163,15 +168,16 @@ impl Dispatcher {
         &self,
         batch: &LogBatch,
         handle: &Arc<SessionHandle>,
-        view: &SessionSnapshot,
+        session: &SessionSnapshot,
         copies: &[MessageCopy],
     ) -> Vec<QueueWrite> {
-        let entries = if view.persistent { self.queue_entries(batch, copies) } else { Vec::new() };
+        let entries =
+            if session.persistent { self.queue_entries(batch, copies) } else { Vec::new() };
         if entries.is_empty() {
             return Vec::new();
         }
-        let queue = queue_of(handle, view);
-        let incarnation = view.incarnation;
+        let queue = queue_of(handle, session);
+        let incarnation = session.incarnation;
         let append = QueueAppend { queue, incarnation, entries };
         if self.is_remote(handle) {
             return self.keep_for_other_node(append);
@@ -186,7 +192,7 @@ impl Dispatcher {
         &self,
         batch: &LogBatch,
         handle: &SessionHandle,
-        view: &SessionSnapshot,
+        session: &SessionSnapshot,
         copies: &[MessageCopy],
     ) -> bool {
         if self.cluster.is_some() || !is_integration(handle.client_id().as_str()) {
@@ -198,7 +204,12 @@ impl Dispatcher {
             delivery,
         };
         let pointers: Vec<_> = copies.iter().map(pointer).collect();
-        self.queues.try_append_pointers(&queue_of(handle, view), view.incarnation, batch, &pointers)
+        self.queues.try_append_pointers(
+            &queue_of(handle, session),
+            session.incarnation,
+            batch,
+            &pointers,
+        )
     }
 
     /// Sends unqueued copies to a connection. Returns the shared-group copies that another member
@@ -207,7 +218,7 @@ impl Dispatcher {
         &self,
         batch: &LogBatch,
         handle: &SessionHandle,
-        view: SessionSnapshot,
+        session: SessionSnapshot,
         copies: &'a [MessageCopy],
         tokens: &mut TokenReservation,
     ) -> Vec<&'a MessageCopy> {
@@ -216,11 +227,11 @@ impl Dispatcher {
         }
         let in_cluster = self.cluster.is_some();
         let unqueued = copies.iter().filter(|copy| {
-            let is_stored = view.persistent || in_cluster && copy.group.is_some();
+            let is_stored = session.persistent || in_cluster && copy.group.is_some();
             !copy.is_queued() || !is_stored
         });
-        let Some(outbox) = view.outbox else {
-            if view.persistent {
+        let Some(outbox) = session.outbox else {
+            if session.persistent {
                 // QoS 0 messages are not kept for offline clients.
                 return Vec::new();
             }
@@ -254,13 +265,13 @@ impl Dispatcher {
             async move {
                 let mut tokens = TokenReservation::UNLIMITED;
                 let mut writes = Vec::new();
-                for ParallelRecipient { index, handle, view, must_store } in recipients {
+                for ParallelRecipient { index, handle, session, must_store } in recipients {
                     let copies = &matches.recipient(index).copies;
                     if must_store {
-                        writes.extend(dispatcher.queue_writes(&batch, &handle, &view, copies));
+                        writes.extend(dispatcher.queue_writes(&batch, &handle, &session, copies));
                     }
-                    if !all_are_queued(&view, copies) {
-                        dispatcher.offer_unqueued(&batch, &handle, view, copies, &mut tokens);
+                    if !all_are_queued(&session, copies) {
+                        dispatcher.offer_unqueued(&batch, &handle, session, copies, &mut tokens);
                     }
                 }
                 if !writes.is_empty() {
@@ -368,8 +379,10 @@ impl Dispatcher {
         results: &mut [Appended],
     ) -> Result<(), StorageError> {
         let session_exists = |append: &QueueAppend| {
-            let view = self.handle_of(&append.queue).map(|handle| handle.view());
-            view.is_some_and(|view| view.persistent && view.incarnation == append.incarnation)
+            let session = self.handle_of(&append.queue).map(|handle| handle.snapshot());
+            session.is_some_and(|session| {
+                session.persistent && session.incarnation == append.incarnation
+            })
         };
         let is_lost = |at: &usize| {
             let append = &writes[*at].append;
@@ -480,7 +493,8 @@ impl Dispatcher {
             }
             // Look up the outbox only after the append. A connection that is not attached yet will
             // then find these copies in the queue.
-            if let Some(outbox) = write.handle.as_ref().and_then(|handle| handle.view().outbox) {
+            if let Some(outbox) = write.handle.as_ref().and_then(|handle| handle.snapshot().outbox)
+            {
                 let new = &append.entries[skipped..];
                 if new.is_empty() {
                     // Another node has already stored them.
@@ -579,10 +593,10 @@ impl Dispatcher {
         &self,
         batch: &LogBatch,
         handle: &SessionHandle,
-        view: &SessionSnapshot,
+        session: &SessionSnapshot,
         copies: &[MessageCopy],
     ) -> Vec<AddressedAppend> {
-        if !view.persistent && self.cluster.is_none() {
+        if !session.persistent && self.cluster.is_none() {
             return Vec::new();
         }
         let is_remote = self.is_remote(handle);
@@ -603,8 +617,10 @@ impl Dispatcher {
                         origin: CopyOrigin::MemberSelected(decision),
                     })
                 });
-                let to =
-                    Destination { queue: queue_of(handle, view), incarnation: view.incarnation };
+                let to = Destination {
+                    queue: queue_of(handle, session),
+                    incarnation: session.incarnation,
+                };
                 AddressedAppend::new(to, publishes, &indices, addressed.collect())
             })
             .collect()
@@ -619,12 +635,12 @@ fn has_distinct_sessions(writes: &[QueueWrite]) -> bool {
 }
 
 /// Whether all these copies reach the client through its durable queue.
-fn all_are_queued(view: &SessionSnapshot, copies: &[MessageCopy]) -> bool {
-    view.persistent && copies.iter().all(MessageCopy::is_queued)
+fn all_are_queued(session: &SessionSnapshot, copies: &[MessageCopy]) -> bool {
+    session.persistent && copies.iter().all(MessageCopy::is_queued)
 }
 
-fn queue_of(handle: &SessionHandle, view: &SessionSnapshot) -> QueueKey {
-    QueueKey::of(handle.client_id(), view.application)
+fn queue_of(handle: &SessionHandle, session: &SessionSnapshot) -> QueueKey {
+    QueueKey::of(handle.client_id(), session.application)
 }
 
 async fn wait_for_retry(error: &StorageError) {

@@ -68,7 +68,7 @@ impl Dispatcher {
     /// Whether a connected member is allowed to receive the topic, as far as this node knows.
     pub(super) fn may_receive(&self, member: HandleId, topic: &str) -> bool {
         let Some(handle) = self.session_handles.by_id(member) else { return true };
-        match handle.view().outbox {
+        match handle.snapshot().outbox {
             Some(outbox) => outbox.may_receive(topic),
             None => !self.backlogs.denied_topics.contains(handle.client_id().as_str(), topic),
         }

@@ -123,13 +123,13 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     let value = retained_row(&MessageRef::new(batch("retained"), 0)).value;
     retained.load(&value.expect("the row has a value")).expect("the row is valid");
     let dispatcher = dispatcher(&stores, retained);
-    let view = SessionSnapshot {
+    let session = SessionSnapshot {
         incarnation: 1,
         persistent: true,
         outbox: None,
         ..SessionSnapshot::default()
     };
-    dispatcher.session_handles.ensure(&client_id).set(view);
+    dispatcher.session_handles.ensure(&client_id).set(session);
     subscribe(&dispatcher.subscriptions, &client_id, "t", QoS::AtLeastOnce);
 
     let payloads = ["1", "2", "retained", "3", "retained", "4"];
@@ -178,13 +178,13 @@ fn connect(dispatcher: &Dispatcher, client_id: &ClientId, socket: &Arc<CountingS
     let (config, queues) = (Arc::new(delivery_config()), Arc::clone(&dispatcher.queues));
     let outbox = Outbox::new(settings(client_id), config, queues);
     outbox.attach_socket(Arc::clone(socket) as _, Weak::<CountingSocket>::new());
-    let view = SessionSnapshot {
+    let session = SessionSnapshot {
         incarnation: 1,
         persistent: false,
         outbox: Some(outbox),
         ..SessionSnapshot::default()
     };
-    dispatcher.session_handles.ensure(client_id).set(view);
+    dispatcher.session_handles.ensure(client_id).set(session);
 }
 
 /// Like `connect`, for tests that do not look at the bytes sent to the client.
@@ -262,7 +262,7 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(HandleId, Vec<Mes
     assert_eq!(state.buffers.is_empty(), !in_parallel, "other threads have matched some parts");
     assert_eq!(messages, topics.len() as u64);
     assert_eq!(matches.iter().len(), 2);
-    matches.iter().map(|recipient| (recipient.handle, recipient.copies.clone())).collect()
+    matches.iter().map(|recipient| (recipient.handle_id, recipient.copies.clone())).collect()
 }
 
 /// Returns the bytes that are allocated while `work` is polled.

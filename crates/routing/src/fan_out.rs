@@ -16,19 +16,19 @@ impl Subscriptions {
     /// Returns up to `limit` sessions with a subscription that matches the topic, and the number of
     /// all matching subscriptions.
     pub fn matching(&self, topic: &str, limit: usize) -> (Vec<HandleId>, usize) {
-        let mut session_handles = Vec::new();
+        let mut handle_ids = Vec::new();
         let mut members = Vec::new();
         self.read().index.matches(
             topic,
-            &mut |subscriber| session_handles.push(subscriber.key),
+            &mut |subscriber| handle_ids.push(subscriber.key),
             &mut |group| members.extend(group.members().map(|member| member.key)),
         );
-        session_handles.append(&mut members);
-        let total = session_handles.len();
-        session_handles.sort_unstable();
-        session_handles.dedup();
-        session_handles.truncate(limit);
-        (session_handles, total)
+        handle_ids.append(&mut members);
+        let total = handle_ids.len();
+        handle_ids.sort_unstable();
+        handle_ids.dedup();
+        handle_ids.truncate(limit);
+        (handle_ids, total)
     }
 
     /// The number of queues in which the message will be stored, plus the number of matching shared
@@ -52,15 +52,15 @@ impl Subscriptions {
             &mut count_group,
         );
         drop(state);
-        queues.retain(|(handle, no_local)| {
-            let handle = self.session_handles.by_id(*handle);
+        queues.retain(|(handle_id, no_local)| {
+            let handle = self.session_handles.by_id(*handle_id);
             handle.is_some_and(|handle| {
                 handle.is_persistent() && !(*no_local && handle.client_id() == publisher)
             })
         });
         // A session with several matching subscriptions gets one copy.
-        queues.sort_unstable_by_key(|(handle, _)| *handle);
-        queues.dedup_by_key(|(handle, _)| *handle);
+        queues.sort_unstable_by_key(|(handle_id, _)| *handle_id);
+        queues.dedup_by_key(|(handle_id, _)| *handle_id);
         groups + queues.len() as u64
     }
 }

@@ -415,7 +415,7 @@ impl Dispatcher {
         };
         for member in members.into_iter().filter(|member| self.is_connected_remotely(*member)) {
             let Some(handle) = self.session_handles.by_id(member) else { continue };
-            let SessionSnapshot { incarnation, persistent, application, .. } = handle.view();
+            let SessionSnapshot { incarnation, persistent, application, .. } = handle.snapshot();
             if persistent && !application {
                 let queue = QueueKey::of(handle.client_id(), application);
                 // Reading beyond the end returns no messages, but updates the cached depth of the
@@ -444,8 +444,8 @@ impl Dispatcher {
         let groups = subscriptions.index.groups();
         let handle = member.and_then(|(member, _)| self.handle_of(&member.queue));
         for message in messages {
-            let Some(number) = message.group else { continue };
-            let Some(group) = groups.by_number(number) else { continue };
+            let Some(filter_hash) = message.group else { continue };
+            let Some(group) = groups.by_filter_hash(filter_hash) else { continue };
             let has_left = handle.as_ref().is_none_or(|handle| !group.has(handle.id()));
             if let Some((member, sent_below)) = member {
                 if !must_return(message, sent_below, member.session_ended || has_left) {
@@ -456,15 +456,17 @@ impl Dispatcher {
                 count_dropped(DropReason::MessageExpired, group, message);
                 continue;
             }
-            if waiting_groups.contains(&number) {
+            if waiting_groups.contains(&filter_hash) {
                 plan.has_waiting = true;
                 continue;
             }
-            let moved_from = MovedFrom { from: Arc::clone(from), seq: message.seq, group: number };
+            let moved_from =
+                MovedFrom { from: Arc::clone(from), seq: message.seq, group: filter_hash };
             if let Some(recipient) = self.next_recipient(group, message, &capacities)
                 && let Some(handle) = self.session_handles.by_id(recipient.key)
             {
-                let SessionSnapshot { incarnation, application, persistent, .. } = handle.view();
+                let SessionSnapshot { incarnation, application, persistent, .. } =
+                    handle.snapshot();
                 let queue = QueueKey::of(handle.client_id(), application);
                 let has_queue = persistent || self.cluster.is_some();
                 let incarnation = if has_queue { incarnation } else { incarnation | NO_QUEUE };
@@ -488,7 +490,7 @@ impl Dispatcher {
                     count_dropped(DropReason::NotAuthorized, group, message);
                 }
             } else {
-                waiting_groups.insert(number);
+                waiting_groups.insert(filter_hash);
                 plan.has_waiting = true;
             }
         }
@@ -589,7 +591,8 @@ impl Dispatcher {
     /// How many waiting messages a member can take now.
     fn capacity(&self, member: HandleId) -> usize {
         let Some(handle) = self.session_handles.by_id(member) else { return 0 };
-        let SessionSnapshot { incarnation, persistent, application, outbox, .. } = handle.view();
+        let SessionSnapshot { incarnation, persistent, application, outbox, .. } =
+            handle.snapshot();
         let is_writable = match &outbox {
             Some(outbox) => outbox.is_writable(),
             None => self.is_connected_remotely(member),

@@ -49,9 +49,9 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     // Unlike those of `memory`, these queues forget what was sent when they are opened.
     let dispatcher = Dispatcher { queues: node.stores().queues, ..Dispatcher::for_test(&stores) };
     for client_id in ["ending", "other"].map(ClientId::new) {
-        let view =
+        let session =
             SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
-        dispatcher.session_handles.ensure(&client_id).set(view);
+        dispatcher.session_handles.ensure(&client_id).set(session);
         subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::ExactlyOnce);
     }
     let queue = QueueKey::Device(ClientId::new("ending"));

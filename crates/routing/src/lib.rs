@@ -14,8 +14,8 @@
 //! * A *move* is an addressed copy that transfers a message between a backlog and a member.
 //! * A *decision* records in the log which member gets a message, or that a rate limit refused a
 //!   copy, so that a replay has the same result.
-//! * A shared group is identified by its *number*, the hash of its filter. In a cluster, one node
-//!   is the group's *coordinator*: it picks the members and delivers the backlog.
+//! * A shared group is identified by the hash of its filter. In a cluster, one node is the group's
+//!   *coordinator*: it picks the members and delivers the backlog.
 
 mod addressed_append;
 mod addressed_copies;

@@ -9,7 +9,7 @@ use sluice_storage::{Batch, MessageRef};
 use tokio::sync::mpsc;
 
 /// The maximum number of messages buffered per observer. Further messages are skipped and counted.
-const WAITING_MESSAGES: usize = 100;
+const MAX_BUFFERED_MESSAGES: usize = 100;
 
 /// The administrators who are watching messages. While there are none, the cost per batch is one
 /// atomic read.
@@ -37,7 +37,7 @@ pub struct LiveSubscription {
 
 impl LiveMessages {
     pub fn subscribe(&self, filter: TopicFilter, publisher: Option<String>) -> LiveSubscription {
-        let (sender, messages) = mpsc::channel(WAITING_MESSAGES);
+        let (sender, messages) = mpsc::channel(MAX_BUFFERED_MESSAGES);
         let skipped = AtomicU64::new(0);
         let observer = Arc::new(LiveObserver { filter, publisher, messages: sender, skipped });
         self.observers.lock().push(Arc::clone(&observer));
@@ -130,8 +130,8 @@ mod tests {
         };
         let (all, one) = (subscribe("#", None), subscribe("b", Some("p")));
         let mut other = subscribe("#", Some("other"));
-        (0..WAITING_MESSAGES).for_each(|_| assert_eq!(offer(), Some(3)));
-        assert_eq!(all.take_skipped(), WAITING_MESSAGES as u64);
+        (0..MAX_BUFFERED_MESSAGES).for_each(|_| assert_eq!(offer(), Some(3)));
+        assert_eq!(all.take_skipped(), MAX_BUFFERED_MESSAGES as u64);
         assert_eq!((one.take_skipped(), other.take_skipped()), (0, 0));
         assert!(other.messages.try_recv().is_err());
         drop((all, other));

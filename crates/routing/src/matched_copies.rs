@@ -34,7 +34,7 @@ enum SubscriptionIds {
 
 #[derive(Clone, Debug)]
 pub(super) struct RecipientCopies {
-    pub(super) handle: HandleId,
+    pub(super) handle_id: HandleId,
     /// Some of the copies belong to shared groups.
     pub(super) has_group_copies: bool,
     pub(super) copies: Vec<MessageCopy>,
@@ -168,7 +168,7 @@ impl MatchedCopies {
     /// Prepares for the next batch. Reserves space for handle IDs below `id_end`.
     pub(super) fn clear(&mut self, id_end: usize) {
         for recipient in &mut self.recipients[..self.used] {
-            self.by_handle[recipient.handle.0 as usize] = 0;
+            self.by_handle[recipient.handle_id.0 as usize] = 0;
             recipient.copies.clear();
             recipient.copies.shrink_to(KEEP_COPIES);
         }
@@ -187,8 +187,8 @@ impl MatchedCopies {
     }
 
     /// The number of copies for one recipient.
-    pub(super) fn copies_for(&self, handle: HandleId) -> usize {
-        let entry = self.by_handle.get(handle.0 as usize).copied().unwrap_or(0) as usize;
+    pub(super) fn copies_for(&self, handle_id: HandleId) -> usize {
+        let entry = self.by_handle.get(handle_id.0 as usize).copied().unwrap_or(0) as usize;
         entry.checked_sub(1).map_or(0, |at| self.recipients[at].copies.len())
     }
 
@@ -206,23 +206,27 @@ impl MatchedCopies {
     pub(super) fn append(&mut self, later: &mut MatchedCopies) {
         self.copies += std::mem::take(&mut later.copies);
         for recipient in &mut later.recipients[..later.used] {
-            self.entry(recipient.handle).copies.append(&mut recipient.copies);
+            self.entry(recipient.handle_id).copies.append(&mut recipient.copies);
         }
     }
 
     /// Returns the copies for a session, and adds it to the recipients if necessary.
     #[inline]
-    fn entry(&mut self, handle: HandleId) -> &mut RecipientCopies {
-        let number = handle.0 as usize;
+    fn entry(&mut self, handle_id: HandleId) -> &mut RecipientCopies {
+        let number = handle_id.0 as usize;
         if number >= self.by_handle.len() {
             self.by_handle.resize(number + 1, 0);
         }
         if self.by_handle[number] == 0 {
             if self.used == self.recipients.len() {
                 let copies = Vec::new();
-                self.recipients.push(RecipientCopies { handle, has_group_copies: false, copies });
+                self.recipients.push(RecipientCopies {
+                    handle_id,
+                    has_group_copies: false,
+                    copies,
+                });
             }
-            self.recipients[self.used].handle = handle;
+            self.recipients[self.used].handle_id = handle_id;
             self.recipients[self.used].has_group_copies = false;
             self.used += 1;
             self.by_handle[number] = self.used as u32;
@@ -231,9 +235,9 @@ impl MatchedCopies {
     }
 
     /// Copies of the same message must be added one after another, those for groups last.
-    pub(super) fn add(&mut self, handle: HandleId, copy: MessageCopy) {
+    pub(super) fn add(&mut self, handle_id: HandleId, copy: MessageCopy) {
         self.copies += 1;
-        let recipient = self.entry(handle);
+        let recipient = self.entry(handle_id);
         recipient.has_group_copies |= copy.group.is_some();
         if let Some(last) = recipient.copies.last_mut()
             && copy.group.is_none()

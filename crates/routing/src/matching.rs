@@ -59,13 +59,13 @@ impl Dispatcher {
             &mut |group| {
                 has_group = true;
                 let decision =
-                    GroupDecision { position, index: index as u32, group: group.number() };
+                    GroupDecision { position, index: index as u32, group: group.filter_hash() };
                 if self.leave_to_coordinator(&decision, batch) || decisions.is_decided(&decision) {
                     return;
                 }
                 match self.pick_recipient(group, &decision, batch, matches) {
-                    GroupRecipient::Member(handle, entry) => {
-                        picked.push((handle, entry, decision.group))
+                    GroupRecipient::Member(handle_id, entry) => {
+                        picked.push((handle_id, entry, decision.group))
                     }
                     GroupRecipient::Backlog(backlog) => {
                         let group = decision.group;
@@ -75,18 +75,18 @@ impl Dispatcher {
                 }
             },
         );
-        for (handle, entry) in plain.drain(..) {
+        for (handle_id, entry) in plain.drain(..) {
             // MQTT-3.8.3-3. No Local applies to the client id, not to the connection (SUB-5).
             if entry.options.no_local
-                && self.belongs_to(handle, &entry, &batch.publisher().client_id)
+                && self.belongs_to(handle_id, &entry, &batch.publisher().client_id)
             {
                 continue;
             }
             let copy = MessageCopy::new(at, &view, &entry.options);
-            matches.add(handle, if entry.queues_qos_0 { copy.queued() } else { copy });
+            matches.add(handle_id, if entry.queues_qos_0 { copy.queued() } else { copy });
         }
-        for (handle, entry, group) in picked.drain(..) {
-            matches.add(handle, MessageCopy::new(at, &view, &entry.options).for_group(group));
+        for (handle_id, entry, group) in picked.drain(..) {
+            matches.add(handle_id, MessageCopy::new(at, &view, &entry.options).for_group(group));
         }
         (matches.plain, matches.picked, matches.backlogged) = (plain, picked, backlogged);
         let client = &batch.publisher().client_id;
@@ -131,7 +131,7 @@ impl Dispatcher {
         let publisher = batch.publisher().client_id.as_str();
         match self.pick_member(group, publisher, view.topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
-            Pick::Enqueue(_) => to_backlog(),
+            Pick::Backlog(_) => to_backlog(),
             Pick::Nobody
                 if view.qos.is_acknowledged()
                     && !denied.get()
@@ -201,15 +201,15 @@ impl Dispatcher {
             let view = batch.view(index);
             let mut recipient = GroupRecipient::Nobody;
             subscriptions.index.matches(view.topic, &mut |_| {}, &mut |group| {
-                if group.number() == decision.group {
+                if group.filter_hash() == decision.group {
                     recipient = self.pick_recipient(group, &decision, &batch, matches);
                 }
             });
             let group = decision.group;
             match recipient {
-                GroupRecipient::Member(handle, entry) => {
+                GroupRecipient::Member(handle_id, entry) => {
                     let copy = MessageCopy::new((item, index), &view, &entry.options);
-                    matches.add(handle, copy.for_group(group));
+                    matches.add(handle_id, copy.for_group(group));
                 }
                 GroupRecipient::Backlog(backlog) => {
                     matches.backlogged.push(BackloggedMessage { backlog, group, item, index });
@@ -221,11 +221,11 @@ impl Dispatcher {
         LogBatch { incarnation, changes: Vec::new(), items, end: Position::default() }
     }
 
-    pub(super) fn is_connected_remotely(&self, handle: HandleId) -> bool {
+    pub(super) fn is_connected_remotely(&self, handle_id: HandleId) -> bool {
         self.cluster.is_some()
             && self
                 .session_handles
-                .by_id(handle)
+                .by_id(handle_id)
                 .is_some_and(|handle| handle.is_connected_remotely())
     }
 
@@ -237,7 +237,7 @@ impl Dispatcher {
     /// Whether this subscription belongs to `client_id`.
     fn belongs_to(
         &self,
-        handle: HandleId,
+        handle_id: HandleId,
         entry: &SubscriptionEntry,
         client_id: &ClientId,
     ) -> bool {
@@ -247,17 +247,17 @@ impl Dispatcher {
         if entry.queues_qos_0 && !is_integration(client_id.as_str()) {
             return false;
         }
-        self.session_handles.by_id(handle).is_some_and(|handle| handle.client_id() == client_id)
+        self.session_handles.by_id(handle_id).is_some_and(|handle| handle.client_id() == client_id)
     }
 
     /// The number of messages that a member has not acknowledged, including those that it gets from
     /// this batch. Returns `None` if it is connected to another node.
     fn member_load(&self, member: HandleId, matches: &MatchedCopies) -> Option<u64> {
         let handle = self.session_handles.by_id(member)?;
-        let view = handle.view();
-        let outbox = view.outbox?;
-        let unacknowledged = match view.persistent {
-            true => self.queues.depth(&QueueKey::of(handle.client_id(), view.application)),
+        let session = handle.snapshot();
+        let outbox = session.outbox?;
+        let unacknowledged = match session.persistent {
+            true => self.queues.depth(&QueueKey::of(handle.client_id(), session.application)),
             false => u64::from(outbox.in_flight()),
         };
         Some(unacknowledged + matches.copies_for(member) as u64)
@@ -290,11 +290,14 @@ impl Dispatcher {
             // The member joined the group after this message.
             return MemberState::EXCLUDED;
         }
-        let view =
-            self.session_handles.by_id(member.key).map(|handle| handle.view()).unwrap_or_default();
+        let session = self
+            .session_handles
+            .by_id(member.key)
+            .map(|handle| handle.snapshot())
+            .unwrap_or_default();
         let qos = message.qos.min(member.entry.options.qos);
-        let can_queue = view.persistent && qos.is_acknowledged();
-        let Some(outbox) = view.outbox else {
+        let can_queue = session.persistent && qos.is_acknowledged();
+        let Some(outbox) = session.outbox else {
             if !self.is_connected_remotely(member.key) {
                 return MemberState::Offline { can_queue };
             }
@@ -308,7 +311,7 @@ impl Dispatcher {
             denied.set(true);
             return MemberState::EXCLUDED;
         }
-        if view.application && self.is_excluded_as_slow(member.key, &outbox) {
+        if session.application && self.is_excluded_as_slow(member.key, &outbox) {
             return MemberState::Offline { can_queue };
         }
         if outbox.is_writable() {

@@ -43,7 +43,7 @@ impl TestGroup {
         };
         match group.pick(eligible, &selection, |member| self.states[member.key]) {
             Pick::Deliver(member) => Some((member.key, true)),
-            Pick::Enqueue(member) => Some((member.key, false)),
+            Pick::Backlog(member) => Some((member.key, false)),
             Pick::Nobody => None,
         }
     }

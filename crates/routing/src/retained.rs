@@ -173,7 +173,7 @@ impl<V> Retained<V> {
             }
             let (key, stored) = next?;
             budget = budget.saturating_sub(1 + key.len().min(filter.len()) / 64);
-            match scan.step(key) {
+            match scan.compare(key) {
                 KeyMatch::Match if left == 0 => return Some(RetainedCursor(String::from(&**key))),
                 KeyMatch::Match => {
                     target.clear();
@@ -257,7 +257,7 @@ impl Scan {
         start
     }
 
-    fn step(&self, key: &str) -> KeyMatch {
+    fn compare(&self, key: &str) -> KeyMatch {
         // A wildcard in the first level does not match topics that begin with `$` (MQTT-4.7.2-1).
         // `%` is the next character after `$`.
         if self.first_wildcard == Some(0) && key.starts_with('$') {

@@ -136,7 +136,7 @@ pub enum Pick<'a, K, E> {
     Deliver(&'a Subscriber<K, E>),
     /// No member is available, but this member has a queue, so the message can wait in the group's
     /// backlog.
-    Enqueue(&'a Subscriber<K, E>),
+    Backlog(&'a Subscriber<K, E>),
     Nobody,
 }
 
@@ -144,7 +144,7 @@ pub enum Pick<'a, K, E> {
 #[derive(Debug)]
 pub struct Group<K, E> {
     filter: TopicFilter,
-    number: u64,
+    filter_hash: u64,
     /// A member that leaves is replaced with `None`, so that the others keep their indexes.
     members: Vec<Option<Subscriber<K, E>>>,
     /// The index of each member in `members`.
@@ -163,7 +163,7 @@ pub struct Group<K, E> {
 impl<K: Copy + Eq + Hash, E> Group<K, E> {
     fn new(filter: TopicFilter) -> Self {
         Self {
-            number: xxh3_64(filter.as_str().as_bytes()),
+            filter_hash: xxh3_64(filter.as_str().as_bytes()),
             filter,
             ended_members_since: u64::MAX,
             members: Vec::new(),
@@ -178,8 +178,8 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
     }
 
     /// The hash of the filter. It identifies the group in the log, even after a restart.
-    pub fn number(&self) -> u64 {
-        self.number
+    pub fn filter_hash(&self) -> u64 {
+        self.filter_hash
     }
 
     pub fn len(&self) -> usize {
@@ -249,7 +249,7 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
         };
         let Some((_, index, member)) = picked else { return Pick::Nobody };
         self.next.store(if is_sticky { index } else { index + 1 }, Ordering::Relaxed);
-        if is_any_available { Pick::Deliver(member) } else { Pick::Enqueue(member) }
+        if is_any_available { Pick::Deliver(member) } else { Pick::Backlog(member) }
     }
 
     fn member(&self, key: &K) -> Option<&Subscriber<K, E>> {
@@ -308,14 +308,14 @@ pub struct LeaveResult<E> {
 pub struct Groups<K, E> {
     groups: Slab<Group<K, E>>,
     by_filter: IdTable,
-    by_number: IdTable,
+    by_filter_hash: IdTable,
     hasher: RandomState,
 }
 
 impl<K: Copy + Eq + Hash, E> Groups<K, E> {
     pub fn new() -> Self {
-        let (by_filter, by_number) = Default::default();
-        Self { groups: Slab::new(), by_filter, by_number, hasher: RandomState::new() }
+        let (by_filter, by_filter_hash) = Default::default();
+        Self { groups: Slab::new(), by_filter, by_filter_hash, hasher: RandomState::new() }
     }
 
     pub fn len(&self) -> usize {
@@ -330,10 +330,10 @@ impl<K: Copy + Eq + Hash, E> Groups<K, E> {
         self.groups.iter()
     }
 
-    /// Finds a group by [`Group::number`].
-    pub fn by_number(&self, number: u64) -> Option<&Group<K, E>> {
-        let hash = self.hasher.hash_one(number) as u32;
-        let id = self.by_number.find(hash, |id| self.groups[id].number == number)?;
+    /// Finds a group by [`Group::filter_hash`].
+    pub fn by_filter_hash(&self, filter_hash: u64) -> Option<&Group<K, E>> {
+        let hash = self.hasher.hash_one(filter_hash) as u32;
+        let id = self.by_filter_hash.find(hash, |id| self.groups[id].filter_hash == filter_hash)?;
         self.groups.get(id)
     }
 
@@ -363,8 +363,8 @@ impl<K: Copy + Eq + Hash, E> Groups<K, E> {
         let existing = self.find(filter.as_str());
         let group = existing.unwrap_or_else(|| {
             let id = self.groups.insert(Group::new(filter.clone()));
-            let number = self.groups[id].number;
-            self.by_number.insert(self.hasher.hash_one(number) as u32, id);
+            let filter_hash = self.groups[id].filter_hash;
+            self.by_filter_hash.insert(self.hasher.hash_one(filter_hash) as u32, id);
             self.by_filter.insert(self.hasher.hash_one(filter.as_str()) as u32, id);
             GroupId(id)
         });
@@ -377,9 +377,9 @@ impl<K: Copy + Eq + Hash, E> Groups<K, E> {
         let members = &mut self.groups[group.0];
         let entry = members.leave(key)?;
         let removed = members.len() == 0;
-        let number = members.number;
+        let filter_hash = members.filter_hash;
         if removed {
-            self.by_number.remove(self.hasher.hash_one(number) as u32, group.0);
+            self.by_filter_hash.remove(self.hasher.hash_one(filter_hash) as u32, group.0);
             self.by_filter.remove(self.hasher.hash_one(filter) as u32, group.0);
             self.groups.remove(group.0);
         }

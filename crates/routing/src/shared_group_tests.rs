@@ -37,7 +37,7 @@ impl TestGroup {
         let group = group.expect("it exists");
         std::array::from_fn(|_| {
             match group.pick(eligible, &Selection::RoundRobin, |member| self.states[member.key]) {
-                Pick::Deliver(member) | Pick::Enqueue(member) => Some(member.key),
+                Pick::Deliver(member) | Pick::Backlog(member) => Some(member.key),
                 Pick::Nobody => None,
             }
         })
@@ -144,7 +144,7 @@ fn a_round_picks_each_member_once_in_joining_order() {
     for _ in 0..order.len() {
         match members.pick(Eligible::Connected, &Selection::RoundRobin, |_| AVAILABLE) {
             Pick::Deliver(member) => round.push(member.key),
-            Pick::Enqueue(_) | Pick::Nobody => panic!("all members are available"),
+            Pick::Backlog(_) | Pick::Nobody => panic!("all members are available"),
         }
     }
     let first = order.iter().position(|&m| m == round[0]).expect("a member");

@@ -36,7 +36,7 @@ pub struct SharedSubscription {
 }
 
 #[derive(Serialize, Deserialize)]
-struct StoredShareFields {
+struct StoredSharedSubscription {
     name: String,
     filter: String,
     partitions: u32,
@@ -53,7 +53,7 @@ impl SharedSubscription {
         let number = |policy: Policy| {
             Policy::NAMES.iter().position(|(_, one)| *one == policy).unwrap_or(0) as u8
         };
-        let fields = StoredShareFields {
+        let fields = StoredSharedSubscription {
             name: self.name.clone(),
             filter: self.filter.as_str().to_owned(),
             partitions: self.partitions,
@@ -69,7 +69,7 @@ impl SharedSubscription {
     }
 
     fn decode(id: &str, value: &[u8]) -> Result<Self, StorageError> {
-        let fields: StoredShareFields = decode_row(value, "shared subscription")?;
+        let fields: StoredSharedSubscription = decode_row(value, "shared subscription")?;
         let filter = TopicFilter::new(&fields.filter).map_err(|error| {
             StorageError::Damaged(format!("the filter of a shared subscription {error}"))
         })?;

@@ -234,7 +234,7 @@ impl Subscriptions {
         let Some(value) = &row.value else { return Some(row) };
         let (client_id, filter) = SubscriptionRow::parse_key(&row.key).ok()?;
         let handle = self.session_handles.by_client(client_id.as_str());
-        let current = handle.as_ref().map(|handle| handle.view().incarnation);
+        let current = handle.as_ref().map(|handle| handle.snapshot().incarnation);
         let Some(deleted) = SubscriptionRow::deleted_incarnation(value) else {
             let added = SubscriptionRow::decode(value).ok()?;
             return (current == Some(added.incarnation)).then_some(row);
@@ -256,7 +256,7 @@ impl Subscriptions {
     ) -> bool {
         // Ignore rows of sessions that have ended.
         let Some(handle) = self.session_handles.by_client(client_id.as_str()) else { return false };
-        if handle.view().incarnation != row.incarnation {
+        if handle.snapshot().incarnation != row.incarnation {
             return false;
         }
         let since = row.since.unwrap_or(position.offset);
@@ -480,13 +480,13 @@ mod tests {
     fn fixture(name: &str) -> (Arc<SessionHandles>, Subscriptions, ClientId) {
         let (session_handles, client_id) =
             (Arc::new(SessionHandles::default()), ClientId::new(name));
-        let view = SessionSnapshot {
+        let session = SessionSnapshot {
             incarnation: 1,
             persistent: true,
             outbox: None,
             ..SessionSnapshot::default()
         };
-        session_handles.ensure(&client_id).set(view);
+        session_handles.ensure(&client_id).set(session);
         let subscriptions = Subscriptions::new(Arc::clone(&session_handles));
         (session_handles, subscriptions, client_id)
     }

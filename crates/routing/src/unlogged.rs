@@ -23,9 +23,9 @@ impl Dispatcher {
         let batch = LogBatch { incarnation: 0, changes: Vec::new(), items, end };
         let mut tokens = TokenReservation::UNLIMITED;
         for recipient in matches.iter() {
-            if let Some(handle) = self.session_handles.by_id(recipient.handle) {
-                let view = handle.view_as_of(matches.last_session_number);
-                self.offer_unqueued(&batch, &handle, view, &recipient.copies, &mut tokens);
+            if let Some(handle) = self.session_handles.by_id(recipient.handle_id) {
+                let session = handle.snapshot_as_of(matches.last_session_number);
+                self.offer_unqueued(&batch, &handle, session, &recipient.copies, &mut tokens);
             }
         }
     }
@@ -39,7 +39,7 @@ impl Dispatcher {
                 let outbox = self
                     .session_handles
                     .by_id(subscriber.key)
-                    .and_then(|handle| handle.view().outbox);
+                    .and_then(|handle| handle.snapshot().outbox);
                 // Check permissions here instead of leaving it to the outbox. The outbox would
                 // count forbidden messages as dropped, and would send the connect and disconnect
                 // events of other clients to any client that has no authorization rules.

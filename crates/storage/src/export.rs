@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_mqtt::PacketId;
 
-use super::group_copies::{CopyOrigin, SourceQueue};
+use super::copy_origin::{CopyOrigin, SourceQueue};
 use super::queue_key::QueueKey;
 use super::record::MessageRef;
 use super::traits::{LogItem, QueueState, QueuedMessage, StorageError};

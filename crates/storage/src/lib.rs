@@ -5,11 +5,11 @@
 
 mod bucket;
 pub mod cluster;
+mod copy_origin;
 mod data_format;
 mod event_log;
 mod export;
 mod field_reader;
-mod group_copies;
 mod peers;
 mod pending_append;
 mod queue_key;
@@ -19,11 +19,11 @@ mod retained;
 pub mod traits;
 
 pub use bucket::{LocalBucket, Window};
+pub use copy_origin::{CopyOrigin, GroupDecision, MovedFrom, SourceQueue};
 pub use data_format::DataFormat;
 pub use event_log::{EventLog, NodeReports, StorageUse, StoredEvent};
 pub use export::{ClusterExport, ReturnedMessages, VisitQueued};
 pub use field_reader::{FieldReader, put_varint};
-pub use group_copies::{CopyOrigin, GroupDecision, MovedFrom, SourceQueue};
 pub use peers::Peers;
 pub use pending_append::{PendingAppend, WarnOnFailure, pending_append};
 pub use queue_key::{INTEGRATION_PREFIX, QueueKey, is_integration};

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, Delivery, PacketId};
 use tokio::time::Instant;
 
-use super::group_copies::{CopyOrigin, GroupDecision};
+use super::copy_origin::{CopyOrigin, GroupDecision};
 use super::peers::Peers;
 use super::queue_key::QueueKey;
 use super::record::{Batch, MessageRef};

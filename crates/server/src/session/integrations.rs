@@ -78,7 +78,7 @@ impl Sessions {
     /// The incarnation of the integration's session, or 0 if it has no session.
     pub(crate) fn integration_incarnation(&self, id: &str) -> u64 {
         let handle = self.context.session_handles.by_client(integration_client(id).as_str());
-        handle.map_or(0, |handle| handle.view().incarnation)
+        handle.map_or(0, |handle| handle.snapshot().incarnation)
     }
 
     /// Opens the integration's queue on this node, and creates its session if necessary. In a
@@ -125,7 +125,7 @@ impl Sessions {
         let client_id = integration_client(id);
         let handle =
             context.session_handles.by_client(client_id.as_str()).ok_or_else(unavailable)?;
-        let incarnation = handle.view().incarnation;
+        let incarnation = handle.snapshot().incarnation;
         let known = context.subscriptions.filters(handle.id());
         let added = filters.iter().filter(|filter| !known.contains(filter)).map(|filter| {
             let row = SubscriptionRow { options: OPTIONS, incarnation, since: None };

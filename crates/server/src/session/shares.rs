@@ -185,7 +185,7 @@ impl Sessions {
         let view = |(filter, members): (TopicFilter, Vec<_>)| {
             let member = |(handle_id, entry): (_, sluice_routing::SubscriptionEntry)| {
                 let handle = context.session_handles.by_id(handle_id)?;
-                let snapshot = handle.view();
+                let snapshot = handle.snapshot();
                 let qos = entry.options.qos.bits();
                 let client_type = match snapshot.application {
                     true => ClientType::Application,

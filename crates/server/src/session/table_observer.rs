@@ -103,7 +103,7 @@ fn session_claimed(
         incarnation: new_row.incarnation,
         persistent,
         application: new_row.is_application(),
-        outbox: handle.view().outbox.filter(|_| is_local),
+        outbox: handle.snapshot().outbox.filter(|_| is_local),
     });
     if is_new {
         handle.set_claim(&directory.node_name(&new_row.node), new_row.epoch);
