@@ -12,8 +12,8 @@ use super::Outbox;
 use super::packet_ids::{InFlight, Stage};
 use super::write_state::WriteState;
 
-/// The append ID for a reservation of packet ids. Appends of PUBRECs have higher IDs, so
-/// `on_complete` can tell the two apart.
+/// The append ID for a reservation of packet ids. The appends that store PUBRECs have higher IDs,
+/// so `on_complete` can tell the two apart.
 pub(super) const RESERVATION_APPEND_ID: u64 = 0;
 
 /// An acknowledgement from the client.
@@ -183,7 +183,7 @@ impl Outbox {
         self.queues.mark_received(queue, incarnation, &seqs, this, append_id);
     }
 
-    /// Sends a PUBREL for each PUBREC up to this append ID, now that they are stored.
+    /// Sends a PUBREL for each PUBREC that was stored by this append or an earlier one.
     fn pubrecs_stored(&self, state: &mut WriteState, append_id: u64) {
         let mut pubrecs = self.pubrecs.lock();
         let Some(pubrecs) = pubrecs.as_mut() else { return };

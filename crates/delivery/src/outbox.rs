@@ -207,7 +207,7 @@ impl Outbox {
     }
 
     /// Offers copies that are not stored in a queue. Returns the indices of those that must go back
-    /// to their shared groups, which is rarely necessary.
+    /// to their shared groups; usually there are none.
     pub fn offer<'a>(
         &self,
         copies: impl Iterator<Item = Outgoing<'a>>,
@@ -295,8 +295,8 @@ impl Outbox {
     // === replay of retained messages ===
 
     /// Begins a replay of retained messages. Until it ends, the outbox remembers the topics on
-    /// which it has sent live (newly published) messages. Call this before the subscription takes
-    /// effect, so that no such message goes unnoticed.
+    /// which it has sent live (newly published) retained messages. Call this before the
+    /// subscription takes effect, so that no such message goes unnoticed.
     pub fn begin_retained_replay(self: &Arc<Self>) -> RetainedSender {
         let number = self.state.lock().begin_retained_replay();
         RetainedSender { outbox: Arc::clone(self), number }

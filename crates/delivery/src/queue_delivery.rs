@@ -119,7 +119,7 @@ impl Outbox {
     }
 
     /// Stores a range of packet ids. Must not be called with the state locked: after a shutdown,
-    /// storage calls back with the outcome at once, and that callback takes the same lock.
+    /// storage runs the callback at once, and the callback takes the same lock.
     pub(super) fn store_reservation(&self, reservation: Option<IdReservation>) {
         let Some(IdReservation { queue, incarnation, range }) = reservation else { return };
         let Some(this) = self.this.upgrade() else { return };

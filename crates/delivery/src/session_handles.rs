@@ -1,5 +1,5 @@
-//! The sessions that can receive messages, as routing sees them. A session gets a handle
-//! when it first subscribes or connects, and keeps it until the session ends.
+//! Handles through which routing reaches the sessions. A session gets a handle when it first
+//! subscribes or connects, and keeps it until the session ends.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use sluice_mqtt::{ByClientId, ClientId, HasClientId};
 
 use super::Outbox;
 
-/// A small number that identifies a session handle in the subscription index. It is reused after
-/// the session has ended.
+/// Identifies a [`SessionHandle`], and so a session in the subscription index. IDs are small
+/// numbers, and each is reused after its session has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct HandleId(pub u32);
 
@@ -44,7 +44,7 @@ pub struct SessionHandle {
 /// The node that claimed a session, and the log offset of the claim.
 type NodeClaim = (Arc<str>, u64);
 
-/// A snapshot of a session.
+/// The state of a session at one moment, as far as routing needs it.
 #[derive(Clone, Default)]
 pub struct SessionSnapshot {
     /// 0 in the default snapshot, which stands for a session that has ended.
@@ -151,7 +151,7 @@ impl SessionHandle {
     }
 }
 
-/// All session handles, by client id and by handle ID. Bounded by the number of sessions.
+/// All session handles, by client ID and by handle ID. Bounded by the number of sessions.
 #[derive(Default)]
 pub struct SessionHandles {
     inner: RwLock<Inner>,

@@ -1,5 +1,6 @@
-//! Writing without a writer task. Most messages fit into the kernel's send buffer, so whoever adds
-//! them to the outbox can write them at once. The outbox starts a writer task only for the rest.
+//! Writes to the socket without a writer task. Most messages fit into the kernel's send buffer, so
+//! whoever adds them to the outbox can write them at once. The outbox starts a writer task only for
+//! the rest.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Weak};

@@ -62,7 +62,7 @@ mod tests {
 
     use super::*;
 
-    /// OUT-1: non-writable above the high mark, writable again below the low mark.
+    /// OUT-1: non-writable above the high watermark, writable again below the low watermark.
     #[test]
     fn the_connection_is_writable_below_the_low_mark() {
         let mut watermark = Watermark::new(100, 50);

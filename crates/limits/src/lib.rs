@@ -99,7 +99,8 @@ pub const DEFAULT_TOPIC_ALIASES: usize = 10;
 
 // === limits without a setting ===
 
-/// Highest setting for the size of a DEVICE queue (DEV-5). A higher value aborts startup.
+/// The highest value that can be configured for the size of a DEVICE queue (DEV-5). A higher value
+/// aborts startup.
 pub const QUEUE_MESSAGES_MAX: usize = 100_000_000;
 /// Bytes in one log batch. A full batch is appended, and a new one starts.
 pub const BATCH_BYTES: usize = 256 * KB;
@@ -157,7 +158,7 @@ pub const LISTEN_BACKLOG: u32 = 4096;
 /// this and has not sent its CONNECT. Until then, the new connection waits in the kernel's accept
 /// queue.
 pub const HANDSHAKE_GRACE_MS: u64 = 1_000;
-/// Length of a PROXY header of version 2. With a longer one, the connection is closed.
+/// Length of a version 2 PROXY protocol header. With a longer one, the connection is closed.
 pub const PROXY_HEADER_BYTES: usize = 4 * KB;
 /// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
 pub const UPGRADE_HEAD_BYTES: usize = 8 * KB;
@@ -296,7 +297,7 @@ pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES
     + TOPIC_ALIAS_BYTES
     + PACKET_ID_TABLE_BYTES;
 
-// === relations ===
+// === relations between the limits ===
 
 // A connection must become writable again before its buffer is empty, or it would idle.
 const _: () = assert!(0 < DEFAULT_WRITE_BUFFER_LOW_BYTES);
@@ -324,6 +325,7 @@ const _: () = assert!(NOTSENT_LOWAT_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 // The claim timeout expires first, so a CONNECT is answered within the other two timeouts.
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_APPEND_TIMEOUT_MS);
+// One address cannot occupy more than a quarter of the HTTP connections.
 const _: () = assert!(4 * ADMIN_CONNECTIONS_PER_ADDRESS <= ADMIN_CONNECTIONS);
 // The total in the crate's documentation is up to date.
 const _: () = assert!(CONNECTION_WORST_CASE_BYTES == 26_017_772);

@@ -32,7 +32,7 @@ impl Destination {
     }
 }
 
-/// Copies of messages from one batch, for one queue.
+/// A log record to append: copies of messages from one batch, addressed to one queue.
 #[derive(Clone, Debug)]
 pub(super) struct AddressedAppend {
     to: Destination,
@@ -77,8 +77,8 @@ impl AddressedAppend {
         Self { to, batch: builder.finish(), copies: copies.into() }
     }
 
-    /// Copies being moved from other queues. All messages must have the same publisher and time of
-    /// receipt. Returns `None` if there are none.
+    /// Creates a record that moves copies from other queues. All messages must have the same
+    /// publisher and time of receipt. Returns `None` if there are none.
     pub(super) fn moved(
         to: Destination,
         copies: impl Iterator<Item = (MessageRef, AddressedCopy)>,
@@ -113,10 +113,10 @@ struct AppendAttempt<'a> {
     in_doubt: bool,
 }
 
-/// Stores all copies, and returns the position of the last one. Retries until the log accepts them;
-/// meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this returns, the
-/// dispatcher must not commit a position past the original messages. If a retry may have stored a
-/// copy twice, this is recorded in `decisions`.
+/// Appends all records to the log, and returns the position of the last one. Retries until the log
+/// accepts them; meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this
+/// returns, the dispatcher must not commit a position past the original messages. If a retry may
+/// have stored a copy twice, this is recorded in `decisions`.
 pub(super) async fn append_all(
     log: &dyn PublishLog,
     appends: &[AddressedAppend],

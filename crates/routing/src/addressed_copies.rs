@@ -27,7 +27,7 @@ pub(super) const NOT_DELIVERED: u64 = 1 << 63;
 /// the topic.
 const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 
-/// A flag in the incarnation that a moved copy is addressed to: the receiving group member has no
+/// A flag in the [`Destination::incarnation`] of a moved copy: the receiving group member has no
 /// durable queue. The flag is never set in a cluster.
 pub(super) const NO_QUEUE: u64 = 1 << 63;
 
@@ -118,8 +118,8 @@ impl Dispatcher {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
             };
-            // Read the session handle before calling `is_replaced`. In the opposite order, both
-            // lookups could miss a member that a claim replaces in between.
+            // Take the snapshot before calling `is_replaced`. In the opposite order, both lookups
+            // could miss a member that a new connection replaces in between.
             let handle = self.handle_of(to);
             let session = handle.as_ref().map(|handle| handle.snapshot()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no

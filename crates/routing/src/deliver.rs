@@ -44,7 +44,7 @@ impl QueueWrite {
     }
 }
 
-/// A recipient that a parallel job serves. It has no shared-group copies.
+/// A recipient whose copies are delivered by a parallel job. It has no shared-group copies.
 struct ParallelRecipient {
     /// Its index in the matched copies.
     index: usize,
@@ -56,8 +56,8 @@ struct ParallelRecipient {
 
 impl Dispatcher {
     /// Delivers a range of the batch: the copies for matching subscriptions, and the addressed
-    /// copies, which the log already addresses to one queue. A copy is stored in the session's
-    /// queue before it is sent (DEV-1).
+    /// copies, whose log records already name their queues. A copy is stored in the session's queue
+    /// before it is sent (DEV-1).
     ///
     /// Copies for a durable queue go through `queue_writes` and `enqueue`, and all others through
     /// `offer_unqueued`. For a large fan-out, `deliver_in_parallel` does both. The rest of this
@@ -331,7 +331,8 @@ impl Dispatcher {
     }
 
     /// Stores copies in their queues, and offers them to connections. Returns the shared-group
-    /// copies whose recipients' sessions have ended.
+    /// copies whose recipients' sessions have ended. In a cluster, this only hands the copies to
+    /// the queue writer, which does the rest.
     async fn enqueue(&self, writes: Vec<QueueWrite>) -> Vec<AddressedAppend> {
         if self.cluster.is_some() {
             self.queue_writer.push(self, writes).await;

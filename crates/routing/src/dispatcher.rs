@@ -51,7 +51,7 @@ pub struct Dispatcher {
     pub queue_writer: Arc<QueueWriter>,
     pub backlogs: Arc<GroupBacklogs>,
     pub limits: Arc<RateLimits>,
-    /// The live message feed for administrators.
+    /// Lets administrators watch messages as they are routed.
     pub live_messages: Arc<LiveMessages>,
     /// `None` if this is the only node.
     pub cluster: Option<Arc<ClusterRouting>>,
@@ -71,8 +71,8 @@ impl Dispatcher {
     /// Starts a task that routes the batches of `consumer` until it is aborted. It never waits for
     /// an outbox (INV-4).
     ///
-    /// `decided` lists the messages about to be replayed for which an earlier run has already
-    /// picked a shared group member, and stored that decision in the log.
+    /// `decided` lists the decisions that an earlier run has stored in the log for messages that
+    /// are about to be replayed, such as which member of a shared group gets a message.
     pub fn start(
         self,
         consumer: Box<dyn LogConsumer>,
@@ -254,10 +254,9 @@ impl Dispatcher {
     }
 }
 
-/// Splits a batch into ranges that contain either published messages or addressed copies
-/// (`LogItem::Addressed`), which already have a recipient. The ranges are delivered one
-/// after another, so that each queue gets its entries in log order. An entry that came out of order
-/// would be ignored as a duplicate.
+/// Splits a batch into ranges that contain either published messages or addressed copies. The
+/// ranges are delivered one after another, so that each queue gets its entries in log order. An
+/// entry that came out of order would be ignored as a duplicate.
 pub(super) fn ranges_by_kind(batch: &LogBatch) -> impl Iterator<Item = Range<usize>> {
     let is_addressed = |item: &(Position, LogItem)| matches!(item.1, LogItem::Addressed { .. });
     let mut start = 0;

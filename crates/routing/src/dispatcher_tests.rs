@@ -109,9 +109,9 @@ fn delivery_config() -> delivery::Config {
     }
 }
 
-/// INV-2: a batch can contain both published messages and copies that are addressed to one
-/// queue. They must enter the queue in log order. If a later one were stored first, the queue would
-/// ignore the earlier one as a duplicate.
+/// INV-2: a batch can contain both published messages and addressed copies. They must enter a queue
+/// in log order. If a later one were stored first, the queue would ignore the earlier one as a
+/// duplicate.
 #[tokio::test(start_paused = true)]
 async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     let memory = Memory::new(MemoryConfig { seed: 3, ..MemoryConfig::default() });

@@ -156,7 +156,7 @@ impl GroupRedelivery {
     }
 
     /// Records that a new connection has ended the session of a local member that has no queue.
-    /// Call this before the member's session handle changes.
+    /// Call this before the member's handle is assigned to the new session.
     pub fn member_replaced(&self, incarnation: u64) {
         self.dispatcher.backlogs.replaced_members.lock().insert(incarnation);
     }
@@ -336,7 +336,7 @@ impl GroupRedelivery {
 }
 
 impl Dispatcher {
-    /// Whether this node is responsible for a group.
+    /// Whether this node coordinates a group. A single node coordinates all groups.
     fn coordinates(&self, filter: &str) -> bool {
         let group = xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
         self.cluster.as_ref().is_none_or(|cluster| cluster.coordinates(group))

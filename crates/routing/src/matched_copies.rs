@@ -49,8 +49,8 @@ pub(super) struct MatchedCopies {
     /// The number of entries in `recipients` that belong to this batch.
     used: usize,
     copies: usize,
-    /// The value of [`last_session_number`] before matching began. A session that began later may have
-    /// reused a handle ID, and must not get these copies.
+    /// The value of [`last_session_number`] before matching began. A session that began later may
+    /// have reused a handle ID, and must not get these copies.
     pub(super) last_session_number: u64,
     /// A buffer for the non-shared subscriptions that match one message.
     pub(super) plain: Vec<(HandleId, SubscriptionEntry)>,

@@ -242,8 +242,8 @@ impl Dispatcher {
         client_id: &ClientId,
     ) -> bool {
         // Only integrations set `queues_qos_0`, so such a subscription cannot belong to an ordinary
-        // client. Integrations always use No Local, and this shortcut avoids locking the session
-        // handles.
+        // client. Integrations always use No Local, so without this shortcut, each copy for an
+        // integration would need a lookup in `session_handles`, which takes a lock.
         if entry.queues_qos_0 && !is_integration(client_id.as_str()) {
             return false;
         }

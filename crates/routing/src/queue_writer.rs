@@ -94,7 +94,7 @@ struct PendingBatch {
     bytes: usize,
 }
 
-/// Writes to different queues of one shard, which are sent together.
+/// The contents of one request to a shard: at most one write for each of its queues.
 #[derive(Default)]
 struct ShardWrites {
     writes: Vec<QueueWrite>,

@@ -28,8 +28,9 @@ pub struct RetainedTable {
     inner: RwLock<Retained<Encoded>>,
     pending: Mutex<AdmittedMessages>,
     publishers: Mutex<Publishers>,
-    /// Keeps certain records from coming between a retained PUBLISH and its row in the log. See
-    /// [`Self::with_shared_order_lock`] and [`Self::with_exclusive_order_lock`].
+    /// Keeps subscriptions, copies of retained messages and deletions from coming between a
+    /// retained PUBLISH and its row in the log. See [`Self::with_shared_order_lock`] and
+    /// [`Self::with_exclusive_order_lock`].
     log_order: RwLock<()>,
     max_count: Option<DataLimit>,
     max_bytes: Option<DataLimit>,
@@ -98,8 +99,8 @@ impl Publishers {
     }
 }
 
-/// Messages that were admitted, but are not in the table yet. They already count towards the
-/// limits. Bounded by the messages that publishers may have in flight.
+/// The *pending* messages: they were admitted, but are not in the table yet. They already count
+/// towards the limits. Bounded by the messages that publishers may have in flight.
 #[derive(Debug, Default)]
 struct AdmittedMessages {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,

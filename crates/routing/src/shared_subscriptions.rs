@@ -110,7 +110,8 @@ struct Entities {
 
 impl SharedSubscriptions {
     /// If `excludes_slow_applications` is set, groups exclude APPLICATION members that are not
-    /// writable (SHR-4, `mqtt.shared-subscriptions.app-leave-when-non-writable`).
+    /// writable or have too many unsent messages (SHR-4,
+    /// `mqtt.shared-subscriptions.app-leave-when-non-writable`).
     pub fn new(default_policy: Policy, excludes_slow_applications: bool) -> Self {
         Self { default_policy, excludes_slow_applications, ..Self::default() }
     }

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use super::queue_key::QueueKey;
 use super::traits::{AddressedCopy, Position};
 
-/// Identifies the decision about which member of a shared group receives a message.
+/// Identifies a routing decision about one message: which member of a shared group receives it, or
+/// that the rate limit of DEVICE queues has refused a copy of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupDecision {
     /// The position of the message's batch.
     pub position: Position,
     /// The index of the message in its batch.
     pub index: u32,
-    /// The hash of the group's filter, including `$share/` and the group's name.
+    /// The hash of the group's filter, including `$share/` and the group's name. For a refused copy
+    /// that belongs to no group, this is the hash of the client ID.
     pub group: u64,
 }
 
@@ -42,7 +44,8 @@ pub enum CopyOrigin {
     /// A retained message is sent because of a new subscription, or a message was imported from
     /// another broker.
     Retained,
-    /// The copy records which member of a shared group was selected.
+    /// The copy records a decision: which member of a shared group was selected, that the message
+    /// waits in the backlog of the group, or that a rate limit has refused the copy.
     MemberSelected(GroupDecision),
     /// A message for a shared group was moved from another queue.
     Moved(MovedFrom),

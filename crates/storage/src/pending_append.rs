@@ -18,7 +18,8 @@ impl AppendCallback for OneshotCallback {
     }
 }
 
-/// The pending outcome of one append. It is in doubt if the storage engine drops the callback.
+/// The pending outcome of one append. If the storage engine drops the callback without calling it,
+/// the outcome is [`AppendOutcome::InDoubt`].
 #[derive(Debug)]
 pub struct PendingAppend {
     receiver: oneshot::Receiver<AppendOutcome>,
@@ -38,13 +39,13 @@ impl PendingAppend {
     }
 }
 
-/// A callback for one append, and its pending outcome.
+/// Returns a callback to pass to one append, and a [`PendingAppend`] that waits for its outcome.
 pub fn pending_append() -> (Arc<dyn AppendCallback>, PendingAppend) {
     let (sender, receiver) = oneshot::channel();
     (Arc::new(OneshotCallback(Mutex::new(Some(sender)))), PendingAppend { receiver, known: None })
 }
 
-/// A callback that only logs failures. The string says what was to be stored.
+/// A callback that only logs failures. The string describes the data, for the log line.
 #[derive(Debug)]
 pub struct WarnOnFailure(pub &'static str);
 

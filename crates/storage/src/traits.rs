@@ -66,7 +66,8 @@ pub enum Durability {
     /// The append completes once the record would survive a power failure (embedded engine:
     /// `fdatasync`; Kafka: `acks=all`).
     Durable,
-    /// The append completes when its position is known. A crash may lose the record (QoS 0).
+    /// The append completes when its position is known. A crash may lose the record. QoS 0 messages
+    /// use this.
     Unsynced,
 }
 
@@ -85,9 +86,9 @@ pub enum AppendOutcome {
 /// Receives the outcomes of appends. An append is complete when its callback has been called.
 ///
 /// The engine runs the callback on one of its own threads, or directly if it rejects the append at
-/// once. The callback must not block, and must not use the store that invoked it. One callback
-/// serves many appends, which are distinguished by an ID that the caller chooses, so an append does
-/// not allocate memory for its outcome.
+/// once. The callback must not block, and must not use the store that invoked it. The caller can
+/// use one callback for many appends, and tell them apart by the `append_id` that it passes with
+/// each. This avoids an allocation per append.
 pub trait AppendCallback: Send + Sync {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome);
 
@@ -104,7 +105,8 @@ pub enum LogItem {
     Publishes(Arc<Batch>),
     /// Copies that a node has created and addressed to one queue or session: retained messages, and
     /// messages of a shared group for the selected member. `incarnation` is that of the queue or
-    /// session.
+    /// session. Routing also uses this record to note copies that a rate limit has refused and,
+    /// without any copies, to fence a client's queue or to delete a group's backlog.
     Addressed { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[AddressedCopy]> },
 }
 
@@ -161,8 +163,9 @@ pub struct Committed {
 /// The log of all received PUBLISH packets. Each packet is written to the log before it is routed
 /// (IN-1).
 ///
-/// * Appends of one publisher are stored, completed and consumed in the order of the calls.
-///   `append` never blocks, so the caller must limit the number of pending appends.
+/// * The appends of one publisher are stored in the order of the calls. They complete, and reach
+///   the consumer, in the same order. `append` never blocks, so the caller must limit the number of
+///   pending appends.
 /// * A `Durable` append completes once the record would survive a crash, and an `Unsynced` one when
 ///   its position is known. The consumer sees a batch only after its append has completed as
 ///   `Stored`.
@@ -171,7 +174,7 @@ pub struct Committed {
 /// * A record is kept until every consumer has committed it and no queue points to it (IN-8).
 /// * If the storage medium fails, an append completes as `NotStored` if it was definitely not
 ///   written, and otherwise as `InDoubt`. A failed sync is not repeated for the same data. Later
-///   appends are still completed, and the log recovers without a restart.
+///   appends still complete, and the log recovers without a restart.
 pub trait PublishLog: Send + Sync {
     fn append(
         &self,
@@ -301,10 +304,10 @@ pub struct Row {
 
 /// Receives the rows of one table.
 ///
-/// `apply` is called in the order of positions, after the row has the requested durability and
-/// before the put completes. So the row is applied when the caller sees the outcome. Rows of
-/// retained messages are different: they are applied when the dispatcher has processed everything
-/// before them.
+/// `apply` is called in the order of positions, once the row has the requested durability, and
+/// before the callback of `put` runs. So the row is applied when the caller sees the outcome. Rows
+/// of retained messages are different: they are applied when the dispatcher has processed
+/// everything before them.
 pub trait TableObserver: Send + Sync {
     fn apply(&self, position: Position, row: &Row);
 
@@ -528,9 +531,9 @@ pub struct IntegrationProgress {
 /// * Entries without an expiry time get the configured time to live, counted from the time of
 ///   receipt (DEV-6).
 /// * `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
-///   message is sent again with DUP=1. `mark_received` is durable when it completes, and PUBREL
-///   must not be sent earlier. `reserve_ids` is durable when it completes, and the packet ids must
-///   not be used earlier.
+///   message is sent again with DUP=1. `mark_received` and `reserve_ids` are durable once their
+///   callbacks report `Stored`. Until then, PUBREL must not be sent, and the packet ids must not be
+///   used.
 /// * Every call carries the session's incarnation. Calls with a different one have no effect, and
 ///   `read` returns `Fenced`, as it does if the queue does not exist.
 pub trait DurableQueues: Send + Sync {
@@ -647,6 +650,7 @@ pub trait DurableQueues: Send + Sync {
         append_id: u64,
     );
 
+    /// Stores a range of packet ids, so that its messages keep their ids after a crash.
     fn reserve_ids(
         &self,
         queue: &QueueKey,

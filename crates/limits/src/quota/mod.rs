@@ -308,7 +308,8 @@ impl Quota {
         self.draw_wanted.notify_one();
     }
 
-    /// Decides whether to admit `messages` messages for which the lease has no tokens.
+    /// Decides whether to admit messages for which the lease has no tokens. `messages` is their
+    /// number.
     fn attempt_without_tokens(&self, messages: u64) -> Attempt {
         let now = Instant::now();
         let state = self.state.lock();
