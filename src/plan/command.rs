@@ -20,7 +20,7 @@ pub struct PlanArgs {
 
 #[derive(Debug, Subcommand)]
 enum PlanCommand {
-    /// Show a plan, and check whether this program accepts it.
+    /// Show a plan, and check whether this build of Sluice accepts it.
     Inspect {
         file: PathBuf,
         /// PEM file with the public key to use instead of the built-in one.

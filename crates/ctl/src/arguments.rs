@@ -58,7 +58,7 @@ pub(crate) enum CtlCommand {
     Retained(RetainedCommand),
     /// Publish a message.
     Publish(PublishArgs),
-    /// Show messages as they arrive.
+    /// Show messages as they arrive, up to 50 per second.
     Subscribe(SubscribeArgs),
     /// Show which messages were dropped, and why.
     Drops(DropsArgs),
@@ -130,6 +130,7 @@ pub(crate) enum ClientsCommand {
     Show { client_id: String },
     /// Show when clients connected, were refused or disconnected, and why.
     Events {
+        /// If omitted, the events of all clients are shown.
         client_id: Option<String>,
         #[command(flatten)]
         limit: LimitArgs,
@@ -189,6 +190,7 @@ pub(crate) enum BlocksCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct BlockArgs {
+    /// A client ID, user name or IP address, as selected by --by.
     pub(crate) value: String,
     /// Client attribute to match the value against.
     #[arg(long, default_value = "client-id", value_parser = ["client-id", "username", "ip-address"])]
@@ -319,20 +321,23 @@ pub(crate) struct ImportCredentialsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateCredentialArgs {
+    /// Name that identifies the credential to administrators. Clients do not send it.
     pub(crate) name: String,
+    /// User name that the client must send.
     #[arg(long, required_unless_present = "client_id")]
     pub(crate) username: Option<String>,
+    /// Client ID that the client must use.
     #[arg(long)]
     pub(crate) client_id: Option<String>,
     /// If omitted, the password is prompted for or read from standard input.
     #[arg(long, env = "SLUICE_CLIENT_PASSWORD", hide_env_values = true)]
     pub(crate) password: Option<String>,
-    /// MQTT filter of topics that the client may publish to. Can be repeated. By default, it may
-    /// publish to all topics.
+    /// Let the client publish to the topics that match this MQTT filter. Can be repeated. By
+    /// default, it may publish to all topics.
     #[arg(long = "publish", value_name = "FILTER")]
     pub(crate) publish: Vec<String>,
-    /// MQTT filter of topics that the client may subscribe to. Can be repeated. By default, it may
-    /// subscribe to all topics.
+    /// Let the client subscribe to the topics that match this MQTT filter. Can be repeated. By
+    /// default, it may subscribe to all topics.
     #[arg(long = "subscribe", value_name = "FILTER")]
     pub(crate) subscribe: Vec<String>,
 }
@@ -380,7 +385,7 @@ pub(crate) enum IntegrationsCommand {
 #[derive(Debug, Args)]
 pub(crate) struct CreateIntegrationArgs {
     pub(crate) name: String,
-    /// MQTT filter of the topics to send. Can be repeated.
+    /// MQTT topic filter that selects the messages to send. Can be repeated.
     #[arg(long = "topic", value_name = "FILTER", required = true)]
     pub(crate) topics: Vec<String>,
     /// Address of an HTTP service.
@@ -389,7 +394,8 @@ pub(crate) struct CreateIntegrationArgs {
     /// Type of the target. Types other than HTTP need --file.
     #[arg(long, default_value = "HTTP")]
     pub(crate) r#type: String,
-    /// JSON file with the configuration.
+    /// JSON file with the integration's `configuration` object (see docs/integration-targets.md).
+    /// --topic replaces its `topicFilters`.
     #[arg(long)]
     pub(crate) file: Option<PathBuf>,
     /// Save the integration even if the target cannot be reached.
