@@ -4,7 +4,9 @@
 #   Grafana 3000 (admin / admin), statistics of the load balancer 8404
 #
 # The ports are open only on this machine, because clients need no credentials. Before you set
-# PUBLISH_ADDRESS=0.0.0.0, require them: SECURITY_MQTT_BASIC_ENABLED=true SECURITY_ALLOW_ANONYMOUS=false
+# PUBLISH_ADDRESS=0.0.0.0, require credentials:
+#
+#   SECURITY_MQTT_BASIC_ENABLED=true SECURITY_ALLOW_ANONYMOUS=false
 
 x-logging: &logging
   driver: json-file

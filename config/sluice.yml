@@ -26,7 +26,7 @@ license:
   # `mqtt.rate-limits.total` applies.
   file: "${TBMQ_LICENSE_FILE:}"
 
-# The HTTP server: the REST API, `/actuator/health`, `/actuator/info` and `/actuator/prometheus`.
+# The HTTP server: the web console, the REST API, and the endpoints under `/actuator`.
 server:
   # [IP address, default 0.0.0.0] IP address of the HTTP server.
   address: "${HTTP_BIND_ADDRESS:0.0.0.0}"
@@ -102,8 +102,8 @@ storage:
 
 # The log that stores all published messages.
 queue:
-  # [ms, 1 to 3600000, default 30000] How long a publisher waits until its message is stored. After
-  # that, it receives an error, or is disconnected if Sluice does not know whether the message was
+  # [ms, 1 to 3600000, default 30000] Time allowed for storing a published message. After that, the
+  # publisher receives an error, or is disconnected if Sluice does not know whether the message was
   # stored.
   append-timeout-ms: "${QUEUE_APPEND_TIMEOUT_MS:30000}"
   dispatch-lag:
@@ -690,8 +690,8 @@ mqtt:
     # Further ones are refused with 0x97 (MQTT 3.x: 0x80). 0 means no limit.
     max-per-client: "${MQTT_SUBSCRIPTION_MAX_PER_CLIENT:0}"
     # [subscriptions, 0 to 4294967295, default 2000] Maximum number of subscriptions per client
-    # whose filter contains `+`. Many such filters can match the same message, which slows down
-    # routing for all clients. Further ones are refused with 0x97 (MQTT 3.x: 0x80). 0 means no
+    # whose filter contains `+`. Further ones are refused with 0x97 (MQTT 3.x: 0x80). Many such
+    # filters can match the same message, which slows down routing for all clients. 0 means no
     # limit.
     max-plus-filters: "${MQTT_SUBSCRIPTION_MAX_PLUS_FILTERS:2000}"
   shared-subscriptions:
