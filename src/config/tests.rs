@@ -44,6 +44,23 @@ fn an_invalid_placeholder_in_a_variable_is_reported_with_that_variable() {
     assert_error("", &env, &["from environment variable SECURITY_ADMIN_PASSWORD"]);
 }
 
+/// SEC-1: in a secret, text that looks like the name of a variable may be part of the secret.
+#[test]
+fn an_invalid_placeholder_in_a_secret_is_reported_without_its_name() {
+    let url = "redis://user:a${hidden}c@host";
+    for (key, found) in [
+        ("security.admin.password", errors("", &[("SECURITY_ADMIN_PASSWORD", "a${hidden}c")])),
+        ("redis.password", errors("redis.password: a${hidden}c\n", &[])),
+        ("redis.standalone.host", errors("", &[("REDIS_HOST", url)])),
+        ("redis.standalone.host", errors(&format!("redis.standalone.host: {url}\n"), &[])),
+    ] {
+        let found = found.join("\n");
+        assert!(found.contains(key) && found.contains("`$${`"), "{key}: {found}");
+        assert!(!found.contains("hidden"), "{key}: {found}");
+    }
+    assert_error("server.port: ${MY_PORT}\n", &[], &["MY_PORT is not set"]);
+}
+
 #[test]
 fn the_defaults_apply_without_a_file_or_environment_variables() {
     let loaded = load(None, &Env::new()).unwrap();
