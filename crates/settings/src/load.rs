@@ -9,11 +9,15 @@ use config::{Config, ConfigError};
 
 use super::environment::{Env, TYPO_DISTANCE, hint, misspelled, nearest};
 use super::placeholders::{resolve, variables};
-use super::setting::{Origin, Setting, redact};
+use super::setting::{Origin, Setting, is_secret, redact};
 use super::tbmq_compat;
 use super::yaml::{self, Content, YamlEntry};
 
 const BUILT_IN: &str = include_str!("../../../config/sluice.yml");
+
+/// Replaces the detailed error, which can quote the text between `${` and `}`.
+const INVALID_PLACEHOLDER_IN_SECRET: &str =
+    "a placeholder is invalid, or its variable is not set; for a literal `${`, write `$${`";
 
 /// The text of each setting that the defaults or the file contain, with its placeholders.
 type Layer = BTreeMap<String, String>;
@@ -196,6 +200,12 @@ impl Settings {
                     {
                         setting.origin = Origin::Env(name.to_owned());
                     }
+                    let has_secret = is_secret(key, &setting.text)
+                        || variables(&setting.text)
+                            .filter_map(|name| env.get(name))
+                            .any(|value| is_secret(key, value));
+                    let error =
+                        if has_secret { INVALID_PLACEHOLDER_IN_SECRET } else { error.as_str() };
                     self.errors.push(format!("{}: {error}", setting.describe(key)));
                     setting.text.clone_from(&setting.default);
                     setting.origin = Origin::Default;

@@ -10,12 +10,15 @@ const SECRET_SUFFIXES: [&str; 7] =
 
 /// Returns the value, or `(secret)` if logs and errors must not contain it.
 pub fn redact<'a>(key: &str, value: &'a str) -> &'a str {
-    let is_secret = SECRET_SUFFIXES.iter().any(|suffix| key.ends_with(suffix))
+    if is_secret(key, value) { "(secret)" } else { value }
+}
+
+pub(super) fn is_secret(key: &str, value: &str) -> bool {
+    SECRET_SUFFIXES.iter().any(|suffix| key.ends_with(suffix))
         // Properties of Kafka clients, such as `sasl.password`.
         || (key.starts_with("queue.kafka.") && key.ends_with("config"))
         // A URL with credentials, given by mistake where an address is expected.
-        || (value.contains("://") && value.contains('@'));
-    if is_secret { "(secret)" } else { value }
+        || (value.contains("://") && value.contains('@'))
 }
 
 /// Where a value comes from.
