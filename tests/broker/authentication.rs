@@ -161,6 +161,15 @@ fn csv(file: &str, columns: &[&str]) -> Value {
         "columns": columns, "delimiter": ",", "authRulesDelimiter": ";", "header": true } })
 }
 
+/// SEC-11: some spreadsheet programs end lines with CR only.
+#[test]
+fn the_lines_of_an_import_can_end_in_cr() {
+    let broker = operator::start_basic().start();
+    let operator = Operator::login(&broker);
+    let body = csv("user,password\ra,p\rb,q\r", &["USERNAME", "PASSWORD"]);
+    assert_eq!(operator.post("/api/mqtt/client/credentials/bulk_import", &body).ok()["created"], 2);
+}
+
 /// An import creates and changes credentials, or reports all errors and changes nothing. Clients
 /// whose password stays the same remain connected.
 #[test]

@@ -178,6 +178,21 @@ fn ctl_imports_credentials_from_a_file() {
     Client::connect(&broker, &connect).disconnect();
 }
 
+/// SEC-11: some spreadsheet programs end lines with CR only.
+#[test]
+fn ctl_imports_a_file_whose_lines_end_in_cr() {
+    let broker = operator::start_basic().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let path = ctl.folder.path().join("devices.csv");
+    let import = ["credentials", "import", path.to_str().unwrap()];
+    std::fs::write(&path, "username,password\ra,p\rbroken\r").unwrap();
+    ctl.fails(&import, 1, "Line 3: expected 2 fields, found 1");
+    std::fs::write(&path, "username,password\ra,p\rb,q\r").unwrap();
+    assert_eq!(ctl.run(&import), "2 created, 0 updated, 0 unchanged\n");
+    Client::connect(&broker, &Connect::v5("c").user("b").password("q")).disconnect();
+}
+
 /// A running `sluice ctl subscribe`.
 struct Subscriber {
     child: Child,
