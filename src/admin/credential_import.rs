@@ -108,7 +108,9 @@ async fn import(
 ) -> Result<Json<ImportResult>, ApiError> {
     let columns = body.mapping.columns.iter().map(Column::kind);
     let columns = columns.collect::<Result<Vec<ColumnType>, ApiError>>()?;
-    let lines = body.file.lines().enumerate().skip(usize::from(body.mapping.header));
+    // Some spreadsheet programs end lines with CR only, which `str::lines` does not recognize.
+    let file = body.file.replace("\r\n", "\n").replace('\r', "\n");
+    let lines = file.lines().enumerate().skip(usize::from(body.mapping.header));
     let mut numbers = Vec::new();
     let mut credentials = Vec::new();
     let mut errors = Vec::new();

@@ -80,8 +80,9 @@ pub(crate) fn import_credentials(
 fn read(path: &Path) -> Result<String, CtlError> {
     let text = std::fs::read_to_string(path);
     let text = text.map_err(|error| CtlError::Other(format!("{}: {error}", path.display())))?;
-    // Spreadsheet programs write a byte order mark.
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    // Spreadsheet programs write a byte order mark. Some end lines with CR only, which `str::lines`
+    // does not recognize.
+    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Builds the column mapping for the import request, in the format of the TBMQ broker's API.

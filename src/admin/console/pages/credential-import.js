@@ -28,7 +28,7 @@ export function importCredentials(onDone) {
     submit: 'Import',
     async run(form) {
       const text = await form.get('file').text();
-      const [header, ...lines] = text.replace(/\r?\n$/, '').split(/\r?\n/);
+      const [header, ...lines] = text.replace(/\r\n?/g, '\n').replace(/\n$/, '').split('\n');
       const parts = split(lines);
       const send = ({ firstLine, lines: some }, checkOnly) => {
         const doing = checkOnly ? 'Checking' : 'Importing';
