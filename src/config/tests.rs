@@ -62,6 +62,14 @@ fn an_invalid_placeholder_in_a_secret_is_reported_without_its_name() {
 }
 
 #[test]
+fn the_error_for_an_invalid_signing_key_describes_the_format() {
+    let name = "SECURITY_JWT_SIGNING_KEY";
+    for key in ["not base64", "c2hvcnQ="] {
+        assert_error("", &[(name, key)], &[name, "(secret)", "at least 64 bytes in base64"]);
+    }
+}
+
+#[test]
 fn the_defaults_apply_without_a_file_or_environment_variables() {
     let loaded = load(None, &Env::new()).unwrap();
     assert_eq!(loaded.warnings, [""; 0]);
