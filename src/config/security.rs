@@ -57,13 +57,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> sluice_security::Config {
 }
 
 fn accounts(r: &mut Reader<'_>) -> AccountsConfig {
-    let signing_key = r.read("security.jwt.signing-key", "secret", |text| match text {
-        "" => Some(None),
-        text => {
-            let key = STANDARD.decode(text).ok().filter(|key| key.len() >= SIGNING_KEY_BYTES)?;
-            Some(Some(Arc::from(key)))
-        }
-    });
+    let signing_key = signing_key(r);
     AccountsConfig {
         username: r.text("security.admin.username").unwrap_or("admin").into(),
         password: r.secret("security.admin.password").map(Arc::from),
@@ -71,4 +65,15 @@ fn accounts(r: &mut Reader<'_>) -> AccountsConfig {
         token_ttl: r.seconds("security.jwt.tokenExpirationTime", 60..=YEAR_S),
         refresh_ttl: r.seconds("security.jwt.refreshTokenExpTime", 60..=YEAR_S),
     }
+}
+
+fn signing_key(r: &mut Reader<'_>) -> Option<Arc<[u8]>> {
+    const SETTING: &str = "security.jwt.signing-key";
+    let text = r.secret(SETTING)?;
+    let key = STANDARD.decode(text).ok().filter(|key| key.len() >= SIGNING_KEY_BYTES);
+    if key.is_none() {
+        let expected = format!("expected at least {SIGNING_KEY_BYTES} bytes in base64");
+        r.contradiction(&[SETTING], &expected);
+    }
+    key.map(Arc::from)
 }
