@@ -18,15 +18,15 @@ use crate::config::{Config, EngineKind};
 
 const READ_BYTES: usize = 1 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// As a file name, it stands for standard output or standard input.
+/// The file name that stands for standard output or standard input.
 const STDIO: &str = "-";
 
 type Result<T> = std::result::Result<T, CtlError>;
 
 #[derive(Debug, Args)]
 pub struct BackupArgs {
-    /// The file to write; - is standard output. An existing file is replaced when the new backup is
-    /// complete.
+    /// The file to write, or - for standard output. An existing file is replaced when the new
+    /// backup is complete.
     file: PathBuf,
     /// Only check that an existing backup is complete and not damaged.
     #[arg(long)]
@@ -37,7 +37,7 @@ pub struct BackupArgs {
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// The backup; - is standard input.
+    /// The backup file, or - for standard input.
     #[arg(value_name = "FILE")]
     backup: PathBuf,
     /// Replace the data in the folder or cluster. Without this option, the target must be empty.

@@ -80,7 +80,7 @@ pub(super) struct UnauthorizedView {
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct BlockedClientParams {
+struct UnauthorizedClientParams {
     /// Only this client.
     client_id: Option<String>,
 }
@@ -187,13 +187,13 @@ async fn retention(State(api): State<Arc<Api>>, _: Viewer) -> Json<u64> {
 
 /// Lists clients that this node has rejected. With `clientId`, returns only that client.
 #[utoipa::path(get, path = "/api/unauthorized/client", tag = "unauthorized clients",
-    params(PageParams, BlockedClientParams),
+    params(PageParams, UnauthorizedClientParams),
     responses((status = 200, body = PageData<UnauthorizedView>), (status = 404, body = ErrorBody)))]
 async fn list_or_show_unauthorized(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(filter): QueryParams<BlockedClientParams>,
+    QueryParams(filter): QueryParams<UnauthorizedClientParams>,
 ) -> Result<Response, ApiError> {
     Ok(match filter.client_id {
         Some(client_id) => {
@@ -228,11 +228,11 @@ fn unauthorized_page(
 
 /// Deletes a rejected client from the list. Without `clientId`, deletes all of them.
 #[utoipa::path(delete, path = "/api/unauthorized/client", tag = "unauthorized clients",
-    params(BlockedClientParams), responses((status = 200), (status = 404, body = ErrorBody)))]
+    params(UnauthorizedClientParams), responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn forget(
     State(api): State<Arc<Api>>,
     by: Administrator,
-    QueryParams(BlockedClientParams { client_id }): QueryParams<BlockedClientParams>,
+    QueryParams(UnauthorizedClientParams { client_id }): QueryParams<UnauthorizedClientParams>,
 ) -> Result<StatusCode, ApiError> {
     match &client_id {
         None => api.security.remove_all_unauthorized(),

@@ -351,7 +351,7 @@ async fn disconnect(
 }
 
 /// Deletes a session with its waiting messages. A connected client is disconnected with reason code
-/// 0x98. Afterwards, any authenticated user may use the client id.
+/// 0x98. Afterwards, any authenticated user may use the client ID.
 #[utoipa::path(delete, path = "/api/client-session/remove", tag = "sessions",
     params(SessionParams),
     responses((status = 200), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]

@@ -37,16 +37,17 @@ pub(super) struct DroppedQuery {
     sort_order: Option<String>,
     /// Only this reason, for example `Rate limits`. Case-insensitive.
     reason: Option<String>,
-    /// A substring of the client id.
+    /// A substring of the client ID.
     client_id: Option<String>,
     /// A substring of the topic.
     topic: Option<String>,
     /// `clientId` and `topic` must match exactly, not as substrings.
     #[param(required = false)]
     exact: bool,
+    /// `INBOUND` or `OUTBOUND`.
     direction: Option<String>,
-    /// Only rows with messages that were dropped in this period, in milliseconds since 1970-01-01
-    /// UTC.
+    /// Only rows with messages that were dropped between `startTime` and `endTime`, in milliseconds
+    /// since 1970-01-01 UTC.
     start_time: Option<u64>,
     end_time: Option<u64>,
 }

@@ -51,7 +51,7 @@ struct EventPage {
     next: Option<String>,
 }
 
-/// Returns the events of clients on all nodes: when they connected, were refused or disconnected,
+/// Returns the events of clients on all nodes: when they connected, disconnected or were refused,
 /// and why.
 #[utoipa::path(get, path = "/api/client-events", tag = "history", params(EventQuery, EventPageParams),
     responses((status = 200, body = EventPage)))]

@@ -220,13 +220,13 @@ impl From<IntegrationError> for ApiError {
 fn view(api: &Api, integration: Integration) -> IntegrationView {
     let integrations = &api.integrations;
     // If another node runs the integration, its status is in that node's latest report.
-    let of_other_node = || {
+    let reported_by_other_node = || {
         let reports = api.monitoring.reports().into_iter();
         let status = |mut report: NodeReport| report.integrations.remove(&integration.id);
         let status = reports.filter_map(status).next()?;
         serde_json::from_value::<StatusView>(status).ok()
     };
-    let status = integrations.status(&integration.id).or_else(of_other_node);
+    let status = integrations.status(&integration.id).or_else(reported_by_other_node);
     IntegrationView {
         status: status.map(Into::into),
         dead_letters: integrations.dead_letter_count(&integration.id),
@@ -385,7 +385,7 @@ async fn send_example(
     Ok(Json(json!({ "example": sent })))
 }
 
-/// Pauses an integration. Its messages wait.
+/// Pauses an integration. Its messages are queued until it is resumed.
 #[utoipa::path(post, path = "/api/integration/{id}/pause", tag = "integrations",
     params(("id" = String, Path)),
     responses((status = 200), (status = 404, body = ErrorBody)))]

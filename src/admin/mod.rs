@@ -1,5 +1,6 @@
 //! The HTTP server for operators: `/actuator/health`, `/actuator/info` and `/actuator/prometheus`,
-//! which need no login, and the REST API under `/api`, which does.
+//! which need no login, and the REST API under `/api`, which does. It also serves the web console
+//! and Swagger UI.
 //!
 //! This module has no state of its own. It builds responses from the [`HealthSource`] and the
 //! components that the broker passes in, and never holds a lock while it writes a response. The
@@ -81,7 +82,8 @@ pub struct Info {
     pub storage: &'static str,
 }
 
-/// The components that the REST API uses. Without them, only `/actuator` is available.
+/// The components that the REST API uses. While the node starts, they do not exist yet, and only
+/// `/actuator` is available.
 pub struct Api {
     pub security: Arc<Security>,
     pub sessions: Sessions,

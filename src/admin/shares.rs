@@ -90,7 +90,7 @@ pub(super) struct GroupBody {
     processing_type: &'static str,
     /// The id of the definition that an administrator created for the group, if there is one.
     entity_id: Option<String>,
-    /// The number of messages in the group's backlog, as far as this node knows.
+    /// The number of messages in the group's backlog, as seen by this node.
     waiting_messages: u64,
     members: Vec<MemberBody>,
 }

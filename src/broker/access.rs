@@ -12,6 +12,7 @@ use crate::config::Config;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Waits until an administrator account exists, creating it if this node is responsible for that.
 pub(super) async fn prepare(
     node: &Node,
     config: &Config,

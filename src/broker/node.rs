@@ -87,7 +87,7 @@ impl Node {
         &self.security
     }
 
-    /// The sessions, as the dispatcher sees them.
+    /// The handles through which the dispatcher delivers messages to sessions.
     pub fn session_handles(&self) -> &Arc<SessionHandles> {
         &self.session_handles
     }
@@ -197,6 +197,7 @@ fn dispatcher(
     })
 }
 
+/// Collects the components that all sessions share.
 fn session_dependencies(
     config: &Config,
     stores: &Stores,

@@ -204,14 +204,14 @@ pub(super) fn check(r: &mut Reader<'_>, config: &Config, http: SocketAddr) {
     for (name, listener) in listeners {
         let Some(TcpListenerConfig { bind, .. }) = listener else { continue };
         let key = format!("listener.{name}.bind_port");
-        if let Some((other, _)) = used.iter().find(|(_, other)| is_same_port(*other, *bind)) {
+        if let Some((other, _)) = used.iter().find(|(_, other)| addresses_conflict(*other, *bind)) {
             r.contradiction(&[&key, other], "the ports must be different");
         }
         used.push((key, *bind));
     }
 }
 
-fn is_same_port(a: SocketAddr, b: SocketAddr) -> bool {
+fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
     let (a_ip, b_ip) = (a.ip().to_canonical(), b.ip().to_canonical());
     a.port() == b.port() && a.port() != 0 && (includes(a_ip, b_ip) || includes(b_ip, a_ip))
 }
@@ -238,7 +238,11 @@ mod tests {
             ("[::]:1883", "[::1]:1883", true),
         ] {
             let [a, b] = [a, b].map(|text| text.parse::<SocketAddr>().unwrap());
-            assert_eq!([is_same_port(a, b), is_same_port(b, a)], [conflict; 2], "{a} and {b}");
+            assert_eq!(
+                [addresses_conflict(a, b), addresses_conflict(b, a)],
+                [conflict; 2],
+                "{a} and {b}"
+            );
         }
     }
 }

@@ -210,7 +210,7 @@ fn print(text: &str) -> Result<(), BoxError> {
     Ok(io::stdout().write_all(text.as_bytes())?)
 }
 
-/// Fails if storing the users would fail because of their password hashes or their rules.
+/// Validates the password hashes and the rules of the users before anything is stored.
 fn check_users(import: &Import) -> Result<(), String> {
     for user in &import.credentials {
         if let Some(problem) = user.invalid_reason() {

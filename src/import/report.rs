@@ -33,12 +33,13 @@ impl<'a> Report<'a> {
         Self { counts, file, notes: import.notes.iter().map(|note| format!("* {note}")).collect() }
     }
 
-    /// The report if nothing was written.
+    /// The report for a dry run, or for an import that was rejected.
     pub(super) fn preview(&self) -> String {
         self.text("Would import", "Would add to")
     }
 
-    /// `others` are the names of the credentials that Sluice has in addition to the imported ones.
+    /// The report for a successful import. `others` are the names of the credentials that Sluice
+    /// has in addition to the imported ones.
     pub(super) fn result(&self, mut others: Vec<String>) -> String {
         others.sort();
         let heading = "These credentials are not from this import, and still work. Delete those \

@@ -95,7 +95,7 @@ pub(crate) enum CtlCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct LoginArgs {
-    /// Account of an administrator or a viewer.
+    /// User name of an administrator or a viewer.
     #[arg(long, short, default_value = "admin")]
     pub(crate) username: String,
     /// If omitted, the password is prompted for or read from standard input.
@@ -128,7 +128,7 @@ pub(crate) enum ClientsCommand {
     List(ClientListArgs),
     /// Show a client with its subscriptions and its latest events.
     Show { client_id: String },
-    /// Show when clients connected, were refused or disconnected, and why.
+    /// Show when clients connected, disconnected or were refused, and why.
     Events {
         /// If omitted, the events of all clients are shown.
         client_id: Option<String>,

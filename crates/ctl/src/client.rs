@@ -10,14 +10,14 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Body};
 
 use super::arguments::ConnectionArgs;
-use super::context::{CommandContext, Contexts, DEFAULT};
+use super::context::{Contexts, DEFAULT, LoginContext};
 
 const DEFAULT_URL: &str = "http://localhost:8083";
 const LOGIN: &str = "/api/auth/login";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Debug, thiserror::Error)]
 /// Why a command has failed.
+#[derive(Debug, thiserror::Error)]
 pub enum CtlError {
     #[error("{0}")]
     NotFound(String),
@@ -43,12 +43,12 @@ impl From<std::io::Error> for CtlError {
     }
 }
 
-/// A connection to one broker.
+/// A client for the REST API of one broker.
 pub(crate) struct Client {
     agent: Agent,
     contexts: Contexts,
     context_name: String,
-    context: CommandContext,
+    context: LoginContext,
 }
 
 impl Client {
@@ -58,7 +58,7 @@ impl Client {
         let url = args.url.as_deref().map(|url| url.trim_end_matches('/'));
         // Never send a stored token to a different address.
         let stored = stored.filter(|stored| url.is_none_or(|url| url == stored.url));
-        let mut context = stored.unwrap_or_else(|| CommandContext {
+        let mut context = stored.unwrap_or_else(|| LoginContext {
             url: url.unwrap_or(DEFAULT_URL).to_owned(),
             token: String::new(),
             refresh_token: String::new(),

@@ -16,14 +16,14 @@ pub(crate) const DEFAULT: &str = "default";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Contexts {
     #[serde(default)]
-    contexts: BTreeMap<String, CommandContext>,
+    contexts: BTreeMap<String, LoginContext>,
     #[serde(skip)]
     path: PathBuf,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct CommandContext {
+pub(crate) struct LoginContext {
     pub(crate) url: String,
     pub(crate) token: String,
     pub(crate) refresh_token: String,
@@ -45,7 +45,7 @@ impl Contexts {
         Ok(Self { path, ..contexts })
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&CommandContext> {
+    pub(crate) fn get(&self, name: &str) -> Option<&LoginContext> {
         self.contexts.get(name)
     }
 
@@ -53,7 +53,7 @@ impl Contexts {
     pub(crate) fn set(
         &mut self,
         name: &str,
-        context: Option<CommandContext>,
+        context: Option<LoginContext>,
     ) -> Result<(), CtlError> {
         match context {
             Some(context) => self.contexts.insert(name.to_owned(), context),

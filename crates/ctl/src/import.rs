@@ -45,7 +45,7 @@ pub(crate) fn import_credentials(
         errors.truncate(SHOWN_ERRORS);
         let errors = errors.join("\n");
         return Err(CtlError::Other(format!(
-            "nothing was imported, invalid lines: {count}\n{errors}"
+            "nothing was imported; invalid lines: {count}\n{errors}"
         )));
     }
     let mut totals = ["created", "updated", "unchanged"].map(|name| (name, 0));

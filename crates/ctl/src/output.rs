@@ -120,7 +120,7 @@ pub(crate) fn text(value: &Value) -> String {
     }
 }
 
-/// Escapes control characters, so that client ids and topics cannot manipulate the terminal.
+/// Escapes control characters, so that client IDs and topics cannot manipulate the terminal.
 fn printable(text: &str) -> String {
     let escape = |char: char| match char.is_control() {
         true => char.escape_default().to_string(),

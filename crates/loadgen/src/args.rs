@@ -91,7 +91,7 @@ pub struct BenchArgs {
     /// Print the results as JSON.
     #[arg(long)]
     pub json: bool,
-    /// Process whose CPU time and memory are measured (can be repeated).
+    /// ID of a process whose CPU time and memory are measured (can be repeated).
     #[arg(long = "pid", value_name = "PID")]
     pub pids: Vec<u32>,
     /// User name. `%i` is replaced by the number of the client.
@@ -109,8 +109,8 @@ pub struct BenchArgs {
     /// Maximum number of clients that connect at the same time.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     pub connecting: u16,
-    /// Exit with code 1 if a message was lost, duplicated or out of order, or if a connection was
-    /// lost.
+    /// Exit with code 1 if a message was lost, duplicated or out of order, or if a connection
+    /// failed or was lost.
     #[arg(long)]
     pub strict: bool,
 }

@@ -8,7 +8,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::plan::ClientRole;
 use super::publisher::LoadPublisher;
 use super::subscriber::LoadSubscriber;
-use super::transport::TransportLayers;
+use super::transport::TransportConfig;
 use super::wire::Wire;
 
 /// A connection stops reading while it has more unsent bytes than this.
@@ -93,7 +93,7 @@ impl LoadConnection {
     pub(super) fn open(
         &mut self,
         target: SocketAddr,
-        transport: &TransportLayers,
+        transport: &TransportConfig,
         now_ns: u64,
     ) -> io::Result<&TcpStream> {
         let socket = Socket::new(Domain::for_address(target), Type::STREAM, Some(Protocol::TCP))?;
@@ -196,7 +196,7 @@ impl LoadConnection {
         self.partial.extend_from_slice(rest);
     }
 
-    /// Sends unsent bytes, and then `bytes`. Keeps those that the socket does not accept.
+    /// Sends unsent bytes, and then `bytes`. Buffers whatever the socket does not accept.
     pub(super) fn write(&mut self, bytes: &[u8], now_ns: u64) -> io::Result<()> {
         if self.unsent.is_empty() {
             let taken = self.try_write(bytes, now_ns)?;

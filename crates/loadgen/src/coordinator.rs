@@ -181,7 +181,7 @@ fn monitor_until(
             status.show(now_ns, || {
                 let sent = rate(sum.sent, before.sent);
                 let received = rate(sum.received, before.received);
-                let outstanding = expected(run, &sum).saturating_sub(sum.received);
+                let outstanding = expected_messages(run, &sum).saturating_sub(sum.received);
                 format!("{phase}: sent {sent}/s, received {received}/s, outstanding {outstanding}")
             });
             (before, before_ns) = (sum, now_ns);
@@ -190,7 +190,7 @@ fn monitor_until(
 }
 
 /// The number of messages that subscribers should have received.
-pub(super) fn expected(run: &RunState, sum: &Tally) -> u64 {
+pub(super) fn expected_messages(run: &RunState, sum: &Tally) -> u64 {
     sum.sent.saturating_sub(sum.refused) * run.plan.copies()
 }
 
@@ -203,7 +203,7 @@ fn drain(run: &RunState, status: &mut StatusLine, window_to_ns: u64) -> u64 {
     loop {
         let now_ns = run.now_ns();
         let sum = run.sum();
-        let messages = expected(run, &sum).saturating_sub(sum.received);
+        let messages = expected_messages(run, &sum).saturating_sub(sum.received);
         let acks = if run.plan.args.qos > 0 {
             sum.sent.saturating_sub(sum.acked + sum.refused)
         } else {

@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use mqttbytes::{QoS, v4, v5};
 
-use super::frame::PublishTemplate;
+use super::packet::PublishTemplate;
 use super::plan::{ClientRole, LoadPlan, Version};
 
 /// Maximum size of a CONNACK or SUBACK.
@@ -126,9 +126,9 @@ pub(super) struct ConnackLimits {
 }
 
 /// Returns the limits of a successful CONNACK.
-pub(super) fn connack(version: Version, frame: &[u8]) -> Result<ConnackLimits, String> {
+pub(super) fn connack(version: Version, packet_bytes: &[u8]) -> Result<ConnackLimits, String> {
     let defaults = ConnackLimits { receive_maximum: u16::MAX, keep_alive: None };
-    let mut bytes = BytesMut::from(frame);
+    let mut bytes = BytesMut::from(packet_bytes);
     match version {
         Version::V4 => match v4::read(&mut bytes, RESPONSE_MAX) {
             Ok(v4::Packet::ConnAck(ack)) if ack.code == v4::ConnectReturnCode::Success => {
@@ -149,8 +149,8 @@ pub(super) fn connack(version: Version, frame: &[u8]) -> Result<ConnackLimits, S
 }
 
 /// Returns the granted QoS of a successful SUBACK.
-pub(super) fn suback(version: Version, frame: &[u8]) -> Result<u8, String> {
-    let mut bytes = BytesMut::from(frame);
+pub(super) fn suback(version: Version, packet_bytes: &[u8]) -> Result<u8, String> {
+    let mut bytes = BytesMut::from(packet_bytes);
     match version {
         Version::V4 => match v4::read(&mut bytes, RESPONSE_MAX) {
             Ok(v4::Packet::SubAck(ack)) => match ack.return_codes.first() {

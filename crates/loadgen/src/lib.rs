@@ -16,8 +16,8 @@ mod args;
 mod churn;
 mod conn;
 mod coordinator;
-mod frame;
 mod handshake;
+mod packet;
 mod plan;
 mod poller;
 mod process;
@@ -73,7 +73,7 @@ fn run_once(args: BenchArgs) -> Result<report::LoadReport, String> {
     let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let run_tag = (started.as_millis() as u32) ^ std::process::id().rotate_left(16);
     let run = run_state::RunState::new(plan::LoadPlan::new(args, run_tag)?);
-    let outcome = coordinator::run(&run);
+    let results = coordinator::run(&run);
     sessions::remove(&run.plan);
-    Ok(report::LoadReport::new(&run, &outcome?))
+    Ok(report::LoadReport::new(&run, &results?))
 }

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use super::args::{BenchArgs, Pattern};
-use super::transport::TransportLayers;
+use super::transport::TransportConfig;
 
 /// The role of a connection, and its index among the connections with that role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(super) struct LoadPlan {
     pub(super) args: BenchArgs,
     target: SocketAddr,
     subs_target: SocketAddr,
-    pub(super) transport: TransportLayers,
+    pub(super) transport: TransportConfig,
     pub(super) version: Version,
     /// Identifies the run. Every payload contains it, so that subscribers can recognize messages
     /// left over from earlier runs.

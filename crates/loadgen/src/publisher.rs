@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::frame::{
+use super::packet::{
     Malformed, PUBACK, PUBCOMP, PUBREC, PUBREL, PublishTemplate, RawPacket, Stamp, append_ack,
 };
 use super::schedule::Schedule;
@@ -123,17 +123,17 @@ impl LoadPublisher {
     #[inline]
     pub(super) fn on_ack(
         &mut self,
-        frame: &RawPacket<'_>,
+        packet: &RawPacket<'_>,
         now_ns: u64,
         timeline: &Timeline,
         out: &mut Vec<u8>,
         (tally, latencies): (&mut Tally, &mut Latencies),
     ) -> Result<(), Malformed> {
-        let id = frame.packet_id()?;
+        let id = packet.packet_id()?;
         let Some(state) = self.id_states.get_mut(usize::from(id)) else { return Ok(()) };
-        let (sent_ns, is_rejected) = match (frame.kind(), *state) {
-            (PUBACK, IdState::Published(sent_ns)) => (sent_ns, frame.is_rejection()),
-            (PUBREC, IdState::Published(sent_ns)) if frame.is_rejection() => (sent_ns, true),
+        let (sent_ns, is_rejected) = match (packet.kind(), *state) {
+            (PUBACK, IdState::Published(sent_ns)) => (sent_ns, packet.is_rejection()),
+            (PUBREC, IdState::Published(sent_ns)) if packet.is_rejection() => (sent_ns, true),
             (PUBREC, IdState::Published(sent_ns) | IdState::Released(sent_ns)) => {
                 *state = IdState::Released(sent_ns);
                 append_ack(out, PUBREL, id);
@@ -159,7 +159,7 @@ impl LoadPublisher {
 
 #[cfg(test)]
 mod tests {
-    use super::super::frame::STAMP_BYTES;
+    use super::super::packet::STAMP_BYTES;
     use super::*;
 
     const TIMELINE: Timeline =
@@ -199,16 +199,16 @@ mod tests {
             let stamp = |bytes: &[u8]| {
                 let payload = &bytes[100 - STAMP_BYTES..];
                 let (qos, dup, packet_id) = (0, false, 0);
-                super::super::frame::ReceivedPublish { qos, dup, packet_id, payload }.stamp()
+                super::super::packet::ReceivedPublish { qos, dup, packet_id, payload }.stamp()
             };
             (fill, self.out.chunks(100).filter_map(stamp).collect())
         }
 
         fn ack(&mut self, bytes: &[u8], now_ns: u64) -> Vec<u8> {
             self.out.clear();
-            let frame = RawPacket::next(bytes).unwrap().unwrap();
+            let packet = RawPacket::next(bytes).unwrap().unwrap();
             let counts = (&mut self.tally, &mut self.latencies);
-            self.publisher.on_ack(&frame, now_ns, &TIMELINE, &mut self.out, counts).unwrap();
+            self.publisher.on_ack(&packet, now_ns, &TIMELINE, &mut self.out, counts).unwrap();
             self.out.clone()
         }
     }

@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::args::Pattern;
-use super::coordinator::{RawResults, expected};
+use super::coordinator::{RawResults, expected_messages};
 use super::process::WatchedProcess;
 use super::run_state::RunState;
 use super::tally::Tally;
@@ -87,18 +87,18 @@ fn latency(histogram: &Histogram<u64>) -> Option<Latency> {
 }
 
 impl LoadReport {
-    pub(super) fn new(run: &RunState, outcome: &RawResults) -> LoadReport {
+    pub(super) fn new(run: &RunState, results: &RawResults) -> LoadReport {
         let plan = &run.plan;
         let args = &run.plan.args;
-        let totals = outcome.total;
+        let totals = results.total;
         let per_second = |count: u64| count as f64 / args.secs as f64;
-        let expected = expected(run, &totals);
+        let expected = expected_messages(run, &totals);
         let lost = expected.saturating_sub(totals.received);
         let accepted = if args.qos > 0 { totals.acked_window } else { totals.sent_window };
         let churn = args.pattern == Pattern::Churn;
         let delivered = if churn { totals.cycles_window } else { totals.received_window };
         let errors = lost + totals.duplicates + totals.out_of_order + totals.closed;
-        let processes = outcome.processes.iter().map(|process| {
+        let processes = results.processes.iter().map(|process| {
             let ready = (args.pattern == Pattern::Idle).then_some(totals.ready);
             Process::new(process, args.secs, delivered, ready)
         });
@@ -115,20 +115,20 @@ impl LoadReport {
             persistent: args.persistent,
             seconds: args.secs,
             connections: totals.ready,
-            connect_seconds: outcome.connect_secs,
-            connects_per_second: totals.ready as f64 / outcome.connect_secs.max(1e-3),
+            connect_seconds: results.connect_secs,
+            connects_per_second: totals.ready as f64 / results.connect_secs.max(1e-3),
             in_per_second: per_second(accepted),
             out_per_second: per_second(totals.received_window),
             out_mib_per_second: per_second(totals.received_window_bytes) / f64::from(1 << 20),
             cycles_per_second: per_second(totals.cycles_window),
-            drain_seconds: outcome.drain_secs,
+            drain_seconds: results.drain_secs,
             expected,
             lost,
             not_sent: totals.due.saturating_sub(totals.sent),
             totals,
-            delivery: latency(&outcome.latencies.delivery),
-            acknowledgement: latency(&outcome.latencies.ack),
-            connect: latency(&outcome.latencies.connect),
+            delivery: latency(&results.latencies.delivery),
+            acknowledgement: latency(&results.latencies.ack),
+            connect: latency(&results.latencies.connect),
             processes: processes.collect(),
             error_free: errors + totals.failed == 0,
             first_error: run.first_error(),

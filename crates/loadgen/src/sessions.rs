@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::frame;
 use super::handshake;
+use super::packet;
 use super::plan::{ClientRole, LoadPlan};
 use super::wire::Wire;
 
@@ -42,5 +42,5 @@ fn remove_one(plan: &LoadPlan, role: ClientRole) -> io::Result<()> {
     wire.write(&handshake::connect(plan, role, true))?;
     // The broker deletes the session before it answers.
     while read(&mut wire)? == 0 {}
-    wire.write(&frame::DISCONNECT).map(|_| ())
+    wire.write(&packet::DISCONNECT).map(|_| ())
 }

@@ -1,6 +1,6 @@
 //! A subscriber: checks the messages that it receives, and acknowledges them. It does no I/O.
 
-use super::frame::{Malformed, PUBACK, PUBCOMP, PUBREC, RawPacket, append_ack};
+use super::packet::{Malformed, PUBACK, PUBCOMP, PUBREC, RawPacket, append_ack};
 use super::plan::Version;
 use super::sequence::{Observation, SequenceChecker};
 use super::tally::{Latencies, Tally, Timeline};
@@ -35,13 +35,13 @@ impl LoadSubscriber {
     #[inline]
     pub(super) fn on_publish(
         &mut self,
-        frame: &RawPacket<'_>,
+        packet: &RawPacket<'_>,
         now_ns: u64,
         timeline: &Timeline,
         out: &mut Vec<u8>,
         (tally, latencies): (&mut Tally, &mut Latencies),
     ) -> Result<(), Malformed> {
-        let publish = frame.publish(self.version)?;
+        let publish = packet.publish(self.version)?;
         let mut was_unreleased = false;
         match publish.qos {
             0 => {}
@@ -76,7 +76,7 @@ impl LoadSubscriber {
         tally.received += 1;
         if timeline.in_window(now_ns) {
             tally.received_window += 1;
-            tally.received_window_bytes += frame.whole.len() as u64;
+            tally.received_window_bytes += packet.whole.len() as u64;
         }
         if timeline.in_window(stamp.sent_ns) {
             latencies.delivery.saturating_record(now_ns.saturating_sub(stamp.sent_ns));
@@ -87,10 +87,10 @@ impl LoadSubscriber {
     /// Processes a PUBREL. Appends the PUBCOMP to `out`.
     pub(super) fn on_pubrel(
         &mut self,
-        frame: &RawPacket<'_>,
+        packet: &RawPacket<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), Malformed> {
-        let id = frame.packet_id()?;
+        let id = packet.packet_id()?;
         if let Some(word) = self.unreleased.get_mut(usize::from(id / 64)) {
             *word &= !(1 << (id % 64));
         }
@@ -113,7 +113,7 @@ impl LoadSubscriber {
 
 #[cfg(test)]
 mod tests {
-    use super::super::frame::{PublishTemplate, Stamp};
+    use super::super::packet::{PublishTemplate, Stamp};
     use super::*;
 
     const TIMELINE: Timeline =
@@ -141,16 +141,16 @@ mod tests {
             let template = PublishTemplate::new(bytes, 1, 24);
             let (mut wire, mut out) = (Vec::new(), Vec::new());
             template.append(&mut wire, with_id.then_some(7), stamp);
-            let frame = RawPacket::next(&wire).unwrap().unwrap();
+            let packet = RawPacket::next(&wire).unwrap().unwrap();
             let counts = (&mut self.tally, &mut self.latencies);
-            self.subscriber.on_publish(&frame, now_ns, &TIMELINE, &mut out, counts).unwrap();
+            self.subscriber.on_publish(&packet, now_ns, &TIMELINE, &mut out, counts).unwrap();
             out
         }
 
         fn release(&mut self) -> Vec<u8> {
             let (wire, mut out) = ([0x62, 2, 0, 7], Vec::new());
-            let frame = RawPacket::next(&wire).unwrap().unwrap();
-            self.subscriber.on_pubrel(&frame, &mut out).unwrap();
+            let packet = RawPacket::next(&wire).unwrap().unwrap();
+            self.subscriber.on_pubrel(&packet, &mut out).unwrap();
             out
         }
     }

@@ -1,4 +1,4 @@
-//! Counters and latencies of one thread, and a copy that the main thread reads.
+//! Counters and latencies of one thread, and a copy of the counters that the main thread reads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -54,16 +54,16 @@ pub struct TransportArgs {
     pub resume: bool,
 }
 
-/// The layers between TCP and MQTT.
+/// The settings of the layers between TCP and MQTT, which all connections share.
 #[derive(Clone, Debug, Default)]
-pub(super) struct TransportLayers {
+pub(super) struct TransportConfig {
     pub(super) tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
     /// The HTTP request that upgrades the connection to WebSocket. `None` without WebSocket.
     pub(super) upgrade: Option<Arc<str>>,
 }
 
 impl TransportArgs {
-    /// The name in reports.
+    /// The name of the transport, as reports show it.
     pub(super) fn name(&self) -> &'static str {
         match (self.tls, self.ws, self.wss) {
             (true, _, _) => "tls",
@@ -83,15 +83,15 @@ impl TransportArgs {
         }
     }
 
-    /// Builds the transport, loading any certificate and key files.
-    pub(super) fn load(&self, host: &str) -> Result<TransportLayers, String> {
+    /// Builds the configuration, and loads any certificate and key files.
+    pub(super) fn load(&self, host: &str) -> Result<TransportConfig, String> {
         let encrypted = self.tls || self.wss;
         if !encrypted && (self.ca_file.is_some() || self.cert_file.is_some() || self.resume) {
             return Err("--ca-file, --cert-file and --resume need --tls or --wss".to_owned());
         }
         let tls = encrypted.then(|| self.tls_client(host)).transpose()?;
         let upgrade = (self.ws || self.wss).then(|| upgrade(&self.ws_path, host).into());
-        Ok(TransportLayers { tls, upgrade })
+        Ok(TransportConfig { tls, upgrade })
     }
 
     fn tls_client(&self, host: &str) -> Result<(Arc<ClientConfig>, ServerName<'static>), String> {

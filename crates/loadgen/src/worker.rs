@@ -6,8 +6,8 @@ use std::io;
 use super::args::Pattern;
 use super::churn::Churn;
 use super::conn::{ConnStage, LoadClient, LoadConnection, SocketRead};
-use super::frame::{self, RawPacket};
 use super::handshake;
+use super::packet::{self, RawPacket};
 use super::plan::{ClientRole, Version};
 use super::poller::Poller;
 use super::publisher::{FillResult, LoadPublisher, Pace};
@@ -327,9 +327,9 @@ impl<'a> LoadWorker<'a> {
         let mut taken = 0;
         let result = loop {
             match RawPacket::next(&inbuf[taken..count]) {
-                Ok(Some(frame)) => {
-                    taken += frame.whole.len();
-                    if let Err(reason) = self.process_packet(id, &frame, now_ns, &timeline) {
+                Ok(Some(packet)) => {
+                    taken += packet.whole.len();
+                    if let Err(reason) = self.process_packet(id, &packet, now_ns, &timeline) {
                         break Err(reason);
                     }
                 }
@@ -349,22 +349,25 @@ impl<'a> LoadWorker<'a> {
     fn process_packet(
         &mut self,
         id: u32,
-        frame: &RawPacket<'_>,
+        packet: &RawPacket<'_>,
         now_ns: u64,
         timeline: &Timeline,
     ) -> Result<(), String> {
         let conn = &mut self.conns[id as usize];
         let WorkerState { out, tally, latencies, .. } = &mut self.state;
-        let result = match (&mut conn.client, frame.kind()) {
-            (LoadClient::Subscriber(subscriber), frame::PUBLISH) => {
-                subscriber.on_publish(frame, now_ns, timeline, out, (tally, latencies))
+        let result = match (&mut conn.client, packet.kind()) {
+            (LoadClient::Subscriber(subscriber), packet::PUBLISH) => {
+                subscriber.on_publish(packet, now_ns, timeline, out, (tally, latencies))
             }
-            (LoadClient::Publisher(publisher), frame::PUBACK | frame::PUBREC | frame::PUBCOMP) => {
-                publisher.on_ack(frame, now_ns, timeline, out, (tally, latencies))
+            (
+                LoadClient::Publisher(publisher),
+                packet::PUBACK | packet::PUBREC | packet::PUBCOMP,
+            ) => publisher.on_ack(packet, now_ns, timeline, out, (tally, latencies)),
+            (LoadClient::Subscriber(subscriber), packet::PUBREL) => {
+                subscriber.on_pubrel(packet, out)
             }
-            (LoadClient::Subscriber(subscriber), frame::PUBREL) => subscriber.on_pubrel(frame, out),
-            (_, frame::PINGRESP) => Ok(()),
-            _ => return self.process_rare_packet(id, frame, now_ns),
+            (_, packet::PINGRESP) => Ok(()),
+            _ => return self.process_rare_packet(id, packet, now_ns),
         };
         result.map_err(|malformed| malformed.to_string())
     }
@@ -373,14 +376,14 @@ impl<'a> LoadWorker<'a> {
     fn process_rare_packet(
         &mut self,
         id: u32,
-        frame: &RawPacket<'_>,
+        packet: &RawPacket<'_>,
         now_ns: u64,
     ) -> Result<(), String> {
         let plan = &self.run.plan;
         let conn = &mut self.conns[id as usize];
-        match (conn.stage, frame.kind()) {
-            (ConnStage::AwaitConnack, frame::CONNACK) => {
-                let limits = handshake::connack(plan.version, frame.whole)?;
+        match (conn.stage, packet.kind()) {
+            (ConnStage::AwaitConnack, packet::CONNACK) => {
+                let limits = handshake::connack(plan.version, packet.whole)?;
                 let keep_alive = u64::from(limits.keep_alive.unwrap_or(plan.args.keep_alive));
                 // 70 % of the Keep Alive, in nanoseconds.
                 conn.ping_after_ns = keep_alive * 700_000_000;
@@ -396,7 +399,7 @@ impl<'a> LoadWorker<'a> {
                     publisher.set_window(plan.args.window.min(limits.receive_maximum));
                 }
                 if matches!(conn.role, ClientRole::Churn(_)) {
-                    self.state.out.extend_from_slice(&frame::DISCONNECT);
+                    self.state.out.extend_from_slice(&packet::DISCONNECT);
                     conn.stage = ConnStage::Disconnecting;
                 } else if let Some(filter) = plan.subscription(conn.role) {
                     let subscribe = handshake::subscribe(plan, &filter);
@@ -407,16 +410,16 @@ impl<'a> LoadWorker<'a> {
                 }
                 Ok(())
             }
-            (ConnStage::AwaitSuback, frame::SUBACK) => {
-                let granted = handshake::suback(plan.version, frame.whole)?;
+            (ConnStage::AwaitSuback, packet::SUBACK) => {
+                let granted = handshake::suback(plan.version, packet.whole)?;
                 let tally = &mut self.state.tally;
                 let downgrade = u64::from(plan.args.qos.saturating_sub(granted));
                 tally.downgrade = tally.downgrade.max(downgrade);
                 self.set_ready(id);
                 Ok(())
             }
-            (_, frame::SERVER_DISCONNECT) if plan.version == Version::V5 => {
-                let reason = frame.body.first().copied().unwrap_or(0);
+            (_, packet::SERVER_DISCONNECT) if plan.version == Version::V5 => {
+                let reason = packet.body.first().copied().unwrap_or(0);
                 Err(format!("the broker sent DISCONNECT 0x{reason:02x}"))
             }
             (stage, kind) => Err(format!("unexpected packet type {kind} while {stage:?}")),
@@ -475,7 +478,7 @@ impl<'a> LoadWorker<'a> {
             if !due || conn.stage != ConnStage::Ready || conn.has_unsent() {
                 continue;
             }
-            if let Err(error) = conn.write(&frame::PINGREQ, now_ns) {
+            if let Err(error) = conn.write(&packet::PINGREQ, now_ns) {
                 self.close(id as u32, &error.to_string(), now_ns);
             }
         }
@@ -484,7 +487,7 @@ impl<'a> LoadWorker<'a> {
     fn disconnect_all(&mut self) {
         let now_ns = self.run.now_ns();
         for conn in &mut self.conns {
-            if conn.stage == ConnStage::Ready && conn.write(&frame::DISCONNECT, now_ns).is_err() {
+            if conn.stage == ConnStage::Ready && conn.write(&packet::DISCONNECT, now_ns).is_err() {
                 // The error does not matter, because the connection is closed anyway.
                 conn.ended = true;
             }

@@ -61,7 +61,8 @@ const TBMQ_PREFIXES: &[&str] = &[
 /// A name that differs from a known one in at most this many characters is probably misspelled.
 pub(super) const TYPO_DISTANCE: usize = 2;
 /// Minimum name length for [`TYPO_DISTANCE`]. A variable that resembles a shorter name, as
-/// `REDIS_HOSTS` resembles `REDIS_HOST`, may belong to another program: see [`is_typing_error`].
+/// `REDIS_HOSTS` resembles `REDIS_HOST`, may belong to another program. Shorter names are checked
+/// only with [`has_swapped_or_missing_letter`].
 const TYPO_MIN_LEN: usize = 16;
 
 /// The environment of this process, without the service addresses that Kubernetes adds. Bytes that
@@ -92,7 +93,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
 /// Whether `name` is `known` with two adjacent letters swapped, or with an inner letter missing.
 /// The names of other programs differ in other ways: in the first word (`SSH_ENABLED`), in the
 /// ending (`REDIS_NODE`), or by an additional character (`REDIS_USER_NAME`).
-fn is_typing_error(name: &str, known: &str) -> bool {
+fn has_swapped_or_missing_letter(name: &str, known: &str) -> bool {
     let Some((first_word, _)) = known.split_once('_') else { return false };
     let (name, known) = (name.as_bytes(), known.as_bytes());
     let same = name.iter().zip(known).take_while(|(a, b)| a == b).count();
@@ -116,7 +117,7 @@ pub(super) fn misspelled(env: &Env, known: &BTreeSet<&str>) -> Vec<String> {
         let (distance, nearest) = nearest(name, known.iter().copied());
         let is_sluice = SLUICE_PREFIXES.iter().any(|start| name.starts_with(start));
         let is_typo = (distance <= TYPO_DISTANCE && nearest.len() >= TYPO_MIN_LEN)
-            || is_typing_error(name, nearest);
+            || has_swapped_or_missing_letter(name, nearest);
         (is_sluice || is_typo).then(|| {
             format!("{name}: unknown environment variable; {}", hint(name, distance, nearest))
         })

@@ -19,7 +19,8 @@ const BUILT_IN: &str = include_str!("../../../config/sluice.yml");
 const INVALID_PLACEHOLDER_IN_SECRET: &str =
     "a placeholder is invalid, or its variable is not set; for a literal `${`, write `$${`";
 
-/// The text of each setting that the defaults or the file contain, with its placeholders.
+/// The settings from one source (the defaults or the file) by key. Their placeholders have not been
+/// replaced yet.
 type Layer = BTreeMap<String, String>;
 
 /// Declares which settings exist, with their defaults and their documentation.

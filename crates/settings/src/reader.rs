@@ -181,12 +181,13 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Returns the value, or reports an error for this key or section.
+    /// Returns the value in `result`, or reports its error for this key or section.
     pub fn checked<T>(&mut self, key: &str, result: Result<T, String>) -> Option<T> {
         result.map_err(|error| self.errors.push(format!("{key}: {error}"))).ok()
     }
 
-    /// Reports values that contradict each other, unless one of them is invalid by itself.
+    /// Reports an error that shows the values and origins of `keys`, usually because they
+    /// contradict each other. Does nothing if one of them could not be parsed.
     pub fn contradiction(&mut self, keys: &[&str], text: &str) {
         if keys.iter().any(|key| self.invalid.contains(*key)) {
             return;

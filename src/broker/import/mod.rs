@@ -34,8 +34,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the import waits for other nodes to leave the cluster.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Stores everything, or nothing if some of it already exists and `overwrite` is not set. If the
-/// import is interrupted, no node starts until it is repeated.
+/// Stores the imported data. If some of it already exists and `overwrite` is not set, stores
+/// nothing. If the import is interrupted, no node starts until it is repeated.
 ///
 /// Returns the names of the existing credentials that are not part of the import.
 pub fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
@@ -46,7 +46,7 @@ pub fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<Str
     with_stores(config, async |config, stores| store(config, stores, import, overwrite).await)
 }
 
-/// Opens the configured storage, runs the `store` callback, and then shuts the storage down.
+/// Opens the configured storage, calls `store`, and then shuts the storage down.
 fn with_stores<T>(
     mut config: Config,
     store: impl AsyncFnOnce(&Config, Stores) -> Result<T, BoxError>,
@@ -91,8 +91,8 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     if let Some(peers) = &stores.peers
         && let Err(error) = wait_until_alone(peers).await
     {
-        // Leave the cluster cleanly. As long as this process is a member, the running nodes leave
-        // part of the work to it.
+        // Leave the cluster cleanly. As long as this process is a member, the running nodes expect
+        // it to do part of the work.
         engine.stop(STOP_TIMEOUT).await?;
         return Err(error);
     }

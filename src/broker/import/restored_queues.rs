@@ -93,7 +93,7 @@ impl RestoredQueues {
             for (key, RestoredQueue { incarnation, in_flight, .. }) in chunk {
                 restore_packet_ids(&*self.store, key, *incarnation, in_flight, &mut pending);
             }
-            pending.stored().await?;
+            pending.wait_until_stored().await?;
         }
         Ok(())
     }

@@ -54,7 +54,7 @@ pub(super) struct ImportAppends {
 
 impl ImportAppends {
     /// Waits until everything is stored.
-    pub(super) async fn stored(&mut self) -> Result<(), BoxError> {
+    pub(super) async fn wait_until_stored(&mut self) -> Result<(), BoxError> {
         self.bytes = 0;
         for mut append in self.appends.drain(..) {
             match append.outcome().await {
@@ -183,7 +183,7 @@ impl ImportWriter {
             self.stores.tables.put(vec![row], Durability::Durable, callback, 0);
             pending.appends.push(append);
         }
-        pending.stored().await?;
+        pending.wait_until_stored().await?;
         self.put(others).await
     }
 
@@ -212,7 +212,7 @@ impl ImportWriter {
     pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (callback, append) = pending_append();
         self.stores.tables.put(rows, Durability::Durable, callback, 0);
-        ImportAppends { appends: vec![append], bytes: 0 }.stored().await
+        ImportAppends { appends: vec![append], bytes: 0 }.wait_until_stored().await
     }
 
     pub(super) async fn store_retained(
@@ -264,12 +264,12 @@ impl ImportWriter {
                     0,
                 );
                 if pending.bytes > PENDING_BYTES {
-                    pending.stored().await?;
+                    pending.wait_until_stored().await?;
                     self.process_log().await?;
                 }
             }
         }
-        pending.stored().await?;
+        pending.wait_until_stored().await?;
         self.process_log().await?;
 
         for (incarnation, session) in &numbered {
@@ -286,7 +286,7 @@ impl ImportWriter {
                 self.unreleased.push(self.unreleased_batch(*incarnation, session));
             }
         }
-        pending.stored().await
+        pending.wait_until_stored().await
     }
 
     fn session_rows(&self, incarnation: u64, session: &ImportedSession) -> Vec<Row> {
@@ -336,7 +336,7 @@ impl ImportWriter {
                 pending.appends.push(append);
             }
         }
-        pending.stored().await?;
+        pending.wait_until_stored().await?;
         // Do not use `put`: it would process the log, but these messages are for the dispatcher.
         self.append_rows(vec![last]).await
     }

@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use tls::TlsLayer;
 use ws::WsLayer;
 
-use super::transport::TransportLayers;
+use super::transport::TransportConfig;
 
 #[derive(Debug)]
 pub(super) struct Wire {
@@ -32,7 +32,7 @@ struct Layers {
 
 impl Wire {
     /// The socket may still be connecting. Call [`Wire::start_handshake`] when it is connected.
-    pub(super) fn new(socket: TcpStream, transport: &TransportLayers) -> io::Result<Wire> {
+    pub(super) fn new(socket: TcpStream, transport: &TransportConfig) -> io::Result<Wire> {
         let tls = transport.tls.as_ref().map(TlsLayer::new).transpose()?;
         let ws = transport.upgrade.as_deref().map(WsLayer::new);
         let layered = tls.is_some() || ws.is_some();

@@ -57,11 +57,11 @@ impl PublishTemplate {
     pub(super) fn append(&self, out: &mut Vec<u8>, packet_id: Option<u16>, stamp: Stamp) {
         let at = out.len();
         out.extend_from_slice(&self.bytes);
-        let frame = &mut out[at..];
+        let packet = &mut out[at..];
         if let Some(id) = packet_id {
-            frame[self.packet_id_at..][..2].copy_from_slice(&id.to_be_bytes());
+            packet[self.packet_id_at..][..2].copy_from_slice(&id.to_be_bytes());
         }
-        let payload = &mut frame[self.payload_at..][..STAMP_BYTES];
+        let payload = &mut packet[self.payload_at..][..STAMP_BYTES];
         payload[..4].copy_from_slice(&stamp.run_tag.to_be_bytes());
         payload[4..8].copy_from_slice(&stamp.publisher.to_be_bytes());
         payload[8..16].copy_from_slice(&stamp.sequence.to_be_bytes());
@@ -244,8 +244,8 @@ mod tests {
             let template = PublishTemplate::new(bytes, TOPIC.len(), 300);
             let mut out = Vec::new();
             template.append(&mut out, None, STAMP);
-            let frame = RawPacket::next(&out).unwrap().unwrap();
-            assert_eq!(frame.publish(version).unwrap().stamp(), Some(STAMP));
+            let packet = RawPacket::next(&out).unwrap().unwrap();
+            assert_eq!(packet.publish(version).unwrap().stamp(), Some(STAMP));
         }
     }
 
@@ -270,9 +270,9 @@ mod tests {
             ];
             for (version, mut bytes) in cases {
                 bytes[0] |= 0x08;
-                let frame = RawPacket::next(&bytes).unwrap().unwrap();
-                let publish = frame.publish(version).unwrap();
-                assert_eq!(frame.whole.len(), bytes.len());
+                let packet = RawPacket::next(&bytes).unwrap().unwrap();
+                let publish = packet.publish(version).unwrap();
+                assert_eq!(packet.whole.len(), bytes.len());
                 assert_eq!((publish.qos, publish.dup), (qos, true));
                 assert_eq!(publish.packet_id, u16::from(qos > 0));
                 assert_eq!(publish.payload, [9; 300]);
@@ -294,9 +294,9 @@ mod tests {
             };
             assert_eq!(id, 0x1234);
             assert!(v5::read(&mut BytesMut::from(&out[..]), 100).is_ok());
-            let frame = RawPacket::next(&out).unwrap().unwrap();
-            assert_eq!((frame.kind(), frame.packet_id()), (kind, Ok(0x1234)));
-            assert!(!frame.is_rejection());
+            let packet = RawPacket::next(&out).unwrap().unwrap();
+            assert_eq!((packet.kind(), packet.packet_id()), (kind, Ok(0x1234)));
+            assert!(!packet.is_rejection());
         }
     }
 
@@ -308,8 +308,8 @@ mod tests {
         }
         assert_eq!(RawPacket::next(&[0x30, 0x80, 0x80, 0x80, 0x80]).err(), Some(Malformed::Length));
         for body in [&[0_u8][..], &[0, 9, 1], &[0, 1, b't', 0], &[0, 1, b't', 0, 1, 0x80]] {
-            let frame = RawPacket { first: 0x32, body, whole: body };
-            assert!(frame.publish(Version::V5).is_err(), "{body:?}");
+            let packet = RawPacket { first: 0x32, body, whole: body };
+            assert!(packet.publish(Version::V5).is_err(), "{body:?}");
         }
     }
 
