@@ -4,6 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{Durability, LogBatch, QueueAppend, Row, StorageError, Stores, Table};
 use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
@@ -14,8 +15,10 @@ use super::harness::{entries, settings};
 use crate::Driver;
 use crate::Embedded;
 use crate::durable_queues::log_range;
+use crate::format::queue_frame;
 use crate::start::build;
 use crate::startup_progress::StartupProgress;
+use crate::wal::{Frame, FrameKind};
 
 type Hook = Box<dyn FnOnce() + Send>;
 
@@ -175,11 +178,11 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     }
     // Right after the checkpoint has written the table rows, the hook opens the queue for a new
     // incarnation and adds an entry, as the log and the dispatcher would.
-    let metadata = crate::format::queue_frame(&client("c"), 1);
-    let frame = crate::wal::Frame {
-        kind: crate::wal::FrameKind::QueueOpen,
+    let metadata = queue_frame(&client("c"), 1);
+    let frame = Frame {
+        kind: FrameKind::QueueOpen,
         metadata: metadata.clone(),
-        body: bytes::Bytes::new(),
+        body: Bytes::new(),
         decoded: None,
     };
     let checkpointer = Arc::clone(&node.embedded.checkpointer);
@@ -205,4 +208,43 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
         assert_eq!(node.texts().await, [(1, "1".to_owned())]);
         node = node.crash();
     }
+}
+
+/// STO-3: a clean start replaces a long queue after a checkpoint has written it. The checkpoint
+/// then deletes the old queue's list of chunks, so it must not keep the record that refers to it.
+#[tokio::test]
+async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
+    let node = open(SimDisk::new(5), Arc::default());
+    node.stores.queues.open(&client("c"), 1).await.expect("opens");
+    // With this many entries, the list of chunks has its own record.
+    node.publish(&vec!["old"; 6000]).await;
+    let (_, mut consumer) = node.stores.log.consumer(0);
+    let mut batch = consumer.next().await.expect("reads");
+    while batch.items.is_empty() {
+        batch = consumer.next().await.expect("reads");
+    }
+    node.stores.queues.append(vec![append(&batch)]).await.expect("appends");
+    consumer.commit(batch.end, &mut Vec::new);
+    // The hook's frame must start at the end of the log, so switch to a segment that has space.
+    node.publish(&["not routed"]).await;
+
+    let kind = FrameKind::QueueOpen;
+    let metadata = queue_frame(&client("c"), 2);
+    let frame = Frame { kind, metadata: metadata.clone(), body: Bytes::new(), decoded: None };
+    let checkpointer = Arc::clone(&node.embedded.checkpointer);
+    let offset = checkpointer.wal.end();
+    let outcomes = Arc::new(AppendOutcomes::default());
+    let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+    let hook: Hook = Box::new(move || {
+        checkpointer.wal.submit(frame, Durability::Durable, callback, 1);
+        checkpointer.queues.apply(offset, kind, &metadata).expect("applies");
+    });
+    *node.database.hook.lock() = Some((Space::Queues, hook));
+    node.embedded.checkpoint().expect("checkpoints");
+    assert_eq!(outcomes.stored(1).await.offset, offset);
+    drop(consumer);
+
+    let node = node.crash();
+    let page = node.stores.queues.read(&client("c"), 2, 0, 99, 9999).await;
+    assert!(page.expect("the new queue exists").messages.is_empty());
 }
