@@ -29,7 +29,7 @@ use super::queue_meta::{ChunkChanges, Evict, Expiry};
 use super::queues::Queues;
 use super::records::{
     CHECKPOINT_KEY, Checkpoint, chunk_list_key, chunk_list_record, entry_key, has_short_list,
-    queue_record,
+    queue_record, read_queue,
 };
 use super::retention::RetentionProgress;
 use super::tables::{ROUTING_TABLES, Tables};
@@ -360,8 +360,7 @@ impl Checkpointer {
         });
     }
 
-    /// Deletes the entries of removed queues, and their records unless a new queue has the same
-    /// key.
+    /// Deletes the entries and the records of removed queues.
     fn delete_removed_queues(&self) -> Result<(), StorageError> {
         let removed = self.queues.take_removed();
         if removed.is_empty() {
@@ -381,8 +380,12 @@ impl Checkpointer {
             changes.delete(Space::Entries, entry.to_vec());
             Ok(true)
         })?;
-        // If a new queue has the same key, keep the record: the next checkpoint overwrites it.
-        if !self.queues.shard(key).queues.contains_key(key) {
+        // Startup fails if a record remains without its list of chunks. So keep the record only if
+        // a new queue with the same key has already overwritten it. If the new queue was opened too
+        // late for this checkpoint, recovery opens it again from the log.
+        let record = self.database.get(Space::Queues, &key_bytes(key))?;
+        let stored = record.as_deref().map(read_queue).transpose()?;
+        if stored.is_some_and(|(meta, _)| meta.number == number) {
             changes.delete(Space::Queues, key_bytes(key));
         }
         self.database.commit(changes)
