@@ -1,5 +1,5 @@
-//! A checkpoint saves the table rows, the queues and the dispatcher's commit in the database (the
-//! fjall database). The broker keeps running in the meantime.
+//! A checkpoint saves the table rows, the queues and the dispatcher's commit in the database. The
+//! broker keeps running in the meantime.
 //!
 //! A checkpoint consists of several atomic batches. A queue is never split across batches, and the
 //! last batch contains the [`Checkpoint`] record. The dispatcher's commit is read before the

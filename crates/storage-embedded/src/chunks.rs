@@ -328,6 +328,7 @@ struct OpenChunk {
     being_written_bytes: usize,
 }
 
+/// The values of the previous entry, against which the next one is encoded.
 #[derive(Debug)]
 struct Previous {
     offset: u64,

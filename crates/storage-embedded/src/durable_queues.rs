@@ -1,5 +1,4 @@
-//! Implements `DurableQueues` with `Queues`, the write-ahead log, and the database to which
-//! checkpoints write the state (`Database`).
+//! Implements `DurableQueues` with `Queues`, the write-ahead log and the database.
 
 use std::sync::Arc;
 
@@ -124,7 +123,7 @@ impl EmbeddedQueues {
             let database = Arc::clone(&self.database);
             let queues = Arc::clone(&self.queues);
             let shared_frames = Arc::clone(&self.shared_frames);
-            let owner = key.clone();
+            let queue_key = key.clone();
             let (messages, lost, damage) = self
                 .driver
                 .run_blocking(move || {
@@ -132,12 +131,12 @@ impl EmbeddedQueues {
                     let PageRead { found, end, damage } =
                         read_cold(&wal, &*database, &shared_frames, &page)?;
                     let (messages, lost) =
-                        unacknowledged(&queues, &owner, queue_number, &seqs, found, end)?;
+                        unacknowledged(&queues, &queue_key, queue_number, &seqs, found, end)?;
                     Ok((messages, lost, damage))
                 })
                 .await?;
             if !lost.is_empty() {
-                // A checkpoint may have moved the entries after `plan` located them.
+                // A checkpoint may have moved the entries after `locate_page` found them.
                 if rereads < REREADS {
                     rereads += 1;
                     continue;
@@ -335,7 +334,7 @@ impl DurableQueues for EmbeddedQueues {
     }
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {
-        self.queues.mark_closing(queue, incarnation);
+        self.queues.mark_removal_pending(queue, incarnation);
         let metadata = queue_frame(queue, incarnation);
         self.submit(FrameKind::QueueRemove, metadata, Arc::new(IgnoreOutcome), 0);
     }

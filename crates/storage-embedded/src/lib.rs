@@ -17,7 +17,7 @@ mod driver;
 mod durable_queues;
 mod event_files;
 mod expiry_order;
-mod fjall_state;
+mod fjall_database;
 mod format;
 mod format_file;
 mod publish_log;
@@ -50,7 +50,7 @@ pub use self::backup::{
 };
 pub use self::driver::Driver;
 pub use self::event_files::EventFiles;
-pub use self::fjall_state::STATE_FILES;
+pub use self::fjall_database::STATE_FILES;
 pub use self::settings::EmbeddedSettings;
 pub use self::wal::SyncMode;
 

@@ -3,8 +3,8 @@
 //! An entry is *hot* while its message is in memory. It is *cold* when only a *chunk* (a packed
 //! block of entries, see `chunks`) contains it, usually as a pointer into the log. `meta.unacked`
 //! contains the sequence numbers of both kinds; the lowest one is the queue's *floor*. Checkpoints
-//! write chunks; an entry that is acknowledged before the next checkpoint is never written.
-//! Checkpoints write to the *database*, which is fjall.
+//! write chunks to the database. An entry that is acknowledged before the next checkpoint is never
+//! written.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -39,7 +39,8 @@ pub(super) struct Queue {
     hot_first: u64,
     hot_bytes: usize,
     chunks: Chunks,
-    /// All entries below this sequence number are in the database.
+    /// A previous checkpoint has stored all entries below this sequence number. The next regular
+    /// one evicts their messages from memory.
     stored_below: u64,
     /// The first unacknowledged entry, according to the database.
     stored_floor: u64,
@@ -58,8 +59,8 @@ pub(super) struct Queue {
     pub(super) acked: u64,
     /// The queue differs from the database.
     pub(super) dirty: bool,
-    /// The log contains a request to remove this queue, which is not applied yet.
-    pub(super) closing: bool,
+    /// The queue's removal was submitted to the log, but is not applied yet.
+    pub(super) removal_pending: bool,
     /// The size limit, if this queue belongs to an integration. Such a queue keeps entries after
     /// they were sent, so that the integration can rewind. The limit covers both sent and unsent
     /// entries. `meta.sent_below` is the integration's position.
@@ -117,14 +118,14 @@ impl Queue {
             scan_due: false,
             acked: 0,
             dirty: false,
-            closing: false,
+            removal_pending: false,
             retention_bytes: None,
             lost: 0,
         }
     }
 
-    /// Makes this the queue of an integration. Until [`Self::set_retention_bytes`] sets the real size
-    /// limit, the limit is `u64::MAX`, and nothing is removed.
+    /// Marks the queue as belonging to an integration. Until [`Self::set_retention_bytes`] sets the
+    /// real size limit, the limit is `u64::MAX`, and nothing is removed.
     pub(super) fn for_integration(self) -> Self {
         Self { retention_bytes: Some(u64::MAX), ..self }
     }

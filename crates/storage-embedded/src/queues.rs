@@ -260,7 +260,8 @@ impl Queues {
         }
     }
 
-    /// Releases a removed queue, and counts the messages that are lost with its session (DEV-8).
+    /// Schedules the deletion of a removed queue, and counts the messages that are lost with its
+    /// session (DEV-8).
     fn discard(&self, key: &QueueKey, old: &Queue) {
         let lost = old.lost_on_removal();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, key.name(), "", lost);
@@ -280,7 +281,7 @@ impl Queues {
     /// not exist or is being removed.
     pub(super) fn attach(&self, key: &QueueKey, incarnation: u64) -> Option<QueueState> {
         let mut shard = self.shard(key);
-        let queue = shard.find(key, incarnation).filter(|queue| !queue.closing)?;
+        let queue = shard.find(key, incarnation).filter(|queue| !queue.removal_pending)?;
         let (state, lost) = queue.attach();
         drop(shard);
         self.apply_delta(key, CounterDelta { dropped: lost, ..CounterDelta::default() });
@@ -498,11 +499,11 @@ impl Queues {
         self.apply_delta(key, delta);
     }
 
-    /// Called when a removal is written to the log. From now on, [`Self::attach`] fails, so a
+    /// Called when a removal is submitted to the log. From now on, [`Self::attach`] fails, so a
     /// request to open the queue is also written to the log, and is applied after the removal.
-    pub(super) fn mark_closing(&self, key: &QueueKey, incarnation: u64) {
+    pub(super) fn mark_removal_pending(&self, key: &QueueKey, incarnation: u64) {
         if let Some(queue) = self.shard(key).find(key, incarnation) {
-            queue.closing = true;
+            queue.removal_pending = true;
         }
     }
 

@@ -1,5 +1,5 @@
 //! Opens the engine: locks the folder, loads the last checkpoint, replays the log and starts the
-//! background loops. The last checkpoint is stored in the [`Database`].
+//! background loops.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -19,7 +19,7 @@ use super::checkpoint::{CheckpointDelays, CheckpointKind, CheckpointProgress, Ch
 use super::chunks::Chunk;
 use super::consumer_buffer::ConsumerBuffer;
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
-use super::fjall_state::FjallState;
+use super::fjall_database::FjallDatabase;
 use super::format::{read_addressed_frame, read_key};
 use super::publish_log::{EmbeddedLog, GroupDecisions};
 use super::queues::Queues;
@@ -58,9 +58,9 @@ impl Embedded {
             StorageError::Unavailable(format!("cannot finish the restore of a backup: {error}"))
         })?;
         let startup = StartupProgress::watch("opening the state database");
-        let state = FjallState::open(&path.join("state"), config.cache_bytes)?;
+        let database = FjallDatabase::open(&path.join("state"), config.cache_bytes)?;
         let disk = RealDisk::open(&path.join("log"))?;
-        let (embedded, stores) = build(disk, Arc::new(state), config, Driver::Thread, &startup)?;
+        let (embedded, stores) = build(disk, Arc::new(database), config, Driver::Thread, &startup)?;
         *embedded.lock.lock() = Some(lock);
         Ok((embedded, stores))
     }
@@ -243,8 +243,8 @@ fn recover(
         }
         // The database already contains the rows below `applied`, except possibly subscriptions
         // and retained messages, which it contains only up to the dispatcher's last commit.
-        let is_applied = offset < applied;
-        replay(&tables, &queues, offset, kind, &metadata, &body, is_applied)
+        let checkpointed = offset < applied;
+        replay(&tables, &queues, offset, kind, &metadata, &body, checkpointed)
     })?;
     tables.committed(checkpoint.committed.max(wal.first()));
     if stored_checkpoint.as_ref().is_some_and(|stored| stored.log != wal.incarnation()) {

@@ -93,6 +93,6 @@ pub trait Database: Send + Sync + fmt::Debug {
     /// Called before a clean shutdown, to make the next start faster.
     fn flush(&self) {}
 
-    /// Closes the store. Later calls return `Unavailable`.
+    /// Closes the database. Later calls return `Unavailable`.
     fn close(&self);
 }

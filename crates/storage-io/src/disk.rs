@@ -35,5 +35,6 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn bytes(&self) -> io::Result<u64>;
     /// Grows the file to `bytes` with zeros and allocates the space.
     fn grow(&self, bytes: u64) -> io::Result<()>;
+    /// Shortens the file to `bytes`, and syncs it.
     fn truncate(&self, bytes: u64) -> io::Result<()>;
 }

@@ -10,7 +10,7 @@ use sluice_telemetry::clock::wall_ms;
 use super::file::{BackupError, BackupInfo, BlockKind, BlockWriter, FORMAT_VERSION, put_row};
 use super::read::{BackupReader, BackupSink, Contents};
 use crate::checkpoint::BATCH_BYTES;
-use crate::fjall_state::keyspace_name;
+use crate::fjall_database::keyspace_name;
 
 /// Writes the backup of a cluster.
 pub struct ClusterBackupWriter<'a> {
@@ -86,7 +86,8 @@ struct Visitor<'a>(&'a mut dyn FnMut(ClusterItem<'_>) -> Result<(), StorageError
 
 fn single_node_error() -> BackupError {
     BackupError::new(
-        "this is the backup of a single node: restore it with storage.type=embedded, not in a cluster",
+        "this is the backup of a single node: restore it with storage.type=embedded, not in a \
+         cluster",
     )
 }
 

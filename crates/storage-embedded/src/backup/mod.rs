@@ -25,7 +25,7 @@ use sluice_telemetry::clock::wall_ms;
 
 use self::file::{BlockKind, BlockWriter, FIRST_VERSION, put_row};
 use super::checkpoint::{BATCH_BYTES, CheckpointKind, Checkpointer};
-use super::fjall_state::keyspace_name;
+use super::fjall_database::keyspace_name;
 use super::wal::SegmentInfo;
 
 pub use self::cluster::{ClusterBackupWriter, ClusterItem};

@@ -17,7 +17,7 @@ use sluice_storage_io::{Database, Space, WriteBatch};
 use super::file::BackupError;
 use super::read::{BackupReader, BackupSink, Contents};
 use crate::checkpoint::BATCH_BYTES;
-use crate::fjall_state::FjallState;
+use crate::fjall_database::FjallDatabase;
 use crate::format_file;
 use crate::wal::FolderLock;
 
@@ -72,7 +72,7 @@ impl<R: Read> BackupReader<R> {
         }
         let mut target = RestoredFolder {
             folder: folder.to_owned(),
-            state: FjallState::open(&folder.join("state"), CACHE_BYTES)?,
+            database: FjallDatabase::open(&folder.join("state"), CACHE_BYTES)?,
             file: None,
             rows: WriteBatch::default(),
         };
@@ -112,7 +112,7 @@ fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
 
 struct RestoredFolder {
     folder: PathBuf,
-    state: FjallState,
+    database: FjallDatabase,
     file: Option<File>,
     rows: WriteBatch,
 }
@@ -124,10 +124,10 @@ impl RestoredFolder {
 
     fn finish(mut self) -> Result<(), BackupError> {
         self.finish_file()?;
-        self.state.commit(std::mem::take(&mut self.rows))?;
-        self.state.sync()?;
-        self.state.flush();
-        self.state.close();
+        self.database.commit(std::mem::take(&mut self.rows))?;
+        self.database.sync()?;
+        self.database.flush();
+        self.database.close();
         for part in PARTS {
             sync(&self.folder.join(part))?;
         }
@@ -152,7 +152,7 @@ impl BackupSink for RestoredFolder {
     fn row(&mut self, space: Space, key: &[u8], value: &[u8]) -> Result<(), BackupError> {
         self.rows.put(space, key.to_vec(), value.to_vec());
         if self.rows.bytes() >= BATCH_BYTES {
-            self.state.commit(std::mem::take(&mut self.rows))?;
+            self.database.commit(std::mem::take(&mut self.rows))?;
         }
         Ok(())
     }

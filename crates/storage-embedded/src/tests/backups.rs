@@ -50,7 +50,7 @@ async fn restored(bytes: &[u8]) -> Vec<(u64, String)> {
 }
 
 /// Messages that are acknowledged while a backup is being written are still part of the backup.
-/// Their log segments are not deleted until the backup has finished.
+/// Their log segments are not deleted until the backup has copied them.
 #[tokio::test]
 async fn later_changes_are_not_part_of_a_backup() {
     let mut settings = settings();

@@ -87,9 +87,9 @@ struct Node {
 }
 
 fn open(disk: SimDisk, database: Arc<HookedDatabase>) -> Node {
-    let state: Arc<dyn Database> = Arc::<HookedDatabase>::clone(&database);
+    let shared: Arc<dyn Database> = Arc::<HookedDatabase>::clone(&database);
     let (embedded, stores) =
-        build(disk.disk(), state, settings(), Driver::Task, &StartupProgress::default())
+        build(disk.disk(), shared, settings(), Driver::Task, &StartupProgress::default())
             .expect("opens");
     Node { disk, database, embedded, stores }
 }

@@ -79,8 +79,8 @@ async fn the_error_names_an_unsupported_record_version() {
     }
 }
 
-/// IN-2, IN-8: while writes to the database fail, nothing is lost and
-/// `problem` reports the failure. The engine recovers without a restart.
+/// IN-2, IN-8: while writes to the database fail, nothing is lost, and `problem` reports the
+/// failure. The engine recovers without a restart.
 #[tokio::test]
 async fn failed_checkpoints_are_reported_and_retried() {
     let mut engine = Harness::new(settings());
@@ -203,7 +203,7 @@ async fn appends_succeed_again_after_a_failed_sync() {
 /// MQTT-3.3.1-1: after a crash, the stored send position may be stale, so all reserved packet ids
 /// count as sent, and their messages have DUP=1.
 #[tokio::test]
-async fn the_sent_position_is_ignored_after_a_crash() {
+async fn the_send_position_is_ignored_after_a_crash() {
     let mut engine = Harness::new(settings());
     engine.open_queue().await;
     engine.publish(&["1", "2", "3"]).await;

@@ -14,7 +14,7 @@ use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far};
 use super::harness::{Harness, numbers, settings};
 
 /// IN-8, INV-5: however far the consumer is behind, only a limited number of items is in memory. It
-/// reads the others from the log, in order and including retained rows.
+/// reads the others from the log in order, including the rows of retained messages.
 #[tokio::test]
 async fn a_slow_consumer_reads_older_items_from_the_log() {
     let mut settings = settings();
@@ -44,10 +44,7 @@ async fn a_slow_consumer_reads_older_items_from_the_log() {
             let LogItem::Publishes(batch) = item else { panic!("only publishes were appended") };
             assert_eq!(batch.view(0).payload, got.to_string().as_bytes());
             let applied = seen.rows().len() as u64;
-            assert!(
-                applied <= got.div_ceil(50),
-                "the rows before message {got} were applied too early"
-            );
+            assert!(applied <= got.div_ceil(50), "a row after message {got} was applied too early");
             assert!(
                 applied + 1 >= got.div_ceil(50),
                 "a row before message {got} was applied too late"
@@ -235,7 +232,7 @@ async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() 
 /// DEV-5: if the queue limit trims a message that is in flight, the message counts as dropped only
 /// when it can no longer be acknowledged.
 #[tokio::test]
-async fn a_trimmed_entry_in_flight_counts_only_if_it_is_never_acknowledged() {
+async fn a_trimmed_entry_in_flight_counts_as_dropped_only_if_never_acknowledged() {
     let count = || dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound);
     let mut settings = settings();
     settings.queue_limit = 2;

@@ -113,7 +113,7 @@ async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
 
 /// A relocated message is deleted once it has been acknowledged in every queue, and not earlier.
 #[tokio::test]
-async fn relocated_messages_are_deleted_with_the_last_queue_that_needs_them() {
+async fn relocated_messages_are_deleted_when_no_queue_needs_them() {
     let mut settings = settings();
     settings.retain_bytes = 20 << 10;
     let mut engine = Harness::new(settings);

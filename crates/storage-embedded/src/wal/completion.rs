@@ -151,9 +151,9 @@ mod tests {
     use super::*;
 
     /// A callback that calls a function with each append ID, and allows parallel calls.
-    struct Publisher<F>(F);
+    struct ParallelCallback<F>(F);
 
-    impl<F: Fn(u64) + Send + Sync> AppendCallback for Publisher<F> {
+    impl<F: Fn(u64) + Send + Sync> AppendCallback for ParallelCallback<F> {
         fn on_complete(&self, append_id: u64, _outcome: AppendOutcome) {
             self.0(append_id);
         }
@@ -163,10 +163,10 @@ mod tests {
         }
     }
 
-    /// Like [`Publisher`], without parallel calls.
-    struct Claim<F>(F);
+    /// Like [`ParallelCallback`], but does not allow parallel calls.
+    struct SerialCallback<F>(F);
 
-    impl<F: Fn(u64) + Send + Sync> AppendCallback for Claim<F> {
+    impl<F: Fn(u64) + Send + Sync> AppendCallback for SerialCallback<F> {
         fn on_complete(&self, append_id: u64, _outcome: AppendOutcome) {
             self.0(append_id);
         }
@@ -195,13 +195,12 @@ mod tests {
                 }
             }
         };
-        let callback = || Arc::new(Publisher(wait_for_others(Arc::clone(&threads))));
+        let callback = || Arc::new(ParallelCallback(wait_for_others(Arc::clone(&threads))));
         runner.run((0..1000).map(|append_id| completion(callback(), append_id)));
         assert!(threads.lock().len() >= 4 && Instant::now() < deadline, "4 threads ran at once");
     }
 
-    /// INV-3. A claim relies on the earlier appends of the client's older connection having
-    /// completed.
+    /// INV-3: a claim must complete after the earlier appends of the client's older connection.
     #[test]
     fn appends_keep_their_order_per_callback_and_around_a_claim() {
         let (_runtime, runner) = start_runner(4);
@@ -213,12 +212,13 @@ mod tests {
                 completed.lock().push(append_id);
             }
         };
-        let publishers: Vec<_> = (0..100).map(|_| Arc::new(Publisher(record.clone()))).collect();
-        let claim = Arc::new(Claim(record));
+        let publishers: Vec<_> =
+            (0..100).map(|_| Arc::new(ParallelCallback(record.clone()))).collect();
+        let claim = Arc::new(SerialCallback(record));
         runner.run((0..1000).map(|append_id| match append_id {
-            500 => completion(Arc::<Claim<_>>::clone(&claim), append_id),
+            500 => completion(Arc::<SerialCallback<_>>::clone(&claim), append_id),
             _ => completion(
-                Arc::<Publisher<_>>::clone(&publishers[append_id as usize % 100]),
+                Arc::<ParallelCallback<_>>::clone(&publishers[append_id as usize % 100]),
                 append_id,
             ),
         }));
@@ -240,7 +240,7 @@ mod tests {
                 assert!(append_id != 3, "on purpose");
                 sender.send(append_id).unwrap();
             };
-            let callback = || Arc::new(Publisher(record.clone()));
+            let callback = || Arc::new(ParallelCallback(record.clone()));
             runner.run((0..appends).map(|append_id| completion(callback(), append_id)));
             assert_eq!(completed.try_iter().count() as u64, appends - 1);
         }
@@ -263,7 +263,7 @@ mod tests {
         let _releases: Vec<_> = (0..2).map(block_worker).collect();
         let (sender, completed) = mpsc::sync_channel(1000);
         let record = move |append_id| sender.send(append_id).unwrap();
-        runner.run((0..1000).map(|n| completion(Arc::new(Publisher(record.clone())), n)));
+        runner.run((0..1000).map(|n| completion(Arc::new(ParallelCallback(record.clone())), n)));
         assert_eq!(completed.try_iter().count(), 1000);
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A sync costs about the same for one message as for fifty, so waiting saves CPU time and disk
 //! operations. But it slows down publishers that send their next message only after an
-//! acknowledgement. Such publishers fall silent during the wait. When the log sees this, it waits
-//! less often.
+//! acknowledgement. Such publishers send nothing during the wait. When the log detects this, it
+//! waits less often.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const FRAMES_MIN: usize = 3;
 #[derive(Debug)]
 pub(super) struct GroupCommit {
     interval: Duration,
-    /// How many syncs will skip the wait after the next unproductive one.
+    /// How many syncs will follow without a wait if the next wait is unproductive.
     back_off: u32,
     /// How many more syncs skip the wait.
     skip: u32,

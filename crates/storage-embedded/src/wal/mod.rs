@@ -220,8 +220,8 @@ impl Wal {
         recover::check_segment(self.inner.segments.disk(), segment, next)
     }
 
-    /// Removes segments that end at or below `offset`, except the current one. The next `open` must
-    /// not replay from a lower offset. Blocks.
+    /// Removes each segment whose successor starts at or below `offset`. The next `open` must not
+    /// replay from a lower offset. Blocks.
     pub fn remove_before(&self, offset: u64) -> Result<(), StorageError> {
         self.inner.segments.remove_before(offset)
     }

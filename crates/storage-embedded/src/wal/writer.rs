@@ -71,7 +71,8 @@ impl AppendReply {
         }
     }
 
-    /// Leaves it to the caller to report the outcome. Returns `None` if it was already reported.
+    /// Returns a [`Completion`], which the caller must run, or `None` if the outcome was already
+    /// reported.
     fn take_completion(&mut self, outcome: AppendOutcome) -> Option<Completion> {
         Some(Completion { callback: self.callback.take()?, append_id: self.append_id, outcome })
     }

@@ -176,7 +176,7 @@ pub(super) async fn run(
     loop {
         // `state` is not locked during the step: a callback may drop the last handle of the log,
         // which stops the log and locks `state`. If the step panics, the writer is dropped, which
-        // completes its group.
+        // completes the appends in its group.
         let Some(mut writer) = state.lock().take() else { return };
         match writer.step() {
             LoopAction::Continue => {

@@ -29,9 +29,9 @@ enum UnroutedEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchBoundary {
     Never,
-    /// Only if the batch contains messages addressed to one queue or session
-    /// (`LogItem::Addressed`). Such a record may move a message out of a session's queue, so it
-    /// must be checked against the connection that owned the session at its position in the log.
+    /// Only if the batch contains addressed copies (`LogItem::Addressed`). Such a record may move a
+    /// message out of a session's queue, so it must be checked against the connection that owned
+    /// the session at its position in the log.
     AfterAddressedCopies,
     Always,
 }
@@ -87,9 +87,9 @@ impl Unrouted {
         &self,
         position: u64,
         change: ClusterChange,
-        new_batch: BatchBoundary,
+        boundary: BatchBoundary,
     ) {
-        self.push(position, Some(UnroutedEntry::Change(change, new_batch)));
+        self.push(position, Some(UnroutedEntry::Change(change, boundary)));
     }
 
     /// Skips a record that contains nothing for the dispatcher.
@@ -126,8 +126,8 @@ impl Unrouted {
                         break;
                     }
                 }
-                UnroutedEntry::Change(change, new_batch)
-                    if match new_batch {
+                UnroutedEntry::Change(change, boundary)
+                    if match boundary {
                         BatchBoundary::Never => true,
                         BatchBoundary::AfterAddressedCopies => !has_addressed(),
                         BatchBoundary::Always => items.is_empty(),

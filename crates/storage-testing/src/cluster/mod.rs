@@ -18,7 +18,6 @@
 //! and seeded random generators, and has no threads.
 
 mod consumer;
-mod journal;
 mod link;
 mod node;
 mod pending;
@@ -27,6 +26,7 @@ mod queue_server;
 mod queues;
 mod shared_log;
 mod tables;
+mod tracer;
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,11 +37,11 @@ use sluice_storage::{LocalBucket, Stores, Table};
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 
-use self::journal::Journal;
 use self::node::{LogStores, NodeLog};
 use self::queue_server::QueueServer;
 use self::queues::NodeQueues;
 use self::shared_log::SharedLog;
+use self::tracer::Tracer;
 use crate::memory::Rng;
 
 /// A failover can lose queue writes up to this age (`redis.replica-lag-ms`).
@@ -64,7 +64,7 @@ pub struct Cluster {
     log: Arc<SharedLog>,
     queues: Arc<QueueServer>,
     /// Passes a description of each stored change to the observer, for debugging.
-    journal: Journal,
+    tracer: Tracer,
     rng: Arc<Mutex<Rng>>,
 }
 
@@ -77,14 +77,14 @@ impl fmt::Debug for Cluster {
 impl Cluster {
     pub fn new(seed: u64) -> Self {
         let rng = Arc::new(Mutex::new(Rng::new(seed)));
-        let journal = Journal::default();
-        let log = Arc::new(SharedLog::new(journal.clone()));
-        Self { log, queues: Arc::default(), journal, rng }
+        let tracer = Tracer::default();
+        let log = Arc::new(SharedLog::new(tracer.clone()));
+        Self { log, queues: Arc::default(), tracer, rng }
     }
 
     /// Calls `observer` for each change stored from now on, with the node's name and a description.
     pub fn observe(&self, observer: impl Fn(&str, String) + Send + Sync + 'static) {
-        self.journal.observe(Box::new(observer));
+        self.tracer.observe(Box::new(observer));
     }
 
     /// Starts the storage of a node. The caller must load the node's tables before it awaits
@@ -92,7 +92,7 @@ impl Cluster {
     pub async fn start(&self, name: &str) -> ClusterNode {
         let rng = self.rng.lock().fork();
         let log = NodeLog::join(Arc::clone(&self.log), name, rng).await;
-        let queues = NodeQueues::new(name, &self.queues, log.link(), &self.journal);
+        let queues = NodeQueues::new(name, &self.queues, log.link(), &self.tracer);
         let mut tasks = queues.start();
         tasks.push(task::spawn("write log", node::write(Arc::clone(&log))));
         tasks.push(task::spawn("read log", node::read(Arc::clone(&log))));

@@ -75,7 +75,7 @@ impl NodeLog {
         sleep(link.random_delay(Duration::from_millis(200))).await;
         shared.append(run, name, vec![(0, SharedRecord::Membership(joined))]);
         shared.store_first_commit(name, &committed);
-        // Other nodes write while this one reads.
+        // Simulates the time to load the tables, during which other nodes keep writing.
         sleep(link.random_delay(Duration::from_millis(500))).await;
         let end_at_start = shared.end();
         peers.set_members((*shared.members_at(end_at_start)).clone());
@@ -240,10 +240,10 @@ impl NodeLog {
                     self.peers.apply(position, logged.run, membership);
                 }
                 let has_changed = logged.members.last_change() == position;
-                let new_batch =
+                let boundary =
                     if has_changed { BatchBoundary::Always } else { BatchBoundary::Never };
                 let nodes = ClusterChange::Nodes(Arc::clone(&logged.members));
-                self.unrouted.push_change(position, nodes, new_batch);
+                self.unrouted.push_change(position, nodes, boundary);
             }
         }
     }

@@ -16,12 +16,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::REPLICA_LAG;
-use super::journal::{self, Journal};
 use super::link::Link;
 use super::pipeline::{OnReply, Pipeline, ServerRequest, SimulatedCall, TIMEOUT, run};
 use super::queue_server::{
     QUEUE_LIMIT, QueueChange, QueueRead, QueueServer, ServerReply, ServerWrite,
 };
+use super::tracer::{self, Tracer};
 
 const TTL_MS: u64 = 604_800_000;
 /// How often a node checks whether there is a new master.
@@ -69,14 +69,14 @@ fn replay_starts(writes: &VecDeque<UnreplicatedWrite>) -> BTreeMap<(QueueKey, u6
 
 pub(super) struct NodeQueues {
     name: String,
-    journal: Journal,
+    tracer: Tracer,
     pub(super) server: Arc<QueueServer>,
     pub(super) link: Arc<Link>,
     open: Mutex<BTreeMap<QueueKey, CachedQueue>>,
     master: Mutex<SimulatedMaster>,
     recent_writes: Mutex<VecDeque<UnreplicatedWrite>>,
-    /// As with Redis, there are three pipelines: for new messages, for calls from sessions, and for
-    /// those calls from sessions that must reach a replica.
+    /// As in the cluster engine, there are three pipelines: for new messages, for calls from
+    /// sessions, and for those calls from sessions that must reach a replica.
     appends: Arc<Pipeline>,
     sessions: Arc<Pipeline>,
     durable: Arc<Pipeline>,
@@ -87,12 +87,12 @@ impl NodeQueues {
         name: &str,
         server: &Arc<QueueServer>,
         link: &Arc<Link>,
-        journal: &Journal,
+        tracer: &Tracer,
     ) -> Arc<Self> {
         let (term, since) = (server.term(), Instant::now());
         Arc::new(Self {
             name: name.to_owned(),
-            journal: journal.clone(),
+            tracer: tracer.clone(),
             server: Arc::clone(server),
             link: Arc::clone(link),
             open: Mutex::default(),
@@ -158,7 +158,7 @@ impl NodeQueues {
 
     fn execute_write(&self, write: &ServerWrite) -> ServerReply {
         let reply = self.server.write(write.clone());
-        self.journal.note(&self.name, || Some(journal::describe_write(write, &reply)));
+        self.tracer.record(&self.name, || Some(tracer::describe_write(write, &reply)));
         reply
     }
 
@@ -192,7 +192,8 @@ impl NodeQueues {
             (QueueChange::Open, ServerReply::Opened(state, _)) => {
                 let (epoch, next_seq) = (write.epoch, state.next_seq);
                 open.insert(write.queue.clone(), CachedQueue { epoch, next_seq });
-                // As with Redis, opening a backlog does not determine where a replay starts.
+                // As in the cluster engine, opening the queue of a shared group does not determine
+                // where a replay starts.
                 (write.queue.client().map(|_| next_seq), 0)
             }
             // An empty append changes nothing, so there is nothing to replay.

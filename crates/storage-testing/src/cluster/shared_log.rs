@@ -10,7 +10,7 @@ use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{Kind, LogItem, Row, Table};
 use tokio::sync::Notify;
 
-use super::journal::{self, Journal};
+use super::tracer::{self, Tracer};
 
 /// If the log grows beyond this many records, the nodes are in an endless loop, during which
 /// simulated time may stand still.
@@ -45,7 +45,7 @@ pub(super) enum SharedRecord {
 
 impl SharedRecord {
     /// Whether the record takes effect only if a live node wrote it. Messages that clients have
-    /// published always take effect, but wills do not.
+    /// published always take effect, but Wills do not.
     fn needs_live_node(&self) -> bool {
         match self {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {
@@ -57,7 +57,7 @@ impl SharedRecord {
     }
 }
 
-/// How far a node has routed the log, and the dispatcher's state there.
+/// How far a node has routed the log, and the dispatcher's state at that position.
 #[derive(Clone, Default)]
 pub(super) struct SimulatedCommit {
     pub(super) position: u64,
@@ -76,7 +76,7 @@ struct TableRows {
 pub(super) struct SharedLog {
     state: Mutex<SharedLogState>,
     arrived: Notify,
-    journal: Journal,
+    tracer: Tracer,
 }
 
 #[derive(Default)]
@@ -89,8 +89,8 @@ struct SharedLogState {
 }
 
 impl SharedLog {
-    pub(super) fn new(journal: Journal) -> Self {
-        Self { state: Mutex::default(), arrived: Notify::new(), journal }
+    pub(super) fn new(tracer: Tracer) -> Self {
+        Self { state: Mutex::default(), arrived: Notify::new(), tracer }
     }
 
     /// Appends the records that `node` sent in one request. Returns the position of the first one.
@@ -101,7 +101,7 @@ impl SharedLog {
             let position = state.log.len() as u64 + 1;
             assert!(position <= MAX_RECORDS, "the nodes are stuck in a loop writing to the log");
             let is_void = record.needs_live_node() && !state.members.is_active(run);
-            self.journal.note(node, || journal::describe_record(position, &record, is_void));
+            self.tracer.record(node, || tracer::describe_record(position, &record, is_void));
             if let SharedRecord::Membership(membership) = &record {
                 let is_heartbeat = matches!(membership, MembershipRecord::Heartbeat { .. });
                 state.heartbeats += u64::from(is_heartbeat);

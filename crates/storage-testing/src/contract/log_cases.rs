@@ -116,8 +116,8 @@ pub async fn uncommitted_messages_are_replayed_with_the_same_identity(factory: &
     assert_eq!(text(&again[1].1), "two");
 }
 
-/// Copies that are addressed to one queue are read in log order, with their recipient and
-/// delivery options unchanged, even after a crash.
+/// Addressed copies are read in log order, with their recipient and delivery options unchanged,
+/// even after a crash.
 pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let copy = |ids: &[u32]| AddressedCopy {

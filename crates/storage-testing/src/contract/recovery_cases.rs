@@ -131,7 +131,7 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
     assert!(harness.open(&queue, 1).await.sent_below >= 4);
 }
 
-/// Queue opens and removals keep their order relative to messages, even after a crash.
+/// Requests to open and remove queues keep their order relative to messages, even after a crash.
 pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let (kept, gone) = (client("kept"), client("gone"));

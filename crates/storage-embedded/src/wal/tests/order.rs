@@ -109,7 +109,7 @@ async fn frames_are_read_and_replayed_from_any_offset() {
     assert!(matches!(between, Err(StorageError::Damaged(_))), "no frame starts there");
 }
 
-/// IN-8: a segment is removed only when all its frames are no longer needed.
+/// IN-8: a segment is removed only when none of its frames is needed.
 #[tokio::test(start_paused = true)]
 async fn only_unneeded_segments_are_removed() {
     let disk = SimDisk::new(1);

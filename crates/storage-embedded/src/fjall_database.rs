@@ -20,7 +20,7 @@ use super::torn_journal;
 /// The number of files that the state database keeps open.
 pub const STATE_FILES: usize = 200;
 
-/// Each space has its own keyspace.
+/// Each space has its own keyspace. The names are stored on disk, so they must not change.
 const KEYSPACES: [(Space, &str); 11] = [
     (Space::Meta, "meta"),
     (Space::Queues, "queues"),
@@ -54,7 +54,7 @@ const FLUSH_BYTES: u64 = 16 << 20;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(super) struct FjallState {
+pub(super) struct FjallDatabase {
     path: PathBuf,
     cache_bytes: u64,
     open: RwLock<DatabaseState>,
@@ -84,7 +84,7 @@ impl std::fmt::Debug for DatabaseState {
     }
 }
 
-impl FjallState {
+impl FjallDatabase {
     pub(super) fn open(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
         if fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             create(path, cache_bytes)?;
@@ -218,7 +218,7 @@ impl Open {
     }
 }
 
-impl Database for FjallState {
+impl Database for FjallDatabase {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let found = self.with(|open| open.space(space).get(key))?;
         Ok(found.map(|value| value.to_vec()))
@@ -313,32 +313,32 @@ impl Database for FjallState {
 mod tests {
     use super::*;
 
-    fn put(state: &FjallState, key: &[u8], value: &[u8]) {
+    fn put(database: &FjallDatabase, key: &[u8], value: &[u8]) {
         let mut changes = WriteBatch::default();
         changes.put(Space::Entries, key.to_vec(), value.to_vec());
-        state.commit(changes).expect("commits");
+        database.commit(changes).expect("commits");
     }
 
     #[test]
     fn committed_changes_are_read_after_reopening() {
         let folder = tempfile::tempdir().expect("a folder");
-        let state = FjallState::open(folder.path(), 1 << 20).expect("opens");
+        let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens");
         for table in Table::ALL {
-            assert_eq!(state.get(Space::Table(table), b"1").expect("reads"), None);
+            assert_eq!(database.get(Space::Table(table), b"1").expect("reads"), None);
         }
-        put(&state, b"2", b"two");
-        put(&state, b"1", b"one");
-        put(&state, b"3", b"three");
-        state.sync().expect("syncs");
-        state.close();
-        assert!(state.get(Space::Entries, b"1").is_err());
-        let state = FjallState::open(folder.path(), 1 << 20).expect("opens again");
+        put(&database, b"2", b"two");
+        put(&database, b"1", b"one");
+        put(&database, b"3", b"three");
+        database.sync().expect("syncs");
+        database.close();
+        assert!(database.get(Space::Entries, b"1").is_err());
+        let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens again");
         let mut found = Vec::new();
         let mut visit = |_: &[u8], value: &[u8]| {
             found.push(value.to_vec());
             Ok(true)
         };
-        state.scan(Space::Entries, b"1", b"3", &mut visit).expect("scans");
+        database.scan(Space::Entries, b"1", b"3", &mut visit).expect("scans");
         assert_eq!(found, [b"one".to_vec(), b"two".to_vec()]);
     }
 
@@ -346,17 +346,17 @@ mod tests {
     #[test]
     fn a_damaged_state_folder_is_refused() {
         let folder = tempfile::tempdir().expect("a folder");
-        let state = FjallState::open(folder.path(), 1 << 20).expect("opens");
-        put(&state, b"1", b"one");
-        state.close();
-        drop(state);
+        let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens");
+        put(&database, b"1", b"one");
+        database.close();
+        drop(database);
         for entry in std::fs::read_dir(folder.path()).expect("lists").flatten() {
             if entry.path().is_file() {
                 let len = entry.metadata().expect("stats").len().min(64) as usize;
                 std::fs::write(entry.path(), vec![0xA5; len]).expect("damages");
             }
         }
-        assert!(FjallState::open(folder.path(), 1 << 20).is_err());
+        assert!(FjallDatabase::open(folder.path(), 1 << 20).is_err());
     }
 
     fn journal_bytes(folder: &Path) -> u64 {
@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn a_rarely_written_keyspace_keeps_no_journals() {
         let folder = tempfile::tempdir().expect("a folder");
-        let state = FjallState::open(folder.path(), 1 << 20).expect("opens");
+        let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens");
         let mut noise = 1_u64;
         let random = std::iter::repeat_with(|| {
             noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -378,11 +378,11 @@ mod tests {
         let value: Vec<u8> = random.take(1 << 20).collect();
         let mut changes = WriteBatch::default();
         changes.put(Space::Table(Table::Settings), b"one".to_vec(), b"row".to_vec());
-        state.commit(changes).expect("commits");
+        database.commit(changes).expect("commits");
         for number in 0..160_u32 {
-            put(&state, &number.to_be_bytes(), &value);
+            put(&database, &number.to_be_bytes(), &value);
         }
-        state.flush();
+        database.flush();
         let started = Instant::now();
         while journal_bytes(folder.path()) > 100 << 20 {
             assert!(started.elapsed() < Duration::from_secs(20), "the journals were not deleted");

@@ -9,19 +9,19 @@ use super::queue_server::{QueueChange, ServerReply, ServerWrite};
 use super::shared_log::SharedRecord;
 
 /// Receives the name of a node, and what it has done.
-type JournalObserver = Box<dyn Fn(&str, String) + Send + Sync>;
+type TraceObserver = Box<dyn Fn(&str, String) + Send + Sync>;
 
 /// Does nothing until an observer is set.
 #[derive(Clone, Default)]
-pub(super) struct Journal(Arc<OnceLock<JournalObserver>>);
+pub(super) struct Tracer(Arc<OnceLock<TraceObserver>>);
 
-impl Journal {
-    pub(super) fn observe(&self, observer: JournalObserver) {
+impl Tracer {
+    pub(super) fn observe(&self, observer: TraceObserver) {
         // An existing observer is not replaced.
         drop(self.0.set(observer));
     }
 
-    pub(super) fn note(&self, node: &str, what: impl FnOnce() -> Option<String>) {
+    pub(super) fn record(&self, node: &str, what: impl FnOnce() -> Option<String>) {
         if let Some(observer) = self.0.get()
             && let Some(text) = what()
         {
