@@ -120,6 +120,20 @@ mod tests {
     }
 
     #[test]
+    fn an_integration_must_send_or_receive() {
+        let read = |received: Value| {
+            let client = json!({ "receiveTopicFilters": received });
+            IntegrationSettings::read(&json!({ "topicFilters": [], "clientConfiguration": client }))
+        };
+        assert!(read(json!(["a"])).is_ok());
+        for received in [json!([]), Value::Null, json!("")] {
+            let errors = read(received).expect_err("the integration would do nothing");
+            assert_eq!(errors[0].field, "topicFilters");
+            assert_eq!(errors[0].reason, "expected a list of 1 to 100 topic filters");
+        }
+    }
+
+    #[test]
     fn every_invalid_value_is_reported() {
         let errors = IntegrationSettings::read(&json!({
             "topicFilters": ["a/#/b", "$share/g/t", "$SYS/#"],
