@@ -74,8 +74,9 @@ impl SettingsReader<'_> {
     fn filters(&mut self) -> Vec<TopicFilter> {
         let list = self.configuration.get("topicFilters").and_then(Value::as_array);
         // The list is required, but it is empty for an MQTT bridge that only receives.
-        let receives = self.configuration.pointer("/clientConfiguration/receiveTopicFilters");
-        let min = if receives.is_some() { 0 } else { 1 };
+        let received = self.configuration.pointer("/clientConfiguration/receiveTopicFilters");
+        let receives = received.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
+        let min = if receives { 0 } else { 1 };
         let Some(list) = list.filter(|list| (min..=MAX_FILTERS).contains(&list.len())) else {
             let reason = format!("expected a list of 1 to {MAX_FILTERS} topic filters");
             self.error("topicFilters", reason);
