@@ -135,6 +135,15 @@ mod tests {
     }
 
     #[test]
+    fn the_error_for_missing_filters_explains_how_to_only_receive() {
+        let configuration = json!({ "clientConfiguration": { "receiveTopicFilters": ["a"] } });
+        let errors = IntegrationSettings::read(&configuration).expect_err("the list is required");
+        assert_eq!(errors[0].field, "topicFilters");
+        let expected = "expected a list of up to 100 topic filters, or [] to only receive messages";
+        assert_eq!(errors[0].reason, expected);
+    }
+
+    #[test]
     fn every_invalid_value_is_reported() {
         let errors = IntegrationSettings::read(&json!({
             "topicFilters": ["a/#/b", "$share/g/t", "$SYS/#"],
