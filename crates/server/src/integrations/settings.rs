@@ -78,7 +78,14 @@ impl SettingsReader<'_> {
         let receives = received.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
         let min = if receives { 0 } else { 1 };
         let Some(list) = list.filter(|list| (min..=MAX_FILTERS).contains(&list.len())) else {
-            let reason = format!("expected a list of 1 to {MAX_FILTERS} topic filters");
+            let reason = if receives {
+                format!(
+                    "expected a list of up to {MAX_FILTERS} topic filters, or [] to only receive \
+                     messages"
+                )
+            } else {
+                format!("expected a list of 1 to {MAX_FILTERS} topic filters")
+            };
             self.error("topicFilters", reason);
             return Vec::new();
         };
