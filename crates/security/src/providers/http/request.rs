@@ -188,6 +188,25 @@ mod tests {
         assert!(is_sent("http://h/users/${username}", Some("a.b")));
     }
 
+    /// Some servers decode `%2F` and `%5C` before they resolve a path.
+    #[test]
+    fn escaped_slashes_cannot_select_another_path() {
+        let mut config = HttpConfig { body: Some(String::new()), ..HttpConfig::default() };
+        config.service.url = "http://h/users/${clientId}".into();
+        let template = RequestTemplate::new(&config).expect("the settings are valid");
+        let peer = PeerIdentity::default();
+        let is_sent = |client_id: &str| {
+            let attempt = ConnectAttempt { client_id, username: None, password: None, peer: &peer };
+            template.fill(&attempt).is_ok()
+        };
+        for client_id in ["../health", "a/../../health", r"..\health", "a/..", "./", "/", "//"] {
+            assert!(!is_sent(client_id), "{client_id}");
+        }
+        for client_id in ["plant/1", "/a//b", "a..b/.c", r"domain\user"] {
+            assert!(is_sent(client_id), "{client_id}");
+        }
+    }
+
     #[test]
     fn invalid_templates_are_rejected() {
         let is_valid = |url: &str, body: Option<&str>, content_type: &str| {
