@@ -883,7 +883,8 @@ security:
       # [text, default empty] URL of the service, `http://` or `https://`. The part after the host
       # can contain `$${clientId}`, `$${username}`, `$${password}`, `$${commonName}` and
       # `$${ipAddress}`. With a single `$`, they would be environment variables. If a placeholder in
-      # the path would become empty, `.` or `..`, Sluice does not ask the service about that client.
+      # the path would be empty or only slashes, or contain the segment `.` or `..`, Sluice does not
+      # ask the service about that client.
       url: "${SECURITY_MQTT_HTTP_URL:}"
       # [POST or GET, default POST] HTTP method. `GET` requests have no body.
       method: "${SECURITY_MQTT_HTTP_METHOD:POST}"

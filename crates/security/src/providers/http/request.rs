@@ -100,13 +100,21 @@ impl RequestTemplate {
         let body =
             (self.method == Method::POST).then(|| (self.content_type.clone(), body().into_bytes()));
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
-            // Even when escaped, these values would make the URL point to another resource. A 200
-            // response from that resource would accept the client.
-            "" | "." | ".." => Err(format!("{name} is not a valid segment of a URL path")),
+            // A 200 response from another resource would accept the client.
+            text if changes_path(text) => {
+                Err(format!("{name} is not a valid segment of a URL path"))
+            }
             text => Ok(percent_encode(text)),
         })?;
         Ok((self.method.clone(), path + &fill(&self.query, BodyEscaping::PercentEncoded), body))
     }
+}
+
+/// Whether this value could make a path point to another resource, even when it is percent-encoded.
+/// Slashes and backslashes count as separators, because some servers decode them first.
+fn changes_path(value: &str) -> bool {
+    let segments = || value.split(['/', '\\']);
+    segments().all(str::is_empty) || segments().any(|segment| matches!(segment, "." | ".."))
 }
 
 impl BodyEscaping {
