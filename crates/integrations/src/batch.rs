@@ -38,10 +38,10 @@ pub(crate) struct TargetBatch<'a, T> {
 
 impl<'a, T> TargetBatch<'a, T> {
     /// `prepare` returns what to send for a message, or `None` to skip it. The target gets at most
-    /// `max_part` messages at a time.
+    /// `max_part_len` messages at a time.
     pub(crate) fn new(
         messages: &'a [Message],
-        max_part: usize,
+        max_part_len: usize,
         prepare: impl Fn(&View<'a>) -> Result<Option<T>, String>,
     ) -> Self {
         let mut outcomes = Vec::with_capacity(messages.len());
@@ -56,8 +56,8 @@ impl<'a, T> TargetBatch<'a, T> {
                 Err(reason) => Some(Outcome::Rejected(reason)),
             });
         }
-        let starts = (0..items.len()).step_by(max_part).rev();
-        let parts = starts.map(|start| start..items.len().min(start + max_part)).collect();
+        let starts = (0..items.len()).step_by(max_part_len).rev();
+        let parts = starts.map(|start| start..items.len().min(start + max_part_len)).collect();
         Self { outcomes, items, parts }
     }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 use sluice_outbound::{ConnectError, InvalidSetting, OutboundTlsConfig, Pem, split_url};
 
 use crate::FieldError;
-use crate::fields::ConfigReader;
+use crate::config_reader::ConfigReader;
 
 pub(crate) const CREDENTIALS: &str = "clientConfiguration.credentials";
 pub(crate) const CA: &str = "clientConfiguration.credentials.caCert";

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use sluice_telemetry::{clock, task};
 
 use crate::batch::{Failure, TargetBatch};
+use crate::config_reader::ConfigReader;
 use crate::expression::View;
-use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::{
     BoxFuture, FieldError, IsStopped, Message, Outcome, Target, TargetRestrictions, TemporaryError,
@@ -52,7 +52,7 @@ struct CurrentFile {
 impl FileTarget {
     pub(crate) fn open(
         settings: &mut ConfigReader<'_>,
-        permissions: &TargetRestrictions,
+        restrictions: &TargetRestrictions,
     ) -> Option<Self> {
         let folder = settings.required_text(FOLDER, "plant-1");
         let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
@@ -68,7 +68,7 @@ impl FileTarget {
             settings.error(MAX_TOTAL_SIZE, reason);
         }
         let format = Format::read(settings);
-        let Some(files_dir) = &permissions.files_dir else {
+        let Some(files_dir) = &restrictions.files_dir else {
             settings.error("type", "files are disabled in the broker configuration");
             return None;
         };
@@ -280,11 +280,11 @@ mod tests {
     use crate::open;
 
     fn target(files_dir: &Path, client: Value) -> Result<Arc<dyn Target>, Vec<FieldError>> {
-        let permissions = TargetRestrictions {
+        let restrictions = TargetRestrictions {
             files_dir: Some(files_dir.to_owned()),
             ..TargetRestrictions::default()
         };
-        open("FILE", &json!({ "clientConfiguration": client }), &permissions)
+        open("FILE", &json!({ "clientConfiguration": client }), &restrictions)
     }
 
     fn message(payload: &str) -> Message {

@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use crate::config_reader::ConfigReader;
 use crate::expression::{Expression, View};
-use crate::fields::ConfigReader;
 
 pub(crate) struct Format {
     condition: Option<Expression>,

@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use crate::batch::{PreparedMessage, TargetBatch};
+use crate::config_reader::ConfigReader;
 use crate::credentials::{CA, CREDENTIALS, Credentials, is_secret};
 use crate::expression::View;
-use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -158,9 +158,9 @@ impl ProducerContext for DeliveryContext {
 impl KafkaTarget {
     pub(crate) fn open(
         settings: &mut ConfigReader<'_>,
-        permissions: &TargetRestrictions,
+        restrictions: &TargetRestrictions,
     ) -> Option<Self> {
-        if permissions.only_public_addresses {
+        if restrictions.only_public_addresses {
             // The brokers of the cluster advertise other addresses, which librdkafka cannot check.
             settings.error("type", "KAFKA is disabled, because only public addresses are allowed");
         }
@@ -507,10 +507,10 @@ mod tests {
     fn kafka_is_disabled_if_only_public_addresses_are_allowed() {
         let client = json!({"bootstrapServers": "localhost:9092", "topic": "t"});
         let configuration = json!({ "clientConfiguration": client });
-        let mut permissions = TargetRestrictions::default();
-        assert!(crate::open("KAFKA", &configuration, &permissions).is_ok());
-        permissions.only_public_addresses = true;
-        let errors = crate::open("KAFKA", &configuration, &permissions).err();
+        let mut restrictions = TargetRestrictions::default();
+        assert!(crate::open("KAFKA", &configuration, &restrictions).is_ok());
+        restrictions.only_public_addresses = true;
+        let errors = crate::open("KAFKA", &configuration, &restrictions).err();
         assert_eq!(errors.expect("it is disabled")[0].field, "type");
     }
 

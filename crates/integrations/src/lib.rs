@@ -5,9 +5,9 @@
 //! [`TemporaryError`], and keeps rejected messages as dead letters.
 
 mod batch;
+mod config_reader;
 mod credentials;
 mod expression;
-mod fields;
 mod file;
 mod format;
 mod http;
@@ -30,7 +30,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use fields::ConfigReader;
+use config_reader::ConfigReader;
 use file::FileTarget;
 use http::HttpTarget;
 use mqtt::MqttTarget;
@@ -134,19 +134,18 @@ const OTHER_SETTINGS: [&str; 4] = ["topicFilters", "batch", "parallelRequests", 
 pub fn open(
     kind: &str,
     configuration: &Value,
-    permissions: &TargetRestrictions,
+    restrictions: &TargetRestrictions,
 ) -> Result<Arc<dyn Target>, Vec<FieldError>> {
     let mut settings = ConfigReader::new(configuration, &OTHER_SETTINGS);
     let target: Option<Arc<dyn Target>> = match kind {
-        "HTTP" => HttpTarget::open(&mut settings, permissions).map(|target| Arc::new(target) as _),
-        "FILE" => FileTarget::open(&mut settings, permissions).map(|target| Arc::new(target) as _),
-        "MQTT" => MqttTarget::open(&mut settings, permissions).map(|target| Arc::new(target) as _),
+        "HTTP" => HttpTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
+        "FILE" => FileTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
+        "MQTT" => MqttTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
         #[cfg(feature = "kafka")]
-        "KAFKA" => {
-            kafka::KafkaTarget::open(&mut settings, permissions).map(|target| Arc::new(target) as _)
-        }
+        "KAFKA" => kafka::KafkaTarget::open(&mut settings, restrictions)
+            .map(|target| Arc::new(target) as _),
         #[cfg(feature = "postgresql")]
-        "POSTGRESQL" => postgresql::PostgresqlTarget::open(&mut settings, permissions)
+        "POSTGRESQL" => postgresql::PostgresqlTarget::open(&mut settings, restrictions)
             .map(|target| Arc::new(target) as _),
         _ => {
             let reason = format!("unknown type {kind:?}, expected one of: {}", kinds().join(", "));

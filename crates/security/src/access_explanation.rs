@@ -41,27 +41,27 @@ impl Security {
     /// invalid.
     pub fn explain_access(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
         let invalid = |error| format!("topic {error}");
-        let answer = |allowed, explanation: &str| {
+        let decide = |allowed, explanation: &str| {
             let explanation = explanation.to_owned();
             Ok(AccessDecision { allowed, credential: None, rule: None, explanation })
         };
         if query.operation == Operation::Publish {
             check_topic_name(query.topic).map_err(invalid)?;
             if is_reserved(query.topic) {
-                return answer(false, "Topics that start with `$` are reserved for the broker.");
+                return decide(false, "Topics that start with `$` are reserved for the broker.");
             }
         }
         // `$share/` is reserved, so `plain` changes only the filter of a subscription.
         let filter = TopicFilter::new(query.topic).map_err(invalid)?;
         let query = &AccessQuery { topic: filter.plain(), ..*query };
         let without_rules = |explanation: &str| match is_client_event(query.topic) {
-            true => answer(false, NEEDS_SYS_RULE),
-            false => answer(true, explanation),
+            true => decide(false, NEEDS_SYS_RULE),
+            false => decide(true, explanation),
         };
         if !self.is_authentication_enabled() {
             let refuses = |listener| self.config.anonymous_access(listener) == Anonymous::Refused;
             if ListenerKind::ALL.into_iter().all(refuses) {
-                return answer(
+                return decide(
                     false,
                     "No client can connect: no authentication provider is enabled, and anonymous \
                      access is disabled.",
@@ -75,7 +75,7 @@ impl Security {
             {
                 return without_rules(&explanation);
             }
-            return answer(
+            return decide(
                 false,
                 "No stored credential of an enabled provider matches this client. Tokens, \
                  certificates and the HTTP service have their own rules.",
@@ -84,11 +84,11 @@ impl Security {
         let (CredentialValue::Basic(super::Basic { rules, .. })
         | CredentialValue::Scram(super::Scram { rules, .. })) = &credential.value
         else {
-            return answer(false, DEPENDS_ON_CERTIFICATE);
+            return decide(false, DEPENDS_ON_CERTIFICATE);
         };
-        let mut answer = rules.explain(query)?;
-        answer.credential = Some(credential.name.clone());
-        Ok(answer)
+        let mut decision = rules.explain(query)?;
+        decision.credential = Some(credential.name.clone());
+        Ok(decision)
     }
 
     /// Returns `None` if no listener accepts clients without credentials. A query does not name a
@@ -139,7 +139,7 @@ impl Security {
 
 impl AuthRules {
     fn explain(&self, query: &AccessQuery<'_>) -> Result<AccessDecision, String> {
-        let answer = |allowed, rule: Option<String>, explanation: String| {
+        let decide = |allowed, rule: Option<String>, explanation: String| {
             Ok(AccessDecision { allowed, credential: None, rule, explanation })
         };
         // A client cannot connect unless all of its rules compile, even those that do not match.
@@ -151,7 +151,7 @@ impl AuthRules {
                 Ok(_) => DEPENDS_ON_CERTIFICATE.to_owned(),
                 Err(_) => format!("The client cannot connect: {error}."),
             };
-            return answer(false, None, explanation);
+            return decide(false, None, explanation);
         }
         // To test whether a rule matches, evaluate it on its own as an allow rule.
         for rule in self.rules.iter().flatten() {
@@ -164,7 +164,7 @@ impl AuthRules {
                 };
                 let text = format!("{verb} {}", rule.filter);
                 let explanation = format!("The rule `{text}` is the first one that matches.");
-                return answer(rule.action == Action::Allow, Some(text), explanation);
+                return decide(rule.action == Action::Allow, Some(text), explanation);
             }
         }
         let patterns = match query.operation {
@@ -176,7 +176,7 @@ impl AuthRules {
             let alone = AuthRules { publish: only.clone(), subscribe: only, rules: None };
             if alone.allows(query)? {
                 let explanation = format!("The pattern `{pattern}` matches.");
-                return answer(true, Some(pattern.clone()), explanation);
+                return decide(true, Some(pattern.clone()), explanation);
             }
         }
         let explanation = match self.allows(query)? {
@@ -184,7 +184,7 @@ impl AuthRules {
             false if is_client_event(query.topic) => NEEDS_SYS_RULE,
             false => "No rule matches, so access is denied.",
         };
-        answer(self.allows(query)?, None, explanation.into())
+        decide(self.allows(query)?, None, explanation.into())
     }
 
     fn allows(&self, query: &AccessQuery<'_>) -> Result<bool, String> {
@@ -225,8 +225,8 @@ mod tests {
         };
         let explain = |operation, topic| {
             let query = AccessQuery { client_id: "c", username: None, operation, topic };
-            let answer = rules.explain(&query).unwrap();
-            (answer.allowed, answer.rule)
+            let decision = rules.explain(&query).unwrap();
+            (decision.allowed, decision.rule)
         };
         let publish = |topic| explain(Operation::Publish, topic);
         assert_eq!(publish("s/c/secret/x"), (false, Some("deny s/${clientId}/secret/#".into())));
@@ -242,10 +242,13 @@ mod tests {
             AuthRules { publish, ..AuthRules::default() }.explain(&WITHOUT_USERNAME).unwrap()
         };
         assert!(explain("${clientId}/.*").allowed);
-        let answer = explain("${username}/.*");
-        assert!(!answer.allowed && answer.explanation.contains("user name"), "{answer:?}");
-        let answer = explain("${cn}/.*");
-        assert!(!answer.allowed && answer.explanation == DEPENDS_ON_CERTIFICATE, "{answer:?}");
+        let decision = explain("${username}/.*");
+        assert!(!decision.allowed && decision.explanation.contains("user name"), "{decision:?}");
+        let decision = explain("${cn}/.*");
+        assert!(
+            !decision.allowed && decision.explanation == DEPENDS_ON_CERTIFICATE,
+            "{decision:?}"
+        );
     }
 
     #[tokio::test]
@@ -260,8 +263,8 @@ mod tests {
         };
         assert!(explain(Anonymous::Allowed, &[]).allowed);
         assert!(!explain(Anonymous::Refused, &[]).allowed);
-        let answer = explain(Anonymous::Refused, &[(ListenerKind::Ws, Anonymous::Allowed)]);
-        assert!(answer.allowed && answer.explanation.ends_with(": ws."), "{answer:?}");
+        let decision = explain(Anonymous::Refused, &[(ListenerKind::Ws, Anonymous::Allowed)]);
+        assert!(decision.allowed && decision.explanation.ends_with(": ws."), "{decision:?}");
         let all_refuse = ListenerKind::ALL.map(|listener| (listener, Anonymous::Refused));
         assert!(!explain(Anonymous::Allowed, &all_refuse).allowed);
     }

@@ -87,7 +87,7 @@ fn block_id(kind: BlockType, target: Option<MatchTarget>, value: &str) -> String
 
 /// The current blocks, kept in sync with their table.
 #[derive(Debug, Default)]
-pub(super) struct Blocked {
+pub(super) struct BlockList {
     inner: RwLock<Inner>,
     /// Notified when any node adds a block.
     pub(super) added: Notify,
@@ -103,7 +103,7 @@ struct Inner {
     expressions: Arc<Vec<(Regex, Arc<Block>)>>,
 }
 
-impl Blocked {
+impl BlockList {
     pub(super) fn load(&self, value: &[u8]) -> Result<(), StorageError> {
         self.set(Arc::new(decode(value, "blocked client")?));
         Ok(())
@@ -235,7 +235,7 @@ pub(super) fn tombstone(id: &str) -> Row {
     Row { table: Table::Blocked, key: Bytes::copy_from_slice(id.as_bytes()), value: None }
 }
 
-impl TableObserver for Blocked {
+impl TableObserver for BlockList {
     fn apply(&self, _position: Position, row: &Row) {
         let Some(value) = &row.value else {
             return self.remove(&String::from_utf8_lossy(&row.key));
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn blocks_apply_until_they_expire() {
-        let blocked = Blocked::default();
+        let blocked = BlockList::default();
         let of_target = |target| block(BlockType::Regex, "bad-.*", Some(target));
         let address = IpAddr::from([10, 1, 2, 3]);
         let all = [
@@ -295,7 +295,7 @@ mod tests {
         let blocks =
             ["10.1.2.3", "::ffff:10.1.2.3"].map(|ip| block(BlockType::IpAddress, ip, None));
         for removed in &blocks {
-            let blocked = Blocked::default();
+            let blocked = BlockList::default();
             blocks.iter().for_each(|block| blocked.set(Arc::new(block.clone())));
             blocked.remove(&removed.id());
             assert!(blocked.find("c", None, Some(IpAddr::from([10, 1, 2, 3])), 5).is_some());

@@ -27,7 +27,7 @@ impl Security {
         };
         self.check_blocked(attempt)?;
         let Some(first) = data.and_then(ClientFirst::parse) else {
-            return Err(self.fail(attempt, "SCRAM: invalid first message"));
+            return Err(self.reject_scram(attempt, "SCRAM: invalid first message"));
         };
         if self.is_blocked(attempt.client_id, Some(&first.username), attempt.peer.address) {
             return Err(AuthError::new(ReasonCode::Banned, "the client is blocked"));
@@ -52,10 +52,10 @@ impl Security {
         earlier: Option<&Arc<Grant>>,
     ) -> Result<(Arc<Grant>, Vec<u8>), AuthError> {
         let finished = exchange.finish(data.unwrap_or_default());
-        let (credential, data) = finished.map_err(|error| self.fail(attempt, &error))?;
+        let (credential, data) = finished.map_err(|error| self.reject_scram(attempt, &error))?;
         let username = &exchange.username;
         if earlier.is_some_and(|grant| grant.username() != Some(username)) {
-            return Err(self.fail(attempt, "SCRAM: the user name differs from CONNECT"));
+            return Err(self.reject_scram(attempt, "SCRAM: the user name differs from CONNECT"));
         }
         let grant = match earlier {
             Some(grant) => Arc::clone(grant),
@@ -68,7 +68,7 @@ impl Security {
         Ok((grant, data))
     }
 
-    fn fail(&self, attempt: &ConnectAttempt<'_>, why: &str) -> AuthError {
+    fn reject_scram(&self, attempt: &ConnectAttempt<'_>, why: &str) -> AuthError {
         metrics::SCRAM_FAILURE.inc();
         let error = AuthError::new(ReasonCode::NotAuthorized, why);
         self.record_rejection(attempt, &error);
@@ -83,6 +83,6 @@ fn identity(credential: &Credential, username: &str, attempt: &ConnectAttempt<'_
         rules: credential.rules(None),
         username: Some(username.to_owned()),
         owner: Some(owner_of_user(username)),
-        ..Identity::of(attempt)
+        ..Identity::from_attempt(attempt)
     }
 }

@@ -35,7 +35,7 @@ type Job = Box<dyn FnOnce() + Send>;
 /// The client's IP address. All clients without one count as a single source.
 type JobSource = Option<IpAddr>;
 
-pub(super) struct Pool {
+pub(super) struct HashingPool {
     queue: Arc<(Mutex<JobQueue>, Condvar)>,
     threads: usize,
     started: Once,
@@ -52,7 +52,7 @@ pub(super) struct Pool {
 #[derive(Default)]
 struct JobQueue {
     /// The sources that have jobs, in round-robin order.
-    turns: VecDeque<JobSource>,
+    round_robin: VecDeque<JobSource>,
     jobs: HashMap<JobSource, VecDeque<Job>, ahash::RandomState>,
     len: usize,
     closed: bool,
@@ -73,21 +73,21 @@ impl JobQueue {
             self.len -= 1;
         }
         let jobs = self.jobs.entry(source).or_default();
-        if jobs.is_empty() && !self.turns.contains(&source) {
-            self.turns.push_back(source);
+        if jobs.is_empty() && !self.round_robin.contains(&source) {
+            self.round_robin.push_back(source);
         }
         jobs.push_back(job);
         self.len += 1;
     }
 
     fn pop(&mut self) -> Option<Job> {
-        while let Some(source) = self.turns.pop_front() {
+        while let Some(source) = self.round_robin.pop_front() {
             let Some(jobs) = self.jobs.get_mut(&source) else { continue };
             let job = jobs.pop_front();
             if jobs.is_empty() {
                 self.jobs.remove(&source);
             } else {
-                self.turns.push_back(source);
+                self.round_robin.push_back(source);
             }
             if job.is_some() {
                 self.len -= 1;
@@ -98,7 +98,7 @@ impl JobQueue {
     }
 }
 
-impl Pool {
+impl HashingPool {
     pub(super) fn new(config: &HashingConfig) -> Self {
         let params = Params::new(config.memory_kib, config.iterations, 1, None);
         let params = params.unwrap_or_default();
@@ -269,7 +269,7 @@ impl Pool {
     }
 }
 
-impl Drop for Pool {
+impl Drop for HashingPool {
     fn drop(&mut self) {
         let (queue, job_added) = &*self.queue;
         queue.lock().closed = true;
@@ -367,8 +367,8 @@ fn argon2_params(hash: &str) -> Option<Params> {
 mod tests {
     use super::*;
 
-    fn pool() -> Pool {
-        Pool::new(&HashingConfig { threads: 1, memory_kib: 64, iterations: 1 })
+    fn pool() -> HashingPool {
+        HashingPool::new(&HashingConfig { threads: 1, memory_kib: 64, iterations: 1 })
     }
 
     #[tokio::test]
@@ -387,7 +387,7 @@ mod tests {
 
     #[tokio::test]
     async fn hashing_many_passwords_preserves_their_order() {
-        let pool = Pool::new(&HashingConfig { threads: 2, memory_kib: 64, iterations: 1 });
+        let pool = HashingPool::new(&HashingConfig { threads: 2, memory_kib: 64, iterations: 1 });
         let known = pool.hash(None, b"1").await.expect("the queue has space");
         let passwords = (0..5).map(|number| (number.to_string(), Some(known.clone()))).collect();
         let hashes = pool.hash_all(None, passwords).await.expect("the queue has space");
@@ -439,7 +439,7 @@ mod tests {
             queue.pop().expect("the queue has jobs")();
         }
         assert_eq!(receiver.try_iter().collect::<Vec<u8>>(), [1, 2, 3, 1]);
-        assert_eq!(queue.turns.len(), 1);
+        assert_eq!(queue.round_robin.len(), 1);
     }
 
     #[test]
@@ -448,6 +448,6 @@ mod tests {
         for address in ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"] {
             queue.push(Some(address.parse().expect("an address")), Box::new(|| {}));
         }
-        assert_eq!(queue.turns.len(), 2);
+        assert_eq!(queue.round_robin.len(), 2);
     }
 }

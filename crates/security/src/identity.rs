@@ -148,7 +148,7 @@ pub(super) struct Identity {
 impl Identity {
     /// Returns the identity of a DEVICE client without topic rules. The user name and the common
     /// name are copied from `attempt` without any check.
-    pub(super) fn of(attempt: &ConnectAttempt<'_>) -> Self {
+    pub(super) fn from_attempt(attempt: &ConnectAttempt<'_>) -> Self {
         Self {
             client_type: ClientType::Device,
             credential: None,

@@ -51,9 +51,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use accounts::Accounts;
-use blocked::Blocked;
+use blocked::BlockList;
 use credential_store::CredentialStore;
-use hashing::Pool;
+use hashing::HashingPool;
 use provider_selection::ProviderSelection;
 use unauthorized::UnauthorizedClients;
 
@@ -84,9 +84,9 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Security {
     config: Config,
     tables: Arc<dyn TableStore>,
-    pool: Pool,
+    pool: HashingPool,
     credentials: Arc<CredentialStore>,
-    blocked: Arc<Blocked>,
+    blocked: Arc<BlockList>,
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
     unauthorized: UnauthorizedClients,
@@ -130,7 +130,7 @@ impl Security {
         let permissions_changed = watch::Sender::default();
         let providers = ProviderSelection::new(&config, permissions_changed.clone());
         Arc::new(Self {
-            pool: Pool::new(&config.hashing),
+            pool: HashingPool::new(&config.hashing),
             credentials: Arc::default(),
             blocked: Arc::default(),
             accounts: Arc::default(),

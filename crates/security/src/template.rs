@@ -13,21 +13,21 @@ enum TemplateSegment {
 impl PlaceholderTemplate {
     /// Fails if a placeholder is not one of `names`. (`$` without a brace is plain text.)
     pub(super) fn parse(text: &str, names: &[&'static str]) -> Result<Self, String> {
-        let mut parts = Vec::new();
+        let mut segments = Vec::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once("${") {
             let (name, after) =
                 after.split_once('}').ok_or("a placeholder has no closing brace")?;
             let known = names.iter().find(|known| **known == name);
             let name = known.ok_or_else(|| format!("unknown placeholder ${{{name}}}"))?;
-            parts.extend([
+            segments.extend([
                 TemplateSegment::Text(before.to_owned()),
                 TemplateSegment::Placeholder(name),
             ]);
             rest = after;
         }
-        parts.push(TemplateSegment::Text(rest.to_owned()));
-        Ok(Self(parts))
+        segments.push(TemplateSegment::Text(rest.to_owned()));
+        Ok(Self(segments))
     }
 
     pub(super) fn has_placeholders(&self) -> bool {
@@ -39,10 +39,10 @@ impl PlaceholderTemplate {
         &self,
         value: impl Fn(&str) -> Result<String, String>,
     ) -> Result<String, String> {
-        let part = |part: &TemplateSegment| match part {
+        let fill = |segment: &TemplateSegment| match segment {
             TemplateSegment::Text(text) => Ok(text.clone()),
             TemplateSegment::Placeholder(name) => value(name),
         };
-        self.0.iter().map(part).collect()
+        self.0.iter().map(fill).collect()
     }
 }

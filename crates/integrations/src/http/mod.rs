@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use sluice_outbound::{HttpClient, HttpClientConfig, HttpResponse, RequestError, split_url};
 
 use crate::batch::{Failure, PreparedMessage, TargetBatch};
+use crate::config_reader::ConfigReader;
 use crate::credentials::{self, Credentials, is_secret};
 use crate::expression::View;
-use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -64,7 +64,7 @@ struct PreparedRequest {
 impl HttpTarget {
     pub(crate) fn open(
         settings: &mut ConfigReader<'_>,
-        permissions: &TargetRestrictions,
+        restrictions: &TargetRestrictions,
     ) -> Option<Self> {
         let url = settings.required_text(URL, "https://example.com/events");
         let (server, path) = split_url(url);
@@ -99,7 +99,7 @@ impl HttpTarget {
         let config = HttpClientConfig {
             url: server.to_owned(),
             tls: credentials.tls.clone(),
-            only_public_addresses: permissions.only_public_addresses,
+            only_public_addresses: restrictions.only_public_addresses,
             timeout: Duration::from_millis(timeout_ms),
             max_response_bytes: MAX_RESPONSE_BYTES,
             skips_long_bodies: true,
@@ -340,11 +340,11 @@ impl Target for HttpTarget {
         is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
         Box::pin(async move {
-            let max_part = match self.request_format {
+            let max_part_len = match self.request_format {
                 RequestFormat::Single => 1,
                 RequestFormat::JsonArray | RequestFormat::JsonLines => messages.len().max(1),
             };
-            let mut batch = TargetBatch::new(messages, max_part, |view| self.prepare(view));
+            let mut batch = TargetBatch::new(messages, max_part_len, |view| self.prepare(view));
             while let Some(items) = batch.next_part(is_stopped)? {
                 let result = self.send(items).await;
                 batch.report(result)?;

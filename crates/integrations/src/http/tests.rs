@@ -274,9 +274,9 @@ async fn the_connection_check_finds_wrong_credentials_and_addresses() {
     let errors = target.expect("valid settings").check().await.expect_err("no server");
     assert_eq!(errors[0].field, "clientConfiguration.restEndpointUrl");
 
-    let permissions =
+    let restrictions =
         TargetRestrictions { only_public_addresses: true, ..TargetRestrictions::default() };
-    let target = open("HTTP", &url(server.url.clone()), &permissions).expect("valid settings");
+    let target = open("HTTP", &url(server.url.clone()), &restrictions).expect("valid settings");
     let errors = target.check().await.expect_err("the address is not public");
     assert!(errors[0].reason.contains("private network"), "{errors:?}");
 }

@@ -19,9 +19,9 @@ use tokio::time::timeout;
 use self::receiver::{ORIGIN, Receiver};
 use self::session::{BridgeError, BridgeSession, Publication};
 use crate::batch::TargetBatch;
+use crate::config_reader::ConfigReader;
 use crate::credentials::{self, Credentials};
 use crate::expression::View;
-use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -64,7 +64,7 @@ struct RemoteBroker {
 impl MqttTarget {
     pub(crate) fn open(
         settings: &mut ConfigReader<'_>,
-        permissions: &TargetRestrictions,
+        restrictions: &TargetRestrictions,
     ) -> Option<Self> {
         let topic = settings.text(TOPIC).map(Template::parse).transpose();
         let topic = settings.checked(TOPIC, topic);
@@ -81,7 +81,7 @@ impl MqttTarget {
         let retain = settings.flag("clientConfiguration.retained", false);
         let format = Format::read_for_mqtt(settings);
         let receiver = Receiver::read(settings);
-        let broker = RemoteBroker::read(settings, permissions)?;
+        let broker = RemoteBroker::read(settings, restrictions)?;
         if receiver.is_some() && !broker.connect.version.is_v5() {
             let reason = "needs clientConfiguration.mqttVersion = 5 to detect message loops";
             settings.error(receiver::FILTERS, reason);
@@ -206,7 +206,7 @@ fn is_usable(result: &Result<(), BridgeError>) -> bool {
 }
 
 impl RemoteBroker {
-    fn read(settings: &mut ConfigReader<'_>, permissions: &TargetRestrictions) -> Option<Self> {
+    fn read(settings: &mut ConfigReader<'_>, restrictions: &TargetRestrictions) -> Option<Self> {
         let host = settings.required_text(HOST, "broker.example.com").to_owned();
         let has_tls = settings.flag("clientConfiguration.ssl", false);
         let default_port = if has_tls { 8883 } else { 1883 };
@@ -220,7 +220,7 @@ impl RemoteBroker {
         // Accepted for TBMQ compatibility, but ignored: Sluice uses its own retry delays.
         settings.value("clientConfiguration.reconnectPeriodSec");
         let tls = has_tls.then(|| credentials::checked(settings, HOST, credentials.tls.load()));
-        let only_public_addresses = permissions.only_public_addresses;
+        let only_public_addresses = restrictions.only_public_addresses;
         let connect = Connect {
             version,
             clean_start: true,

@@ -21,8 +21,8 @@ use tokio::sync::Mutex;
 
 use super::RemoteBroker;
 use super::session::{BridgeError, BridgeSession, MAX_PACKET_BYTES, is_error};
+use crate::config_reader::ConfigReader;
 use crate::expression::View;
-use crate::fields::ConfigReader;
 use crate::template::{Escape, Template};
 use crate::{BoxFuture, Inbox, Message, ReceivedMessage};
 

@@ -18,9 +18,9 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Config, NoTls};
 
 use crate::batch::{Failure, PreparedMessage, TargetBatch};
+use crate::config_reader::ConfigReader;
 use crate::credentials::{self, CREDENTIALS, Credentials};
 use crate::expression::View;
-use crate::fields::ConfigReader;
 use crate::format::Format;
 use crate::{
     BoxFuture, FieldError, IsStopped, Message, Outcome, Target, TargetRestrictions, TemporaryError,
@@ -57,7 +57,8 @@ pub(crate) struct PostgresqlTarget {
 
 struct DatabaseConnection {
     client: Client,
-    connection: JoinHandle<()>,
+    /// The task that reads from and writes to the socket.
+    io_task: JoinHandle<()>,
 }
 
 impl DatabaseConnection {
@@ -75,7 +76,7 @@ impl DatabaseConnection {
 impl Drop for DatabaseConnection {
     fn drop(&mut self) {
         // Otherwise, the connection stays open until the server has answered all requests.
-        self.connection.abort();
+        self.io_task.abort();
     }
 }
 
@@ -99,7 +100,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
 impl PostgresqlTarget {
     pub(crate) fn open(
         settings: &mut ConfigReader<'_>,
-        permissions: &TargetRestrictions,
+        restrictions: &TargetRestrictions,
     ) -> Option<Self> {
         let host = settings.required_text(HOST, "db.example.com").to_owned();
         let port = settings.number("clientConfiguration.port", 5432, 1..=65_535) as u16;
@@ -121,7 +122,7 @@ impl PostgresqlTarget {
             .application_name("sluice")
             // This module encrypts the connection itself.
             .ssl_mode(SslMode::Disable);
-        let only_public_addresses = permissions.only_public_addresses;
+        let only_public_addresses = restrictions.only_public_addresses;
         Some(Self {
             endpoint: Endpoint { host, port, tls: tls.flatten(), only_public_addresses },
             config,
@@ -136,17 +137,17 @@ impl PostgresqlTarget {
     }
 
     async fn insert(&self, rows: &str) -> Result<(), PostgresError> {
-        let idle = self.idle.lock().pop().filter(|session| !session.client.is_closed());
-        let session = match idle {
-            Some(session) => session,
+        let idle = self.idle.lock().pop().filter(|connection| !connection.client.is_closed());
+        let connection = match idle {
+            Some(connection) => connection,
             None => self.connect().await?,
         };
-        let inserted = timeout(TRANSACTION_TIMEOUT, session.execute(&self.insert, rows)).await;
+        let inserted = timeout(TRANSACTION_TIMEOUT, connection.execute(&self.insert, rows)).await;
         let inserted = inserted.map_err(|_| PostgresError::Timeout(TRANSACTION_TIMEOUT))?;
         if inserted.as_ref().err().is_none_or(is_rejection) {
             let mut idle = self.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
-                idle.push(session);
+                idle.push(connection);
             }
         }
         inserted?;
@@ -154,15 +155,15 @@ impl PostgresqlTarget {
     }
 
     async fn connect(&self) -> Result<DatabaseConnection, PostgresError> {
-        let session = async {
+        let connecting = async {
             let stream = self.open_stream().await?;
             let (client, connection) = self.config.connect_raw(stream, NoTls).await?;
             // The result can be ignored, because calls on `client` also report connection errors.
-            let connection =
+            let io_task =
                 task::spawn("PostgreSQL connection", async move { drop(connection.await) });
-            Ok(DatabaseConnection { client, connection })
+            Ok(DatabaseConnection { client, io_task })
         };
-        timeout(CONNECT_TIMEOUT, session)
+        timeout(CONNECT_TIMEOUT, connecting)
             .await
             .unwrap_or(Err(PostgresError::Timeout(CONNECT_TIMEOUT)))
     }

@@ -63,13 +63,13 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
         }
         return;
     };
-    let authenticator = PasswordSettings {
+    let passwords = PasswordSettings {
         algorithm: &authenticator["password_hash_algorithm"],
         users_are_client_ids: authenticator["user_id_type"] == "clientid",
     };
     let mut skipped = Vec::new();
     for row in rows {
-        match authenticator.credential(row, rules) {
+        match passwords.credential(row, rules) {
             Ok(credential) => add(credential, import),
             Err(name) => skipped.push(name),
         }

@@ -111,7 +111,7 @@ impl<'a> ChunkReader<'a> {
 
 #[derive(Default)]
 struct MosquittoDatabase {
-    /// Unexpired messages, by their number (Mosquitto's store ID), which other chunks refer to.
+    /// Unexpired messages, by their Mosquitto store ID, which other chunks refer to.
     messages: HashMap<u64, Arc<ImportedMessage>>,
     retained: Vec<u64>,
     /// In the order of the file.
@@ -157,16 +157,16 @@ impl MosquittoDatabase {
     }
 
     fn add_configuration(&mut self, mut fields: ChunkReader<'_>) -> Result<()> {
-        let _last_message = fields.u64()?;
+        let _last_store_id = fields.u64()?;
         self.written_at_shutdown = fields.u8()? == 1;
         match fields.u8()? {
             8 => Ok(()),
-            size => Err(format!("message numbers have {size} bytes instead of 8")),
+            size => Err(format!("store IDs have {size} bytes instead of 8")),
         }
     }
 
     fn add_message(&mut self, mut fields: ChunkReader<'_>, now_s: u64) -> Result<()> {
-        let number = fields.u64()?;
+        let store_id = fields.u64()?;
         let expires_at_s = fields.u64()?;
         let payload_len = fields.u32()?;
         let _packet_id = fields.u16()?;
@@ -194,7 +194,7 @@ impl MosquittoDatabase {
             expires_at_s,
             properties,
         };
-        self.messages.insert(number, Arc::new(message));
+        self.messages.insert(store_id, Arc::new(message));
         Ok(())
     }
 
@@ -245,7 +245,7 @@ impl MosquittoDatabase {
     }
 
     fn add_client_message(&mut self, mut fields: ChunkReader<'_>) -> Result<()> {
-        let number = fields.u64()?;
+        let store_id = fields.u64()?;
         let packet_id = fields.u16()?;
         let id_len = fields.u16()?;
         let qos = qos(fields.u8()?)?;
@@ -254,7 +254,7 @@ impl MosquittoDatabase {
         let direction = fields.u8()?;
         let client_id = fields.text(id_len)?;
         // A message is missing if `add_message` skipped it because it had expired.
-        let Some(message) = self.messages.get(&number).cloned() else { return Ok(()) };
+        let Some(message) = self.messages.get(&store_id).cloned() else { return Ok(()) };
         let identifiers =
             with_properties(&message.topic, fields.0, |publish| publish.subscription_ids.clone())?;
         let Some(session) = self.session(client_id) else { return Ok(()) };
@@ -307,7 +307,7 @@ impl MosquittoDatabase {
             // Move the in-flight messages to the front, as `ImportedSession::queue` requires.
             session.queue.sort_by_key(|queued| queued.in_flight.is_none());
         }
-        let retained = self.retained.iter().filter_map(|number| self.messages.get(number));
+        let retained = self.retained.iter().filter_map(|store_id| self.messages.get(store_id));
         import.retained.extend(retained.cloned());
         import.sessions.append(&mut self.sessions);
         let mut note = |text: String| import.notes.push(format!("{}: {text}", path.display()));

@@ -343,11 +343,11 @@ pub(super) fn source_of_users(listeners: &[MosquittoListener]) -> Option<&Mosqui
 fn merge_ip_versions(listeners: &mut Vec<MosquittoListener>) {
     let mut merged = Vec::new();
     for (index, ipv6) in listeners.iter().enumerate() {
-        let is_twin = |one: &MosquittoListener| {
+        let is_counterpart = |one: &MosquittoListener| {
             one.listens_on_all("ipv4", "0.0.0.0") && one.is_equivalent(ipv6)
         };
         if ipv6.listens_on_all("ipv6", "::")
-            && let Some(ipv4) = listeners.iter().position(is_twin)
+            && let Some(ipv4) = listeners.iter().position(is_counterpart)
         {
             merged.push((ipv4, index));
         }

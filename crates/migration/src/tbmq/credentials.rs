@@ -48,7 +48,7 @@ struct TbmqBasicValue {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct ScramKeys {
+struct TbmqScramValue {
     user_name: String,
     salt: String,
     server_key: String,
@@ -59,7 +59,7 @@ struct ScramKeys {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct CommonName {
+struct TbmqCertificateValue {
     cert_cn_pattern: String,
     #[serde(default)]
     cert_cn_is_regex: bool,
@@ -173,7 +173,7 @@ impl TbmqCredential {
     }
 
     fn scram(self) -> Result<CredentialDraft, String> {
-        let value: ScramKeys = self.value()?;
+        let value: TbmqScramValue = self.value()?;
         let hash = match value.algorithm.as_str() {
             "SHA_256" => ScramHash::Sha256,
             "SHA_512" => ScramHash::Sha512,
@@ -193,7 +193,7 @@ impl TbmqCredential {
     }
 
     fn certificate(self) -> Result<CredentialDraft, String> {
-        let value: CommonName = self.value()?;
+        let value: TbmqCertificateValue = self.value()?;
         let pattern = value.cert_cn_pattern;
         let is_expression = value.cert_cn_is_regex;
         let certificate = Certificate {

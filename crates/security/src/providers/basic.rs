@@ -60,7 +60,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
                 credential: Some(Arc::clone(&credential.id)),
                 rules: basic.rules.clone(),
                 owner: Some(username.map_or("client-id".into(), |name| owner_of_user(name))),
-                ..Identity::of(attempt)
+                ..Identity::from_attempt(attempt)
             };
             return Ok(AuthOutcome::Success(Box::new(identity), Some(credential)));
         }

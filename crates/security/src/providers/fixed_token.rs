@@ -46,7 +46,7 @@ impl Authenticator for FixedTokenAuthenticator {
         let outcome = match attempt.password {
             None => AuthOutcome::Skipped("no password".into()),
             Some(token) if token.ct_eq(self.0.as_bytes()).into() => {
-                AuthOutcome::Success(Box::new(Identity::of(attempt)), None)
+                AuthOutcome::Success(Box::new(Identity::from_attempt(attempt)), None)
             }
             Some(_) => AuthOutcome::Failure("wrong token".into()),
         };

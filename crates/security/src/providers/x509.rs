@@ -51,7 +51,7 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
             // that CA share.
             rules: credential.rules(attempt.cn()),
             owner: attempt.cn().map(owner_of_certificate),
-            ..Identity::of(attempt)
+            ..Identity::from_attempt(attempt)
         };
         return AuthOutcome::Success(Box::new(identity), Some(credential));
     }

@@ -346,11 +346,11 @@ fn decision(response: &HttpResponse) -> Decision {
         let rules = AuthRules::default();
         return Decision::Success { client_type, rules, expires_at_ms: None };
     }
-    let Ok(reply) = serde_json::from_slice::<ResponseBody>(&response.body) else {
+    let Ok(body) = serde_json::from_slice::<ResponseBody>(&response.body) else {
         return Decision::Failure("the service sent an invalid response".into());
     };
-    match reply.result.to_ascii_lowercase().as_str() {
-        "success" => reply.success(),
+    match body.result.to_ascii_lowercase().as_str() {
+        "success" => body.success(),
         "failure" => Decision::Failure("rejected by the service".into()),
         "skipped" => Decision::Skipped("skipped by the service".into()),
         _ => Decision::Failure("the service sent an unknown result".into()),
@@ -388,7 +388,7 @@ fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
                 rules,
                 owner: Some(owner.unwrap_or("client-id".into())),
                 expires_at_ms,
-                ..Identity::of(attempt)
+                ..Identity::from_attempt(attempt)
             };
             AuthOutcome::Success(Box::new(identity), None)
         }

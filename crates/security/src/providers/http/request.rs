@@ -21,14 +21,14 @@ pub(super) struct RequestTemplate {
     /// `None`: a JSON object with one field for each of [`PLACEHOLDERS`].
     body: Option<PlaceholderTemplate>,
     content_type: HeaderValue,
-    encoding: BodyEscaping,
+    body_escaping: Escaping,
 }
 
 const PLACEHOLDERS: [&str; 5] = ["clientId", "username", "password", "commonName", "ipAddress"];
 
-/// How values are escaped in a body.
+/// How values are escaped in a body or a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BodyEscaping {
+enum Escaping {
     Json,
     PercentEncoded,
     Plain,
@@ -46,15 +46,15 @@ impl RequestTemplate {
             return Err("the URL may only contain placeholders after the host".into());
         }
         let content_type = config.content_type.to_ascii_lowercase();
-        let encoding = match content_type.as_str() {
-            text if text.contains("json") => BodyEscaping::Json,
-            text if text.contains("x-www-form-urlencoded") => BodyEscaping::PercentEncoded,
-            _ => BodyEscaping::Plain,
+        let body_escaping = match content_type.as_str() {
+            text if text.contains("json") => Escaping::Json,
+            text if text.contains("x-www-form-urlencoded") => Escaping::PercentEncoded,
+            _ => Escaping::Plain,
         };
         let body =
             config.body.as_deref().map(|body| PlaceholderTemplate::parse(body, &PLACEHOLDERS));
         let body = body.transpose()?;
-        if body.is_none() && encoding != BodyEscaping::Json {
+        if body.is_none() && body_escaping != Escaping::Json {
             return Err(
                 "security.mqtt.http.body is required if the content type is not JSON".into()
             );
@@ -66,7 +66,7 @@ impl RequestTemplate {
             body,
             content_type: HeaderValue::from_str(&config.content_type)
                 .map_err(|_| "invalid content type")?,
-            encoding,
+            body_escaping,
         })
     }
 
@@ -82,12 +82,12 @@ impl RequestTemplate {
             "ipAddress" => address.as_deref(),
             _ => Some(attempt.client_id),
         };
-        let fill = |template: &PlaceholderTemplate, encoding: BodyEscaping| {
-            let encoded = |name: &str| Ok(encoding.encode(value(name).unwrap_or_default()));
-            template.fill(encoded).unwrap_or_default()
+        let fill = |template: &PlaceholderTemplate, escaping: Escaping| {
+            let escaped = |name: &str| Ok(escaping.escape(value(name).unwrap_or_default()));
+            template.fill(escaped).unwrap_or_default()
         };
         let body = || match &self.body {
-            Some(template) => fill(template, self.encoding),
+            Some(template) => fill(template, self.body_escaping),
             None => json!({
                 "clientId": attempt.client_id,
                 "username": attempt.username,
@@ -106,7 +106,7 @@ impl RequestTemplate {
             }
             text => Ok(percent_encode(text)),
         })?;
-        Ok((self.method.clone(), path + &fill(&self.query, BodyEscaping::PercentEncoded), body))
+        Ok((self.method.clone(), path + &fill(&self.query, Escaping::PercentEncoded), body))
     }
 }
 
@@ -117,12 +117,12 @@ fn changes_path(value: &str) -> bool {
     segments().all(str::is_empty) || segments().any(|segment| matches!(segment, "." | ".."))
 }
 
-impl BodyEscaping {
-    fn encode(self, value: &str) -> String {
+impl Escaping {
+    fn escape(self, value: &str) -> String {
         match self {
-            BodyEscaping::Plain => value.to_owned(),
-            BodyEscaping::PercentEncoded => percent_encode(value),
-            BodyEscaping::Json => {
+            Escaping::Plain => value.to_owned(),
+            Escaping::PercentEncoded => percent_encode(value),
+            Escaping::Json => {
                 let quoted = serde_json::Value::from(value).to_string();
                 quoted[1..quoted.len() - 1].to_owned()
             }

@@ -42,7 +42,7 @@ impl JwksKey {
 
     /// Returns `None` if the key is meant for encryption, has an unsupported type, or is invalid.
     /// Shared secrets are not supported, because the set is public.
-    fn of(jwk: &Jwk) -> Option<Self> {
+    fn from_jwk(jwk: &Jwk) -> Option<Self> {
         if matches!(jwk.common.public_key_use, Some(PublicKeyUse::Encryption)) {
             return None;
         }
@@ -167,7 +167,7 @@ impl KeySet {
         if set.keys.len() > limits::JWKS_KEYS {
             return Err(format!("the key set has more than {} keys", limits::JWKS_KEYS));
         }
-        let keys: Vec<JwksKey> = set.keys.iter().filter_map(JwksKey::of).collect();
+        let keys: Vec<JwksKey> = set.keys.iter().filter_map(JwksKey::from_jwk).collect();
         if keys.is_empty() {
             return Err("the key set contains no supported key".to_owned());
         }

@@ -161,14 +161,14 @@ mod tests {
             "number": 11, "flag": "yes", "choice": "c", "pairs": {"a": 1}, "text": 5,
             "nested": {"text": "", "typo": 1}, "other": {},
         }});
-        let mut fields = ConfigReader::new(&configuration, &["topicFilters"]);
-        assert_eq!(fields.number("client.number", 5, 1..=10), 5);
-        assert!(fields.flag("client.flag", true));
-        assert_eq!(fields.choice("client.choice", &[("a", 1), ("b", 2)]), 1);
-        assert_eq!(fields.pairs("client.pairs"), []);
-        assert_eq!(fields.required_text("client.text", "x"), "");
-        assert_eq!(fields.required_text("client.nested.text", "x"), "");
-        let errors = fields.finish().expect_err("the settings are invalid");
+        let mut reader = ConfigReader::new(&configuration, &["topicFilters"]);
+        assert_eq!(reader.number("client.number", 5, 1..=10), 5);
+        assert!(reader.flag("client.flag", true));
+        assert_eq!(reader.choice("client.choice", &[("a", 1), ("b", 2)]), 1);
+        assert_eq!(reader.pairs("client.pairs"), []);
+        assert_eq!(reader.required_text("client.text", "x"), "");
+        assert_eq!(reader.required_text("client.nested.text", "x"), "");
+        let errors = reader.finish().expect_err("the settings are invalid");
         let errors: Vec<_> =
             errors.iter().map(|error| (error.field.as_str(), error.reason.as_str())).collect();
         let expected = [
@@ -190,19 +190,19 @@ mod tests {
     #[test]
     fn a_dotted_name_is_reported() {
         let configuration = json!({ "client.number": 7 });
-        let mut fields = ConfigReader::new(&configuration, &[]);
-        fields.number("client.number", 5, 1..=10);
-        let errors = fields.finish().expect_err("the setting would have no effect");
+        let mut reader = ConfigReader::new(&configuration, &[]);
+        reader.number("client.number", 5, 1..=10);
+        let errors = reader.finish().expect_err("the setting would have no effect");
         assert_eq!(errors[0].field, "client.number");
     }
 
     #[test]
     fn missing_settings_have_their_defaults() {
         for configuration in [json!({}), json!({"client": null}), json!({"client": {}})] {
-            let mut fields = ConfigReader::new(&configuration, &[]);
-            assert_eq!(fields.number("client.number", 5, 1..=10), 5);
-            assert_eq!(fields.text("client.nested.text"), None);
-            assert_eq!(fields.finish(), Ok(()));
+            let mut reader = ConfigReader::new(&configuration, &[]);
+            assert_eq!(reader.number("client.number", 5, 1..=10), 5);
+            assert_eq!(reader.text("client.nested.text"), None);
+            assert_eq!(reader.finish(), Ok(()));
         }
     }
 }
