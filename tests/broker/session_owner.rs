@@ -33,7 +33,7 @@ pub(crate) fn refused(broker: &Broker, connect: &Connect) {
     client.expect_close();
 }
 
-/// SEC-10: a client with the client id of another user is refused. The owner keeps its connection
+/// SEC-10: a client with the client ID of another user is refused. The owner keeps its connection
 /// and its queue, and still owns the session after a crash. The REST API lists the refused client,
 /// and can remove the session.
 #[test]
@@ -60,7 +60,7 @@ fn another_user_cannot_take_over_a_session() {
     assert_eq!(broker.metric("authorizationDenied_total"), Some(12.0));
     let listed = operator.get("/api/unauthorized/client?clientId=c").ok();
     assert_eq!(listed["username"], "other", "{listed}");
-    assert_eq!(listed["reason"], "the session with this client id belongs to another user");
+    assert_eq!(listed["reason"], "the session with this client ID belongs to another user");
     let shown = operator.get("/api/client-session?clientId=c").ok();
     assert_eq!(shown["owner"], "user:owner", "{shown}");
     broker.kill_and_restart();
@@ -94,7 +94,7 @@ fn another_user_cannot_lock_the_owner_out() {
     assert!(Client::connect(&broker, &mine).session_present);
 }
 
-/// SEC-10: when a session has ended, any user can use its client id.
+/// SEC-10: when a session has ended, any user can use its client ID.
 #[test]
 fn a_client_id_is_free_when_its_session_has_ended() {
     let (broker, _) = start(false);

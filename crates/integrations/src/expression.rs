@@ -26,7 +26,7 @@ const MAX_DEPTH: usize = 40;
 /// not delay session tasks.
 const SMALL_PAYLOAD: usize = 16 * 1024;
 
-/// The largest integer up to which a floating-point number represents all integers exactly.
+/// An `f64` represents all integers up to this one exactly.
 const MAX_EXACT: u64 = 1 << 53;
 
 /// The CEL standard library.
@@ -155,7 +155,7 @@ pub(crate) enum EvaluationError {
 impl Expression {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         if text.len() > MAX_LENGTH {
-            return Err(format!("the expression is longer than {MAX_LENGTH} characters"));
+            return Err(format!("the expression is longer than {MAX_LENGTH} bytes"));
         }
         if let Some(path) = parse_path(text) {
             return path;

@@ -110,8 +110,8 @@ pub trait Inbox: Send + Sync {
     /// Called when the other system has accepted the subscriptions.
     fn subscribed(&self);
 
-    /// Publishes the message at once. The returned future waits until it is stored, or returns why
-    /// it cannot be stored at the moment.
+    /// Publishes the message at once. The returned future resolves when the message is stored, or
+    /// fails with the reason why it cannot be stored at the moment.
     fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>>;
 }
 

@@ -31,7 +31,7 @@ pub struct Message {
     pub payload: Bytes,
     pub qos: u8,
     pub retain: bool,
-    /// The publisher.
+    /// The client ID of the publisher.
     pub client_id: Arc<str>,
     /// Unix time in milliseconds.
     pub received_ms: u64,

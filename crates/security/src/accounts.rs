@@ -40,7 +40,7 @@ pub struct Account {
     pub(super) password: String,
     pub role: Role,
     pub created_ms: u64,
-    /// A random number that changes whenever the password does, which invalidates older tokens.
+    /// A random number that changes whenever the account is saved, which invalidates older tokens.
     pub(super) revision: u64,
 }
 

@@ -89,7 +89,7 @@ impl Security {
         let has_login = attempt.username.is_some() || attempt.password.is_some();
         let has_no_credentials = !has_login && attempt.peer.certificate.is_none();
         // Check anonymous access last, because a client without a user name or password may match a
-        // credential that consists of the client id alone.
+        // credential that consists of the client ID alone.
         if has_no_credentials
             && !is_rejected
             && !is_unavailable
@@ -156,7 +156,7 @@ impl Security {
     /// identity.
     pub fn record_session_owner_mismatch(&self, attempt: &ConnectAttempt<'_>) {
         metrics::AUTHORIZATION_CONNECT.inc();
-        let why = "the session with this client id belongs to another user";
+        let why = "the session with this client ID belongs to another user";
         self.record_rejection(attempt, &AuthError::new(ReasonCode::NotAuthorized, why));
     }
 

@@ -1,4 +1,4 @@
-//! Blocks clients by client id, user name, IP address, or a regular expression for one of them.
+//! Blocks clients by client ID, user name, IP address, or a regular expression for one of them.
 //! Blocks are checked before authentication, and also end existing connections.
 
 use std::collections::{BTreeMap, HashMap};
@@ -153,7 +153,7 @@ impl BlockList {
         }
     }
 
-    /// Returns the block that applies to this client. The order is TBMQ's: client id, user name,
+    /// Returns the block that applies to this client. The order is TBMQ's: client ID, user name,
     /// address, expression.
     pub(super) fn find(
         &self,

@@ -50,12 +50,13 @@ pub enum CredentialValue {
     Certificate(Certificate),
 }
 
-/// TBMQ's `MQTT_BASIC`: a client id, a user name or both, and an optional password.
+/// TBMQ's `MQTT_BASIC`: a client ID, a user name or both, and an optional password.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Basic {
     pub client_id: Option<String>,
     pub username: Option<String>,
-    /// The password hash as a PHC string. `None`: no password is required.
+    /// The password hash: Argon2 as a PHC string, or a hash from another broker (see
+    /// `other_hashes`). `None`: no password is required.
     pub password: Option<String>,
     pub rules: AuthRules,
 }
@@ -249,7 +250,10 @@ impl Certificate {
             return Some(error);
         }
         if self.rules.len() > limits::RULES_PER_LIST {
-            return Some(format!("authRulesMapping has over {} entries", limits::RULES_PER_LIST));
+            return Some(format!(
+                "authRulesMapping has more than {} entries",
+                limits::RULES_PER_LIST
+            ));
         }
         self.rules.iter().find_map(|(_, rules)| rules.invalid_reason())
     }
@@ -267,7 +271,7 @@ impl Certificate {
     }
 }
 
-/// Says in one line why a regular expression cannot be used.
+/// Returns a one-line error message for a regular expression that cannot be compiled.
 pub(super) fn unsupported_expression(text: &str, error: &regex::Error) -> String {
     let error = error.to_string();
     // The lines before the last one show the position in the text.

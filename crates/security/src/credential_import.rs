@@ -13,11 +13,11 @@ use super::hashing::hash_error;
 use super::management::{ManageError, check_length};
 use super::rules::{AuthRules, Rule};
 
-/// A credential with a client id, a user name or both. An existing credential with the same name is
+/// A credential with a client ID, a user name or both. An existing credential with the same name is
 /// updated; omitted fields keep their values.
 #[derive(Default)]
 pub struct ImportedCredential {
-    /// `None`: the name consists of the user name and the client id.
+    /// `None`: the name consists of the user name and the client ID.
     pub name: Option<String>,
     pub client_type: Option<ClientType>,
     pub client_id: Option<String>,

@@ -55,7 +55,9 @@ impl Security {
         let (credential, data) = finished.map_err(|error| self.reject_scram(attempt, &error))?;
         let username = &exchange.username;
         if earlier.is_some_and(|grant| grant.username() != Some(username)) {
-            return Err(self.reject_scram(attempt, "SCRAM: the user name differs from CONNECT"));
+            return Err(
+                self.reject_scram(attempt, "SCRAM: re-authentication must use the same user name")
+            );
         }
         let grant = match earlier {
             Some(grant) => Arc::clone(grant),

@@ -27,7 +27,7 @@ use super::other_hashes::OtherHash;
 /// The nice value of the pool's threads, which lowers their priority. Other threads run at 0.
 const NICENESS: i32 = 5;
 
-/// The work was not done: the queue is full, or it took too long.
+/// A job has no result, because the queue was full or the wait timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Busy;
 

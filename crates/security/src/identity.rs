@@ -138,7 +138,7 @@ pub(super) struct Identity {
     pub(super) username: Option<String>,
     pub(super) cn: Option<String>,
     /// The verified identity that owns the client's session: `user:…`, `cn:…` (certificate),
-    /// `sub:…` (token), or the literal string `client-id` if only the client id was verified. It
+    /// `sub:…` (token), or the literal string `client-id` if only the client ID was verified. It
     /// stays the same when a password, token or certificate is renewed.
     pub(super) owner: Option<String>,
     /// When the authentication expires, which ends the connection.

@@ -173,7 +173,7 @@ impl Security {
         Ok(())
     }
 
-    /// Starts the background tasks: one for changed credentials, and one per provider.
+    /// Starts the background tasks: one that applies changes to connections, and one per provider.
     pub fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
         let mut tasks = vec![task::spawn("security", Arc::clone(self).apply_changes())];
         for provider in &self.config.providers {

@@ -6,7 +6,7 @@
 //! empty (ACL-7). An operation (publish or subscribe) is unrestricted only if the credential has no
 //! list of regular expressions for it, and no list of ordered rules at all.
 //!
-//! The topics of client events (connects and disconnects) under `$SYS` contain the ids of other
+//! The topics of client events (connects and disconnects) under `$SYS` contain the IDs of other
 //! clients. Only rules whose text contains `$SYS` apply to them, so that a rule like `.*` does not
 //! reveal them.
 
@@ -80,7 +80,7 @@ pub struct Permissions {
     client_events: Option<Box<RuleList>>,
 }
 
-/// The rules for one direction. `None`: everything is allowed.
+/// The rules for either publishing or subscribing. `None`: everything is allowed.
 #[derive(Debug, Default)]
 struct DirectionRules(Option<RuleList>);
 
@@ -153,7 +153,7 @@ impl PlaceholderValues<'_> {
         let (name, value) = match placeholder {
             "username" => ("user name", self.username),
             "cn" => ("common name", self.cn),
-            _ => ("client id", Some(self.client_id)),
+            _ => ("client ID", Some(self.client_id)),
         };
         let value = value.filter(|value| !value.is_empty());
         let value =
@@ -248,7 +248,7 @@ impl Permissions {
 }
 
 /// Compiles the rules that contain `$SYS`. The text is checked before placeholders are filled in:
-/// otherwise, a client could choose `$SYS` as its id.
+/// otherwise, a client could choose `$SYS` as its client ID.
 fn compile_client_events(
     AuthRules { subscribe, rules, .. }: &AuthRules,
     values: &PlaceholderValues<'_>,

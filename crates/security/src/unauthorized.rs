@@ -35,7 +35,7 @@ pub(super) struct UnauthorizedClients {
 struct Inner {
     /// The latest attempt of each client, with its key in `order`.
     by_client: HashMap<String, (u64, Arc<UnauthorizedClient>), ahash::RandomState>,
-    /// Client ids in the order of their attempts.
+    /// Client IDs in the order of their attempts.
     order: BTreeMap<u64, String>,
     next: u64,
 }

@@ -239,8 +239,7 @@ impl HttpTarget {
     fn is_rejection(&self, status: u16) -> bool {
         match status {
             400 | 409 | 413 | 414 | 415 | 422 | 431 => true,
-            // If the path contains expressions, the missing resource was named by values from the
-            // message.
+            // If the path contains expressions, the message has determined the missing resource.
             404 | 410 => self.path.has_expressions(),
             _ => false,
         }

@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-/// The limit for remembered topics; when it is reached, all are forgotten. It is large enough for
-/// the topics of the largest batch.
+/// The maximum number of denied topics. When it is reached, the map is cleared. It is large enough
+/// for the topics of the largest batch.
 const MAX_TOPICS: usize = 10_000;
 
 #[derive(Debug, Default)]

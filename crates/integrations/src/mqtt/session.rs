@@ -25,8 +25,8 @@ const READ_BYTES: usize = 64 << 10;
 /// Limits the unacknowledged messages, so that neither side has to buffer many acknowledgements.
 const MAX_IN_FLIGHT: usize = 1000;
 
-/// The same for MQTT 3.x, where a broker cannot announce its limit. By default, Mosquitto closes a
-/// connection that exceeds this number.
+/// The in-flight limit for MQTT 3.x, where a broker cannot announce its own. By default, Mosquitto
+/// closes a connection that exceeds this number.
 const MAX_IN_FLIGHT_V3: usize = 20;
 
 /// An idle connection sends a PINGREQ at least this often, regardless of the Keep Alive.

@@ -22,7 +22,8 @@ pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) -> Result
         );
     }
     for row in archive.rows(TABLE) {
-        let message = message(row).ok_or_else(|| format!("unknown retained message: {row}"))?;
+        let message =
+            message(row).ok_or_else(|| format!("cannot decode a retained message: {row}"))?;
         let has_expired = message.expires_at_s.is_some_and(|end_s| end_s <= now_s);
         // Skip `$SYS` topics, which hold EMQX's own status.
         if !has_expired && !message.topic.starts_with("$SYS/") {

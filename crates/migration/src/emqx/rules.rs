@@ -27,7 +27,7 @@ enum Principal {
 /// The rules of all clients.
 #[derive(Debug)]
 pub(super) struct Rules {
-    /// The number with each rule is its position in the order in which EMQX checks all rules.
+    /// Each rule is paired with its position in the order in which EMQX checks all rules.
     rules: BTreeMap<Principal, Vec<(usize, Rule)>>,
     /// Whether access is allowed if no rule matches.
     default_allow: bool,

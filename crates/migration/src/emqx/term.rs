@@ -112,7 +112,7 @@ struct BinaryTermReader<'a>(&'a [u8]);
 
 impl<'a> BinaryTermReader<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8], String> {
-        let (taken, rest) = self.0.split_at_checked(length).ok_or("ends too early")?;
+        let (taken, rest) = self.0.split_at_checked(length).ok_or("is truncated")?;
         self.0 = rest;
         Ok(taken)
     }
@@ -145,7 +145,7 @@ impl<'a> BinaryTermReader<'a> {
             tag::INTEGER => Term::Integer((self.u32()? as u32 as i32).into()),
             tag::SMALL_BIG => self.big_integer()?,
             tag::NEW_FLOAT => {
-                let bytes = self.take(8)?.try_into().map_err(|_| "ends too early")?;
+                let bytes = self.take(8)?.try_into().map_err(|_| "is truncated")?;
                 Term::Float(f64::from_be_bytes(bytes))
             }
             tag::ATOM | tag::ATOM_UTF8 => {

@@ -77,7 +77,7 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     if !skipped.is_empty() {
         import.notes.push(format!(
             "users whose passwords Sluice cannot check, because the hash is too weak or the \
-             user exists on only one listener: {}",
+             user exists on only one listener: {}; not imported",
             skipped.join(", ")
         ));
     }
@@ -153,9 +153,9 @@ pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
             Some(block) => import.blocks.push(block),
             None => {
                 let who = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
-                import
-                    .notes
-                    .push(format!("banned {who}: Sluice cannot block this; use a firewall"));
+                import.notes.push(format!(
+                    "banned {who}: Sluice does not support this ban; use a firewall"
+                ));
             }
         }
     }

@@ -68,7 +68,7 @@ pub(super) enum Login {
 /// A Mosquitto listener, with those of its settings that Sluice supports.
 #[derive(Debug)]
 pub(super) struct MosquittoListener {
-    /// Where it is defined.
+    /// Identifies the listener in notes, usually by its file and line.
     pub(super) location: String,
     pub(super) access: Access,
     pub(super) is_imported: bool,
@@ -78,7 +78,7 @@ pub(super) struct MosquittoListener {
     uses_websockets: bool,
     uses_pre_shared_keys: bool,
     socket_domain: String,
-    /// It also replaces an IPv6 listener on the same port.
+    /// Whether this IPv4 listener was merged with an equivalent IPv6 listener on the same port.
     is_dual_stack: bool,
     /// The name of a setting in [`RESTRICTIONS`], if the listener has any.
     restriction: Option<String>,
@@ -326,8 +326,7 @@ fn absolute(path: String) -> String {
 }
 
 /// Returns the listener whose password file and ACL file are imported: the first imported listener
-/// that has both files or, if there is none, the first with a password file, and then the first
-/// with an ACL file.
+/// that has both files, else the first with a password file, else the first with an ACL file.
 pub(super) fn source_of_users(listeners: &[MosquittoListener]) -> Option<&MosquittoListener> {
     let lacks = |one: &MosquittoListener| {
         (one.access.password_file.is_none(), one.access.acl_file.is_none())

@@ -7,7 +7,7 @@ use super::config::{ConfigLine, MosquittoConfig};
 use super::listeners::{self, Access, MosquittoListener};
 use crate::Import;
 
-/// Settings that Sluice does not have, with the value that describes how it behaves.
+/// Settings that are not configurable in Sluice, each with the value that matches its behaviour.
 const FIXED: [(&str, &str); 3] = [
     ("allow_zero_length_clientid", "true"),
     ("queue_qos0_messages", "false"),

@@ -11,7 +11,7 @@ use super::listeners::{self, Login, MosquittoListener};
 use super::{certificates, passwords};
 use crate::{Import, ImportError};
 
-/// What the import of the sessions needs to know about the imported users.
+/// The imported users and how they log in. This determines the owners of imported sessions.
 #[derive(Default)]
 pub(super) struct Users {
     /// The users who log in with the user name in CONNECT, as opposed to a certificate.

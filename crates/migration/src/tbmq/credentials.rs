@@ -1,4 +1,4 @@
-//! Translates the credentials of TBMQ. They have the same types as those of Sluice.
+//! Translates the credentials of TBMQ. Both brokers have the same credential types.
 
 use std::collections::BTreeMap;
 use std::path::Path;

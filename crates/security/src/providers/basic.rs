@@ -1,4 +1,4 @@
-//! Authenticates clients with the client ids, user names and passwords of stored credentials.
+//! Authenticates clients with the client IDs, user names and passwords of stored credentials.
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ impl Authenticator for BasicAuthenticator {
     }
 }
 
-/// A credential for both client id and user name is tried first, then one for the user name, then
-/// one for the client id. The first one with the right password is used.
+/// A credential for both client ID and user name is tried first, then one for the user name, then
+/// one for the client ID. The first one with the right password is used.
 async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<AuthOutcome, Busy> {
     let client_id = attempt.client_id.to_owned();
     let username = attempt.username.map(str::to_owned);
@@ -72,5 +72,5 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
     if let Some(password) = attempt.password.filter(|_| attempt.username.is_some()) {
         security.pool.verify_unknown_user(source, password).await?;
     }
-    Ok(AuthOutcome::Skipped("no credential for this client id or user name".into()))
+    Ok(AuthOutcome::Skipped("no credential for this client ID or user name".into()))
 }

@@ -31,9 +31,9 @@ const ORDER: &str = "security.mqtt.auth-order";
 
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.
 ///
-/// SCRAM is not a provider. A client requests it with the Authentication Method property, and no
-/// provider is tried. It takes several packets, and a connected client can use it to
-/// re-authenticate (`enhanced.rs`).
+/// Administrators enable SCRAM like any other provider, but it does not implement this trait: it
+/// takes several packets, and a connected client can use it to re-authenticate (`enhanced.rs`). If
+/// a client requests it with the Authentication Method property, no other provider is tried.
 pub(super) trait Authenticator: Send + Sync {
     /// Checks one client. `Busy`: too many clients are waiting for a check.
     fn authenticate<'a>(
@@ -158,8 +158,9 @@ fn checked<T>(
     if enabled { settings.checked(key, result) } else { result.ok() }
 }
 
-/// Returns `None` if only one of `keys`, the settings for a client certificate and its private key,
-/// is set. Like [`checked`], reports the error only for an enabled provider.
+/// Checks that the settings for a client certificate and its private key (`keys`) are both set or
+/// both empty. Otherwise, returns `None`. Like [`checked`], reports the error only for an enabled
+/// provider.
 fn check_client_certificate(
     settings: &mut Reader<'_>,
     enabled: bool,

@@ -1,5 +1,5 @@
-//! Authenticates clients with an external HTTP service. If the service is slow or
-//! unavailable, this delays only the clients that it authenticates, and only for a limited time.
+//! Authenticates clients with an external HTTP service. A slow or unavailable service delays only
+//! the clients that it authenticates, and only for a limited time.
 
 mod request;
 

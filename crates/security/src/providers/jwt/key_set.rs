@@ -73,7 +73,7 @@ pub(super) struct KeySet {
     keys: RwLock<Arc<Vec<JwksKey>>>,
     /// Notified when a token refers to an unknown key.
     refresh_requested: Notify,
-    /// How many times the key set was requested.
+    /// The number of finished attempts to load the key set, including failed ones.
     attempts: watch::Sender<u64>,
     last_attempt: RwLock<Option<Instant>>,
 }
@@ -102,8 +102,8 @@ impl KeySet {
         if keys.iter().any(|key| key.matches(&header)) {
             return keys;
         }
-        // Subscribe first. If a load ends after the check, `refresh` ignores the notification, so
-        // that load must end the wait.
+        // Subscribe before calling `may_refresh`. If a load finishes right after that call,
+        // `refresh` ignores our request, so the wait below must notice that load.
         let mut attempts = self.attempts.subscribe();
         if !self.may_refresh() {
             return Arc::clone(&self.keys.read());

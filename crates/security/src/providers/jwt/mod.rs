@@ -64,7 +64,7 @@ struct JwtConfig {
     key_set_interval: Duration,
     issuer: Option<Arc<str>>,
     audience: Option<Arc<str>>,
-    /// The names of the claims that must equal the client id and the user name of the CONNECT.
+    /// The names of the claims that must equal the client ID and the user name of the CONNECT.
     client_id_claim: Option<Arc<str>>,
     username_claim: Option<Arc<str>>,
     client_type_claim: Option<Arc<str>>,
@@ -233,7 +233,7 @@ impl JwtKeys {
             None => true,
         };
         if !matches(&self.config.client_id_claim, Some(client_id)) {
-            return Err("JWT: issued for another client id".into());
+            return Err("JWT: issued for another client ID".into());
         }
         if self.config.username_claim.is_some()
             && (username.is_none() || !matches(&self.config.username_claim, username))
