@@ -402,6 +402,35 @@ fn an_unsubscribed_member_returns_its_messages_on_disconnect() {
     a.expect_silence(QUIET);
 }
 
+/// SHR-5, INV-2: a member unsubscribes, and the broker restarts before the client disconnects. The
+/// other member receives the messages, whether or not the former member's session then ends.
+#[test]
+fn an_unsubscribed_member_returns_its_messages_after_a_restart() {
+    for (crashes, ends) in [(true, true), (true, false), (false, true)] {
+        let mut broker = Broker::start();
+        subscribe_and_disconnect(&broker, "b", "$share/g/t");
+        let mut a = Client::connect(&broker, &member("a").with(prop::receive_maximum(5)));
+        a.subscribe("$share/g/t", 1);
+        let mut publisher = Client::connect(&broker, &Connect::v5("p"));
+        publish(&mut publisher, "t", 1, 0..20);
+        (0..5).for_each(|_| _ = a.expect_publish());
+        a.unsubscribe(&[b"$share/g/t"]);
+        if crashes {
+            broker.kill_and_restart();
+        } else {
+            broker.restart();
+        }
+        if ends {
+            assert!(!Client::connect(&broker, &Connect::v5("a")).session_present);
+        }
+        let mut members = [Client::connect(&broker, &member("b"))];
+        let mut got = Received::default();
+        got.collect(&mut members, 20);
+        got.assert_no_duplicates();
+        assert_eq!(broker.dropped("Session ended"), 0);
+    }
+}
+
 /// SHR-15, SHR-4, SHR-5: the backlog of a group of APPLICATION clients also goes to the
 /// first members that connect, and so do messages that a member returns.
 #[test]

@@ -94,6 +94,35 @@ fn unacknowledged_messages_go_to_members_on_other_nodes() {
     }
 }
 
+/// SHR-5, INV-2: a member unsubscribes, and moves to another node. Its session then ends on that
+/// node, or by a clean start on a third one. The other member receives the messages.
+#[test]
+fn an_unsubscribed_member_returns_its_messages_after_it_has_moved() {
+    for clean_start in [false, true] {
+        let Some(nodes) = nodes(3, &[]) else { return };
+        subscribe_offline(&nodes[0], "b", 1);
+        let limited = member("a").with(prop::receive_maximum(5));
+        let mut a = Client::connect(&nodes[0], &limited);
+        a.subscribe("$share/g/+/x", 1);
+        let mut publisher = Client::connect(&nodes[0], &Connect::v5("p"));
+        publish(&mut publisher, "p/x", 1, 0..20);
+        (0..5).for_each(|_| _ = a.expect_publish());
+        a.unsubscribe(&[b"$share/g/+/x"]);
+        // The first connection stays open, so that its node does not return the messages.
+        let mut moved = Client::connect(&nodes[1], &limited);
+        (0..5).for_each(|_| _ = moved.expect_publish());
+        if clean_start {
+            assert!(!Client::connect(&nodes[2], &Connect::v5("a")).session_present);
+        } else {
+            moved.send(&wire::frame(0xE0, &[&[0, 5][..], &prop::session_expiry(0)].concat()));
+        }
+        let mut members = [Client::connect(&nodes[0], &member("b"))];
+        let mut got = Received::default();
+        got.collect(&mut members, 20);
+        got.assert_no_duplicates();
+    }
+}
+
 /// SHR-1, QOS-8, INV-2: members with and without persistent sessions get every QoS 2 message
 /// exactly once.
 #[test]
