@@ -296,6 +296,7 @@ impl ImportWriter {
             incarnation,
             expiry_s: *expiry_s,
             application: false,
+            has_left_group: false,
             offline_since_ms: offline_since_s.map_or(self.now_ms, |since_s| since_s * 1000),
             owner: owner.as_deref().map(Into::into),
         };

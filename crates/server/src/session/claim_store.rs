@@ -138,7 +138,7 @@ impl<'a> ClaimStore<'a> {
                     .session_handles
                     .by_client(client_id.as_str())
                     .is_some_and(|handle| handle.is_persistent())
-                    && groups::is_member(context, client_id)
+                    && (current.has_left_group() || groups::is_member(context, client_id))
                     && !groups::has_returned_messages(session, current)
             }
         }

@@ -76,7 +76,8 @@ pub(super) struct GroupMembers {
     /// Offline members, each with the time of the next attempt to reassign its messages. After a
     /// failed attempt, the next one is delayed.
     pub(super) offline: Mutex<BTreeMap<ClientId, Instant>>,
-    /// Clients that have left a group, and may still hold its messages.
+    /// Former members whose queues this node still has to check when they are offline. The end of
+    /// a session relies on `Session::has_left_group` instead, which is stored.
     pub(super) left: Mutex<BTreeSet<ClientId>>,
 }
 

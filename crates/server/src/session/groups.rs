@@ -137,6 +137,7 @@ async fn return_messages_of_offline_member(
     // Update the lists while the session is locked. Otherwise, this could undo a later disconnect.
     let mut locked = context.registry.lock(client_id).await;
     let members = &context.group_members;
+    let mut is_done = true;
     if let Some(session) = locked.session() {
         if session.conn.is_some() {
             // The client stays in `left`, because it may still hold messages of its former groups.
@@ -145,16 +146,19 @@ async fn return_messages_of_offline_member(
         }
         finish_return(session).await;
         let queue = member_queue(client_id, session, false);
-        match context.groups.return_messages(&queue).await {
-            Ok(true) | Err(StorageError::Fenced) => {}
-            result => return result,
-        }
+        is_done = match context.groups.return_messages(&queue).await {
+            Err(StorageError::Fenced) => true,
+            result => result?,
+        };
     }
-    members.offline.lock().remove(client_id);
+    if is_done {
+        members.offline.lock().remove(client_id);
+    }
     if has_left {
+        // Any remaining messages belong to groups of which the client is still a member.
         members.left.lock().remove(client_id);
     }
-    Ok(true)
+    Ok(is_done)
 }
 
 fn member_queue(client_id: &ClientId, session: &Session, session_ended: bool) -> MemberQueue {
@@ -197,9 +201,16 @@ pub(super) fn client_disconnected(context: &Context, client_id: &ClientId) {
     }
 }
 
-/// A session has left a group.
-pub(super) fn left_group(context: &Context, client_id: &ClientId) {
+/// Makes a former member return its messages the next time it is offline. Call this when a client
+/// leaves a group, and when this node loads or takes over a session that has left one.
+pub(super) fn track_former_member(context: &Context, client_id: &ClientId) {
     context.group_members.left.lock().insert(client_id.clone());
+}
+
+/// Stops tracking a session that ends, or that belongs to another node now.
+pub(super) fn forget(context: &Context, client_id: &ClientId) {
+    context.group_members.offline.lock().remove(client_id);
+    context.group_members.left.lock().remove(client_id);
 }
 
 /// Whether a session has to return messages to its groups before it ends.
@@ -216,7 +227,9 @@ pub(super) fn must_return_messages(
     let may_have_messages = context.directory.is_some()
         || handle.is_some_and(|handle| handle.is_persistent())
         || context.queues.depth(&session.queue(client_id)) > 0;
-    may_have_messages && !session.group_messages_returned && is_member(context, client_id)
+    may_have_messages
+        && !session.group_messages_returned
+        && (session.has_left_group || is_member(context, client_id))
 }
 
 /// Whether `row` describes `session`, and the session has returned its messages to their groups.
@@ -259,8 +272,7 @@ pub(super) async fn return_messages(
         session.group_return = Some(task::spawn("group return", returned));
         finish_return(session).await;
     }
-    context.group_members.offline.lock().remove(client_id);
-    context.group_members.left.lock().remove(client_id);
+    forget(context, client_id);
     session.group_messages_returned = true;
 }
 

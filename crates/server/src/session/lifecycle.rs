@@ -332,6 +332,7 @@ pub(super) fn leave_to_other_node(
     locked: &mut Locked<'_>,
 ) {
     displace(context, client_id, locked.session().take(), true);
+    groups::forget(context, client_id);
 }
 
 /// Stores the current row of the session without waiting for the result.

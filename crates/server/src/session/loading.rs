@@ -12,6 +12,7 @@ use sluice_storage::{Position, Resolver, Row, StorageError, Table, TableStore};
 use sluice_telemetry::{clock, metrics};
 
 use super::context::Context;
+use super::groups;
 use super::rows::{self, SessionRow};
 use super::table_observer::{self, SessionsObserver};
 
@@ -138,6 +139,10 @@ fn load_session(
     row.offline_since_ms = Some(row.offline_since_ms.unwrap_or(latest_ms).min(latest_ms));
     if row.will.is_some() {
         metrics::LAST_WILL_CLIENTS.inc();
+    }
+    if row.has_left_group() {
+        groups::track_former_member(context, client_id);
+        groups::client_disconnected(context, client_id);
     }
     let mut session = context.existing_session(row);
     session.update_memory_use(client_id);

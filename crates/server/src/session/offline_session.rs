@@ -22,6 +22,8 @@ pub struct OfflineSession {
     pub owner: Option<Arc<str>>,
     /// The session belongs to an APPLICATION client.
     pub application: bool,
+    /// The client has unsubscribed from a shared group, and may still hold its messages.
+    pub has_left_group: bool,
 }
 
 impl OfflineSession {
@@ -33,12 +35,14 @@ impl OfflineSession {
             expiry_s: (row.expiry_s != NEVER).then_some(row.expiry_s),
             offline_since_ms: row.offline_since_ms.unwrap_or_else(clock::wall_ms),
             application: row.is_application(),
+            has_left_group: row.has_left_group(),
             owner: row.owner,
         })
     }
 
     pub fn row(self, client_id: &ClientId, node: &NodeId) -> Row {
-        let Self { incarnation, expiry_s, offline_since_ms, owner, application } = self;
+        let Self { incarnation, expiry_s, offline_since_ms, owner, application, has_left_group } =
+            self;
         // A placeholder: the next CONNECT stores the real protocol version.
         let version = ProtocolVersion::V311;
         let expiry_s = expiry_s.unwrap_or(NEVER);
@@ -46,6 +50,7 @@ impl OfflineSession {
         SessionRow::new(incarnation, incarnation, &node.0, version, expiry_s, since_ms, None)
             .owned_by(owner)
             .with_application(application)
+            .with_left_group(has_left_group)
             .row(client_id)
     }
 }

@@ -217,6 +217,9 @@ pub(super) fn session_of_other_node(
     if row.will.is_some() {
         metrics::LAST_WILL_CLIENTS.inc();
     }
+    if row.has_left_group() {
+        groups::track_former_member(context, client_id);
+    }
     let session = context.existing_session(row);
     let mut exchanges = session.inbound_state.exchanges();
     for id in context.dedup.open_exchanges_of(client_id, session.incarnation) {

@@ -107,6 +107,8 @@ pub(super) struct Session {
     /// Present if the session was created for an APPLICATION client. The permit counts the session
     /// for `mqtt.application-clients-limit`.
     pub(super) application: Option<Arc<SessionPermit>>,
+    /// The client has unsubscribed from a shared group, and may still hold its messages.
+    pub(super) has_left_group: bool,
     /// The session has returned its unacknowledged shared subscription messages to their groups,
     /// and may end.
     pub(super) group_messages_returned: bool,
@@ -130,6 +132,7 @@ impl Session {
             conn: None,
             offline_since_ms: row.offline_since_ms.map(clock::to_steady),
             has_grace_period: row.has_grace_period(),
+            has_left_group: row.has_left_group(),
             will: row.will,
             pending_wills: row.pending_wills,
             wills_in_progress: Vec::new(),
@@ -158,6 +161,7 @@ impl Session {
         )
         .with_application(self.application.is_some())
         .with_grace_period(self.has_grace_period)
+        .with_left_group(self.has_left_group)
         .with_pending_wills(self.pending_wills.clone())
         .owned_by(self.owner.clone())
     }

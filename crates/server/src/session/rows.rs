@@ -48,7 +48,7 @@ pub(super) struct SessionRow {
     pub(super) epoch: u64,
     /// The node that the client is or was connected to.
     pub(super) node: String,
-    /// The protocol level, combined with the flags [`APPLICATION`] and [`GRACE_PERIOD`].
+    /// The protocol level, combined with flags such as [`APPLICATION`].
     version: u8,
     /// Session Expiry Interval in seconds. With 0, the session ends with its connection.
     pub(super) expiry_s: u32,
@@ -113,6 +113,11 @@ const APPLICATION: u8 = 0x80;
 /// Flag in the field `version`: the connection was lost when its node restarted, and
 /// `offline_since_ms` is the end of the grace period for reconnecting.
 const GRACE_PERIOD: u8 = 0x40;
+
+/// Flag in the field `version`: the client has unsubscribed from a shared group. The flag stays
+/// until the session ends, because in a cluster, a message of the group can arrive arbitrarily
+/// late.
+const LEFT_GROUP: u8 = 0x20;
 
 impl SessionRow {
     pub(super) fn new(
@@ -249,12 +254,13 @@ impl SessionRow {
             self.incarnation = before.incarnation;
             // The client type determines where the messages of the session are stored.
             self = self.with_application(before.is_application());
+            self = self.with_left_group(before.has_left_group());
         }
         Some(self.with_pending_wills(before.wills_after_claim(resumes, claim.at_ms)))
     }
 
     pub(super) fn version(&self) -> ProtocolVersion {
-        let level = self.version & !(APPLICATION | GRACE_PERIOD);
+        let level = self.version & !(APPLICATION | GRACE_PERIOD | LEFT_GROUP);
         ProtocolVersion::from_level(level).unwrap_or(ProtocolVersion::V311)
     }
 
@@ -279,6 +285,16 @@ impl SessionRow {
 
     pub(super) fn has_grace_period(&self) -> bool {
         self.version & GRACE_PERIOD != 0
+    }
+
+    pub(super) fn with_left_group(mut self, has_left_group: bool) -> Self {
+        self.version &= !LEFT_GROUP;
+        self.version |= if has_left_group { LEFT_GROUP } else { 0 };
+        self
+    }
+
+    pub(super) fn has_left_group(&self) -> bool {
+        self.version & LEFT_GROUP != 0
     }
 
     pub(super) fn row(&self, client_id: &ClientId) -> Row {
@@ -345,6 +361,8 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
     let mut new_row = SessionRow::decode(value).ok()?;
     if new_row.claim.is_none() {
         let known = known.filter(|known| known.epoch == new_row.epoch)?;
+        // The writer may not have read the row that set this flag yet.
+        new_row.version |= known.version & LEFT_GROUP;
         // A node may write this row on behalf of one that has left the cluster. Keep the node, the
         // client details and the owner that the claim recorded.
         new_row.node = known.node;
@@ -467,6 +485,19 @@ mod tests {
         assert_eq!((read(&clean).incarnation, read(&clean).epoch), (30, 30));
         let next = resolved(Some(&clean), 40, claim(false, "a", 60)).expect("the claim is valid");
         assert_eq!(read(&next).incarnation, 40, "the session ended with its connection");
+    }
+
+    /// SHR-5: only a new session forgets that the client has left a group.
+    #[test]
+    fn a_session_remembers_that_it_has_left_a_group() {
+        let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
+        let left = read(&first).with_left_group(true).row(&ClientId::new("c"));
+        assert_eq!(read(&left).version(), ProtocolVersion::V5);
+        let has_left_after =
+            |row| read(&resolved(Some(&left), 20, row).expect("the row is valid")).has_left_group();
+        assert!(has_left_after(first));
+        assert!(has_left_after(claim(false, "b", 60)));
+        assert!(!has_left_after(claim(true, "b", 60)));
     }
 
     /// CLU-1, SES-5: only the node that owns a session ends it. The clock of another node may be

@@ -246,7 +246,11 @@ impl SubscribeHandler<'_> {
         let directory = self.context.directory.as_ref();
         let epoch = self.conn.epoch;
         if directory.is_some() {
-            rows = rows.into_iter().map(|row| SubscriptionRow::with_epoch(row, epoch)).collect();
+            let with_epoch = |row: Row| {
+                let is_subscription = row.table == Table::Subscriptions;
+                if is_subscription { SubscriptionRow::with_epoch(row, epoch) } else { row }
+            };
+            rows = rows.into_iter().map(with_epoch).collect();
         }
         let (callback, mut pending) = pending_append();
         // In the log, a subscription must not come between a retained PUBLISH and its table row: it
@@ -272,7 +276,7 @@ impl SubscribeHandler<'_> {
 
     /// Deletes the subscriptions, and sends UNSUBACK.
     pub(super) async fn unsubscribe(&self, packet: Unsubscribe) -> Result<(), EndReason> {
-        let _locked = self.lock().await?;
+        let mut locked = self.lock().await?;
         if packet.filters.len() > FILTERS_PER_PACKET {
             return Err(EndReason::ProtocolError(TOO_MANY_FILTERS));
         }
@@ -293,8 +297,14 @@ impl SubscribeHandler<'_> {
                 }
             });
         }
-        if packet.filters.iter().flatten().any(TopicFilter::is_shared) && self.conn.persistent {
-            groups::left_group(self.context, self.client_id());
+        if deleted.iter().any(|filter| filter.is_shared())
+            && self.durability() == Durability::Durable
+            && let Some(session) = locked.session()
+        {
+            // One write stores the flag and the deletions, so a crash cannot separate them.
+            session.has_left_group = true;
+            rows.insert(0, session.row(&self.context.node.0).row(self.client_id()));
+            groups::track_former_member(self.context, self.client_id());
         }
         if !rows.is_empty() && !self.put(rows).await {
             for code in codes.iter_mut().filter(|code| **code == ReasonCode::Success) {

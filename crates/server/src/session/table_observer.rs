@@ -86,7 +86,7 @@ fn session_claimed(
     let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
     let mut was_member = false;
     if let Some(old) = before.as_ref().filter(|_| !resumed) {
-        was_member = context.subscriptions.count_shared(handle.id()) > 0;
+        was_member = old.has_left_group() || context.subscriptions.count_shared(handle.id()) > 0;
         if was_member && !handle.is_persistent() && directory.owns(client_id, old) {
             context.groups.member_replaced(old.incarnation);
         }
