@@ -297,6 +297,12 @@ impl SessionRow {
         self.version & LEFT_GROUP != 0
     }
 
+    /// In a cluster: whether the session has a durable queue. If incarnation and epoch differ, the
+    /// session was resumed. It then keeps its queue, even if it ends with this connection.
+    pub(super) fn has_queue(&self) -> bool {
+        self.expiry_s > 0 || self.incarnation != self.epoch
+    }
+
     pub(super) fn row(&self, client_id: &ClientId) -> Row {
         Row { table: Table::Sessions, key: key(client_id), value: Some(encode_row(self)) }
     }
@@ -498,6 +504,23 @@ mod tests {
         assert!(has_left_after(first));
         assert!(has_left_after(claim(false, "b", 60)));
         assert!(!has_left_after(claim(true, "b", 60)));
+    }
+
+    /// SHR-5, INV-2: a starting node must replay messages into the queue of a session that has
+    /// disconnected with an expiry interval of 0. It must not create a queue for a session that had
+    /// none, because that would return messages that the client has already received.
+    #[test]
+    fn a_disconnect_with_an_expiry_of_0_keeps_the_queue() {
+        for expiry_s in [0, 60] {
+            let mut row = resolved(None, 10, claim(false, "a", expiry_s)).expect("a valid claim");
+            let ending = SessionRow::new(10, 10, "a", ProtocolVersion::V5, 0, Some(5), None);
+            for position in [11, 12] {
+                let update = ending.row(&ClientId::new("c"));
+                row = resolved(Some(&row), position, update).expect("it has the newest epoch");
+                assert_eq!(read(&row).has_queue(), expiry_s > 0);
+                assert_eq!(read(&row).version(), ProtocolVersion::V5);
+            }
+        }
     }
 
     /// CLU-1, SES-5: only the node that owns a session ends it. The clock of another node may be

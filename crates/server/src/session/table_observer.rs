@@ -59,9 +59,7 @@ pub(super) fn load(
     let handle = context.session_handles.ensure(client_id);
     handle.set(SessionSnapshot {
         incarnation: row.incarnation,
-        // If incarnation and epoch differ, the session was resumed. It then keeps its queue, even
-        // if it ends with this connection.
-        persistent: row.expiry_s > 0 || row.incarnation != row.epoch,
+        persistent: row.has_queue(),
         application: row.is_application(),
         outbox: None,
     });
