@@ -245,7 +245,7 @@ pub(super) async fn return_messages_of_ended_session(
     ended: &SessionRow,
     epoch: u64,
 ) {
-    if ended.expiry_s > 0 {
+    if ended.has_queue() {
         let queue = QueueKey::of(client_id, ended.is_application());
         let incarnation = ended.incarnation;
         return_all(context, MemberQueue { queue, incarnation, epoch, session_ended: true }).await;

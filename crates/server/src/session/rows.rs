@@ -119,6 +119,10 @@ const GRACE_PERIOD: u8 = 0x40;
 /// late.
 const LEFT_GROUP: u8 = 0x20;
 
+/// Flag in the field `version`, in a cluster: the session has a queue, although its expiry interval
+/// has changed to 0 since the claim.
+const KEEPS_QUEUE: u8 = 0x10;
+
 impl SessionRow {
     pub(super) fn new(
         incarnation: u64,
@@ -260,7 +264,7 @@ impl SessionRow {
     }
 
     pub(super) fn version(&self) -> ProtocolVersion {
-        let level = self.version & !(APPLICATION | GRACE_PERIOD | LEFT_GROUP);
+        let level = self.version & !(APPLICATION | GRACE_PERIOD | LEFT_GROUP | KEEPS_QUEUE);
         ProtocolVersion::from_level(level).unwrap_or(ProtocolVersion::V311)
     }
 
@@ -300,7 +304,7 @@ impl SessionRow {
     /// In a cluster: whether the session has a durable queue. If incarnation and epoch differ, the
     /// session was resumed. It then keeps its queue, even if it ends with this connection.
     pub(super) fn has_queue(&self) -> bool {
-        self.expiry_s > 0 || self.incarnation != self.epoch
+        self.expiry_s > 0 || self.incarnation != self.epoch || self.version & KEEPS_QUEUE != 0
     }
 
     pub(super) fn row(&self, client_id: &ClientId) -> Row {
@@ -369,6 +373,9 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         let known = known.filter(|known| known.epoch == new_row.epoch)?;
         // The writer may not have read the row that set this flag yet.
         new_row.version |= known.version & LEFT_GROUP;
+        if known.has_queue() && !new_row.has_queue() {
+            new_row.version |= KEEPS_QUEUE;
+        }
         // A node may write this row on behalf of one that has left the cluster. Keep the node, the
         // client details and the owner that the claim recorded.
         new_row.node = known.node;
