@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::Key;
+use crate::history::{Key, SHARED_TOPICS, matches};
 use crate::wire::Publish;
 
 /// The message that uses a packet id.
@@ -11,6 +11,7 @@ struct Exchange {
     key: Key,
     qos: u8,
     retain: bool,
+    has_shared_topic: bool,
 }
 
 #[derive(Debug, Default)]
@@ -38,6 +39,12 @@ impl Exchanges {
         self.connections += 1;
     }
 
+    /// Forgets the group's unacknowledged QoS 1 messages. If the client has left the group, the
+    /// broker may have returned them instead of resending them.
+    pub(crate) fn forget_returnable(&mut self) {
+        self.open.retain(|_, open| open.qos != 1 || !open.has_shared_topic);
+    }
+
     pub(crate) fn is_idle(&self) -> bool {
         self.open.is_empty() && self.unreleased.is_empty()
     }
@@ -63,7 +70,8 @@ impl Exchanges {
         if qos == 2 && self.unreleased.contains(&id) && !self.open.contains_key(&id) {
             return Err(format!("id {id} waits for PUBREL, but its message is unknown"));
         }
-        let now = Exchange { key, qos, retain };
+        let has_shared_topic = matches(SHARED_TOPICS, &publish.topic());
+        let now = Exchange { key, qos, retain, has_shared_topic };
         match self.open.get(&id) {
             None => {
                 self.open.insert(id, now);

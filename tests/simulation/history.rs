@@ -68,6 +68,8 @@ pub(crate) struct Session {
     pub(crate) name: String,
     pub(crate) persistent: bool,
     pub(crate) ended: bool,
+    /// How many times the client has unsubscribed from the shared subscription.
+    pub(crate) group_exits: u32,
     pub(crate) subscriptions: Vec<Subscription>,
     pub(crate) counts: BTreeMap<Key, Count>,
     /// The numbers of received messages by publisher, topic and QoS, in order of their first
@@ -164,6 +166,7 @@ impl History {
             name: name.to_owned(),
             persistent,
             ended: false,
+            group_exits: 0,
             subscriptions: Vec::new(),
             counts: BTreeMap::new(),
             firsts: BTreeMap::new(),
@@ -230,6 +233,9 @@ impl History {
         count.without_dup += u32::from(!got.dup);
         let max_count = if message.qos == 1 { message.attempts.len() as u32 } else { 1 };
         let max_count = max_count + if is_shared { extra_returns } else { 0 };
+        // A member that leaves returns its QoS 1 messages, and can get them again if it rejoins.
+        let exits = if is_shared && got.qos == 1 { session.group_exits } else { 0 };
+        let max_count = max_count * (1 + exits);
         let once = got.qos != 1 && message.qos != 1;
         if count.without_dup > max_count || once && count.all > 1 {
             return Err(format!("{:?} was received too often: {count:?}, {message:?}", got.key));

@@ -130,6 +130,14 @@ impl Subscriber {
             && self.filters.iter().any(|(f, _)| *f == SHARED)
     }
 
+    /// Whether this client may unsubscribe from the group now. The first member always stays.
+    fn may_leave_group(&self) -> bool {
+        self.name != "g0"
+            && self.subscribed
+            && self.request.is_none()
+            && self.filters.iter().any(|(f, _)| *f == SHARED)
+    }
+
     fn report_violation(&self, what: impl std::fmt::Display) {
         self.sim.trace.report_violation(&self.name, what);
     }
@@ -203,6 +211,9 @@ impl Subscriber {
         }
         self.had_session = true;
         self.exchanges.start_connection();
+        if self.sim.history.lock().sessions[self.session].group_exits > 0 {
+            self.exchanges.forget_returnable();
+        }
         self.acks.clear();
         self.request = None;
     }
@@ -268,7 +279,12 @@ impl Subscriber {
                 }
                 return Some(Leave::Drop);
             }
-            // Subscribes again, and so receives the retained messages again.
+            9 if self.is_unreliable && self.may_leave_group() && self.rng.chance(500) => {
+                self.sim.history.lock().sessions[self.session].group_exits += 1;
+                self.unsubscribe(connection, SHARED);
+            }
+            // Subscribes again, and so receives the retained messages again. A former member
+            // rejoins its group.
             7 if self.is_unreliable && self.request.is_none() => {
                 self.subscribe(connection, self.filters.clone())
             }
@@ -295,9 +311,13 @@ impl Subscriber {
             let qos = self.rng.below(3) as u8;
             return self.subscribe(connection, vec![(CHANGING, qos)]);
         }
+        self.unsubscribe(connection, CHANGING);
+    }
+
+    fn unsubscribe(&mut self, connection: &mut Connection, filter: &str) {
         let id = self.rng.between(1, 65_535) as u16;
-        connection.send(&wire::unsubscribe(self.level, id, &[CHANGING.as_bytes()]));
-        self.sim.trace.note(&self.name, "UNSUBSCRIBE");
+        connection.send(&wire::unsubscribe(self.level, id, &[filter.as_bytes()]));
+        self.sim.trace.note(&self.name, format_args!("UNSUBSCRIBE {filter}"));
         self.request = Some(Request { id, filters: vec![], unsubscribes: true });
     }
 
