@@ -8,7 +8,7 @@ use std::path::Path;
 use config::{Config, ConfigError};
 
 use super::environment::{Env, TYPO_DISTANCE, hint, misspelled, nearest};
-use super::placeholders::{resolve, variables};
+use super::placeholders::{is_unset_variable, resolve, variables};
 use super::setting::{Origin, Setting, is_secret, redact};
 use super::tbmq_compat;
 use super::yaml::{self, Content, YamlEntry};
@@ -205,8 +205,9 @@ impl Settings {
                         || variables(&setting.text)
                             .filter_map(|name| env.get(name))
                             .any(|value| is_secret(key, value));
-                    let error =
-                        if has_secret { INVALID_PLACEHOLDER_IN_SECRET } else { error.as_str() };
+                    // An entire value such as `${MY_PASSWORD}` is meant as a placeholder.
+                    let hide = has_secret && !is_unset_variable(&setting.text, env);
+                    let error = if hide { INVALID_PLACEHOLDER_IN_SECRET } else { error.as_str() };
                     self.errors.push(format!("{}: {error}", setting.describe(key)));
                     setting.text.clone_from(&setting.default);
                     setting.origin = Origin::Default;

@@ -71,6 +71,12 @@ pub(crate) fn variables(text: &str) -> impl Iterator<Item = &str> {
     placeholders.filter_map(|rest| rest.split([':', '}']).next()).map(str::trim)
 }
 
+/// Whether the whole text is `${NAME}`, and that variable is not set.
+pub(super) fn is_unset_variable(text: &str, env: &Env) -> bool {
+    let name = text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}'));
+    name.is_some_and(|name| !name.contains(['{', '}', ':']) && env.get(name.trim()).is_none())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
