@@ -59,6 +59,7 @@ fn an_invalid_placeholder_in_a_secret_is_reported_without_its_name() {
         assert!(!found.contains("hidden"), "{key}: {found}");
     }
     assert_error("server.port: ${MY_PORT}\n", &[], &["MY_PORT is not set"]);
+    assert_error("redis.password: ${MY_PASSWORD}\n", &[], &["MY_PASSWORD is not set"]);
 }
 
 #[test]
