@@ -29,8 +29,8 @@ fn limits(runtime: &tokio::runtime::Runtime) -> RateLimits {
     let never_reached = windows("4294967295:1");
     let settings = QuotaSettings::new(Purpose::Throughput, &never_reached, None, None);
     let quota = Quota::new(settings, Arc::new(LocalBucket::new(&[])));
-    let driven = Arc::clone(&quota);
-    let run = async move { driven.run().await };
+    let background_quota = Arc::clone(&quota);
+    let run = async move { background_quota.run().await };
     let _guard = runtime.enter();
     drop(sluice_telemetry::task::spawn("quota", run));
     RateLimits {
@@ -47,13 +47,13 @@ fn subscribed(sessions: usize, filter: &str) -> Subscriptions {
     let filter = TopicFilter::new(filter).expect("a valid filter");
     for n in 0..sessions {
         let client_id = ClientId::new(&format!("s{n}"));
-        let view = SessionSnapshot {
+        let snapshot = SessionSnapshot {
             incarnation: 1,
             persistent: true,
             outbox: None,
             ..SessionSnapshot::default()
         };
-        session_handles.ensure(&client_id).set(view);
+        session_handles.ensure(&client_id).set(snapshot);
         let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
         let value = SubscriptionRow { options, incarnation: 1, since: Some(0) }.encode();
         let key = SubscriptionRow::key(&client_id, &filter);
@@ -117,15 +117,15 @@ fn main() {
     group.finish();
     let mut group = criterion.benchmark_group("a dropped message");
     let drop_message = |topic: &str| {
-        let (reason, side) = (DropReason::ChannelNotWritable, Direction::Outbound);
-        sluice_telemetry::record_dropped(reason, side, black_box("a-subscriber"), topic, 1);
+        let (reason, direction) = (DropReason::ChannelNotWritable, Direction::Outbound);
+        sluice_telemetry::record_dropped(reason, direction, black_box("a-subscriber"), topic, 1);
     };
     group.bench_function("counted", |bench| bench.iter(|| drop_message("site/7/device/7/sensor")));
     let guard = runtime.enter();
     let statistics = sluice_telemetry::task::spawn("drop statistics", drop_stats::run());
     drop(guard);
     std::thread::sleep(Duration::from_millis(50));
-    group.bench_function("in the statistics", |bench| {
+    group.bench_function("counted, with drop statistics", |bench| {
         bench.iter(|| drop_message("site/7/device/7/sensor"));
     });
     group.finish();

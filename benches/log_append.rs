@@ -35,9 +35,9 @@ impl AppendCallback for CompletionCounter {
 }
 
 /// Counts group commits.
-struct Groups(Arc<AtomicU64>);
+struct GroupCommitCounter(Arc<AtomicU64>);
 
-impl Applier for Groups {
+impl Applier for GroupCommitCounter {
     fn apply(&mut self, _offset: u64, _frame: &Frame) {}
 
     fn group_applied(&mut self, _end: u64) {
@@ -75,7 +75,8 @@ fn log_append(criterion: &mut Criterion) {
             let config = WalConfig { sync, ..WalConfig::default() };
             let wal = Wal::open(disk, config, 0, &mut |_, _, _, _| Ok(())).expect("opens");
             let groups = Arc::new(AtomicU64::new(0));
-            wal.start(Box::new(Groups(Arc::clone(&groups))), Driver::Thread).expect("starts");
+            wal.start(Box::new(GroupCommitCounter(Arc::clone(&groups))), Driver::Thread)
+                .expect("starts");
             let body = Bytes::from(vec![0x61; batch * MESSAGE]);
             let mut samples = VecDeque::new();
             bench.throughput(Throughput::Elements(batch as u64));

@@ -2,8 +2,8 @@
 //! the write and metrics. `cargo bench --bench outbox`.
 //!
 //! The socket accepts everything at once, so the kernel is not measured. With "one message per
-//! write", each subscriber receives a single message, as in a fan-out. With "runs of 16", it
-//! receives several messages at once.
+//! write", each subscriber receives a single message, as in a fan-out. With "16 messages per
+//! write", it receives several messages at once.
 
 use std::hint::black_box;
 use std::io::{self, IoSlice};
@@ -22,7 +22,7 @@ use sluice_storage::{Batch, BatchBuilder, Kind, MessageView, Publisher};
 use sluice_storage_testing::{Memory, MemoryConfig};
 
 const OUTBOXES: usize = 500;
-const RUN: usize = 16;
+const BATCH_MESSAGES: usize = 16;
 
 #[derive(Default)]
 struct NullSocket(AtomicU64);
@@ -46,7 +46,7 @@ impl Owner for NullSocket {
 fn batch() -> Arc<Batch> {
     let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
     let mut builder = BatchBuilder::new(Arc::new(publisher), 1);
-    for _ in 0..RUN {
+    for _ in 0..BATCH_MESSAGES {
         builder.push(&MessageView {
             kind: Kind::Publish,
             qos: QoS::AtMostOnce,
@@ -98,14 +98,16 @@ fn offer(c: &mut Criterion) {
     let (socket, batch) = (Arc::<NullSocket>::default(), batch());
     let outboxes = outboxes(&socket);
     let mut group = c.benchmark_group("qos 0 copy to an outbox, 256 B");
-    for (name, run) in [("one message per write", 1), ("runs of 16", RUN)] {
-        group.throughput(Throughput::Elements((OUTBOXES * run) as u64));
+    for (name, messages) in
+        [("one message per write", 1), ("16 messages per write", BATCH_MESSAGES)]
+    {
+        group.throughput(Throughput::Elements((OUTBOXES * messages) as u64));
         group.bench_function(name, |bench| {
             bench.iter(|| {
                 for outbox in &outboxes {
                     let mut tokens = TokenReservation::UNLIMITED;
                     let mut limits = SendLimits { subscriber: None, tokens: &mut tokens };
-                    let copies = (0..run).map(|index| Outgoing {
+                    let copies = (0..messages).map(|index| Outgoing {
                         batch: black_box(&batch),
                         index,
                         delivery: Delivery { qos: QoS::AtMostOnce, retain: false },

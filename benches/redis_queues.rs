@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 const PAYLOAD: usize = 256;
 /// The number of queues written by one append, as when routing from many partitions.
-const APPEND: usize = 500;
+const QUEUES_PER_APPEND: usize = 500;
 /// Concurrent page reads.
 const READERS: usize = 64;
 
@@ -147,9 +147,9 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
         let first = round * u64::from(batch) + 1;
         let seqs: Vec<u64> = (first..first + u64::from(batch)).collect();
         let appended = phase(server, async {
-            for chunk in (0..clients).collect::<Vec<_>>().chunks(APPEND) {
-                let runs = chunk.iter().map(|n| append(*n, round, &message, batch)).collect();
-                queues.append(runs).await.expect("appends");
+            for chunk in (0..clients).collect::<Vec<_>>().chunks(QUEUES_PER_APPEND) {
+                let appends = chunk.iter().map(|n| append(*n, round, &message, batch)).collect();
+                queues.append(appends).await.expect("appends");
             }
         });
         let appended = appended.await;

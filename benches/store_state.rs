@@ -94,7 +94,7 @@ fn queue_appends(
 ) -> Vec<QueueAppend> {
     let delivery = Delivery { qos: QoS::AtLeastOnce, retain: false };
     let position = Position { partition: 0, offset: round };
-    let run = |queue: usize| QueueAppend {
+    let append = |queue: usize| QueueAppend {
         queue: client(&format!("client-{queue}")),
         incarnation: 1,
         entries: (0..MESSAGES_PER_QUEUE)
@@ -108,7 +108,7 @@ fn queue_appends(
             })
             .collect(),
     };
-    (0..QUEUES).map(run).collect()
+    (0..QUEUES).map(append).collect()
 }
 
 /// Appends, reads and acknowledges 8 messages in each of 1000 queues.

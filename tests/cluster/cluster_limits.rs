@@ -7,7 +7,7 @@ use crate::operator::{self, Operator};
 use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 
 /// Watermarks so low that a few messages exceed them.
-const LOW_WATERMARKS: [(&str, &str); 3] = [
+const SMALL_WRITE_BUFFERS: [(&str, &str); 3] = [
     ("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", "64"),
     ("NETTY_WRITE_BUFFER_LOW_WATER_MARK", "32"),
     ("NETTY_SO_SEND_BUFFER", "8"),
@@ -23,7 +23,7 @@ fn connect_with_small_buffer(broker: &Broker, connect: &Connect) -> Client {
 #[test]
 fn a_congested_session_recovers_on_another_node() {
     const MESSAGES: usize = 60;
-    let Some(nodes) = nodes_with(2, &LOW_WATERMARKS, &[]) else { return };
+    let Some(nodes) = nodes_with(2, &SMALL_WRITE_BUFFERS, &[]) else { return };
     let connect = Connect::v5("slow").persistent();
     let mut slow = connect_with_small_buffer(&nodes[0], &connect);
     slow.subscribe("t", 1);
@@ -137,7 +137,7 @@ fn nodes_share_the_rate_limit_for_queued_copies() {
 /// DEV-7, MET-2: a session moves before the log records that one of its copies was rejected. The
 /// copy is delivered, and not counted as dropped.
 #[test]
-fn a_session_that_moves_before_a_copy_is_rejected_gets_it() {
+fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
     let folder = tempfile::tempdir().unwrap();
     let trigger = folder.path().join("trigger");
     let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
@@ -179,7 +179,7 @@ fn a_session_that_moves_before_a_copy_is_rejected_gets_it() {
 /// MET-2: the list of dropped messages on each node is the sum of all nodes. Deleting it on one
 /// node deletes it on all.
 #[test]
-fn every_node_lists_dropped_messages_of_all() {
+fn every_node_lists_the_dropped_messages_of_all_nodes() {
     let settings = [("SECURITY_ADMIN_PASSWORD", operator::PASSWORD)];
     let Some(nodes) = nodes_with(2, &settings, &[]) else { return };
     let publish_undelivered = |node: &Broker, id: &str, times: usize| {

@@ -129,11 +129,11 @@ impl FaultyServices {
     /// Whether all replicas of all partitions are in sync. Asks the restarted broker, because the
     /// others may not have noticed yet that it was killed.
     fn kafka_is_in_sync(&self, restarted: usize) -> bool {
-        let Some(seen) = self.kafka_metadata(restarted) else { return false };
+        let Some(metadata) = self.kafka_metadata(restarted) else { return false };
         let is_in_sync = |topic: &MetadataTopic| {
             topic.partitions().iter().all(|one| one.isr().len() == one.replicas().len())
         };
-        seen.brokers().len() == 3 && seen.topics().iter().all(is_in_sync)
+        metadata.brokers().len() == 3 && metadata.topics().iter().all(is_in_sync)
     }
 
     /// The indices of the Redis masters. Empty while some replicas are not in sync.

@@ -26,7 +26,7 @@ fn disconnect_with_expiry(mut client: Client, expiry: u32) {
 /// TKO-2, TKO-6, TKO-7, TKO-8: many connections with the same client ids are opened and aborted
 /// on all nodes. The last one gets the session, and no connection or session remains.
 #[test]
-fn clients_with_the_same_id_affect_nobody_else() {
+fn clients_with_the_same_id_do_not_affect_other_clients() {
     let Some(nodes) = nodes(2, &[]) else { return };
     let mut canary = client(&nodes[0], "canary");
     canary.subscribe("canary", 1);

@@ -192,7 +192,7 @@ fn a_node_without_redis_keeps_its_sessions() {
 /// resent it to the new node. An old retained message does not replace a newer one, even after a
 /// restart. All packet ids can be used again.
 #[test]
-fn delayed_publishes_of_a_replaced_connection_are_handled() {
+fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let Some(mut partition) = Partition::start() else { return };
     let mut watcher = Client::connect(&partition.a, &Connect::v5("watcher"));
     watcher.subscribe("t", 2);

@@ -67,7 +67,7 @@ async fn recent_writes_are_restored_after_redis_restarts_empty() {
 /// The first call after a restart replays the recent writes. Its caller may give up before that is
 /// done, as the throughput quota does after a second.
 #[tokio::test]
-async fn recent_writes_are_restored_although_a_call_is_cancelled() {
+async fn recent_writes_are_restored_even_if_a_call_is_cancelled() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
     let bucket = vec![Window { capacity: 1000, period: Duration::from_secs(1) }];
     let replica_lag = Duration::from_secs(600);
@@ -78,10 +78,10 @@ async fn recent_writes_are_restored_although_a_call_is_cancelled() {
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 500)).await;
     server.kill();
     server.run();
-    let mut patience = Duration::ZERO;
+    let mut time_limit = Duration::ZERO;
     wait_until("a token", async || {
-        patience += patience / 4 + Duration::from_millis(1);
-        matches!(tokio::time::timeout(patience, bucket.draw(1)).await, Ok(Ok(_)))
+        time_limit += time_limit / 4 + Duration::from_millis(1);
+        matches!(tokio::time::timeout(time_limit, bucket.draw(1)).await, Ok(Ok(_)))
     })
     .await;
     let found = retry("the queue", async || queues.read(&queue, 1, 0, 1, 1 << 20).await).await;

@@ -83,9 +83,9 @@ fn the_session_limit_applies_to_the_whole_cluster() {
     }
     fill(&nodes, "after reconnects", 0);
     let ending: Vec<Session> = sessions.extract_if(.., |session| !session.is_persistent).collect();
-    let limit = ending.len();
+    let freed = ending.len();
     ending.into_iter().for_each(|session| session.client.disconnect());
-    sessions.extend(fill(&nodes, "after some ended", limit));
+    sessions.extend(fill(&nodes, "after some ended", freed));
     let dead = 2;
     nodes[dead].kill();
     fill(&nodes[..dead], "after a node was killed", 0);

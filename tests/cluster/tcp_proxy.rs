@@ -25,8 +25,8 @@ impl TcpProxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
         listener.set_nonblocking(true).unwrap();
         let state = Arc::new(ProxyState::default());
-        let seen = Arc::clone(&state);
-        std::thread::spawn(move || accept(&listener, server, &seen));
+        let thread_state = Arc::clone(&state);
+        std::thread::spawn(move || accept(&listener, server, &thread_state));
         TcpProxy { state }
     }
 

@@ -61,11 +61,11 @@ CMD ["sleep", "infinity"]
 
 # `cargo build` takes a quarter of an hour here. This stub installs a prebuilt binary instead.
 FROM machine AS rust
-COPY --from=program --chmod=755 sluice /usr/local/bin/finished-sluice
+COPY --from=program --chmod=755 sluice /usr/local/bin/prebuilt-sluice
 COPY --chmod=755 <<'SH' /usr/local/bin/cargo
 #!/bin/sh
 set -e
 [ "$*" = "build --profile dist --locked --features kafka-tls,postgresql" ]
 [ ! -e target/dist/sluice ] || echo "the dependencies are compiled"
-install -D /usr/local/bin/finished-sluice target/dist/sluice
+install -D /usr/local/bin/prebuilt-sluice target/dist/sluice
 SH

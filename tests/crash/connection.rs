@@ -15,7 +15,7 @@ pub(crate) enum ConnectionEnd {
     /// client.
     Unavailable,
     /// The broker sent a packet that is malformed or fails a check of the client.
-    Malformed(String),
+    Violation(String),
 }
 
 pub(crate) struct Connection {
@@ -47,7 +47,7 @@ impl Connection {
             }
             Some(Packet::Connack { code: 3 | 0x88 | 0x9C, .. }) => Err(ConnectionEnd::Unavailable),
             Some(other) => {
-                Err(ConnectionEnd::Malformed(format!("CONNECT was answered with {other:?}")))
+                Err(ConnectionEnd::Violation(format!("CONNECT was answered with {other:?}")))
             }
             None => Err(ConnectionEnd::Closed),
         }
@@ -62,7 +62,7 @@ impl Connection {
         let deadline = Instant::now() + time;
         loop {
             if let Some((packet, length)) =
-                parse(self.level, &self.read).map_err(ConnectionEnd::Malformed)?
+                parse(self.level, &self.read).map_err(ConnectionEnd::Violation)?
             {
                 self.read.drain(..length);
                 // A node that shuts down, drains or has no storage sends these codes to MQTT 5

@@ -52,7 +52,7 @@ pub(crate) enum Change {
 
 impl Change {
     /// The path whose directory entry was changed.
-    pub(crate) fn name(&self) -> Option<&Path> {
+    pub(crate) fn entry_path(&self) -> Option<&Path> {
         match self {
             Change::Created { path, .. }
             | Change::FolderCreated { path }

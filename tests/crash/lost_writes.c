@@ -1,12 +1,12 @@
 /* A library to preload into the broker. It simulates a disk that can lose unsynced data.
  *
  * It intercepts the file operations below STORAGE_EMBEDDED_PATH. Before each change, it writes a
- * record to LOST_WRITES_SIDE/journal with the data that is needed to undo the change, and after each
+ * record to LOST_WRITES_DIR/journal with the data that is needed to undo the change, and after each
  * sync a record of the changes that are durable. After the broker was killed, `lost_writes.rs` reads
  * the journal and undoes unsynced changes. Syncs are not passed on to the kernel: the page cache
  * survives the kill of a process, and the tests are faster.
  *
- * A shared page (LOST_WRITES_SIDE/control) can make writes and syncs fail or wait. As on Linux, the
+ * A shared page (LOST_WRITES_DIR/control) can make writes and syncs fail or wait. As on Linux, the
  * data of a failed sync is lost, even if a later sync succeeds.
  */
 #define _GNU_SOURCE
@@ -56,7 +56,7 @@ static struct {
     uint64_t ino;
 } table[FDS];
 
-static char root[PATH_MAX], side[PATH_MAX];
+static char root[PATH_MAX], shim_dir[PATH_MAX];
 static size_t root_len;
 static int journal = -1;
 static struct control *control;
@@ -69,18 +69,18 @@ static void die(const char *what) {
 }
 
 __attribute__((constructor)) static void begin(void) {
-    const char *data = getenv("STORAGE_EMBEDDED_PATH"), *side_dir = getenv("LOST_WRITES_SIDE");
+    const char *data = getenv("STORAGE_EMBEDDED_PATH"), *given_dir = getenv("LOST_WRITES_DIR");
     const char *wait = getenv("LOST_WRITES_SYNC_WAIT_US");
     char name[PATH_MAX + 32];
-    if (!data || !side_dir) return;
+    if (!data || !given_dir) return;
     snprintf(root, sizeof root, "%s", data);
     root_len = strlen(root);
-    if (syscall(SYS_mkdir, side_dir, 0777) != 0 && errno != EEXIST) die("side folder");
-    if (!realpath(side_dir, side)) die("side folder");
-    snprintf(name, sizeof name, "%s/journal", side);
+    if (syscall(SYS_mkdir, given_dir, 0777) != 0 && errno != EEXIST) die("shim folder");
+    if (!realpath(given_dir, shim_dir)) die("shim folder");
+    snprintf(name, sizeof name, "%s/journal", shim_dir);
     journal = syscall(SYS_openat, AT_FDCWD, name, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0666);
     if (journal < 0) die("journal");
-    snprintf(name, sizeof name, "%s/control", side);
+    snprintf(name, sizeof name, "%s/control", shim_dir);
     int fd = syscall(SYS_openat, AT_FDCWD, name, O_RDWR | O_CREAT | O_CLOEXEC, 0666);
     if (fd < 0) die("control");
     struct stat st;
@@ -173,7 +173,7 @@ static int save(const char *path, uint64_t seq) {
     char name[PATH_MAX + 64];
     struct stat st;
     if (!exists(path, &st)) return 0;
-    snprintf(name, sizeof name, "%s/saved.%llu", side, (unsigned long long)seq);
+    snprintf(name, sizeof name, "%s/saved.%llu", shim_dir, (unsigned long long)seq);
     if (syscall(SYS_linkat, AT_FDCWD, path, AT_FDCWD, name, 0) != 0) die("saving");
     return 1;
 }

@@ -74,7 +74,7 @@ fn library() -> Option<&'static Path> {
 /// Configures the broker to use the lossy disk. Returns `None` if this machine does not support it.
 pub(crate) fn on_lossy_disk(start: Start) -> Option<Start> {
     let library = library()?;
-    let start = start.env("LD_PRELOAD", library.display()).env("LOST_WRITES_SIDE", "side");
+    let start = start.env("LD_PRELOAD", library.display()).env("LOST_WRITES_DIR", "shim");
     // With small segments, the test covers segment rollover.
     Some(start.env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20))
 }
@@ -83,7 +83,7 @@ impl Disk {
     /// The disk of a broker that was started with [`on_lossy_disk`].
     pub(crate) fn of(broker: &Broker) -> Disk {
         let folder = broker.folder().to_path_buf();
-        let path = folder.join("side/control");
+        let path = folder.join("shim/control");
         let control = OpenOptions::new().read(true).write(true).open(path);
         Disk { folder, control: control.expect("the shim was loaded") }
     }
@@ -140,12 +140,12 @@ impl Disk {
 
     /// The shim's folder, with its journal, its control file, and the files that the broker has
     /// removed or replaced.
-    fn side(&self) -> PathBuf {
-        self.folder.join("side")
+    fn shim_folder(&self) -> PathBuf {
+        self.folder.join("shim")
     }
 
     pub(crate) fn journal(&self) -> Vec<JournalEntry> {
-        read_journal(&self.side().join("journal"))
+        read_journal(&self.shim_folder().join("journal"))
     }
 
     /// Simulates a power failure while the broker is stopped: undoes unsynced changes. The
@@ -162,7 +162,7 @@ impl Disk {
             }
             lost += self.undo_directory_changes(&journal, loss, random);
         }
-        for entry in fs::read_dir(self.side()).unwrap().map(Result::unwrap) {
+        for entry in fs::read_dir(self.shim_folder()).unwrap().map(Result::unwrap) {
             if entry.file_name() != "control" {
                 fs::remove_file(entry.path()).unwrap();
             }
@@ -172,7 +172,7 @@ impl Disk {
 
     fn files_by_inode(&self) -> HashMap<u64, PathBuf> {
         let mut found = HashMap::new();
-        let mut folders = vec![self.folder.join("data"), self.side()];
+        let mut folders = vec![self.folder.join("data"), self.shim_folder()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
                 let metadata = entry.metadata().unwrap();
@@ -197,10 +197,11 @@ impl Disk {
         let mut open: Vec<(u64, &Change)> = Vec::new();
         for JournalEntry { sequence, change } in journal {
             match change {
-                Change::FolderSynced { path, through } => open.retain(|(at, name)| {
-                    at > through || name.name().and_then(Path::parent) != Some(path.as_path())
+                Change::FolderSynced { path, through } => open.retain(|(at, change)| {
+                    at > through
+                        || change.entry_path().and_then(Path::parent) != Some(path.as_path())
                 }),
-                name if name.name().is_some() => open.push((*sequence, name)),
+                _ if change.entry_path().is_some() => open.push((*sequence, change)),
                 _ => {}
             }
         }
@@ -208,7 +209,7 @@ impl Disk {
             Loss::Everything => 0,
             Loss::Some | Loss::Nothing => random.below(open.len() + 1),
         };
-        let saved = |sequence: u64| self.side().join(format!("saved.{sequence}"));
+        let saved = |sequence: u64| self.shim_folder().join(format!("saved.{sequence}"));
         for (sequence, change) in open[kept..].iter().rev() {
             // This fails if a later change was synced. Then the entry stays as it is.
             let _result = match change {

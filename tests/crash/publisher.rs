@@ -130,7 +130,7 @@ impl Publisher {
             }
             // Record the message before sending it, so that a message without a record was
             // certainly not sent.
-            self.state.sent(pending.series, pending.number);
+            self.state.record_sent(pending.series, pending.number);
             let flags = u8::from(resend) << 3 | pending.series.qos << 1;
             let text = payload(pending.series, pending.number, pending.padding);
             let topic = pending.series.topic();
@@ -146,9 +146,9 @@ impl Publisher {
         packet: &Packet,
     ) -> Result<(), ConnectionEnd> {
         let Packet::Ack { kind, id, code, .. } = packet else {
-            return Err(ConnectionEnd::Malformed(format!("unexpected {packet:?}")));
+            return Err(ConnectionEnd::Violation(format!("unexpected {packet:?}")));
         };
-        let wrong = |what: &str| Err(ConnectionEnd::Malformed(format!("{what}: {packet:?}")));
+        let wrong = |what: &str| Err(ConnectionEnd::Violation(format!("{what}: {packet:?}")));
         if *code >= 0x80 && *kind != AckKind::Pubcomp {
             return wrong("a message was refused");
         }

@@ -103,7 +103,7 @@ impl SharedState {
         self.errors.lock().clone()
     }
 
-    pub(crate) fn sent(&self, series: Series, number: usize) {
+    pub(crate) fn record_sent(&self, series: Series, number: usize) {
         let mut sent = self.sent.lock();
         let numbers = sent.entry(series).or_default();
         if number == numbers.len() {
@@ -131,7 +131,7 @@ impl SharedState {
                 None
             }
             ConnectionEnd::Unavailable => Some("the broker is unavailable".to_owned()),
-            ConnectionEnd::Malformed(what) => Some(what),
+            ConnectionEnd::Violation(what) => Some(what),
         };
         let Some(what) = error else {
             std::thread::sleep(RETRY_DELAY);

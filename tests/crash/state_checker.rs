@@ -161,8 +161,8 @@ impl StateChecker {
                 | Packet::Suback { id, .. }
                 | Packet::Unsuback { id, .. },
             ) if id == self.next_id => Ok(()),
-            Some(other) => Err(ConnectionEnd::Malformed(format!("unexpected {other:?}"))),
-            None => Err(ConnectionEnd::Malformed("no response".to_owned())),
+            Some(other) => Err(ConnectionEnd::Violation(format!("unexpected {other:?}"))),
+            None => Err(ConnectionEnd::Violation("no response".to_owned())),
         }
     }
 
@@ -220,7 +220,7 @@ impl StateChecker {
             let allowed = self.allowed(topic);
             if !allowed.contains(&value) || found.next().is_some() {
                 let what = format!("retained {name} is {value:?}, expected one of {allowed:?}");
-                return Err(ConnectionEnd::Malformed(what));
+                return Err(ConnectionEnd::Violation(what));
             }
         }
         self.request(connection, |id| wire::unsubscribe(Level::V5, id, &[b"kept/#"]))
@@ -257,7 +257,7 @@ impl StateChecker {
             if !allowed.contains(&received) {
                 let what =
                     format!("{name}: {received} copies received, expected one of {allowed:?}");
-                return Err(ConnectionEnd::Malformed(what));
+                return Err(ConnectionEnd::Violation(what));
             }
         }
         Ok(())

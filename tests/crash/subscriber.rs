@@ -126,14 +126,14 @@ impl Subscriber {
                 let start = String::from_utf8_lossy(&publish.payload);
                 let start: String = start.chars().take(20).collect();
                 let (dup, qos, id) = (publish.dup, publish.qos, publish.id);
-                ConnectionEnd::Malformed(format!("{what}: {start} (DUP {dup}, QoS {qos}, id {id})"))
+                ConnectionEnd::Violation(format!("{what}: {start} (DUP {dup}, QoS {qos}, id {id})"))
             }),
             Packet::Ack { kind: AckKind::Pubrel, id, .. } => {
                 self.unreleased.remove(id);
                 self.unsent_acks.extend(wire::ack(7, *id));
                 Ok(())
             }
-            other => Err(ConnectionEnd::Malformed(format!("unexpected {other:?}"))),
+            other => Err(ConnectionEnd::Violation(format!("unexpected {other:?}"))),
         }
     }
 

@@ -60,7 +60,7 @@ pub(crate) struct Cluster {
     nodes: Vec<Node>,
     folder: TempDir,
     /// When Redis was killed, in seconds since 1970.
-    redis_stopped: u64,
+    redis_killed_at: u64,
 }
 
 impl Cluster {
@@ -101,7 +101,7 @@ impl Cluster {
             settings: all,
             nodes,
             folder,
-            redis_stopped: 0,
+            redis_killed_at: 0,
         };
         for at in 0..NODES {
             cluster.start_node(at, program);
@@ -134,7 +134,7 @@ impl Cluster {
             (Target::Redis, action) => {
                 if action == Action::Kill {
                     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-                    self.redis_stopped = now.unwrap().as_secs();
+                    self.redis_killed_at = now.unwrap().as_secs();
                 }
                 self.signal_service(action, "redis1");
             }
@@ -218,7 +218,7 @@ impl Cluster {
 
     /// Restarts nodes that exited unexpectedly, as a supervisor would. Returns a description of
     /// each exit.
-    pub(crate) fn restart_ended_nodes(&mut self) -> Vec<String> {
+    pub(crate) fn restart_exited_nodes(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
         for at in 0..NODES {
             let node = &mut self.nodes[at];
@@ -243,7 +243,7 @@ impl Cluster {
         let manifest = self.journal().join("appendonly.aof.manifest");
         loop {
             let mut command = Command::new("redis-check-aof");
-            command.arg("--truncate-to-timestamp").arg((self.redis_stopped - 2).to_string());
+            command.arg("--truncate-to-timestamp").arg((self.redis_killed_at - 2).to_string());
             let output = command.arg(&manifest).stdin(Stdio::null()).output();
             let output = output.expect("redis-check-aof is installed with Redis 7");
             if output.status.success() {

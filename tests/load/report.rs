@@ -47,7 +47,7 @@ pub(crate) struct Report {
     /// A restarted node or service did not open its port in time.
     pub(crate) start_timed_out: bool,
     /// Descriptions of unexpected node exits.
-    pub(crate) ended_nodes: Vec<String>,
+    pub(crate) exited_nodes: Vec<String>,
     pub(crate) remarks: Vec<String>,
 }
 
@@ -106,7 +106,8 @@ impl Report {
             // The test restarts an exited node with the older binary, which would hide a failed
             // upgrade.
             (
-                self.name == UPGRADE.name && (self.start_timed_out || !self.ended_nodes.is_empty()),
+                self.name == UPGRADE.name
+                    && (self.start_timed_out || !self.exited_nodes.is_empty()),
                 "a node did not start, or exited unexpectedly".to_owned(),
             ),
             (!self.all_up, "not all nodes report UP at the end".to_owned()),
@@ -121,7 +122,7 @@ impl Report {
     /// Everything else that helps to understand the row.
     pub(crate) fn all_remarks(&self) -> Vec<String> {
         let mut all = self.remarks.clone();
-        all.extend_from_slice(&self.ended_nodes);
+        all.extend_from_slice(&self.exited_nodes);
         if !self.refusals.is_empty() {
             all.push(format!("refused clients: {:?}", self.refusals));
         }

@@ -309,7 +309,7 @@ impl TestBed {
     fn pause(&mut self, period: Duration, report: &mut Report) {
         let end = Instant::now() + period;
         loop {
-            report.ended_nodes.extend(self.cluster.restart_ended_nodes());
+            report.exited_nodes.extend(self.cluster.restart_exited_nodes());
             if self.extra.idle.load(Ordering::Relaxed) < self.idle_clients {
                 self.idle_last_offline = self.shared.now();
             }

@@ -55,7 +55,7 @@ fn set_faults(running: &Running, faults: LinkFaults) {
 /// Restarts a node after a power failure or a clean shutdown.
 async fn restart(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng) -> Running {
     sim.record_outage();
-    let media = if rng.chance(300) {
+    let stopped_storage = if rng.chance(300) {
         sim.trace.note(&host.name, "stops");
         host.stop(running).await
     } else {
@@ -64,7 +64,7 @@ async fn restart(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng)
     };
     let (min, max) = *rng.pick(&[(0, 500), (0, 5000), (5000, 15_000)]);
     sleep(rng.ms(min, max)).await;
-    let running = host.start(&sim.plan, media, rng).await;
+    let running = host.start(&sim.plan, stopped_storage, rng).await;
     sim.record_outage();
     sim.trace.note(&host.name, "runs again");
     running
@@ -97,7 +97,7 @@ async fn inject_fault(sim: &Simulation, host: &Host, running: Running, rng: &mut
 
 /// Makes the queues lose their newest writes, as happens when a lagging replica replaces a Redis
 /// master.
-pub(crate) async fn run_services(sim: Arc<Simulation>, cluster: Cluster, mut rng: Rng) {
+pub(crate) async fn run_redis_failovers(sim: Arc<Simulation>, cluster: Cluster, mut rng: Rng) {
     sim.subscribed().await;
     while sim.phase() == Phase::Run && sim.plan.faults.storage_errors {
         sleep(rng.ms(100, 15_000)).await;

@@ -119,25 +119,25 @@ pub(crate) async fn open(
     connect: &Connect,
     rng: &mut Rng,
 ) -> Accepted {
-    let pipe = rng.between(256, 16_384) as usize;
+    let buffer_bytes = rng.between(256, 16_384) as usize;
     loop {
-        if let Some(accepted) = try_open(sim, name, connect, pipe, rng).await {
+        if let Some(accepted) = try_open(sim, name, connect, buffer_bytes, rng).await {
             return accepted;
         }
         tokio::time::sleep(rng.ms(1, 300)).await;
     }
 }
 
-/// Sends CONNECT once, on a new connection that buffers `pipe` bytes. Returns `None` if the
+/// Sends CONNECT once, on a new connection that buffers `buffer_bytes` bytes. Returns `None` if the
 /// connection was not accepted.
 pub(crate) async fn try_open(
     sim: &Simulation,
     name: &str,
     connect: &Connect,
-    pipe: usize,
+    buffer_bytes: usize,
     rng: &mut Rng,
 ) -> Option<Accepted> {
-    let (stream, power) = sim.pick_host(rng).await.connect(pipe).await;
+    let (stream, power) = sim.pick_host(rng).await.connect(buffer_bytes).await;
     let (read, write) = tokio::io::split(stream);
     let (unread, unsent, level) = (Vec::new(), Vec::new(), connect.level);
     let mut connection =

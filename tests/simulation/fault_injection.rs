@@ -14,9 +14,9 @@ use crate::run::{Phase, Simulation};
 const NAME: &str = "node";
 
 /// Runs the node until the end of the simulation.
-pub(crate) async fn run_host(sim: Arc<Simulation>, media: StoppedStorage, mut rng: Rng) {
+pub(crate) async fn run_host(sim: Arc<Simulation>, stopped_storage: StoppedStorage, mut rng: Rng) {
     let host = &sim.hosts[0];
-    let mut running = host.start(&sim.plan, media, &mut rng).await;
+    let mut running = host.start(&sim.plan, stopped_storage, &mut rng).await;
     sim.trace.note(NAME, "runs");
     sim.subscribed().await;
     while sim.phase() == Phase::Run {
@@ -50,7 +50,7 @@ pub(crate) async fn run_host(sim: Arc<Simulation>, media: StoppedStorage, mut rn
 async fn restart(sim: &Simulation, running: Running, rng: &mut Rng) -> Running {
     sim.record_outage();
     let is_clean = !running.power.is_lost() && rng.chance(250);
-    let media = if is_clean {
+    let stopped_storage = if is_clean {
         sim.trace.note(NAME, "stops");
         sim.hosts[0].stop(running).await
     } else {
@@ -59,11 +59,11 @@ async fn restart(sim: &Simulation, running: Running, rng: &mut Rng) -> Running {
         sim.hosts[0].crash(running)
     };
     sleep(rng.ms(0, 2000)).await;
-    if let StoppedStorage::Memory(memory) = &media {
+    if let StoppedStorage::Memory(memory) = &stopped_storage {
         memory.set_faults(Faults { rollback: true, ..Faults::default() });
     }
     sim.record_outage();
-    let running = sim.hosts[0].start(&sim.plan, media, rng).await;
+    let running = sim.hosts[0].start(&sim.plan, stopped_storage, rng).await;
     sim.trace.note(NAME, "runs again");
     running
 }

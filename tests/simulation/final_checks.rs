@@ -100,7 +100,7 @@ fn check_shared(sim: &Simulation) {
     let members: Vec<&Session> = history.sessions.iter().filter(|one| one.is_member()).collect();
     let session_ended = members.iter().any(|member| member.persistent && member.ended);
     let subscriptions = members.iter().flat_map(|one| &one.subscriptions);
-    let exact =
+    let all_use_qos_2 =
         subscriptions.filter(|one| one.filter == SHARED).all(|subscription| subscription.qos == 2);
     for (key, message) in &history.messages {
         if message.qos == 0 || !matches(SHARED_TOPICS, &message.topic) {
@@ -110,7 +110,7 @@ fn check_shared(sim: &Simulation) {
         let copies: u32 = counts.map(|count| count.all).sum();
         let ended = session_ended && message.qos == 2;
         let lost = message.outcome == Outcome::Acknowledged && copies == 0 && !ended;
-        let twice = exact && message.qos == 2 && copies > 1;
+        let twice = all_use_qos_2 && message.qos == 2 && copies > 1;
         if lost || twice {
             let text = format!("{copies} copies of {key:?} were sent to members: {message:?}");
             sim.trace.report_violation(NAME, text);
@@ -194,7 +194,7 @@ async fn check_retained(sim: &Simulation, mut rng: Rng) {
     }
     let history = sim.history.lock();
     for topic in ["r/0", "r/1", "r/2"] {
-        let allowed = acceptable(&history, topic);
+        let allowed = allowed_retained(&history, topic);
         let value = found.get(topic).copied();
         sim.trace.note(NAME, format_args!("{topic} is {value:?}"));
         if !allowed.contains(&value) {
@@ -205,7 +205,7 @@ async fn check_retained(sim: &Simulation, mut rng: Rng) {
 }
 
 /// The last acknowledged value, and later ones that may have been stored.
-fn acceptable(history: &History, topic: &str) -> Vec<Option<Key>> {
+fn allowed_retained(history: &History, topic: &str) -> Vec<Option<Key>> {
     let mut allowed = Vec::new();
     let all = history.messages.iter().rev();
     let of_topic = all.filter(|(key, m)| key.0 < WILLS_FROM && m.retain && m.topic == topic);

@@ -74,7 +74,7 @@ pub(crate) struct Session {
     pub(crate) counts: BTreeMap<Key, Count>,
     /// The numbers of received messages by publisher, topic and QoS, in order of their first
     /// receipt.
-    firsts: BTreeMap<(u32, String, u8), Vec<u32>>,
+    first_receipts: BTreeMap<(u32, String, u8), Vec<u32>>,
 }
 
 impl Session {
@@ -169,7 +169,7 @@ impl History {
             group_exits: 0,
             subscriptions: Vec::new(),
             counts: BTreeMap::new(),
-            firsts: BTreeMap::new(),
+            first_receipts: BTreeMap::new(),
         });
         self.sessions.len() - 1
     }
@@ -236,8 +236,8 @@ impl History {
         // A member that leaves returns its QoS 1 messages, and can get them again if it rejoins.
         let exits = if is_shared && got.qos == 1 { session.group_exits } else { 0 };
         let max_count = max_count * (1 + exits);
-        let once = got.qos != 1 && message.qos != 1;
-        if count.without_dup > max_count || once && count.all > 1 {
+        let at_most_once = got.qos != 1 && message.qos != 1;
+        if count.without_dup > max_count || at_most_once && count.all > 1 {
             return Err(format!("{:?} was received too often: {count:?}, {message:?}", got.key));
         }
         // A paused node can store a message late, after its publisher has repeated it on another
@@ -249,10 +249,10 @@ impl History {
             return Ok(());
         }
         let stream = (got.key.0, got.topic.clone(), got.qos);
-        let before = session.firsts.entry(stream).or_default();
-        let first = |number: u32| self.messages.get(&(got.key.0, number));
+        let before = session.first_receipts.entry(stream).or_default();
+        let message_of = |number: u32| self.messages.get(&(got.key.0, number));
         for number in before.iter().filter(|number| **number > got.key.1) {
-            let Some(later) = first(*number) else { continue };
+            let Some(later) = message_of(*number) else { continue };
             if message.must_precede(later, self.has_several_nodes) {
                 return Err(format!(
                     "{:?} was received after {number}, which was sent later",

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::plan::{PACKET_MAX, Plan, StorageKind};
+use crate::plan::{MAX_PACKET_BYTES, Plan, StorageKind};
 use crate::power::{Image, Link, Power, PowerDisk};
 use crate::rng::Rng;
 use crate::shared_writer::SharedWriter;
@@ -87,7 +87,8 @@ impl Host {
                     tls: None,
                 };
                 let connect_by = Instant::now() + Duration::from_secs(10);
-                let mut incoming = IncomingConnection::new(peer, PACKET_MAX as u32, connect_by);
+                let mut incoming =
+                    IncomingConnection::new(peer, MAX_PACKET_BYTES as u32, connect_by);
                 incoming.socket = Some(write.socket());
                 let serve = async move { sessions.serve(read, write, incoming).await };
                 endpoint.serving.retain(|serving| !serving.is_finished());
@@ -101,14 +102,20 @@ impl Host {
     /// The node's sessions, as its dispatcher sees them. Returns `None` if the node is not running.
     pub(crate) fn session_handles(&self) -> Option<Arc<SessionHandles>> {
         let endpoint = self.endpoint.lock();
-        endpoint.as_ref().filter(|s| !s.power.is_lost()).map(|s| Arc::clone(&s.session_handles))
+        let endpoint = endpoint.as_ref().filter(|endpoint| !endpoint.power.is_lost())?;
+        Some(Arc::clone(&endpoint.session_handles))
     }
 
-    pub(crate) async fn start(&self, plan: &Plan, media: StoppedStorage, rng: &mut Rng) -> Running {
+    pub(crate) async fn start(
+        &self,
+        plan: &Plan,
+        stopped_storage: StoppedStorage,
+        rng: &mut Rng,
+    ) -> Running {
         let power = Arc::new(Power::default());
         let mut config = plan.config.clone();
         config.service.id = Arc::clone(&self.name);
-        let (backend, stores) = self.open(plan, media, Arc::clone(&power), rng).await;
+        let (backend, stores) = self.open(plan, stopped_storage, Arc::clone(&power), rng).await;
         let loaded = Node::load(&config, &stores).expect("stored data can be loaded");
         let node = loaded.start().await;
         *self.endpoint.lock() = Some(Endpoint {
@@ -124,11 +131,11 @@ impl Host {
     async fn open(
         &self,
         plan: &Plan,
-        media: StoppedStorage,
+        stopped_storage: StoppedStorage,
         power: Arc<Power>,
         rng: &mut Rng,
     ) -> (Backend, Stores) {
-        match media {
+        match stopped_storage {
             StoppedStorage::Disk(disk, database) => open_disk(plan, (disk, database), power, rng),
             StoppedStorage::Memory(memory) => {
                 let stores = memory.stores();
@@ -146,7 +153,7 @@ impl Host {
     /// storage medium.
     pub(crate) fn crash(&self, running: Running) -> StoppedStorage {
         let Running { node, backend, power } = running;
-        let media = match backend {
+        let stopped_storage = match backend {
             Backend::Disk(disk, embedded) => {
                 let Image { disk: left, database } = disk.cut();
                 // The engine still writes when it is dropped, but only to the old disk, not to the
@@ -168,7 +175,7 @@ impl Host {
             endpoint.serving.iter().for_each(JoinHandle::abort);
         }
         node.abort();
-        media
+        stopped_storage
     }
 
     /// Shuts the node down cleanly.
@@ -176,7 +183,7 @@ impl Host {
         let Running { node, backend, power } = running;
         let endpoint = self.endpoint.lock().take();
         node.stop(Duration::from_secs(5)).await;
-        let media = match backend {
+        let stopped_storage = match backend {
             Backend::Disk(disk, embedded) => {
                 // This can fail on a faulty disk. Durable data stays durable.
                 drop(embedded.stop());
@@ -202,13 +209,13 @@ impl Host {
         for serving in endpoint.into_iter().flat_map(|endpoint| endpoint.serving) {
             serving.abort();
         }
-        media
+        stopped_storage
     }
 }
 
 /// Empty storage.
-pub(crate) fn empty_media(plan: &Plan, rng: &mut Rng) -> StoppedStorage {
-    match plan.medium {
+pub(crate) fn empty_storage(plan: &Plan, rng: &mut Rng) -> StoppedStorage {
+    match plan.storage_kind {
         StorageKind::Disk => StoppedStorage::Disk(SimDisk::new(rng.next()), Arc::default()),
         StorageKind::Memory => {
             let config = MemoryConfig { seed: rng.next(), ..MemoryConfig::default() };

@@ -30,7 +30,7 @@ pub(crate) struct FaultKinds {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    pub(crate) medium: StorageKind,
+    pub(crate) storage_kind: StorageKind,
     pub(crate) nodes: usize,
     pub(crate) faults: FaultKinds,
     pub(crate) publishers: u32,
@@ -49,13 +49,13 @@ pub(crate) struct Plan {
 }
 
 /// The largest packet of a client.
-pub(crate) const PACKET_MAX: usize = 8192;
+pub(crate) const MAX_PACKET_BYTES: usize = 8192;
 
 impl Plan {
     /// The plan of a cluster with three to five nodes.
     pub(crate) fn cluster(rng: &mut Rng) -> Plan {
         let nodes = *rng.pick(&[3, 3, 3, 4, 5]);
-        let mut plan = Plan { medium: StorageKind::Cluster, nodes, ..Plan::new(rng) };
+        let mut plan = Plan { storage_kind: StorageKind::Cluster, nodes, ..Plan::new(rng) };
         if plan.faults.storage_errors {
             // With this short timeout, a paused node refuses a CONNECT long before it is declared
             // dead.
@@ -70,7 +70,7 @@ impl Plan {
     }
 
     pub(crate) fn new(rng: &mut Rng) -> Plan {
-        let medium = *rng.pick(&[StorageKind::Disk, StorageKind::Memory]);
+        let storage_kind = *rng.pick(&[StorageKind::Disk, StorageKind::Memory]);
         let (unreliable_clients, crashes, storage_errors) = *rng.pick(&[
             (false, false, false),
             (true, false, false),
@@ -81,7 +81,7 @@ impl Plan {
         ]);
         let high_bytes = rng.between(4, 24) as usize * 1024;
         Plan {
-            medium,
+            storage_kind,
             nodes: 1,
             faults: FaultKinds { unreliable_clients, crashes, storage_errors },
             publishers: rng.between(2, 4) as u32,

@@ -21,7 +21,7 @@ struct PendingPublish {
     payload: Vec<u8>,
     /// PUBREC was received, so PUBREL must be sent.
     received: bool,
-    releases: u32,
+    pubrels_sent: u32,
 }
 
 pub(crate) struct Publisher {
@@ -89,7 +89,7 @@ impl Publisher {
             let (mut connection, present, maximum) =
                 open(&sim, &self.name, &connect, &mut self.rng).await;
             self.begin(&mut connection, present);
-            let leave = self.connected(&mut connection, maximum).await;
+            let leave = self.serve(&mut connection, maximum).await;
             match leave {
                 Leave::Done => {
                     connection.disconnect(&sim, &self.name).await;
@@ -141,7 +141,7 @@ impl Publisher {
         let pending = &mut self.pending[at];
         let (id, qos) = (pending.id, pending.flags >> 1 & 3);
         if pending.received {
-            pending.releases += 1;
+            pending.pubrels_sent += 1;
             connection.send(&wire::ack(6, id));
             self.expected_acks.push_back((AckKind::Pubcomp, id));
             self.sim.trace.note(&self.name, format_args!("PUBREL {id}"));
@@ -164,7 +164,7 @@ impl Publisher {
         }
     }
 
-    async fn connected(&mut self, connection: &mut Connection, maximum: usize) -> Leave {
+    async fn serve(&mut self, connection: &mut Connection, maximum: usize) -> Leave {
         let window = self.window.min(maximum);
         let mut next_at = Instant::now() + self.rng.ms(0, 50);
         let sim = Arc::clone(&self.sim);
@@ -222,8 +222,8 @@ impl Publisher {
         let key = (self.number, number);
         self.sim.history.lock().publish(key, &topic, qos, retains);
         let flags = qos << 1 | u8::from(retains);
-        let (received, releases) = (false, 0);
-        let pending = PendingPublish { number, id, topic, flags, payload, received, releases };
+        let (received, pubrels_sent) = (false, 0);
+        let pending = PendingPublish { number, id, topic, flags, payload, received, pubrels_sent };
         self.pending.push_back(pending);
         self.send(connection, self.pending.len() - 1, false);
         if qos == 0 {
@@ -278,7 +278,7 @@ impl Publisher {
                 self.pending.remove(at);
             }
             (AckKind::Pubcomp, 0) => drop(self.pending.remove(at)),
-            (AckKind::Pubcomp, 0x92) if self.pending[at].releases > 1 => {
+            (AckKind::Pubcomp, 0x92) if self.pending[at].pubrels_sent > 1 => {
                 self.pending.remove(at);
             }
             _ => self.report_violation(format_args!("{kind:?} {id} with code {code:#x}")),

@@ -16,8 +16,8 @@ use tokio::time::sleep;
 
 use crate::connection::Connection;
 use crate::history::{History, Key};
-use crate::host::{Host, StoppedStorage, empty_media};
-use crate::plan::{PACKET_MAX, Plan};
+use crate::host::{Host, StoppedStorage, empty_storage};
+use crate::plan::{MAX_PACKET_BYTES, Plan};
 use crate::publisher::Publisher;
 use crate::rng::Rng;
 use crate::subscriber::Subscriber;
@@ -215,8 +215,8 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         ready: AtomicU32::new(0),
         done: AtomicU32::new(0),
     });
-    let Plan { medium, faults, .. } = sim.plan;
-    sim.trace.note("sim", format_args!("seed {seed}: {medium:?}, {faults:?}"));
+    let Plan { storage_kind, faults, .. } = sim.plan;
+    sim.trace.note("sim", format_args!("seed {seed}: {storage_kind:?}, {faults:?}"));
     spawn_all(&sim, &mut rng);
     let ended = run_phases(&sim).await;
     if ended && sim.trace.violation().is_none() {
@@ -238,8 +238,8 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
 fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
     let plan = &sim.plan;
     let mut host_rng = rng.fork();
-    let media = empty_media(plan, &mut host_rng);
-    if let StoppedStorage::Cluster(cluster) = &media {
+    let stopped_storage = empty_storage(plan, &mut host_rng);
+    if let StoppedStorage::Cluster(cluster) = &stopped_storage {
         if sim.trace.is_printed() {
             let sim = Arc::downgrade(sim);
             cluster.observe(move |node, what| {
@@ -249,16 +249,16 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
             });
         }
         sim.cluster.set(cluster.clone()).expect("it is set only here");
-        let services =
-            cluster_faults::run_services(Arc::clone(sim), cluster.clone(), host_rng.fork());
-        task::spawn("services", services);
+        let failovers =
+            cluster_faults::run_redis_failovers(Arc::clone(sim), cluster.clone(), host_rng.fork());
+        task::spawn("redis failovers", failovers);
         for number in 0..plan.nodes {
             let run =
                 cluster_faults::run_node(Arc::clone(sim), number, cluster.clone(), host_rng.fork());
             task::spawn("host", run);
         }
     } else {
-        task::spawn("host", fault_injection::run_host(Arc::clone(sim), media, host_rng));
+        task::spawn("host", fault_injection::run_host(Arc::clone(sim), stopped_storage, host_rng));
     }
     for number in 0..plan.persistent_subscribers {
         let subscriber = Subscriber::new(sim, format!("k{number}"), true, rng.fork());
@@ -321,7 +321,7 @@ async fn run_phases(sim: &Simulation) -> bool {
 
 /// INV-6: checks how much data is buffered for each connection.
 async fn probe(sim: Arc<Simulation>) {
-    let bound = sim.plan.high_bytes + PACKET_MAX + CONTROL_PACKET_BYTES;
+    let bound = sim.plan.high_bytes + MAX_PACKET_BYTES + CONTROL_PACKET_BYTES;
     let subscribers = (0..sim.plan.persistent_subscribers).map(|n| format!("k{n}"));
     let subscribers =
         subscribers.chain((0..sim.plan.temporary_subscribers).map(|n| format!("q{n}")));

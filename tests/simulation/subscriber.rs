@@ -159,7 +159,7 @@ impl Subscriber {
             let (mut connection, present, _) =
                 open(&sim, &self.name, &connect, &mut self.rng).await;
             self.begin(present);
-            match self.connected(&mut connection).await {
+            match self.serve(&mut connection).await {
                 Leave::Disconnect => drop(connection.disconnect(&sim, &self.name).await),
                 Leave::Drop => drop(connection),
                 Leave::KeepOpen => sim.keep_open(connection, self.rng.ms(10, 5000)),
@@ -218,7 +218,7 @@ impl Subscriber {
         self.request = None;
     }
 
-    async fn connected(&mut self, connection: &mut Connection) -> Leave {
+    async fn serve(&mut self, connection: &mut Connection) -> Leave {
         let sim = Arc::clone(&self.sim);
         let mut next_action_at = Instant::now() + self.rng.ms(50, 2000);
         if !self.subscribed {
@@ -263,7 +263,7 @@ impl Subscriber {
             3 if self.is_unreliable => return Some(Leave::KeepOpen),
             4 if self.is_unreliable => return Some(Leave::Disconnect),
             5 | 6 if self.is_unreliable && self.request.is_none() && self.subscribed => {
-                self.change(connection)
+                self.change_subscription(connection)
             }
             // Ends the session, and starts a new one on the next connection.
             8 if self.is_unreliable && self.may_restart_session() && self.rng.chance(500) => {
@@ -302,7 +302,7 @@ impl Subscriber {
     }
 
     /// Subscribes to the changing filter with another QoS, or unsubscribes.
-    fn change(&mut self, connection: &mut Connection) {
+    fn change_subscription(&mut self, connection: &mut Connection) {
         self.sim.history.lock().end_subscription(self.session, CHANGING);
         if self.rng.chance(300) {
             self.sim.crash_soon.notify_one();

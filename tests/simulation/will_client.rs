@@ -30,7 +30,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
     }
     let publisher = WILLS_FROM + number;
     let mut connection = 0;
-    let mut before: Option<(u32, usize)> = None;
+    let mut previous: Option<(u32, usize)> = None;
     sim.subscribed().await;
     while sim.phase() == Phase::Run {
         connection += 1;
@@ -45,8 +45,8 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
         let accepted = if sim.plan.nodes == 1 {
             Some(open(&sim, &name, &connect, &mut rng).await)
         } else {
-            let pipe = rng.between(256, 16_384) as usize;
-            try_open(&sim, &name, &connect, pipe, &mut rng).await
+            let buffer_bytes = rng.between(256, 16_384) as usize;
+            try_open(&sim, &name, &connect, buffer_bytes, &mut rng).await
         };
         let Some((mut client, _, _)) = accepted else {
             // The node may have stored the claim on the session even though CONNECT failed. If
@@ -57,10 +57,10 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
             continue;
         };
         // This connection has taken over the previous one, whose Will is now due.
-        if let Some((before, outages)) = before.take() {
+        if let Some((previous, outages)) = previous.take() {
             let without_outage = sim.outages.lock().len() == outages;
             sim.expect_will(
-                (publisher, before),
+                (publisher, previous),
                 if without_outage { ExpectedWill::Published } else { ExpectedWill::Either },
             );
         }
@@ -91,7 +91,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
             _ => {
                 sim.keep_open(client, rng.ms(3000, 5000));
                 sim.trace.note(&name, "is taken over");
-                before = Some((connection, sim.outages.lock().len()));
+                previous = Some((connection, sim.outages.lock().len()));
             }
         }
         sleep(rng.ms(0, 1500)).await;
