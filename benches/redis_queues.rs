@@ -24,7 +24,7 @@ use sluice_storage_cluster::{Redis, RedisAddress, RedisKind, RedisSettings};
 use tokio::time::Instant;
 
 const PAYLOAD: usize = 256;
-/// The number of queues written by one append, as when routing from many partitions.
+/// The number of queues that one call to `append` writes to.
 const QUEUES_PER_APPEND: usize = 500;
 /// Concurrent page reads.
 const READERS: usize = 64;

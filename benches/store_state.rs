@@ -1,7 +1,7 @@
 //! Benchmarks the storage layers above the log: loading a million subscriptions, queues of
 //! persistent subscribers, and reading batches for routing. It uses the system's temporary
-//! directory and the server's allocator. The log itself (see `log_append`) and topic matching are
-//! not measured.
+//! directory and the server's allocator. `log_append` measures the log itself, and `matching`
+//! measures topic matching.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -23,7 +23,7 @@ fn nodes(prefix: &str) -> Option<Vec<Broker>> {
             .env("CACHE_PREFIX", prefix)
             .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
             .env("SECURITY_MQTT_BASIC_ENABLED", "true")
-            // If a test kills a node, it may or may not end before the other node notices.
+            // After a test has killed a node, the other node may notice before the test ends.
             .allow_log("missed its heartbeats")
             .start()
     };
@@ -127,7 +127,7 @@ fn a_backlog_survives_the_node_that_appended_it() {
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A client with the consumer group of APPLICATION sessions. It does not join the group.
+/// A Kafka consumer with the group ID of APPLICATION sessions. It does not join the group.
 fn group_client(servers: &str, prefix: &str) -> BaseConsumer {
     ClientConfig::new()
         .set("bootstrap.servers", servers)

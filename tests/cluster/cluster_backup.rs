@@ -368,7 +368,7 @@ fn messages_that_move_during_a_backup_are_restored() {
     let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "CACHE_PREFIX").unwrap();
     let mut reader = session(&node, "dev");
     reader.expect_publish();
-    node.eventually("the list of the queue is deleted", |_| {
+    node.eventually("the queue's list is deleted from Redis", |_| {
         let pattern = format!("{prefix}*}}l");
         let lists: Vec<String> = redis::cmd("KEYS").arg(pattern).query(&mut redis).unwrap();
         !lists.is_empty() && redis::cmd("DEL").arg(lists).exec(&mut redis).is_ok()

@@ -176,8 +176,8 @@ fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
     assert_eq!(dropped, 0, "the copy was delivered");
 }
 
-/// MET-2: the list of dropped messages on each node is the sum of all nodes. Deleting it on one
-/// node deletes it on all.
+/// MET-2: each node lists the dropped messages of all nodes. Deleting the list on one node deletes
+/// it on all.
 #[test]
 fn every_node_lists_the_dropped_messages_of_all_nodes() {
     let settings = [("SECURITY_ADMIN_PASSWORD", operator::PASSWORD)];
@@ -209,9 +209,9 @@ fn every_node_lists_the_dropped_messages_of_all_nodes() {
 }
 
 /// QUO-1, QUO-10: the publishers of three nodes exceed the quota by a factor of two, while one node
-/// is killed and restarted. The nodes admit no more than the quota, plus the lease that the killed
-/// node had. The test runs for `SLUICE_TESTS_QUOTA_SECONDS` (default 3). In runs of 30 seconds or
-/// more, the nodes must also admit at least 95 % of the quota.
+/// is killed and restarted. The nodes admit no more than the quota, plus the initial bucket and one
+/// lease per process. The test runs for `SLUICE_TESTS_QUOTA_SECONDS` (default 3). In runs of 30
+/// seconds or more, the nodes must also admit at least 95 % of the quota.
 #[test]
 fn nodes_share_the_throughput_quota() {
     const RATE: u64 = 200;

@@ -33,7 +33,7 @@ impl ClusterBackend {
                 applications.stop(Duration::from_secs(15)).await.unwrap();
                 redis.stop(Duration::from_secs(15)).await.unwrap();
             } else {
-                // The last calls may be lost.
+                // Calls that have not reached Redis yet may be lost.
                 drop(redis);
                 tokio::task::spawn_blocking(move || drop(applications)).await.unwrap();
             }

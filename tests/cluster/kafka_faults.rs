@@ -13,8 +13,7 @@ use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
 
-/// Starts a broker with its own Kafka and Redis, so that suspending them does not affect other
-/// tests.
+/// Starts a broker on `services`. Other tests must not share them, because Kafka gets suspended.
 fn start(services: &Services, append_timeout: Duration) -> Broker {
     let mut start = Start::new()
         .default_timeouts()

@@ -6,7 +6,8 @@
 //! server.
 //!
 //! Some modules of `tests/broker` run here, too, because a single node of a cluster must behave
-//! like an embedded broker. `tests/run on-cluster` runs all of them.
+//! like an embedded broker. `tests/run on-cluster` runs all tests of `tests/broker` that do not
+//! need embedded storage.
 
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is an assertion")]
 #![allow(clippy::print_stderr, reason = "a skipped test says why")]

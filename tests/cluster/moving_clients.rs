@@ -24,7 +24,8 @@ fn disconnect_with_expiry(mut client: Client, expiry: u32) {
 }
 
 /// TKO-2, TKO-6, TKO-7, TKO-8: many connections with the same client ids are opened and aborted
-/// on all nodes. The last one gets the session, and no connection or session remains.
+/// on all nodes. The last one gets the session, and the earlier ones leave no connection or session
+/// behind.
 #[test]
 fn clients_with_the_same_id_do_not_affect_other_clients() {
     let Some(nodes) = nodes(2, &[]) else { return };

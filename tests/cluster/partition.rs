@@ -187,10 +187,10 @@ fn a_node_without_redis_keeps_its_sessions() {
     assert_eq!(warnings, 1, "{}", partition.b.log());
 }
 
-/// QOS-1, RET-18, CLU-1: a hanging node stores messages after their publisher has moved to
-/// another node. Each QoS 2 message is delivered exactly once, whether or not the publisher has
-/// resent it to the new node. An old retained message does not replace a newer one, even after a
-/// restart. All packet ids can be used again.
+/// QOS-1, RET-18, CLU-1: a node that was cut off from Kafka stores messages after their publisher
+/// has moved to another node. Each QoS 2 message is delivered exactly once, whether or not the
+/// publisher has resent it to the new node. An old retained message does not replace a newer one,
+/// even after a restart. All packet ids can be used again.
 #[test]
 fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let Some(mut partition) = Partition::start() else { return };

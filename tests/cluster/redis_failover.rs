@@ -145,15 +145,16 @@ async fn queues_move_with_their_slots() {
     }
 }
 
-/// A shutdown drains the pipelines of the masters in turn. Calls can move to a master that was
-/// already drained.
+/// A shutdown waits for the pending calls of one master after another. Resharding can redirect a
+/// call to a master that the shutdown has already waited for.
 #[tokio::test]
 async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
     let cluster = RedisCluster::start();
     let settings = RedisSettings { read_timeout: TIMEOUT, ..cluster.settings() };
     let redis = Redis::connect(settings).await.unwrap();
     let queues = redis.queues();
-    // The first master has no queues of its own, so its first barrier does not wait.
+    // The first master has no queues of its own, so the shutdown initially has nothing to wait for
+    // there.
     let keys = (0..60).map(|n| client(&format!("c{n}")));
     let keys: Vec<QueueKey> = keys.filter(|queue| queues.shard(queue) != 0).collect();
     for queue in &keys {

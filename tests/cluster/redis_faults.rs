@@ -102,7 +102,8 @@ async fn missing_scripts_are_loaded_again() {
     assert_eq!(texts(&*queues, &queue).await, ["0", "1"]);
 }
 
-/// STO-7.
+/// STO-7: Redis has lost its scripts, and refuses to load them. The node retries the
+/// acknowledgement until Redis accepts them.
 #[tokio::test]
 async fn an_acknowledgement_waits_until_the_scripts_can_be_loaded() {
     let server = RedisServer::start();

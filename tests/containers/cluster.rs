@@ -15,8 +15,9 @@ use crate::packets::Connect;
 /// Clients that are connected during all faults.
 const IDLE_CLIENTS: usize = 5000;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Both limits are in seconds.
+/// The longest allowed gap in deliveries, in seconds.
 const LONGEST_INTERRUPTION: f64 = 4.0;
+/// The longest time that a client may be without a connection, in seconds.
 const LONGEST_TIME_OFFLINE: f64 = 5.0;
 
 pub(crate) fn compose_file() {
@@ -112,7 +113,8 @@ fn each_node_can_be_reached(token: &str) {
     for (name, address) in nodes.lines().map(|line| line.split_once(' ').unwrap()) {
         run(&format!("curl --fail --silent --show-error http://{address}:8083/"));
         let show_client = documented("In this case, run `sluice ctl`").replace("NAME", name);
-        // Only the history contains the client ID, and it reaches other nodes after a moment.
+        // The client ID appears only in the client's history, which reaches the other nodes after a
+        // moment.
         run_until_it_succeeds(&format!("TOKEN={token}; {show_client} | grep sensor-17"), TIMEOUT);
     }
 }

@@ -66,9 +66,8 @@ impl Connection {
             {
                 self.read.drain(..length);
                 // A node that shuts down, drains or has no storage sends these codes to MQTT 5
-                // clients.
-                // 0x8E can occur, too: the broker may process an earlier, abandoned CONNECT late,
-                // and that CONNECT then takes over from this connection.
+                // clients. 0x8E can occur, too: the broker may process an earlier, abandoned
+                // CONNECT late, and that CONNECT then takes over from this connection.
                 if matches!(packet, Packet::Disconnect { code: 0x80 | 0x8B | 0x8E | 0x9C, .. }) {
                     return Err(ConnectionEnd::Unavailable);
                 }

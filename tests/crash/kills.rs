@@ -25,7 +25,7 @@ struct Run {
     random: Random,
     clients: Clients,
     checker: JoinHandle<StateChecker>,
-    /// The number of file changes that were undone.
+    /// The number of file changes that may have been undone.
     lost: usize,
 }
 

@@ -149,7 +149,7 @@ impl Disk {
     }
 
     /// Simulates a power failure while the broker is stopped: undoes unsynced changes. The
-    /// remaining data counts as synced. Returns the number of undone changes.
+    /// remaining data counts as synced. Returns the number of changes that may have been undone.
     pub(crate) fn lose_unsynced(&self, loss: Loss, random: &mut Random) -> usize {
         let journal = self.journal();
         let mut lost = 0;

@@ -99,7 +99,7 @@ pub(crate) const CASES: &[Case] = &[
     ),
     short(
         "redis_older",
-        "Redis is killed, and restarted without its latest 1 to 2 s",
+        "Redis is killed, and restarted without its last 1 to 2 s of writes",
         &[Do(Kill, Redis), Wait(1000), CutRedisJournal, Do(Start, Redis)],
     ),
     short(
@@ -209,12 +209,12 @@ pub(crate) const CASES: &[Case] = &[
     ),
     case(
         "redis_older_moves",
-        "Redis loses its latest 1 to 2 s after all clients have moved to other nodes",
+        "Redis loses its last 1 to 2 s of writes after all clients have moved to other nodes",
         &[ReconnectAll(2), Do(Kill, Redis), CutRedisJournal, Do(Start, Redis)],
     ),
     case(
         "redis_older_and_node",
-        "a node is killed together with Redis, which loses its latest 1 to 2 s",
+        "a node is killed together with Redis, which loses its last 1 to 2 s of writes",
         &[
             Do(Kill, Redis),
             Do(Kill, Node(1)),
@@ -254,7 +254,7 @@ pub(crate) const CASES: &[Case] = &[
     ),
     case(
         "power_cut",
-        "everything is killed, and Redis loses its latest 1 to 2 s",
+        "everything is killed, and Redis loses its last 1 to 2 s of writes",
         &[
             Do(Kill, Node(0)),
             Do(Kill, Node(1)),

@@ -94,7 +94,7 @@ impl Report {
         let failures = [
             (lost > 0, format!("{lost} acknowledged messages were lost")),
             (reordered > 0, format!("{reordered} messages were out of order")),
-            (self.missing > 0, format!("the wildcard subscriber missed {}", self.missing)),
+            (self.missing > 0, format!("the wildcard subscriber missed {} messages", self.missing)),
             (self.sessions_lost > 0, format!("{} sessions were lost", self.sessions_lost)),
             (self.recovery.is_none(), "latency did not return to normal".to_owned()),
             (self.extra_clients_waiting, "the additional clients did not recover".to_owned()),
@@ -113,7 +113,10 @@ impl Report {
             (!self.all_up, "not all nodes report UP at the end".to_owned()),
             (
                 false_up > MAX_FALSE_UP,
-                format!("a node reported UP for {:.0} s without service", seconds(false_up)),
+                format!(
+                    "a node reported UP for {:.0} s while not serving clients",
+                    seconds(false_up)
+                ),
             ),
         ];
         failures.into_iter().filter(|(failed, _)| *failed).map(|(_, text)| text).collect()

@@ -82,7 +82,7 @@ async fn inject_fault(sim: &Simulation, host: &Host, running: Running, rng: &mut
     let injected = LinkFaults { delay, in_doubt_per_mille, is_partitioned: false };
     if faults.storage_errors && rng.chance(150) {
         let pause = rng.ms(100, MAX_PAUSE_MS);
-        sim.trace.note(&host.name, format_args!("pauses for {pause:?}"));
+        sim.trace.note(&host.name, format_args!("is cut off from storage for {pause:?}"));
         set_faults(&running, LinkFaults { is_partitioned: true, ..injected });
         let until = Instant::now() + pause;
         while Instant::now() < until {

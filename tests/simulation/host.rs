@@ -23,7 +23,7 @@ use crate::power::{Image, Link, Power, PowerDisk};
 use crate::rng::Rng;
 use crate::shared_writer::SharedWriter;
 
-/// The storage medium of a node that is not running.
+/// The storage of a node that is not running.
 pub(crate) enum StoppedStorage {
     Disk(SimDisk, Arc<MemoryDatabase>),
     Memory(Memory),
@@ -149,8 +149,8 @@ impl Host {
         }
     }
 
-    /// Simulates a power failure, unless one has already happened, and returns what is left on the
-    /// storage medium.
+    /// Simulates a power failure, unless one has already happened, and returns the storage with the
+    /// data that survived.
     pub(crate) fn crash(&self, running: Running) -> StoppedStorage {
         let Running { node, backend, power } = running;
         let stopped_storage = match backend {

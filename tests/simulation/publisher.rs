@@ -21,6 +21,7 @@ struct PendingPublish {
     payload: Vec<u8>,
     /// PUBREC was received, so PUBREL must be sent.
     received: bool,
+    /// If PUBREL was sent more than once, PUBCOMP may report an unknown packet id.
     pubrels_sent: u32,
 }
 

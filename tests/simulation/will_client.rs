@@ -30,6 +30,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
     }
     let publisher = WILLS_FROM + number;
     let mut connection = 0;
+    // The connection that was left open, and the number of outages at that time.
     let mut previous: Option<(u32, usize)> = None;
     sim.subscribed().await;
     while sim.phase() == Phase::Run {

@@ -48,7 +48,8 @@ pub(crate) fn rust_files(folders: &[&str]) -> Vec<Source> {
     files
 }
 
-/// Every text file in the Git repository. Without Git, all files except those in `target`.
+/// Every text file in the Git repository. Without Git, all text files outside hidden folders and
+/// folders named `target` or `data`.
 pub(crate) fn tracked_files() -> Vec<(String, String)> {
     let listed = Command::new("git").args(["ls-files", "-z"]).current_dir(repository()).output();
     let mut paths: Vec<String> = match listed {
