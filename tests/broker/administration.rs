@@ -295,7 +295,7 @@ fn retained_messages_can_be_listed_and_deleted() {
 fn all_sessions_and_retained_messages_can_be_scanned() {
     let broker = operator::start().start();
     let operator = Operator::login(&broker);
-    let mut last = Client::connect(&broker, &Connect::v5("client-00"));
+    let mut client = Client::connect(&broker, &Connect::v5("client-00"));
     for number in 1..25 {
         let connect = Connect::v5(format!("client-{number:02}")).persistent();
         Client::connect(&broker, &connect).disconnect();
@@ -309,9 +309,9 @@ fn all_sessions_and_retained_messages_can_be_scanned() {
     // One response contains at most 256 messages.
     let topics: Vec<String> = (0..600).map(|number| format!("plant/{number:03}/state")).collect();
     for topic in &topics {
-        last.retain(topic, "on");
+        client.retain(topic, "on");
     }
-    last.retain("other", "on");
+    client.retain("other", "on");
     let path = "/api/retained-msg/scan?topicFilter=plant/%23";
     assert_eq!(scan(&operator, path, "topicName"), topics);
     operator.get("/api/retained-msg/scan?cursor=%2B").refused(400);

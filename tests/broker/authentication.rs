@@ -418,7 +418,7 @@ fn blocked_clients_are_rejected_and_disconnected() {
 }
 
 #[test]
-fn blocks_with_the_same_value_each_appear_on_one_page() {
+fn paging_lists_each_block_once_even_if_values_are_equal() {
     let broker = operator::start_basic().start();
     let operator = Operator::login(&broker);
     let blocks = [("USERNAME", "x"), ("CLIENT_ID", "x"), ("CLIENT_ID", "a")];

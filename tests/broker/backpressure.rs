@@ -1,5 +1,5 @@
 //! Fast publishers and slow subscribers: backpressure, dropped and queued messages, and memory
-//! usage (IN-2 … IN-5, OUT-1 … OUT-6, DEV-1 … DEV-6).
+//! usage (IN-2 … IN-6, OUT-1 … OUT-6, DEV-1 … DEV-6).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -228,7 +228,7 @@ fn a_denied_message_is_rejected_when_others_are_accepted() {
     let status = |field: &str| operator.get(&path).ok()["status"][field].clone();
     let mut local = Client::connect(&broker, &Connect::v5("local"));
     local.publish("denied", "1", 1);
-    broker.eventually("it waits", |_| status("state") == "RETRYING");
+    broker.eventually("the message is retried", |_| status("state") == "RETRYING");
     local.publish("ok/1", "2", 1);
     broker.eventually("it is rejected", |_| status("rejected") == 1);
     assert_eq!(status("sent"), 1);

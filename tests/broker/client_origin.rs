@@ -183,14 +183,14 @@ fn web_pages_of_other_hosts_need_credentials() {
     // With credentials, any page can connect, unless the allowed origins are restricted.
     let start = operator::start_basic();
     let limited = start.clone().env("LISTENER_WS_ALLOWED_ORIGINS", "https://example.com");
-    for (start, others) in [(start, "101"), (limited, "403")] {
+    for (start, other_status) in [(start, "101"), (limited, "403")] {
         let listeners = Listeners::start(start);
         let operator = Operator::login(&listeners.broker);
         operator.credential("u", &json!({ "userName": "u", "password": "p" }));
         let known = Connect::v5("known").user("u").password("p");
         assert_eq!(connect_code(&listeners, page, &known), 0);
         let other = "Origin: https://other.example.com";
-        assert_eq!(upgrade(&mut listeners.socket(Transport::Ws), other), others);
+        assert_eq!(upgrade(&mut listeners.socket(Transport::Ws), other), other_status);
     }
 }
 
@@ -231,9 +231,9 @@ fn anonymous_access_can_be_set_for_each_listener() {
                 connect_code(&listeners, transport, b"", &Connect::v5("anonymous")),
                 expected
             );
-            let level4 = Connect::new(Level::V311, "anonymous");
+            let v3_connect = Connect::new(Level::V311, "anonymous");
             assert_eq!(
-                connect_code(&listeners, transport, b"", &level4),
+                connect_code(&listeners, transport, b"", &v3_connect),
                 if is_ws { 0 } else { 5 }
             );
         }

@@ -244,12 +244,12 @@ fn repeated_user_properties_keep_their_order() {
 /// CON-11, MQTT-3.2.2-12, -13: Sluice always supports retained messages, QoS 2, wildcards and
 /// shared subscriptions.
 #[test]
-fn connack_announces_no_missing_features() {
+fn connack_announces_no_feature_as_unsupported() {
     let broker = Broker::start();
     let will = Will::new("will", "w").qos(2).retain();
     let mut client = Client::connect(&broker, &Connect::v5("full").will(will));
-    for absent in [0x24, 0x25, 0x28, 0x29, 0x2A] {
-        assert_ne!(client.connack.number(absent), Some(0), "property {absent:#x}");
+    for feature in [0x24, 0x25, 0x28, 0x29, 0x2A] {
+        assert_ne!(client.connack.number(feature), Some(0), "property {feature:#x}");
     }
     assert_eq!(client.connack.number(0x24), None, "Maximum QoS is absent when it is 2");
     client.subscribe("t", 2);

@@ -12,7 +12,7 @@ const CLIENT: &str = "sensor-17 <img src=x onerror=alert(1)>";
 /// ADM-10: an administrator finds a client, sees why it was disconnected and why its messages are
 /// waiting, and disconnects it; publishes a message and sees it arrive; deletes a retained message;
 /// creates and imports credentials; enables an authentication provider; drains the node. HTML in a
-/// client id is shown as text, and the browser reports no errors.
+/// client ID is shown as text, and the browser reports no errors.
 #[test]
 fn an_administrator_can_use_the_console() {
     let Some(console) = Console::find() else { return };
@@ -38,8 +38,9 @@ fn an_administrator_can_use_the_console() {
     assert_eq!(locked.publish("t", "m", 1), 0x87, "renaming a credential keeps its rules");
 }
 
-/// ADM-7, ADM-10: every page works for an administrator in light mode, and for a viewer on a phone in
-/// dark mode. All names contain HTML, which is shown as text. axe-core checks labels and contrast.
+/// ADM-7, ADM-10: every page works for an administrator in light mode, and for a viewer on a phone
+/// in dark mode. All names contain HTML, which is shown as text. axe-core checks labels and
+/// contrast.
 #[test]
 fn every_page_works_for_administrators_and_viewers() {
     let Some(console) = Console::find() else { return };

@@ -235,7 +235,7 @@ fn the_live_stream_ends_when_the_account_is_deleted() {
     assert!(stream.join().unwrap().contains("text/event-stream"));
 }
 
-/// ADM-4: an open stream does not keep access alive after its token has expired.
+/// ADM-4: a stream must not deliver messages after its token has expired.
 #[test]
 fn the_live_stream_ends_when_the_token_expires() {
     let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
@@ -472,7 +472,7 @@ fn settings_and_the_log_level_are_shown() {
     assert!(operator.get("/api/certificates").ok()["data"].is_array());
 }
 
-/// ADM-7: a viewer can see everything except accounts, but not change anything.
+/// ADM-7: a viewer can see everything except accounts and backups, but cannot change anything.
 #[test]
 fn viewers_cannot_change_anything() {
     // These change nothing, or only the password of the viewer.

@@ -92,7 +92,7 @@ fn after_file_name<'a>(log: &'a str, path: &Path) -> &'a str {
     found.unwrap_or_else(|| panic!("no {name} in:\n{log}")).1
 }
 
-/// Expects `log` to name the file, and a byte in the given range.
+/// Expects `log` to name the file, and a byte offset in the given range.
 #[track_caller]
 fn expect_position(log: &str, path: &Path, expected: RangeInclusive<usize>) {
     let rest = after_file_name(log, path).strip_prefix(" at byte ");
@@ -154,7 +154,7 @@ fn an_incomplete_data_folder_aborts_startup() {
     }
 }
 
-/// A damaged part of a segment, the function that damages it, and how many messages it may lose.
+/// The name of a part of a segment, a function that damages it, and how many messages may be lost.
 type Damage = (&'static str, fn(&Path), RangeInclusive<usize>);
 
 fn flip_bit(path: &Path, position: impl Fn(&[u8]) -> usize) {
@@ -169,7 +169,7 @@ fn third_payload(bytes: &[u8]) -> usize {
 }
 
 /// INV-2: damage in an old part of the log loses only the messages that cannot be read. The session
-/// gets the others, and continues. Each loss is counted, the log names the file and the
+/// receives the others, and new ones. Each loss is counted, the log output names the file and the
 /// position, and health is degraded.
 #[test]
 fn damage_in_an_old_segment_loses_only_unreadable_messages() {

@@ -136,7 +136,7 @@ fn integrations_lose_nothing_in_crashes() {
 }
 
 /// INT-2: a paused integration keeps its messages, of all QoS levels. After a rewind, it sends them
-/// again, with the same ids. Without a failure, there are no duplicates.
+/// again, with the same IDs. Without a failure, there are no duplicates.
 #[test]
 fn integrations_can_be_paused_and_rewound() {
     let received = Received::default();
@@ -216,8 +216,8 @@ fn a_rewind_skips_no_waiting_messages() {
     assert_eq!(received.payloads(), ["waiting", "new"]);
 }
 
-/// INT-3: messages that the service rejects do not stop the others. They survive a crash, and can be
-/// sent again.
+/// INT-3: messages that the service rejects do not stop the others. They survive a crash, and can
+/// be sent again.
 #[test]
 fn rejected_messages_are_kept() {
     let received = Received::default();
@@ -290,7 +290,7 @@ fn rejected_messages_are_written_to_the_same_folder() {
 /// INT-4: messages beyond the retention limit are dropped and counted, oldest first. All others
 /// arrive.
 #[test]
-fn a_limit_keeps_a_dead_target_from_filling_the_disk() {
+fn the_retention_limit_drops_the_oldest_messages() {
     const MESSAGES: usize = 40;
     let received = Received::default();
     let service = accepting(&received);
@@ -317,13 +317,13 @@ fn a_limit_keeps_a_dead_target_from_filling_the_disk() {
 #[test]
 fn a_failed_integration_does_not_fill_the_disk() {
     let files = TempDir::new().unwrap();
-    let mut before =
+    let mut first_broker =
         operator::start().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
     let mut draft = file_integration();
     draft["configuration"]["retention"] = json!({ "maxBytes": 1 << 20 });
-    let path = create(&Operator::login(&before), &draft);
-    before.stop();
-    let start = operator::start().env("STORAGE_EMBEDDED_PATH", before.data().display());
+    let path = create(&Operator::login(&first_broker), &draft);
+    first_broker.stop();
+    let start = operator::start().env("STORAGE_EMBEDDED_PATH", first_broker.data().display());
     let broker = start.allow_log("files are disabled").start();
     let operator = Operator::login(&broker);
     broker.eventually("it has failed", |_| status(&operator, &path, "state") == "FAILED");
@@ -648,7 +648,7 @@ fn messages_above_the_maximum_age_are_dropped() {
 }
 
 #[test]
-fn a_batch_is_sent_when_it_is_full_or_has_waited() {
+fn a_batch_is_sent_when_it_is_full_or_its_wait_time_has_passed() {
     let broker = operator::start().start();
     let operator = Operator::login(&broker);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
@@ -716,7 +716,7 @@ fn metrics_show_the_results_and_the_lag() {
             && metric("integrationRetries_total", "") > Some(0.0)
     });
     is_available.store(true, Ordering::SeqCst);
-    broker.eventually("they are done", |_| {
+    broker.eventually("all messages are sent or rejected", |_| {
         metric("integrationMsgs_total", r#",result="sent""#) == Some(2.0)
             && metric("integrationMsgs_total", r#",result="rejected""#) == Some(1.0)
             && metric("integrationLagMsgs", "") == Some(0.0)

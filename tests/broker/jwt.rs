@@ -138,7 +138,7 @@ fn the_connection_ends_when_its_token_expires() {
     assert!(now_ms() / 1000 >= exp, "the connection ended too early");
 }
 
-/// Keys are loaded from a URL. If a token has an unknown key id, authentication waits until the key
+/// Keys are loaded from a URL. If a token has an unknown key ID, authentication waits until the key
 /// set has been reloaded. Removed keys are no longer valid, and if loading fails, the old key set
 /// is used.
 #[test]

@@ -6,7 +6,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, hex, wire};
+use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -188,7 +188,7 @@ fn a_slow_connect_times_out() {
         sleep(Duration::from_millis(100));
     }
     assert!(sent < bytes.len(), "the broker accepted the whole CONNECT");
-    client.expect_connect_refused(&hex("80818283 9f"));
+    client.expect_connect_refused(&[0x80, 0x81, 0x82, 0x83, 0x9F]);
 }
 
 /// KAL-6, MQTT-3.1.4-5: all clients lose their connections and reconnect at once. Publishing their

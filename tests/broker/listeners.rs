@@ -372,8 +372,8 @@ fn certificates_are_reloaded_without_dropping_connections() {
     let connect = |trusted: &str| {
         let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let link = ClientStream::Tls(Box::new(encrypt(socket, tls_config(trusted)).ok()?));
-        Some(Client::over(link, Level::V5).handshake(&Connect::v5("")))
+        let stream = ClientStream::Tls(Box::new(encrypt(socket, tls_config(trusted)).ok()?));
+        Some(Client::over(stream, Level::V5).handshake(&Connect::v5("")))
     };
     let mut before = connect(&old.0).expect("the old certificate is used");
     install(&new);

@@ -1,6 +1,6 @@
 //! Black-box tests. Each test starts the real `sluice` program with its own data folder and ports,
-//! and connects as a client. Ids such as TKO-1, and prefixes such as TKO, refer to
-//! docs/requirements.md. Ids such as MQTT-3.1.2-8, and section numbers, refer to the MQTT
+//! and connects as a client. IDs such as TKO-1, and prefixes such as TKO, refer to
+//! docs/requirements.md. IDs such as MQTT-3.1.2-8, and section numbers, refer to the MQTT
 //! specification. The test client checks the format of every packet that the broker sends (CON-14).
 
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is an assertion")]

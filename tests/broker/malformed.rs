@@ -74,7 +74,7 @@ fn server_packets_from_a_client_are_a_protocol_error() {
     }
 }
 
-/// PAR-5: memory is limited for clients with long ids and user names, incomplete packets, and
+/// PAR-5: memory is limited for clients with long IDs and user names, incomplete packets, and
 /// 60,000 filters in one SUBSCRIBE.
 #[test]
 fn crafted_input_does_not_inflate_memory() {

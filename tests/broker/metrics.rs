@@ -51,7 +51,7 @@ fn every_metric_on_the_path_of_a_message_changes() {
         let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("no {series}")).parse::<f64>().unwrap()
     };
-    // The retained message is the second one at QoS 0.
+    // At QoS 0, the two deliveries are the live message and the retained one.
     let delivered = |qos: u8| value_of(&format!("deliveredMsgs_total{{qos=\"{qos}\"}}"));
     assert_eq!([delivered(0), delivered(1), delivered(2)], [2.0, 2.0, 2.0]);
     let changed = [
@@ -72,7 +72,7 @@ fn every_metric_on_the_path_of_a_message_changes() {
     }
 }
 
-/// RM-5, MET-1: an acknowledgement with an unknown packet id is counted.
+/// RM-5, MET-1: an acknowledgement with an unknown packet ID is counted.
 #[test]
 fn an_unknown_acknowledgement_is_counted() {
     let broker = Broker::start();
@@ -100,7 +100,7 @@ fn totals_are_logged_periodically() {
 }
 
 /// `mqtt.sessions-limit`: a new session above the limit is refused with 0x97 (MQTT 3: 3). Existing
-/// sessions can be resumed, and an ended one frees its slot.
+/// sessions can be resumed, and ending one makes room for a new one.
 #[test]
 fn sessions_above_the_limit_are_refused() {
     let broker = Start::new().env("MQTT_SESSIONS_LIMIT", 2).start();
@@ -120,7 +120,7 @@ fn sessions_above_the_limit_are_refused() {
     first.disconnect();
     broker.await_metric("connectedSessions", 0.0);
     // In a cluster, the end of the session must first pass through the log.
-    broker.eventually("a session slot is free", |broker| {
+    broker.eventually("a new session is accepted", |broker| {
         let mut third = Client::open(broker, Level::V5);
         third.send(&Connect::v5("third").bytes());
         matches!(third.recv(), Packet::Connack { code: 0, .. })

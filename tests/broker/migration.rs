@@ -72,7 +72,8 @@ fn import(broker: &Broker, mosquitto: &Mosquitto, options: &[&str]) -> Output {
     run_import(broker, "mosquitto", mosquitto.config_file(), options)
 }
 
-/// Runs `sluice import` with the storage of this broker, which ignores the new `sluice.yml`.
+/// Runs `sluice import` on the storage of this broker. The broker does not read the `sluice.yml`
+/// that the import writes.
 pub(crate) fn run_import(
     broker: &Broker,
     source: &str,
@@ -336,7 +337,7 @@ pub(crate) fn assert_owned_by_nobody(path: &Path) {
     }
 }
 
-/// The guide runs the import with `sudo`, and the broker without it.
+/// Operators who follow docs/migration.md run the import with `sudo`, and the broker without it.
 #[test]
 fn new_files_belong_to_the_user_who_ran_sudo() {
     if !rustix::process::geteuid().is_root() {

@@ -269,7 +269,7 @@ fn emqx_6_denies_topics_without_a_rule() {
 }
 
 #[test]
-fn a_long_pbkdf2_hash_keeps_its_password() {
+fn a_user_with_a_long_pbkdf2_hash_can_connect() {
     let hash = "bb1481edac02e0116ade6351bb616310f4e2b33c58cab23f3d2dcdff0ce8e01e798b0b9951d3f339";
     let algorithm = "pbkdf2, mac_fun = sha256, iterations = 9, dk_length = 40";
     let config = CONFIG.replace("sha256, salt_position = suffix", algorithm);
@@ -302,7 +302,7 @@ fn anonymous_clients_are_allowed_only_without_users() {
 }
 
 #[test]
-fn an_allow_list_stays_one_without_authorization_settings() {
+fn without_authorization_settings_topics_without_a_rule_are_denied() {
     let (authentication, _) = CONFIG.split_once("authorization {").unwrap();
     let (broker, shown) = import(authentication, &[]);
     let mut pump = connect_pump(&broker);

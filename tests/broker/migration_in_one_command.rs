@@ -25,7 +25,7 @@ fn import(folder: &Path, mosquitto_conf: &Path, options: &[&str]) -> Output {
     command.args(["import", "mosquitto"]).arg(mosquitto_conf).args(options).output().unwrap()
 }
 
-/// A broker that was started with the command in the last line of a report.
+/// A broker that was started with the command in the last line of an import report.
 struct Sluice(Child);
 
 impl Sluice {
@@ -215,7 +215,7 @@ fn the_settings_and_comments_of_the_operator_are_kept() {
 }
 
 #[test]
-fn own_settings_that_change_who_has_access_stop_the_import() {
+fn existing_settings_that_change_who_has_access_stop_the_import() {
     let (folder, tls, other) = (TempDir::new().unwrap(), TlsListener::new(), Authority::new());
     let (folder, file) = (folder.path(), folder.path().join("sluice.yml"));
     let conf = write_config_with(folder, &format!("listener 1\n{}", tls.mosquitto_settings()));
@@ -237,7 +237,7 @@ fn own_settings_that_change_who_has_access_stop_the_import() {
 }
 
 #[test]
-fn the_files_of_others_are_left_alone() {
+fn the_import_refuses_unknown_files_and_unsafe_links() {
     let folder = TempDir::new().unwrap();
     let (folder, file) = (folder.path(), folder.path().join("sluice.yml"));
     let conf = write_config_with(folder, "");
@@ -257,7 +257,7 @@ fn the_files_of_others_are_left_alone() {
     }
 }
 
-/// The broker starts without the environment of the import.
+/// The import also saves the data path from its environment, which the broker does not inherit.
 #[test]
 fn websocket_clients_keep_their_path_and_their_ip_version() {
     let (folder, port) = (TempDir::new().unwrap(), free_port());

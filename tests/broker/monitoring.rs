@@ -12,7 +12,7 @@ fn series(broker: &Broker) -> BTreeSet<String> {
     lines.map(|line| line.rsplit_once(' ').expect("a name and a value").0.to_owned()).collect()
 }
 
-/// MET-1, TKO-6: the health endpoint reports UP, and gauges count one session for each client id.
+/// MET-1, TKO-6: the health endpoint reports UP, and gauges count one session for each client ID.
 #[test]
 fn health_and_gauges_follow_the_sessions() {
     let broker = Broker::start();

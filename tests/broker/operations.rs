@@ -22,7 +22,7 @@ fn the_open_file_limit_is_raised_to_the_hard_limit() {
 }
 
 /// Connections without CONNECT cannot use up all file descriptors: the broker still has some for
-/// its log, for health checks, and for new clients.
+/// storage, for health checks, and for new clients.
 #[test]
 fn idle_connections_leave_file_descriptors_for_the_broker() {
     let broker = Start::new()
@@ -71,8 +71,8 @@ fn slow_http_requests_do_not_block_others() {
     });
 }
 
-/// An address with too many HTTP connections loses its own. Without the limit per address, the
-/// broker would close the oldest of all connections.
+/// If an address opens too many HTTP connections, the broker closes connections of that address.
+/// Without the limit per address, the broker would close the oldest of all connections.
 #[test]
 fn an_http_flood_does_not_close_connections_of_other_addresses() {
     let broker = Broker::start();
@@ -86,7 +86,7 @@ fn an_http_flood_does_not_close_connections_of_other_addresses() {
     Operator::anonymous(&broker).request_on(other.into(), "GET", "/actuator/health", None).ok();
 }
 
-/// A client id cannot insert terminal escapes or forge a log line. Without a terminal, the log has
+/// A client ID cannot insert terminal escapes or forge a log line. Without a terminal, the log has
 /// no colours.
 #[test]
 fn the_log_is_plain_text() {
@@ -128,7 +128,7 @@ fn disconnect_line(format: &str, client_id: &str) -> String {
     broker.log().lines().find(|line| line.contains("client disconnected")).unwrap().to_owned()
 }
 
-/// A client cannot fill the disk with long log lines. The fields after the client id are kept.
+/// A client cannot fill the disk with long log lines. The fields after the client ID are kept.
 #[test]
 fn a_long_client_id_is_truncated_in_the_log() {
     let client_id = "\u{1b}\"\\é".repeat(13_000);
@@ -159,7 +159,7 @@ fn the_log_escapes_controls_line_separators_and_bidi_overrides() {
 
 /// The generated password is shown only once, so no log filter may hide it.
 #[test]
-fn the_first_password_is_json_at_every_log_level() {
+fn the_generated_password_is_printed_as_json_even_if_logging_is_off() {
     let broker = Start::new().env("LOGGING_FORMAT", "json").env("RUST_LOG", "off").start();
     broker.eventually("the password is shown", |broker| broker.log().contains("password"));
     let event: Value = serde_json::from_str(&broker.log()).unwrap();

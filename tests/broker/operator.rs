@@ -104,7 +104,7 @@ impl Operator {
 
     // --- credentials
 
-    /// Creates MQTT_BASIC credentials, and returns their id.
+    /// Creates MQTT_BASIC credentials, and returns their ID.
     #[track_caller]
     pub(crate) fn credential(&self, name: &str, value: &Value) -> String {
         let body = json!({ "name": name, "credentialsValue": value });

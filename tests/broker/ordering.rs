@@ -104,7 +104,7 @@ fn many_publishers_on_one_topic_keep_their_order() {
 }
 
 /// ORD-4, MQTT-4.4.0-1: after a reconnect and after a crash, unacknowledged messages are sent
-/// again in the same order, with the same ids and DUP=1.
+/// again in the same order, with the same IDs and DUP=1.
 #[test]
 fn resends_keep_their_order_and_ids() {
     const WINDOW: usize = 50;

@@ -179,9 +179,9 @@ fn oversized_packets_are_refused_before_they_are_read() {
     // The length is one byte above the limit.
     client.send(&[0x30, 0x81, 0x80, 0x04]);
     client.expect_refusal(&[0x95]);
-    let mut old = Client::connect(&broker, &Connect::v311("old"));
-    old.send(&[0x30, 0x81, 0x80, 0x04]);
-    old.expect_refusal(&[]);
+    let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
+    v3_client.send(&[0x30, 0x81, 0x80, 0x04]);
+    v3_client.expect_refusal(&[]);
     for number in 0..20 {
         let mut fast = Client::connect(&broker, &Connect::v5(format!("fast {number}")));
         fast.send(&[0x30, 0xFF, 0xFF, 0xFF, 0x7F]);
@@ -390,13 +390,13 @@ fn properties_arrive_unaltered_on_every_path() {
     connect(&broker, "restarted").disconnect();
     let mut member = Client::connect(&broker, &Connect::v5("member"));
     member.subscribe("$share/g/t", 1);
-    let mut old = Client::connect(&broker, &Connect::v311("old"));
-    old.subscribe("t", 1);
+    let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
+    v3_client.subscribe("t", 1);
     let mut publisher = publisher(&broker);
     assert_eq!(publisher.publish_with("t", "m", 3, &properties), 0);
     check(&mut live);
     check(&mut member);
-    assert_eq!(old.take().payload(), "m");
+    assert_eq!(v3_client.take().payload(), "m");
     check(&mut Client::connect(&broker, &Connect::v5("queued").persistent()));
     check(&mut connect(&broker, "late"));
     let will = Will::new("t", "m").qos(1).with(properties.clone());

@@ -73,7 +73,7 @@ fn a_repeated_qos2_publish_is_answered_each_time_and_delivered_once() {
     }
 }
 
-/// QOS-2, MQTT-4.3.3-8, MQTT-3.3.1-3: a PUBLISH with DUP=1 and an unknown packet id is a new
+/// QOS-2, MQTT-4.3.3-8, MQTT-3.3.1-3: a PUBLISH with DUP=1 and an unknown packet ID is a new
 /// message. DUP is not forwarded.
 #[test]
 fn a_dup_of_an_unknown_id_is_a_new_message() {
@@ -96,7 +96,7 @@ fn a_dup_of_an_unknown_id_is_a_new_message() {
 }
 
 /// QOS-4, MQTT-4.3.3-11, section 3.7.2.1: PUBREL is always answered, even on a resumed session and
-/// after the exchange has ended. For an unknown packet id, the code is 0x92.
+/// after the exchange has ended. For an unknown packet ID, the code is 0x92.
 #[test]
 fn every_pubrel_is_answered() {
     for level in LEVELS {
@@ -328,7 +328,7 @@ fn completed_exchanges_release_their_state() {
     (0..4).for_each(|_| round(&mut clients));
     let grown = broker.rss_kib().saturating_sub(before);
     assert!(grown < 16 * 1024, "memory grew by {grown} KiB after 20 000 exchanges");
-    // Every packet id is free: otherwise this would be a repeated message, and not delivered.
+    // Every packet ID is free: otherwise this would be a repeated message, and not delivered.
     let mut sub = subscriber(&broker, Level::V5);
     publish_qos2(&mut clients[0], 0, 1, "a new message");
     assert_eq!(clients[0].acknowledged(AckKind::Pubrec, 1), 0);

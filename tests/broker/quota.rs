@@ -81,9 +81,9 @@ fn a_publish_is_charged_for_its_whole_fan_out() {
     let mut back = Client::connect(&broker, &offline.resume());
     assert_eq!(take(&mut back, 5).iter().map(payload).collect::<Vec<_>>(), all);
     broker.await_dropped("Rate limits", 3);
-    let mut old = Client::connect(&broker, &Connect::v311("old"));
-    old.send(&wire::publish(Level::V311, 0, "t/x", 0, &[], "m"));
-    old.expect_refusal(&[]);
+    let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
+    v3_client.send(&wire::publish(Level::V311, 0, "t/x", 0, &[], "m"));
+    v3_client.expect_refusal(&[]);
     assert_eq!(broker.metric("rateLimited_total"), Some(4.0));
 }
 
@@ -142,19 +142,19 @@ fn wills_are_charged() {
     disconnect_with_will("first");
     broker.await_metric("publishedWills_total", 1.0);
     assert_eq!(publisher.publish("t/x", "m", 1) & 0x80, 0);
-    let mut beyond = 0;
+    let mut attempts = 0;
     let wills = |broker: &Broker| broker.metric("publishedWills_total").unwrap_or(0.0) as usize;
-    while broker.dropped("Rate limits") == beyond {
+    while broker.dropped("Rate limits") == attempts {
         // After a refused PUBLISH, the broker remembers for a second that the quota is used up.
         // Retry if the Will comes later than that.
-        beyond += 1;
+        attempts += 1;
         assert_eq!(publish(&mut publisher, "t/x", 1), [0x97]);
-        disconnect_with_will(&format!("beyond {beyond}"));
-        let all = 2 * beyond + 1;
+        disconnect_with_will(&format!("attempt {attempts}"));
+        let all = 2 * attempts + 1;
         broker.eventually("the Will is published or dropped", |broker| {
             wills(broker) + broker.dropped("Rate limits") == all
         });
-        assert!(beyond < 10, "Wills are published above the quota");
+        assert!(attempts < 10, "Wills are published above the quota");
     }
 }
 
@@ -245,14 +245,14 @@ fn copies_into_persistent_queues_are_rate_limited() {
     broker.kill_and_restart();
     // Because of that record, the replay after the restart does not queue the refused copies.
     publish(&mut Client::connect(&broker, &Connect::v5("p")), "end", 1);
-    let with_two = connects.into_iter().filter(|connect| {
+    let got_second_message = connects.into_iter().filter(|connect| {
         let mut client = Client::connect(&broker, &connect.clone().resume());
         assert_eq!(client.take().payload, b"0");
         let more = client.drain(Duration::from_secs(1));
         assert!(more.len() <= 1 && more.iter().all(|one| one.payload == b"1"), "{more:?}");
         !more.is_empty()
     });
-    assert_eq!(with_two.count(), 2);
+    assert_eq!(got_second_message.count(), 2);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire}
 const SECOND: Duration = Duration::from_secs(1);
 
 /// INV-2, MQTT-4.1.0-1: a crash loses no session, subscription, retained message or queued message.
-/// QoS 2 exchanges continue with their packet id.
+/// QoS 2 exchanges continue with their packet ID.
 #[test]
 fn a_kill_loses_nothing_that_was_acknowledged() {
     let mut broker = Broker::start();
@@ -191,7 +191,7 @@ fn messages_delivered_before_a_kill_are_not_counted_as_dropped() {
     });
 }
 
-/// INV-2, MQTT-3.8.4-4: after a crash, messages are routed again, but not to subscriptions that are
+/// INV-2: after a crash, messages are routed again, but not to subscriptions that are
 /// newer than the message.
 #[test]
 fn a_replay_delivers_no_message_older_than_the_subscription() {
@@ -227,7 +227,7 @@ fn check_session_expiry(stop: fn(&mut Broker), start: fn(&mut Broker)) {
         client.reset();
     }
     broker.await_metric("connectedSessions", 0.0);
-    let dropped = Instant::now();
+    let disconnected_at = Instant::now();
     // When this message is acknowledged, the disconnects are stored, too.
     Client::connect(&broker, &Connect::v5("witness")).publish("x", "", 1);
     stop(&mut broker);
@@ -239,9 +239,9 @@ fn check_session_expiry(stop: fn(&mut Broker), start: fn(&mut Broker)) {
     };
     assert!(!present("short"), "it expired while the broker was stopped");
     // On a slow machine, the session may already have expired.
-    let in_time = dropped.elapsed() < 5 * SECOND;
+    let in_time = disconnected_at.elapsed() < 5 * SECOND;
     assert!(present("resumed") || !in_time, "it expired too early");
-    sleep((dropped + 7 * SECOND).saturating_duration_since(Instant::now()));
+    sleep((disconnected_at + 7 * SECOND).saturating_duration_since(Instant::now()));
     assert!(!present("not resumed"), "the restart prolonged the session");
     broker.await_metric("subscriptions", 0.0);
 }

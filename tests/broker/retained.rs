@@ -341,19 +341,19 @@ fn retained_messages_do_not_displace_queued_ones() {
 /// OUT-2: however many SUBSCRIBEs a client sends, the broker looks up retained messages for one at
 /// a time, only as fast as the client reads, and stops when the client disconnects.
 #[test]
-fn one_retained_lookup_at_a_time_runs_for_a_blocked_client() {
+fn one_retained_lookup_at_a_time_runs_for_a_stalled_client() {
     let broker = start_with_small_buffers();
     retain_many(&mut publisher(&broker), 50, 50, &"r".repeat(4000));
     let lookups = || broker.metric("retainedMsgLookup_seconds_count").unwrap_or_default();
-    let mut blocked =
+    let mut stalled =
         Client::open_with_small_buffer(&broker, Level::V5).handshake(&Connect::v5("stuck"));
-    blocked.send(&many_subscribes(50, 0));
+    stalled.send(&many_subscribes(50, 0));
     broker.eventually("all SUBSCRIBEs are processed", |broker| {
         broker.metric("subscriptions") == Some(50.0)
     });
     std::thread::sleep(QUIET);
     assert!(lookups() < 40.0, "{} lookups for a client that does not read", lookups());
-    blocked.reset();
+    stalled.reset();
     broker.eventually("the client is disconnected", |broker| {
         broker.metric("connectedSessions") == Some(0.0)
     });
@@ -387,8 +387,8 @@ fn unsubscribing_stops_the_retained_messages() {
     client.expect_silence(QUIET);
 }
 
-/// INV-5: a client that repeats SUBSCRIBE without reading the retained messages is refused, until
-/// it has read them.
+/// INV-5: if a client repeats SUBSCRIBE without reading the retained messages, further
+/// subscriptions are refused until it has read them.
 #[test]
 fn pending_retained_lookups_are_limited() {
     let broker = start_with_small_buffers();

@@ -105,7 +105,7 @@ fn disconnect_cannot_set_an_expiry_if_connect_had_none() {
     watcher.expect_silence(SECOND / 4);
 }
 
-/// Section 3.2.2.3.2, MQTT-3.2.2-21: CONNACK contains the expiry interval if the broker has reduced
+/// Section 3.2.2.3.2: CONNACK contains the expiry interval if the broker has reduced
 /// it. The limit also applies to DISCONNECT.
 #[test]
 fn the_maximum_session_expiry_applies_to_connect_and_disconnect() {

@@ -302,7 +302,7 @@ fn unsent_messages_of_a_disconnected_member_go_to_the_others() {
     members[0].expect_silence(QUIET);
 }
 
-/// SHR-19, SHR-5, MQTT-4.8.2-4: when a member's session ends, its unacknowledged QoS 1 messages go
+/// SHR-19, SHR-5, section 4.8.2: when a member's session ends, its unacknowledged QoS 1 messages go
 /// to others. SHR-20, MQTT-4.8.2-5: QoS 2 messages that were already sent to it are discarded with
 /// the session.
 #[test]

@@ -17,8 +17,8 @@ fn members(broker: &Broker, ids: std::ops::Range<usize>, filter: &str) -> Vec<Cl
     ids.map(member).collect()
 }
 
-/// SHR-17, TBMQ #88, #224, #255: two members, and later six, receive even shares of the messages,
-/// in order and without duplicates, even with many topics.
+/// SHR-17, TBMQ issues 88, 224 and 255: two members, and later six, receive even shares of the
+/// messages, in order and without duplicates, even with many topics.
 #[test]
 fn every_member_gets_its_share_of_many_topics() {
     const MESSAGES: usize = 1000;
@@ -93,7 +93,7 @@ fn a_hundred_members_share_evenly_while_some_come_and_go() {
 /// SHR-5: messages in flight to a member without a persistent session go to the others when a new
 /// connection replaces it.
 #[test]
-fn a_take_over_of_a_non_persistent_member_loses_nothing() {
+fn a_takeover_of_a_non_persistent_member_loses_nothing() {
     const ROUNDS: usize = 10;
     const PER_ROUND: usize = 40;
     let broker = Broker::start();
@@ -165,7 +165,7 @@ fn qos_2_messages_sent_to_a_non_persistent_member_end_with_its_session() {
     others[0].expect_silence(QUIET);
 }
 
-/// SHR-11, MQTT-4.8.2-3: a message counts as delivered when it is acknowledged, not when it is
+/// SHR-11: a message counts as delivered when it is acknowledged, not when it is
 /// written to the socket. Messages that a member did not read are delivered later.
 #[test]
 fn messages_that_a_member_does_not_read_are_delivered_later() {

@@ -128,11 +128,11 @@ fn application_clients_can_be_required_to_have_an_entity() {
     let setting = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
     let (broker, operator) = start_with_users(operator::start_basic().env(setting, false));
     let mut client = app(&broker, "a");
-    let old = Connect::v311("old").user("app").persistent();
-    let mut old = Client::connect(&broker, &old);
+    let v3_client = Connect::v311("old").user("app").persistent();
+    let mut v3_client = Client::connect(&broker, &v3_client);
     let asked: [(&[u8], u8); 2] = [(b"$share/g/t", 1), (b"t", 1)];
     assert_eq!(client.subscribe_with(&asked, &[]), [0x8F, 1]);
-    assert_eq!(old.subscribe_with(&asked, &[]), [0x80, 1]);
+    assert_eq!(v3_client.subscribe_with(&asked, &[]), [0x80, 1]);
     assert_eq!(dev(&broker, "d").subscribe("$share/g/t", 1), 1);
     let not_persistent = Connect::v5("not persistent").user("app");
     assert_eq!(
@@ -143,14 +143,14 @@ fn application_clients_can_be_required_to_have_an_entity() {
     let id = entity(&operator, "t", None)["id"].as_str().unwrap().to_owned();
     assert_eq!(client.subscribe("$share/g/t", 1), 1);
     assert_eq!(
-        old.subscribe("$share/h/t", 1),
+        v3_client.subscribe("$share/h/t", 1),
         1,
         "an entity without a group applies to all groups"
     );
     assert_eq!(client.subscribe("$share/g/u", 1), 0x8F);
     operator.delete(&format!("{ENTITIES}/{id}")).refused(409);
     client.unsubscribe(&[b"$share/g/t"]);
-    old.unsubscribe(&[b"$share/h/t"]);
+    v3_client.unsubscribe(&[b"$share/h/t"]);
     broker.eventually("the entity is not in use", |_| {
         operator.delete(&format!("{ENTITIES}/{id}")).status == 200
     });
@@ -167,11 +167,11 @@ fn shared_subscriptions_can_be_disabled() {
     assert_eq!(client.subscribe("t", 1), 1);
     client.send(&wire::subscribe(Level::V5, 7, &[], &[(b"u", 1), (b"$share/g/t", 1)]));
     client.expect_refusal(&[0x9E]);
-    let mut old = Client::connect(&broker, &Connect::v311("old"));
+    let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
     let asked: [(&[u8], u8); 2] = [(b"$share/g/t", 1), (b"t", 1)];
-    assert_eq!(old.subscribe_with(&asked, &[]), [0x80, 1]);
+    assert_eq!(v3_client.subscribe_with(&asked, &[]), [0x80, 1]);
     Client::connect(&broker, &Connect::v5("p")).publish("t", "m", 1);
-    assert_eq!(old.take().payload(), "m");
+    assert_eq!(v3_client.take().payload(), "m");
     let other = Broker::start();
     let on = Client::connect(&other, &Connect::v5("c"));
     assert_eq!(on.connack.number(0x2A), None, "enabled by default");
@@ -298,8 +298,8 @@ fn every_member_of_an_application_group_gets_its_share() {
 /// SHR-4: an APPLICATION member that does not read stays in the rotation, and its messages wait in
 /// its queue. With `MQTT_SHARED_SUBSCRIPTIONS_APP_LEAVE`, it leaves the group until it reads again.
 #[test]
-fn a_blocked_application_member_stays_in_its_group_or_leaves() {
-    const OWN: usize = 1500;
+fn a_stalled_application_member_stays_in_its_group_or_leaves() {
+    const BACKLOG: usize = 1500;
     for leaves in [false, true] {
         let start = operator::start_basic()
             .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
@@ -312,7 +312,7 @@ fn a_blocked_application_member_stays_in_its_group_or_leaves() {
         slow.subscribe("$share/g/t", 1);
         slow.subscribe("own", 1);
         let mut publisher = dev(&broker, "publisher");
-        let own: Vec<u16> = (0..OWN).map(|_| publisher.fresh_id()).collect();
+        let own: Vec<u16> = (0..BACKLOG).map(|_| publisher.fresh_id()).collect();
         for ids in own.chunks(100) {
             let packet = |id: &u16| wire::publish(Level::V5, 2, "own", *id, &[], [b'x'; 1024]);
             publisher.send(&ids.iter().flat_map(packet).collect::<Vec<u8>>());
@@ -320,7 +320,7 @@ fn a_blocked_application_member_stays_in_its_group_or_leaves() {
         }
         broker.eventually("the slow member has a backlog", |_| {
             let session = operator.get("/api/client-session?clientId=slow").ok();
-            session["lag"].as_u64().is_some_and(|lag| lag as usize == OWN)
+            session["lag"].as_u64().is_some_and(|lag| lag as usize == BACKLOG)
         });
         let mut fast = app(&broker, "fast");
         fast.subscribe("$share/g/t", 1);
@@ -329,9 +329,9 @@ fn a_blocked_application_member_stays_in_its_group_or_leaves() {
         }
         let fast_count = if leaves { 20 } else { 10 };
         (0..fast_count).for_each(|_| assert_eq!(fast.take().topic(), "t"));
-        let rest: Vec<String> = (fast_count..OWN + 20).map(|_| slow.take().topic()).collect();
+        let rest: Vec<String> = (fast_count..BACKLOG + 20).map(|_| slow.take().topic()).collect();
         let own = rest.iter().filter(|topic| *topic == "own").count();
-        assert_eq!((own, rest.len()), (OWN, OWN + 20 - fast_count), "leaves: {leaves}");
+        assert_eq!((own, rest.len()), (BACKLOG, BACKLOG + 20 - fast_count), "leaves: {leaves}");
         slow.ping();
         if leaves {
             // The member reads again, and is back in the group.

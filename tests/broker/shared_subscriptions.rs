@@ -85,7 +85,7 @@ fn members_that_left_receive_nothing() {
 /// counted if they cannot wait. If no member can receive a message, it counts as having no
 /// subscribers.
 #[test]
-fn a_blocked_member_misses_only_its_own_messages() {
+fn a_stalled_member_misses_only_its_own_messages() {
     const MESSAGES: usize = 400;
     let broker = Start::new()
         .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
@@ -114,7 +114,7 @@ fn a_blocked_member_misses_only_its_own_messages() {
     let dropped = broker.dropped("Channel not writable");
     assert!(
         dropped > 0 && broker.metric("nonWritableClients") == Some(1.0),
-        "the member is not blocked"
+        "the slow member must be unwritable"
     );
     fast.disconnect();
     broker.await_metric("connectedSessions", 2.0);

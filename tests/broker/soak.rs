@@ -1,4 +1,4 @@
-//! Slow, blocked, crashing and flooding clients together, with random behaviour. Lost messages must
+//! Slow, stalled, crashing and flooding clients together, with random behaviour. Lost messages must
 //! match the counters exactly, and no state may remain.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Random, p
 
 /// Clients without a queue that stay connected for a whole round: every message that they do not
 /// receive was dropped.
-const TRANSIENT: [&str; 4] = ["fast", "slow0", "blocked0", "blocked1"];
+const TRANSIENT: [&str; 4] = ["fast", "slow0", "stalled0", "stalled1"];
 /// Persistent sessions, which receive every message.
 const PERSISTENT: [&str; 3] = ["reconnecting1", "reconnecting2", "slow"];
 const PUBLISHERS: usize = 2;
@@ -46,8 +46,8 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    fn random(&self, of: u64) -> Random {
-        Random::seeded(self.seed.wrapping_mul(31).wrapping_add(of))
+    fn random(&self, role: u64) -> Random {
+        Random::seeded(self.seed.wrapping_mul(31).wrapping_add(role))
     }
 
     fn is_all_routed(&self) -> bool {
@@ -101,11 +101,11 @@ impl Round<'_> {
             "fast" => Client::connect(self.broker, &connect),
             _ => Client::open_with_small_buffer(self.broker, Level::V5).handshake(&connect),
         };
-        client.subscribe("s/#", u8::from(id == "blocked1"));
+        client.subscribe("s/#", u8::from(id == "stalled1"));
         let (mut seen, mut got) = (Seen::default(), 0);
         self.ready.wait();
         while !self.is_all_routed() {
-            if id.starts_with("blocked") {
+            if id.starts_with("stalled") {
                 std::thread::sleep(Duration::from_millis(20));
                 continue;
             }
@@ -132,7 +132,7 @@ impl Round<'_> {
     }
 
     /// Reconnects a persistent session randomly until it has received every message.
-    fn keep_session(&self, which: usize) {
+    fn receive_with_session(&self, which: usize) {
         let (id, mut random) = (PERSISTENT[which], self.random(300 + which as u64));
         let connect = Connect::v5(id).persistent().with(prop::receive_maximum(50));
         let open = || match id {
@@ -234,7 +234,7 @@ fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usi
         let transient: Vec<_> =
             (0..TRANSIENT.len()).map(|which| scope.spawn(move || round.receive(which))).collect();
         let persistent: Vec<_> = (0..PERSISTENT.len())
-            .map(|which| scope.spawn(move || round.keep_session(which)))
+            .map(|which| scope.spawn(move || round.receive_with_session(which)))
             .collect();
         let crashing = scope.spawn(|| round.crash_repeatedly());
         let flood = scope.spawn(|| round.flood());

@@ -213,7 +213,7 @@ fn a_downgrade_that_cannot_work_is_refused() {
 
 /// A data folder that was copied while the broker was running is not a consistent snapshot.
 #[test]
-fn a_copy_of_a_running_broker_is_refused() {
+fn a_data_folder_copied_while_in_use_is_refused() {
     let mut broker = Start::new().allow_log("stopped").start();
     let copy = |broker: &Broker| {
         let folder = TempDir::new().unwrap();

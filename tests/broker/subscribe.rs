@@ -342,7 +342,7 @@ fn shorten((index, byte): (usize, u8)) -> u8 {
     if index == 1 { byte - 1 } else { byte }
 }
 
-/// SUB-6: SUBACK has the packet id of its SUBSCRIBE, even when interleaved with other packets.
+/// SUB-6: SUBACK has the packet ID of its SUBSCRIBE, even when interleaved with other packets.
 #[test]
 fn a_suback_carries_the_identifier_of_its_subscribe() {
     let broker = Broker::start();

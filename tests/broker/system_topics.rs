@@ -127,7 +127,7 @@ fn connect_and_disconnect_events_are_published() {
     }
 }
 
-/// SYS-3: without a rule that names `$SYS`, clients do not learn the ids of others.
+/// SYS-3: without a rule that names `$SYS`, clients do not learn the IDs of others.
 #[test]
 fn client_events_need_an_explicit_rule() {
     let start = operator::start_basic().env("MQTT_SYS_TOPICS_INTERVAL_SECONDS", "1");

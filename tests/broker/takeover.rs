@@ -1,4 +1,4 @@
-//! Session takeover (TKO): a new connection with the same client id replaces the old one.
+//! Session takeover (TKO): a new connection with the same client ID replaces the old one.
 //! `tests/cluster` tests this with several nodes.
 
 use std::collections::BTreeMap;
@@ -197,7 +197,7 @@ struct FirstDelivery {
 }
 
 /// TKO-4, MQTT-3.1.2-5, MQTT-4.4.0-1: no acknowledged message is lost by takeovers. Repeated
-/// messages have DUP and the same packet id, and new ones are in order.
+/// messages have DUP and the same packet ID, and new ones are in order.
 #[test]
 fn takeovers_under_load_lose_nothing() {
     const TAKEOVERS: usize = 100;
@@ -286,7 +286,7 @@ fn the_last_message_before_a_takeover_is_delivered() {
     }
 }
 
-/// TKO-6: a client id has one connection, which receives all messages.
+/// TKO-6: a client ID has one connection, which receives all messages.
 #[test]
 fn only_the_newest_connection_receives_messages() {
     let broker = Broker::start();
@@ -307,7 +307,7 @@ fn only_the_newest_connection_receives_messages() {
     broker.await_metric("allClientSessions", 2.0);
 }
 
-/// TKO-7: many clients share a few client ids, subscribe and unsubscribe at random, and break
+/// TKO-7: many clients share a few client IDs, subscribe and unsubscribe at random, and break
 /// their connections while another client publishes. Other clients are not affected, and no state
 /// remains.
 #[test]
@@ -355,7 +355,7 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
                     client.try_send(&wire::DISCONNECT);
                     client.expect_close();
                 }
-                // Other connections with this client id are still waiting.
+                // Other connections with this client ID are still waiting.
                 Packet::Connack { code: 0x88, .. } => return false,
                 other => panic!("CONNECT was answered with {other:?}"),
             }
@@ -367,7 +367,7 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
     assert!(broker.is_running());
 }
 
-/// A short connection with a shared client id, which can end at any point.
+/// A short connection with a shared client ID, which can end at any point.
 fn connect_and_subscribe_randomly(broker: &Broker, random: &mut Random) {
     let id = format!("x{}", random.below(5) + 1);
     let level = *random.pick(&Level::ALL);
@@ -395,7 +395,7 @@ fn connect_and_subscribe_randomly(broker: &Broker, random: &mut Random) {
 }
 
 /// TKO-8: two clients keep taking over each other's session. Each is told why, other clients are
-/// not affected, the client id stays usable, and no new metric series appear.
+/// not affected, the client ID stays usable, and no new metric series appear.
 #[test]
 fn two_clients_competing_for_an_id_do_not_affect_others() {
     let broker = Broker::start();

@@ -32,8 +32,8 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
     }
     publisher.publish("end", "", 1);
     let end = live.take();
-    let only_wildcards = end.properties.subscription_ids();
-    assert_eq!(end.topic(), "end", "an unexpected message with identifiers {only_wildcards:?}");
+    let ids = end.properties.subscription_ids();
+    assert_eq!(end.topic(), "end", "an unexpected message with identifiers {ids:?}");
 
     for filter in filters {
         let mut late = Client::connect(&broker, &Connect::v5("late"));
@@ -93,7 +93,7 @@ fn a_multi_level_wildcard_includes_its_parent() {
 
 /// TOP-3, MQTT-4.7.1-2, MQTT-4.7.3-4: empty topic levels count.
 #[test]
-fn empty_levels_are_levels() {
+fn empty_topic_levels_match_like_any_other() {
     assert_matrix(
         &["+", "+/+", "/+", "a/+/b", "a/+", "a//b", "+/", "//", "+/+/+", "/", "a/", "//+", "+//"],
         &["a", "/a", "a//b", "a/", "//", "/", "a/b", "a/x/b", "///", "A", "b//a"],
@@ -271,7 +271,7 @@ fn use_topic(broker: &Broker, topic: &[u8]) {
     client.expect_close();
 }
 
-/// TOP-11, MQTT-3.1.3-2, MQTT-4.7.3-4: client ids are compared byte by byte, even after a crash,
+/// TOP-11, MQTT-3.1.3-2, MQTT-4.7.3-4: client IDs are compared byte by byte, even after a crash,
 /// whatever characters they contain.
 #[test]
 fn similar_client_ids_have_separate_sessions() {

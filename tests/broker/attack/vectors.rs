@@ -85,9 +85,9 @@ fn check_rejected(response: &[u8], client: &str) -> Breach {
 /// A new connection over a random transport.
 fn connection(target: &Target, random: &mut Random) -> ClientStream {
     let transport = *random.pick(&TRANSPORTS);
-    let link = ClientStream::over(target.listeners.socket(transport), transport);
-    set_short_timeouts(link.socket());
-    link
+    let stream = ClientStream::over(target.listeners.socket(transport), transport);
+    set_short_timeouts(stream.socket());
+    stream
 }
 
 fn tls(target: &Target, random: &mut Random) -> Breach {

@@ -19,8 +19,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Client {
     stream: ClientStream,
     pub(crate) level: Level,
-    /// Bytes that are not parsed yet.
-    read: Vec<u8>,
+    unparsed: Vec<u8>,
     /// Packets that arrived while the test waited for another one.
     waiting: VecDeque<Packet>,
     next_id: u16,
@@ -52,7 +51,7 @@ impl Client {
         Client::from_tcp(stream, level)
     }
 
-    /// Connects to another address of this machine.
+    /// Like `open`, but connects to another address of this machine.
     #[allow(dead_code, reason = "the crash tests do not use it")]
     pub(crate) fn open_at(broker: &Broker, address: IpAddr, level: Level) -> Client {
         let to = SocketAddr::new(address, broker.address().port());
@@ -81,7 +80,7 @@ impl Client {
         Client {
             stream,
             level,
-            read: Vec::new(),
+            unparsed: Vec::new(),
             waiting: VecDeque::new(),
             next_id: 0,
             session_present: false,
@@ -206,7 +205,7 @@ impl Client {
         }
     }
 
-    /// Waits for successful acknowledgements of all these ids.
+    /// Waits for successful acknowledgements of all these IDs.
     #[track_caller]
     pub(crate) fn acknowledged_all(&mut self, kind: AckKind, ids: impl IntoIterator<Item = u16>) {
         for id in ids {
@@ -281,8 +280,8 @@ impl Client {
         self.read_packet(Instant::now() + time).ok().flatten()
     }
 
-    /// The next packet, `None` after `time`, or how the connection ended.
-    #[allow(dead_code, reason = "the crash tests need it")]
+    /// Returns the next packet, or `None` after `time`. If the connection has ended, the error says
+    /// how.
     #[track_caller]
     pub(crate) fn recv_or_end(&mut self, time: Duration) -> Result<Option<Packet>, String> {
         match self.waiting.pop_front() {
@@ -427,7 +426,7 @@ impl Client {
     /// Waits until the broker has sent exactly these bytes and closed the connection.
     #[track_caller]
     pub(crate) fn expect_bytes_then_close(&mut self, bytes: &[u8]) {
-        let mut got = std::mem::take(&mut self.read);
+        let mut got = std::mem::take(&mut self.unparsed);
         self.stream.socket().set_read_timeout(Some(TIMEOUT)).unwrap();
         match self.stream.read_to_end(&mut got) {
             Ok(_) => {}
@@ -439,13 +438,13 @@ impl Client {
         assert_eq!(got, bytes, "the broker's last bytes");
     }
 
-    /// A packet, `None` after the deadline, or how the connection ended.
+    /// Like `recv_or_end`, but ignores the packets in `waiting`.
     #[track_caller]
     fn read_packet(&mut self, deadline: Instant) -> Result<Option<Packet>, String> {
         loop {
-            match parse(self.level, &self.read) {
+            match parse(self.level, &self.unparsed) {
                 Ok(Some((packet, length))) => {
-                    self.read.drain(..length);
+                    self.unparsed.drain(..length);
                     return Ok(Some(packet));
                 }
                 Ok(None) => {}
@@ -459,7 +458,7 @@ impl Client {
             let mut chunk = [0; 16 * 1024];
             match self.stream.read(&mut chunk) {
                 Ok(0) => return Err(self.end("end of stream")),
-                Ok(length) => self.read.extend_from_slice(&chunk[..length]),
+                Ok(length) => self.unparsed.extend_from_slice(&chunk[..length]),
                 Err(error) => match error.kind() {
                     ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted => {}
                     ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
@@ -472,7 +471,7 @@ impl Client {
     }
 
     fn end(&self, how: &str) -> String {
-        assert!(self.read.is_empty(), "the broker closed mid-packet: {:02x?}", self.read);
+        assert!(self.unparsed.is_empty(), "the broker closed mid-packet: {:02x?}", self.unparsed);
         how.to_owned()
     }
 

@@ -19,8 +19,8 @@ use super::transport::Transport;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A node may have to wait for a starting Kafka, which takes minutes on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// On a loaded machine, a healthy Kafka or Redis can need longer than the broker's default limits of
-/// a few seconds. The broker would then refuse a CONNECT, or log a warning.
+/// On a loaded machine, a healthy Kafka or Redis can need longer than the broker's default limits
+/// of a few seconds. The broker would then refuse a CONNECT, or log a warning.
 const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
     ("MQTT_CONNECT_CLAIM_TIMEOUT_MS", "25000"),
     ("QUEUE_DISPATCH_LAG_MAX_SECONDS", "30"),
@@ -148,7 +148,7 @@ impl Broker {
             .env("STORAGE_EMBEDDED_PATH", folder.path().join("data"))
             // The default size would cause heavy disk I/O at each start.
             .env("STORAGE_EMBEDDED_SEGMENT_BYTES", (4 << 20).to_string())
-            .envs(cluster(start, folder))
+            .envs(cluster_settings(start, folder))
             // Expensive password hashes would slow down every start.
             .env("SECURITY_PASSWORD_HASHING_MEMORY_KIB", "64")
             .env("SECURITY_PASSWORD_HASHING_ITERATIONS", "1")
@@ -199,7 +199,7 @@ impl Broker {
     }
 
     /// The folder that contains the data folder.
-    #[allow(dead_code, reason = "the crash tests need it")]
+    #[allow(dead_code, reason = "not every test binary uses it")]
     pub(crate) fn folder(&self) -> &std::path::Path {
         self.folder.path()
     }
@@ -243,9 +243,9 @@ impl Broker {
     }
 
     /// The settings of the storage, for commands that use it while the broker is stopped.
-    #[allow(dead_code, reason = "the black-box tests need it")]
+    #[allow(dead_code, reason = "not every test binary uses it")]
     pub(crate) fn storage_settings(&self) -> Vec<(String, String)> {
-        let mut settings = cluster(&self.start, &self.folder);
+        let mut settings = cluster_settings(&self.start, &self.folder);
         settings.push(("STORAGE_EMBEDDED_PATH".into(), self.data().display().to_string()));
         settings.push(("STORAGE_EMBEDDED_SEGMENT_BYTES".into(), (4 << 20).to_string()));
         settings
@@ -261,7 +261,7 @@ impl Broker {
     }
 
     /// Starts the stopped broker, and kills it after a while, perhaps before it is ready.
-    #[allow(dead_code, reason = "the crash tests need it")]
+    #[allow(dead_code, reason = "not every test binary uses it")]
     pub(crate) fn start_and_kill(&mut self, after: Duration) {
         let mut next = Broker::spawn(&self.start, &self.folder, free_port(), free_port());
         std::thread::sleep(after);
@@ -435,7 +435,7 @@ impl Broker {
         std::fs::read_to_string(format!("/proc/{}/{file}", self.child.id())).unwrap()
     }
 
-    fn unexpected(&self) -> Vec<String> {
+    fn unexpected_log_lines(&self) -> Vec<String> {
         let lines = self.lines.lock();
         let bad = |line: &&String| {
             let level =
@@ -460,7 +460,7 @@ impl Drop for Broker {
             eprintln!("--- the broker's log ---\n{}\n---", self.log());
             return;
         }
-        let unexpected = self.unexpected();
+        let unexpected = self.unexpected_log_lines();
         assert!(
             unexpected.is_empty(),
             "unexpected lines in the broker's log:\n{}",
@@ -471,7 +471,7 @@ impl Drop for Broker {
 
 /// Settings for a cluster on Kafka and Redis, if `SLUICE_TESTS_SERVICES` is set. Each data folder
 /// gets its own cluster.
-fn cluster(start: &Start, folder: &TempDir) -> Vec<(String, String)> {
+fn cluster_settings(start: &Start, folder: &TempDir) -> Vec<(String, String)> {
     let mut settings = crate::services();
     if !settings.is_empty() {
         let name = folder.path().file_name().expect("a folder has a name").to_string_lossy();

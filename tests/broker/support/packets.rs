@@ -104,7 +104,7 @@ pub(crate) mod wire {
     /// Encodes a property block, with its length prefix. Returns nothing for MQTT 3.
     pub(crate) fn block(level: Level, properties: &[u8]) -> Vec<u8> {
         if !level.is_v5() {
-            assert!(properties.is_empty(), "properties need level 5");
+            assert!(properties.is_empty(), "properties need MQTT 5");
             return Vec::new();
         }
         concat(&[&varint(properties.len()), properties])
