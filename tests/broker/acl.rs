@@ -97,7 +97,7 @@ fn changed_rules_apply_to_stored_messages() {
         { "action": "allow", "operation": "publish", "filter": "b" },
         { "action": "allow", "operation": "subscribe", "filter": "a/other/#" },
     ] });
-    operator.change(&id, "u", &json!({ "userName": "u", "authRules": rules }));
+    operator.change_credential(&id, "u", &json!({ "userName": "u", "authRules": rules }));
     let mut publish = || writer.publish("a/kept", "second", 1);
     broker.eventually("the connected client loses its permission", |_| publish() == 0x87);
     for round in 0..2 {
@@ -176,7 +176,7 @@ fn denied_publishes_are_rejected_and_not_stored() {
     for qos in [1, 2] {
         let mut v3_client = Client::connect(&broker, &as_u(Level::V311, "v311"));
         v3_client.send(&wire::publish(Level::V311, qos << 1, "denied", 1, &[], "m"));
-        v3_client.expect_refusal(&[]);
+        v3_client.expect_disconnect(&[]);
     }
     assert_eq!(subscriber.take().topic(), "ok");
     subscriber.expect_silence(QUIET);
@@ -194,7 +194,7 @@ fn an_empty_list_denies_everything() {
         let mut client = Client::connect(&broker, &as_u(Level::V5, "c"));
         assert_eq!(client.publish("t", "m", 1), 0x87);
         assert_eq!(client.subscribe("t", 1), 0x87);
-        operator.change(&id, "u", &json!({ "userName": "u" }));
+        operator.change_credential(&id, "u", &json!({ "userName": "u" }));
         assert_eq!(client.subscribe("t", 1), 1);
         assert_eq!(client.publish("t", "m", 1), 0);
         client.take();
@@ -227,7 +227,7 @@ fn changed_rules_apply_to_connected_clients() {
     let mut client = Client::connect(&broker, &as_u(Level::V5, "c"));
     assert_eq!(client.subscribe("a/t", 1), 1);
     assert_eq!(client.publish("b/t", "m", 1), 0x87);
-    operator.change(&id, "u", &json!({ "userName": "u", "authRules": allow(&["b/#"]) }));
+    operator.change_credential(&id, "u", &json!({ "userName": "u", "authRules": allow(&["b/#"]) }));
     assert_eq!(client.publish("b/t", "m", 1), 0);
     assert_eq!(client.publish("a/t", "m", 1), 0x87);
     assert_eq!(client.subscribe("a/t", 1), 0x87);
@@ -235,7 +235,7 @@ fn changed_rules_apply_to_connected_clients() {
     // The client is still subscribed to this topic.
     assert_eq!(publisher.publish("a/t", "denied", 1), 0);
     client.expect_silence(QUIET);
-    operator.change(&id, "u", &json!({ "userName": "u", "authRules": allow(&["+/t"]) }));
+    operator.change_credential(&id, "u", &json!({ "userName": "u", "authRules": allow(&["+/t"]) }));
     publisher.publish("a/t", "allowed", 1);
     assert_eq!(client.take().payload(), "allowed");
 }
@@ -258,7 +258,11 @@ fn rules_apply_to_wills() {
     assert_eq!(subscriber.take().topic(), "ok/1");
     let mut client = Client::connect(&broker, &with_will("ok/2"));
     client.ping();
-    operator.change(&id, "u", &json!({ "userName": "u", "authRules": allow(&["other"]) }));
+    operator.change_credential(
+        &id,
+        "u",
+        &json!({ "userName": "u", "authRules": allow(&["other"]) }),
+    );
     client.reset();
     broker.await_metric("lastWillClients", 0.0);
     subscriber.expect_silence(QUIET);
@@ -373,7 +377,7 @@ fn changed_rules_apply_to_messages_of_shared_groups() {
     broker.await_metric("connectedSessions", 2.0);
     publish(&mut publisher, "s/c/secret/z", 1, 5..10);
     restricted.expect_silence(QUIET);
-    operator.change(&id, "u", &json!({ "userName": "u" }));
+    operator.change_credential(&id, "u", &json!({ "userName": "u" }));
     let mut got = Received::default();
     got.collect(&mut [restricted], 5);
     broker.await_dropped("Not authorized", 5);

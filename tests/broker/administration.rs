@@ -247,7 +247,7 @@ fn sessions_can_be_listed_disconnected_and_removed() {
     operator.delete(&format!("{path}&sessionId=1")).refused(404);
     let session = shown["sessionId"].as_str().unwrap();
     operator.delete(&format!("{path}&sessionId={session}")).ok();
-    online.expect_refusal(&[0x98]);
+    online.expect_disconnect(&[0x98]);
     broker.await_metric("connectedSessions", 0.0);
     operator.delete(path).refused(404);
     assert_eq!(ids("/api/client-session"), ["offline", "online"], "the session stays");
@@ -256,7 +256,7 @@ fn sessions_can_be_listed_disconnected_and_removed() {
     let mut reconnected = Client::connect(&broker, &Connect::v5("online").persistent());
     assert!(reconnected.session_present);
     operator.delete("/api/client-session/remove?clientId=online").ok();
-    reconnected.expect_refusal(&[0x98]);
+    reconnected.expect_disconnect(&[0x98]);
     broker.eventually("all sessions are removed", |_| ids("/api/client-session").is_empty());
     broker.kill_and_restart();
     for id in ["online", "offline"] {

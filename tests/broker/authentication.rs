@@ -107,13 +107,17 @@ fn deleting_a_credential_disconnects_its_clients() {
     let mut first_v3_client = Client::connect(&broker, &connect(Level::V311, "2", "a"));
     let mut second_client = Client::connect(&broker, &connect(Level::V5, "3", "b"));
     operator.delete(&format!("/api/mqtt/client/credentials/{first}")).ok();
-    first_client.expect_refusal(&[0x87]);
-    first_v3_client.expect_refusal(&[]);
+    first_client.expect_disconnect(&[0x87]);
+    first_v3_client.expect_disconnect(&[]);
     second_client.ping();
-    operator.change(&second, "another name", &json!({ "userName": "b" }));
+    operator.change_credential(&second, "another name", &json!({ "userName": "b" }));
     second_client.ping();
-    operator.change(&second, "another name", &json!({ "userName": "b", "password": "q" }));
-    second_client.expect_refusal(&[0x87]);
+    operator.change_credential(
+        &second,
+        "another name",
+        &json!({ "userName": "b", "password": "q" }),
+    );
+    second_client.expect_disconnect(&[0x87]);
 }
 
 /// Changes to the file apply after a restart. An invalid file aborts startup.
@@ -212,7 +216,7 @@ fn credentials_can_be_imported() {
     assert_eq!(counts(&import(file, &columns)), [0, 0, 2, 0]);
     assert_eq!(counts(&import("user,password\na,\nb,new", &columns[..2])), [0, 1, 1, 0]);
     a.ping();
-    b.expect_refusal(&[0x87]);
+    b.expect_disconnect(&[0x87]);
 
     // A hash of "password", from the tests of the Argon2 reference implementation.
     let hash =
@@ -277,7 +281,7 @@ fn providers_can_be_selected_while_the_broker_runs() {
     let mut token_client = Client::connect(&broker, &by_token);
 
     operator.post("/api/mqtt/auth/provider/MQTT_BASIC/disable", &json!({})).ok();
-    password_client.expect_refusal(&[0x87]);
+    password_client.expect_disconnect(&[0x87]);
     token_client.ping();
     refused(&broker, &by_password, 0x86);
     broker.restart();
@@ -378,7 +382,7 @@ fn blocked_clients_are_rejected_and_disconnected() {
     let mut other = Client::connect(&broker, &connect("other"));
     let block = |body: &Value| operator.post("/api/blockedClient", body).ok();
     block(&json!({ "type": "CLIENT_ID", "value": "blocked", "description": "test" }));
-    connected.expect_refusal(&[0x98]);
+    connected.expect_disconnect(&[0x98]);
     other.ping();
     refused(&broker, &connect("blocked"), 0x8A);
     refused(&broker, &Connect::v311("blocked"), 5);
@@ -400,7 +404,7 @@ fn blocked_clients_are_rejected_and_disconnected() {
     let soon = now_ms() + 1500;
     let by_address = json!({ "type": "IP_ADDRESS", "value": "127.0.0.1", "expirationTime": soon });
     operator.post("/api/blockedClient", &by_address).ok();
-    all.expect_refusal(&[0x98]);
+    all.expect_disconnect(&[0x98]);
     broker.eventually("the block expires", |broker| {
         let mut client = Client::open(broker, Level::V5);
         client.send(&connect("again").bytes());
@@ -463,7 +467,7 @@ fn token_claims_apply_until_the_token_expires() {
     let mut client = Client::connect(&broker, &connect(&valid));
     assert_eq!(client.publish("allowed/t", "m", 1), 0);
     assert_eq!(client.publish("other/t", "m", 1), 0x87);
-    client.expect_refusal(&[0x87]);
+    client.expect_disconnect(&[0x87]);
     assert!(now_ms() / 1000 >= exp, "disconnected before the token expired");
     refused(&broker, &connect(&valid), 0x86);
     refused(&broker, &connect(&json!({ "sub": "d", "exp": exp + 60 })), 0x86);
@@ -633,7 +637,7 @@ fn scram_authenticates_both_sides_and_can_be_repeated() {
     client.send(&auth(0x19, METHOD, &format!("n,,{other}")));
     let server_first = challenge(&mut client);
     client.send(&auth(0x18, METHOD, &scram_final(other, &server_first, "pencil").0));
-    client.expect_refusal(&[0x87]);
+    client.expect_disconnect(&[0x87]);
     // The broker sends a challenge for unknown users, too, so it does not reveal which users exist.
     for (bare, password) in [(FIRST, "wrong"), ("n=unknown,r=clientnonce", "pencil")] {
         let mut client = Client::open(&broker, Level::V5);

@@ -186,7 +186,7 @@ fn the_keep_alive_timer_stops_while_a_connection_is_paused() {
     client.ping();
     broker.await_metric("nonWritableClients", 0.0);
     // The keep alive applies again.
-    client.expect_refusal(&[0x8D]);
+    client.expect_disconnect(&[0x8D]);
 }
 
 /// OUT-4: the broker notices that a client disconnects while reading from it is paused.

@@ -168,7 +168,7 @@ fn revoked_certificates_are_rejected() {
     tls.connect(&kept, &Connect::v5("kept")).disconnect();
     assert!(tls.broker.metric("listenerHandshakeFailures_total").unwrap() >= 1.0);
     tls.operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
-    before.expect_refusal(&[0x87]);
+    before.expect_disconnect(&[0x87]);
     assert_eq!(tls.connack(Some(&kept), &Connect::new(Level::V311, "c")), Some(5));
 }
 

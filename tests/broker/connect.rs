@@ -176,7 +176,7 @@ fn a_second_connect_is_a_protocol_error() {
             let will = Will::new("will/first", "gone").qos(1);
             let mut client = Client::connect(&broker, &Connect::new(level, "first").will(will));
             client.send(&Connect::new(level, second).persistent().bytes());
-            client.expect_refusal(&[0x82]);
+            client.expect_disconnect(&[0x82]);
             assert_eq!(subscriber.take().payload(), "gone");
         }
         let client = Client::connect(&broker, &Connect::new(level, "second").resume());
@@ -194,7 +194,7 @@ fn a_second_connect_does_not_take_over() {
     let mut other = Client::connect(&broker, &Connect::v5("other"));
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.send(&Connect::v5("other").bytes());
-    client.expect_refusal(&[0x82]);
+    client.expect_disconnect(&[0x82]);
     other.ping();
     other.expect_silence(Duration::from_millis(100));
 }
@@ -318,5 +318,5 @@ fn v5_clients_are_notified_of_a_shutdown() {
     let mut broker = Broker::start();
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     broker.stop();
-    client.expect_refusal(&[0x8B]);
+    client.expect_disconnect(&[0x8B]);
 }

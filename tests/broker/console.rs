@@ -29,7 +29,7 @@ fn an_administrator_can_use_the_console() {
     let no_topics = json!({ "userName": "locked", "authRules": { "rules": [] } });
     Operator::login(&broker).credential("quarantine", &no_topics);
     console.run(&broker, "tasks", CLIENT);
-    client.expect_refusal(&[0x98]);
+    client.expect_disconnect(&[0x98]);
     assert_eq!(machine.take().payload(), "<b>stop</b>");
     let operator = Operator::login(&broker);
     operator.get("/api/retained-msg?topicName=plant/17/state").refused(404);

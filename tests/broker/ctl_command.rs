@@ -112,7 +112,7 @@ fn ctl_shows_and_controls_a_broker() {
     assert_eq!(ctl.json(&["publish", "nobody/listens", "m"])["reasonCode"], 16);
 
     assert_eq!(ctl.run(&["clients", "disconnect", "sensor-17"]), "disconnected\n");
-    client.expect_refusal(&[0x98]);
+    client.expect_disconnect(&[0x98]);
     broker.eventually("the reason is shown", |_| {
         ctl.run(&["clients", "show", "sensor-17"]).contains("administrative action")
     });
@@ -134,7 +134,7 @@ fn ctl_shows_and_controls_a_broker() {
     assert!(ctl.run(&["access", "p", "publish", "other"]).starts_with("allowed: "), "anonymous");
     assert_eq!(ctl.json(&["credentials", "list"])["totalElements"], 1);
     ctl.run(&["credentials", "delete", "pumps"]);
-    pump.expect_refusal(&[0x87]);
+    pump.expect_disconnect(&[0x87]);
 
     broker.eventually("the dropped message is listed", |_| {
         ctl.run(&["drops"]).contains("nobody/listens")
@@ -148,7 +148,7 @@ fn ctl_shows_and_controls_a_broker() {
     ctl.fails(&["nodes", "drain", "unknown"], 3, "node");
     ctl.fails(&["nodes", "drain", node], 1, "force");
     assert!(ctl.run(&["nodes", "drain", node, "--force"]).ends_with("drained\n"));
-    client.expect_refusal(&[0x9C]);
+    client.expect_disconnect(&[0x9C]);
     assert!(ctl.run(&["nodes", "list"]).contains("DRAINING"));
     assert_eq!(ctl.run(&["nodes", "resume", node]), "resumed\n");
     broker.eventually("the change is in the audit log", |_| {
@@ -265,7 +265,7 @@ fn ctl_controls_access() {
     ctl.log_in();
     let mut client = Client::connect(&broker, &Connect::v5("sensor-17"));
     ctl.run(&["blocks", "add", "sensor-17", "--reason", "stolen"]);
-    client.expect_refusal(&[0x98]);
+    client.expect_disconnect(&[0x98]);
     assert!(ctl.run(&["blocks", "list"]).contains("stolen"));
     ctl.run(&["blocks", "delete", "sensor-17"]);
     Client::connect(&broker, &Connect::v5("sensor-17")).disconnect();

@@ -35,7 +35,7 @@ fn a_drained_node_has_no_clients() {
     has_health(503, "OUT_OF_SERVICE");
     refused(&broker, &connects[0], 0x9C);
     refused(&broker, &connects[1], 3);
-    clients.iter_mut().for_each(|client| client.expect_refusal(&[0x9C]));
+    clients.iter_mut().for_each(|client| client.expect_disconnect(&[0x9C]));
     broker.eventually("no client is left", |_| {
         let node = node();
         (&node["draining"], &node["connections"]) == (&json!(true), &json!(0))

@@ -161,7 +161,7 @@ fn the_wrong_type_of_acknowledgement_closes_the_connection() {
             publisher.publish("t", "m", qos);
             let one = client.expect_publish();
             client.send(&wire::ack(kind, one.id));
-            client.expect_refusal(&[0x82]);
+            client.expect_disconnect(&[0x82]);
             let mut client = Client::connect(&broker, &connect.resume());
             let resent = client.take();
             assert_eq!((resent.id, resent.dup), (one.id, true), "QoS {qos}, packet type {kind}");
@@ -192,7 +192,7 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
     client.send(&qos2(6));
     assert_eq!(client.acknowledged(AckKind::Pubrec, 6), 0);
     client.send(&qos2(7));
-    client.expect_refusal(&[0x93]);
+    client.expect_disconnect(&[0x93]);
     let mut v3_client = Client::connect(&broker, &Connect::v311("v3"));
     for id in 1..=20 {
         v3_client.send(&wire::publish(Level::V311, 4, "t", id, &[], "m"));
@@ -213,7 +213,7 @@ fn open_exchanges_of_a_resumed_session_count_towards_the_receive_maximum() {
     }
     let mut resumed = Client::connect(&broker, &connect);
     resumed.send(&qos2(3));
-    resumed.expect_refusal(&[0x93]);
+    resumed.expect_disconnect(&[0x93]);
 }
 
 /// FLO-5, FLO-6, FLO-7, MQTT-2.2.1-4, TBMQ issue 207: after packet ID 65 535, the broker

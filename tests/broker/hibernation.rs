@@ -31,9 +31,9 @@ fn connections_work_after_a_long_silence() {
     lost.reset();
     assert_eq!(subscriber.take().payload(), "lost");
     let mut successor = Client::connect(&broker, &Connect::v5("replaced"));
-    replaced.expect_refusal(&[0x8E]);
+    replaced.expect_disconnect(&[0x8E]);
     broker.stop();
-    successor.expect_refusal(&[0x8B]);
+    successor.expect_disconnect(&[0x8B]);
 }
 
 /// The broker resumes 256 connections at a time, and must not forget the rest.

@@ -80,7 +80,7 @@ fn an_http_service_authenticates_clients() {
     refused(&broker, &user("valid").password("p"), 0x86);
     refused(&broker, &user("too-large"), 0x88);
     refused(&broker, &user("x").password([0xFF, 0xFE]), 0x86);
-    Client::connect(&broker, &user("expiring")).expect_refusal(&[0x87]);
+    Client::connect(&broker, &user("expiring")).expect_disconnect(&[0x87]);
     // The broker reuses its connection, except after the response that was too large.
     assert!(service.connections() <= 2, "{} connections", service.connections());
     let session = operator.get("/api/client-session?clientId=id%20of%20%22valid%22").ok();

@@ -134,7 +134,7 @@ fn the_connection_ends_when_its_token_expires() {
     let mut client =
         Client::connect(&broker, &connect_with(issuer.token(&json!({ "sub": "c", "exp": exp }))));
     client.ping();
-    client.expect_refusal(&[0x87]);
+    client.expect_disconnect(&[0x87]);
     assert!(now_ms() / 1000 >= exp, "the connection ended too early");
 }
 

@@ -24,7 +24,7 @@ fn a_silent_client_is_disconnected_after_one_and_a_half_keep_alives() {
         sleep(Duration::from_millis(1400));
         client.ping();
         let last = Instant::now();
-        client.expect_refusal(&[0x8D]);
+        client.expect_disconnect(&[0x8D]);
         let silent = last.elapsed();
         // The broker received the last packet slightly before the client received its response.
         assert!(silent > Duration::from_millis(1450), "closed after {silent:?}");
@@ -124,7 +124,7 @@ fn the_maximum_keep_alive_is_announced_and_enforced() {
     for requested in [60_000, 2, 0] {
         let mut client = Client::connect(&broker, &Connect::v5("c").keep_alive(requested));
         assert_eq!(client.connack.number(0x13), Some(1), "Server Keep Alive for {requested}");
-        client.expect_refusal(&[0x8D]);
+        client.expect_disconnect(&[0x8D]);
     }
     let client = Client::connect(&broker, &Connect::v5("c").keep_alive(1));
     assert_eq!(client.connack.number(0x13), None, "the requested keep alive applies");

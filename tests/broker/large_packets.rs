@@ -13,7 +13,7 @@ fn packets_over_the_size_limit_are_logged() {
     let mut client = Client::connect(&broker, &Connect::v311("bridge"));
     let packet = wire::publish(Level::V311, 2, "zigbee2mqtt/devices", 1, &[], [b'm'; 2000]);
     client.send(&packet);
-    client.expect_refusal(&[]);
+    client.expect_disconnect(&[]);
     broker.eventually("the packet is logged", |broker| {
         let log = broker.log();
         let line = log.lines().find(|line| line.contains("packet exceeds the size limit"));

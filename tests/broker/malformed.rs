@@ -12,7 +12,7 @@ const MALFORMED: [u8; 2] = [0x81, 0x82];
 fn assert_refused(broker: &Broker, level: Level, bytes: &[u8], codes: &[u8]) {
     let mut client = Client::connect(broker, &Connect::new(level, "malformed"));
     client.try_send(bytes);
-    client.expect_refusal(codes);
+    client.expect_disconnect(codes);
 }
 
 /// PAR-1, MQTT-1.5.5-1: variable byte integers that are too long, and lengths beyond the end of
@@ -68,7 +68,7 @@ fn server_packets_from_a_client_are_a_protocol_error() {
             let will = Will::new("will", format!("{level:?} {index}")).qos(1);
             let mut client = Client::connect(&broker, &Connect::new(level, "c").will(will));
             client.send_hex(bytes);
-            client.expect_refusal(&MALFORMED);
+            client.expect_disconnect(&MALFORMED);
             assert_eq!(watcher.take().payload(), format!("{level:?} {index}"));
         }
     }
@@ -103,7 +103,7 @@ fn crafted_input_does_not_inflate_memory() {
     for level in [Level::V311, Level::V5] {
         let mut client = Client::connect(&broker, &Connect::new(level, "many"));
         client.try_send(&wire::subscribe(level, 1, &[], &filters));
-        client.expect_refusal(&[0x97, 0x95, 0x82]);
+        client.expect_disconnect(&[0x97, 0x95, 0x82]);
     }
     let grown = broker.rss_kib().saturating_sub(before);
     assert!(grown < 128 * 1024, "memory grew by {grown} KiB");
@@ -126,7 +126,7 @@ fn a_packet_over_the_announced_limit_is_refused() {
     assert_eq!(client.take().payload.len(), fitting.len());
     let over = wire::publish(Level::V5, 2, "t", 2, &[], vec![b'm'; limit]);
     client.try_send(&over[..100]);
-    client.expect_refusal(&[0x95]);
+    client.expect_disconnect(&[0x95]);
 }
 
 /// PAR-8, MQTT-3.3.1-4, MQTT-3.3.1-2: QoS 3, and DUP at QoS 0, are malformed, and the message is

@@ -173,7 +173,7 @@ fn reconnecting_after_oversized_packets_is_rate_limited() {
             Ok(Some(Packet::Connack { code: 0, properties, .. })) => {
                 assert_eq!(properties.number(0x27), Some(65_536), "CONNACK announces the limit");
                 client.try_send(&large);
-                client.expect_refusal(&[0x95]);
+                client.expect_disconnect(&[0x95]);
                 accepted += 1;
             }
             Err(_) => refused += 1,

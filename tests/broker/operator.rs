@@ -114,7 +114,7 @@ impl Operator {
 
     /// Changes the value of MQTT_BASIC credentials.
     #[track_caller]
-    pub(crate) fn change(&self, id: &str, name: &str, value: &Value) {
+    pub(crate) fn change_credential(&self, id: &str, name: &str, value: &Value) {
         let body = json!({ "id": id, "name": name, "credentialsValue": value });
         self.post("/api/mqtt/client/credentials", &body).ok();
     }

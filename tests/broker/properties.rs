@@ -174,14 +174,14 @@ fn oversized_packets_are_refused_before_they_are_read() {
         client.send(&[0x30, 0xFF, 0xFF, 0xFF, 0x7F]);
     }
     for client in &mut oversized {
-        client.expect_refusal(&[0x95]);
+        client.expect_disconnect(&[0x95]);
     }
     // The length is one byte above the limit.
     client.send(&[0x30, 0x81, 0x80, 0x04]);
-    client.expect_refusal(&[0x95]);
+    client.expect_disconnect(&[0x95]);
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
     v3_client.send(&[0x30, 0x81, 0x80, 0x04]);
-    v3_client.expect_refusal(&[]);
+    v3_client.expect_disconnect(&[]);
     for number in 0..20 {
         let mut fast = Client::connect(&broker, &Connect::v5(format!("fast {number}")));
         fast.send(&[0x30, 0xFF, 0xFF, 0xFF, 0x7F]);
@@ -228,7 +228,7 @@ fn inbound_topic_aliases_are_resolved() {
     ] {
         let mut client = publisher(&broker);
         client.send(&wire::publish(Level::V5, 0, topic, 0, &alias(number), "m"));
-        client.expect_refusal(&[code]);
+        client.expect_disconnect(&[code]);
     }
     watcher.expect_silence(QUIET);
 }

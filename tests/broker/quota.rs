@@ -83,7 +83,7 @@ fn a_publish_is_charged_for_its_whole_fan_out() {
     broker.await_dropped("Rate limits", 3);
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
     v3_client.send(&wire::publish(Level::V311, 0, "t/x", 0, &[], "m"));
-    v3_client.expect_refusal(&[]);
+    v3_client.expect_disconnect(&[]);
     assert_eq!(broker.metric("rateLimited_total"), Some(4.0));
 }
 

@@ -28,7 +28,7 @@ fn the_number_of_retained_messages_is_limited() {
     assert_eq!(publisher.retain("t/9", "m"), 0);
     let mut v3_client = Client::connect(&broker, &Connect::v311("v3"));
     v3_client.send(&wire::publish(Level::V311, 3, "t/10", 1, &[], "m"));
-    v3_client.expect_refusal(&[]);
+    v3_client.expect_disconnect(&[]);
     broker.eventually("the reason is logged", |broker| {
         broker.log().contains("mqtt.retain-msg limit reached")
     });

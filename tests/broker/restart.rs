@@ -329,7 +329,7 @@ fn a_clean_stop_under_load_loses_nothing() {
     broker.stop();
     let (acked, reason) = loader.join().unwrap();
     assert_eq!(reason, Some(0x8B));
-    idle.iter_mut().for_each(|client| client.expect_refusal(&[0x8B]));
+    idle.iter_mut().for_each(|client| client.expect_disconnect(&[0x8B]));
     broker.start_again();
     let mut client = Client::connect(&broker, &kept);
     assert!(client.session_present);

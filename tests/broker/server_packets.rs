@@ -31,7 +31,7 @@ fn every_server_packet_is_well_formed() {
         let code = client.acknowledged(AckKind::Pubcomp, 999);
         assert_eq!(code, if v5 { 0x92 } else { 0 }, "PUBREL of an unknown id");
         let _newer = Client::connect(&broker, &Connect::new(level, format!("client-{level:?}")));
-        client.expect_refusal(&[0x8E]);
+        client.expect_disconnect(&[0x8E]);
     }
 }
 

@@ -95,7 +95,7 @@ fn disconnect_cannot_set_an_expiry_if_connect_had_none() {
         let mut client = Client::connect(&broker, &connect);
         assert_eq!(client.session_present, resumes);
         client.send(&disconnect_with_expiry(10));
-        client.expect_refusal(&[0x82]);
+        client.expect_disconnect(&[0x82]);
         assert_eq!(watcher.take().payload(), "error");
         let mut client = Client::connect(&broker, &connect);
         assert!(!client.session_present);
@@ -418,7 +418,7 @@ fn auth_without_a_method_is_a_protocol_error() {
     for auth in ["f000", "f00118", "f0021800"] {
         let mut client = Client::connect(&broker, &Connect::v5("x"));
         client.send_hex(auth);
-        client.expect_refusal(&[0x81, 0x82]);
+        client.expect_disconnect(&[0x81, 0x82]);
         let mut client = Client::open(&broker, Level::V5);
         client.send_hex(auth);
         client.expect_bytes_then_close(&[]);

@@ -166,7 +166,7 @@ fn shared_subscriptions_can_be_disabled() {
     assert_eq!(client.connack.number(0x2A), Some(0));
     assert_eq!(client.subscribe("t", 1), 1);
     client.send(&wire::subscribe(Level::V5, 7, &[], &[(b"u", 1), (b"$share/g/t", 1)]));
-    client.expect_refusal(&[0x9E]);
+    client.expect_disconnect(&[0x9E]);
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
     let asked: [(&[u8], u8); 2] = [(b"$share/g/t", 1), (b"t", 1)];
     assert_eq!(v3_client.subscribe_with(&asked, &[]), [0x80, 1]);

@@ -183,7 +183,7 @@ fn no_local_on_a_shared_subscription_is_refused() {
     let broker = Broker::start();
     let mut client = client(&broker, "s");
     client.send(&wire::subscribe(Level::V5, 1, &[], &[(b"$share/g/t", 0x04)]));
-    client.expect_refusal(&[0x82]);
+    client.expect_disconnect(&[0x82]);
 }
 
 /// SHR-12, MQTT-3.10.4-1: a shared and a plain subscription with the same filter are independent:

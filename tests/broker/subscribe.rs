@@ -288,7 +288,7 @@ fn packet_identifier_0_is_malformed() {
         ] {
             let mut client = Client::connect(&broker, &Connect::new(level, "zero"));
             client.send(&packet);
-            client.expect_refusal(&MALFORMED);
+            client.expect_disconnect(&MALFORMED);
         }
     }
 }
@@ -301,7 +301,7 @@ fn malformed_subscribe_packets_end_the_connection() {
     let assert_refused = |level: Level, bytes: &[u8]| {
         let mut client = Client::connect(&broker, &Connect::new(level, "malformed"));
         client.send(bytes);
-        client.expect_refusal(&MALFORMED);
+        client.expect_disconnect(&MALFORMED);
     };
     for level in Level::ALL {
         let subscribe = wire::subscribe(level, 7, &[], &[(b"t", 0)]);

@@ -19,7 +19,7 @@ fn the_replaced_client_is_told_why() {
         for new in Level::ALL {
             let mut a = Client::connect(&broker, &Connect::new(old, "x"));
             let mut b = Client::connect(&broker, &Connect::new(new, "x"));
-            a.expect_refusal(&[0x8E]);
+            a.expect_disconnect(&[0x8E]);
             b.ping();
             b.disconnect();
         }
@@ -187,7 +187,7 @@ fn a_replaced_client_that_is_still_sending_is_told_why() {
         assert!(old.try_send(&wire::PINGREQ), "reset before packet {packet}");
         thread::sleep(Duration::from_millis(5));
     }
-    old.expect_refusal(&[0x8E]);
+    old.expect_disconnect(&[0x8E]);
 }
 
 /// The first delivery of a message.

@@ -110,7 +110,7 @@ fn wildcards_are_refused_in_topic_names() {
         for topic in ["a/+/b", "a/#", "+", "#", "a+", "a/b#"] {
             let mut client = Client::connect(&broker, &Connect::new(level, "c"));
             client.send(&wire::publish(level, 2, topic, 7, &[], "m"));
-            client.expect_refusal(&MALFORMED);
+            client.expect_disconnect(&MALFORMED);
         }
         let mut client = Client::open(&broker, level);
         client.send(&Connect::new(level, "c").will(Will::new("a/#", "w")).bytes());
@@ -122,7 +122,7 @@ fn wildcards_are_refused_in_topic_names() {
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     let response_topic = prop::text(0x08, "a/+");
     client.send(&wire::publish(Level::V5, 2, "a", 7, &response_topic, "m"));
-    client.expect_refusal(&MALFORMED);
+    client.expect_disconnect(&MALFORMED);
     everything.publish("end", "", 1);
     assert_eq!(everything.take().topic(), "end", "an unexpected message was forwarded");
 }
@@ -192,7 +192,7 @@ fn invalid_strings_in_publish_and_subscribe_end_the_connection() {
             for packet in packets {
                 let mut client = Client::connect(&broker, &Connect::new(level, "bad"));
                 client.send(&packet);
-                client.expect_refusal(&[0x81, 0x82, 0x8F, 0x90]);
+                client.expect_disconnect(&[0x81, 0x82, 0x8F, 0x90]);
             }
         }
     }

@@ -47,7 +47,7 @@ fn a_takeover_publishes_the_will_once_and_first() {
             let mut a = Client::connect(&broker, &connect.clone().will(will));
             let mut b = Client::connect(&broker, &Connect::new(newcomer, "x"));
             b.publish("w/x", "here", 1);
-            a.expect_refusal(&[0x8E]);
+            a.expect_disconnect(&[0x8E]);
             assert_eq!(watcher.take().payload(), "gone", "{connect:?}");
             assert_eq!(watcher.take().payload(), "here", "{connect:?}");
             b.disconnect();
@@ -192,7 +192,7 @@ fn a_will_follows_the_last_message_of_its_client() {
             // Send a last message and, in the same write, a PINGRESP, which a client may not send.
             let last = wire::publish(level, 0, "w/x", 0, &[], "last message");
             client.send(&wire::concat(&[&last, &[0xD0, 0]]));
-            client.expect_refusal(&[0x81, 0x82]);
+            client.expect_disconnect(&[0x81, 0x82]);
             assert_eq!(watcher.take().payload(), "last message");
             let publish = watcher.take();
             assert_eq!((publish.payload(), publish.qos), ("will".into(), qos));

@@ -94,13 +94,13 @@ fn any_node_can_end_a_session() {
     nodes[0].eventually("the other node's session is known", |_| lookup_status("client") == 200);
     assert_eq!(operators[0].delete(&format!("{}&sessionId=1", path_for("disconnect"))).status, 404);
     assert_eq!(operators[0].delete(&path_for("disconnect")).status, 200);
-    client.expect_refusal(&[0x98]);
+    client.expect_disconnect(&[0x98]);
     assert_eq!(payloads(&mut watcher, 1), ["cut"]);
     assert_eq!(operators[0].delete(&path_for("disconnect")).status, 404, "it has no connection");
     let mut client = Client::connect(&nodes[1], &connect);
     assert!(client.session_present);
     assert_eq!(operators[0].delete(&path_for("remove")).status, 200);
-    client.expect_refusal(&[0x98]);
+    client.expect_disconnect(&[0x98]);
     assert_eq!(payloads(&mut watcher, 1), ["cut"]);
     assert_eq!(lookup_status("client"), 404);
     let client = Client::connect(&nodes[1], &connect);
@@ -210,7 +210,7 @@ fn a_block_disconnects_clients_of_every_node() {
         .collect();
     let block = json!({ "type": "REGEX", "value": "a|b", "regexMatchTarget": "BY_CLIENT_ID" });
     Operator::login(&nodes[0]).post("/api/blockedClient", &block).ok();
-    clients.iter_mut().for_each(|client| client.expect_refusal(&[0x98]));
+    clients.iter_mut().for_each(|client| client.expect_disconnect(&[0x98]));
 }
 
 /// ADM-12: every node knows the messages that wait for a client of another node.
@@ -326,7 +326,7 @@ fn the_console_drains_a_node() {
     let mut client = Client::connect(&nodes[1], &connect);
     client.subscribe("t", 1);
     console.run(&nodes[0], "cluster", "sensor-17");
-    client.expect_refusal(&[0x9C]);
+    client.expect_disconnect(&[0x9C]);
     Client::connect(&nodes[0], &Connect::v5("publisher")).publish("t", "m", 1);
     assert_eq!(Client::connect(&nodes[0], &connect).take().payload(), "m");
 }

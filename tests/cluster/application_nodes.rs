@@ -71,7 +71,7 @@ fn an_application_client_continues_on_another_node() {
         assert_eq!(old.acknowledged(AckKind::Pubrel, sent[1].id), 0);
         let mut new = Client::connect(&nodes[(round + 1) % 2], &app());
         assert!(new.session_present, "round {round}");
-        old.expect_refusal(&[0x8E]);
+        old.expect_disconnect(&[0x8E]);
         assert_eq!(new.acknowledged(AckKind::Pubrel, sent[1].id), 0);
         new.send(&wire::ack(7, sent[1].id));
         for (at, earlier) in sent.iter().enumerate().filter(|(at, _)| *at != 1) {

@@ -57,7 +57,7 @@ fn clients_with_the_same_id_do_not_affect_other_clients() {
         first.subscribe("t", 1);
         let mut last = Client::connect(&nodes[(round + 1) % 2], &connect);
         last.subscribe("t", 1);
-        first.expect_refusal(&[0x8E]);
+        first.expect_disconnect(&[0x8E]);
         remote.publish("t", round.to_string(), 1);
         assert_eq!(last.take().payload(), round.to_string());
         last.ping();

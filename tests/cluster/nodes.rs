@@ -143,7 +143,7 @@ fn a_session_moves_with_its_client() {
         let (from, to) = (round * 10, round * 10 + 10);
         let mut new = Client::connect(&nodes[(round + 1) % 2], &mover);
         assert!(new.session_present, "round {round}");
-        old.expect_refusal(&[0x8E]);
+        old.expect_disconnect(&[0x8E]);
         (from..to).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
         assert_eq!(payloads(&mut new, 10), numbers(from..to), "round {round}");
         new.ping();

@@ -115,7 +115,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     assert_eq!([&partition.a, &partition.b].map(|node| node_of(node, "mover")), ["a", "a"]);
     let mut back = Client::connect(&partition.b, &mover);
     assert!(back.session_present);
-    new.expect_refusal(&[0x8E]);
+    new.expect_disconnect(&[0x8E]);
     publisher_a.publish("t", "5", 1);
     let mut received = payloads(&mut back, 1);
     while received.last().is_some_and(|last| last != "5") {

@@ -20,7 +20,7 @@ fn a_stopping_node_disconnects_its_clients_in_steps() {
     let mut clients: Vec<Client> = (0..21).map(connect).collect();
     let signalled = Instant::now();
     nodes[0].signal(Signal::TERM);
-    clients.iter_mut().for_each(|client| client.expect_refusal(&[0x8B]));
+    clients.iter_mut().for_each(|client| client.expect_disconnect(&[0x8B]));
     assert!(signalled.elapsed() >= Duration::from_secs(2), "all clients were disconnected at once");
 }
 

@@ -400,7 +400,7 @@ impl Client {
     /// Waits until the broker closes the connection: with a DISCONNECT that has one of these codes
     /// in MQTT 5, and without a packet in the older versions (CON-13).
     #[track_caller]
-    pub(crate) fn expect_refusal(&mut self, codes: &[u8]) {
+    pub(crate) fn expect_disconnect(&mut self, codes: &[u8]) {
         let closed = self.expect_close();
         if self.level.is_v5() {
             let reason = closed.reason();
