@@ -311,7 +311,15 @@ impl Database for FjallDatabase {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use sluice_storage::Durability;
+    use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
+    use sluice_storage_testing::simulated::SimDisk;
+
     use super::*;
+    use crate::format::key_bytes;
+    use crate::{Embedded, EmbeddedSettings};
 
     fn put(database: &FjallDatabase, key: &[u8], value: &[u8]) {
         let mut changes = WriteBatch::default();
@@ -340,6 +348,46 @@ mod tests {
         };
         database.scan(Space::Entries, b"1", b"3", &mut visit).expect("scans");
         assert_eq!(found, [b"one".to_vec(), b"two".to_vec()]);
+    }
+
+    /// After a failed write, the next checkpoint reopens the database, even if it starts with a
+    /// read or has nothing to write.
+    #[tokio::test]
+    async fn a_checkpoint_reopens_a_failed_database() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let database = Arc::new(FjallDatabase::open(folder.path(), 1 << 20).expect("opens"));
+        let hour = Duration::from_secs(3600);
+        let settings = EmbeddedSettings {
+            checkpoint_every: hour,
+            sync_every: hour,
+            ..EmbeddedSettings::default()
+        };
+        let disk = SimDisk::new(5);
+        let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings);
+        let (embedded, stores) = opened.expect("opens");
+        let queue = client("c");
+        let record = || database.get(Space::Queues, &key_bytes(&queue));
+        let fail_a_write = || {
+            assert!(database.write(|_| Err(fjall::Error::Poisoned)).is_err());
+            assert!(record().is_err(), "the database has failed");
+        };
+        stores.queues.open(&queue, 1).await.expect("opens");
+        embedded.checkpoint().expect("checkpoints");
+        assert!(record().expect("reads").is_some());
+
+        stores.queues.remove(&queue, 1);
+        // The log applies its frames in order, so the queue is removed when this append completes.
+        let outcomes = Arc::new(AppendOutcomes::default());
+        let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+        stores.log.append(batch_of("p", &["one"], None), Durability::Durable, callback, 1);
+        outcomes.stored(1).await;
+        fail_a_write();
+        embedded.checkpoint().expect("deletes the queue, which starts with a read");
+        assert_eq!(record().expect("reads"), None);
+
+        fail_a_write();
+        embedded.checkpoint().expect("has nothing to write");
+        assert_eq!(record().expect("reads"), None);
     }
 
     /// STO-3: opening a damaged state folder fails, so the node does not start with an empty state.
