@@ -184,8 +184,7 @@ impl Checkpointer {
         let result = self.try_write(kind, &mut progress);
         if result.is_err() {
             progress.retention.restart_copy();
-            // Make the next checkpoint sync: a failed database is reopened only by a write or a
-            // sync, and an idle broker would do neither.
+            // Some batches may have been committed before the error, and still need a sync.
             progress.unsynced = true;
         }
         drop(progress);
@@ -216,6 +215,9 @@ impl Checkpointer {
         let applied = self.applied.load(Ordering::Acquire);
         let (committed, state) = self.consumer_buffer.checkpoint();
         self.tables.committed(committed);
+        // A write would also reopen the database, but the steps below may read first, or write
+        // nothing at all.
+        self.database.reopen_if_failed()?;
         self.write_rows()?;
         self.remove_expired()?;
         progress.unsynced |= self.write_queues(kind)?;

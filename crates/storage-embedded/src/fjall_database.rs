@@ -108,7 +108,7 @@ impl FjallDatabase {
         &self,
         call: impl FnOnce(&Open) -> Result<(), fjall::Error>,
     ) -> Result<(), StorageError> {
-        self.reopen()?;
+        self.reopen_if_failed()?;
         let wrote = self.with(call);
         if wrote.is_err() {
             let mut state = self.open.write();
@@ -117,17 +117,6 @@ impl FjallDatabase {
             }
         }
         wrote
-    }
-
-    fn reopen(&self) -> Result<(), StorageError> {
-        if !matches!(*self.open.read(), DatabaseState::Failed) {
-            return Ok(());
-        }
-        let mut state = self.open.write();
-        if matches!(*state, DatabaseState::Failed) {
-            *state = DatabaseState::Open(Open::new(&self.path, self.cache_bytes)?);
-        }
-        Ok(())
     }
 
     fn storage_error(&self, error: &fjall::Error) -> StorageError {
@@ -291,6 +280,17 @@ impl Database for FjallDatabase {
 
     fn bytes(&self, space: Space) -> u64 {
         self.with(|open| Ok(open.space(space).disk_space())).unwrap_or(0)
+    }
+
+    fn reopen_if_failed(&self) -> Result<(), StorageError> {
+        if !matches!(*self.open.read(), DatabaseState::Failed) {
+            return Ok(());
+        }
+        let mut state = self.open.write();
+        if matches!(*state, DatabaseState::Failed) {
+            *state = DatabaseState::Open(Open::new(&self.path, self.cache_bytes)?);
+        }
+        Ok(())
     }
 
     fn flush(&self) {

@@ -90,6 +90,12 @@ pub trait Database: Send + Sync + fmt::Debug {
     /// Approximate size on disk.
     fn bytes(&self, space: Space) -> u64;
 
+    /// Makes the database usable again if a write has failed, and otherwise does nothing. After a
+    /// failed write, reads may return `Unavailable` until this call or the next write.
+    fn reopen_if_failed(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Called before a clean shutdown, to make the next start faster.
     fn flush(&self) {}
 
