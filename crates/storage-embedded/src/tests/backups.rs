@@ -1,5 +1,6 @@
 //! Backups while the log and the queues change.
 
+use std::fs;
 use std::io::{self, Write};
 
 use sluice_storage_testing::contract::{client, text};
@@ -8,16 +9,17 @@ use tempfile::TempDir;
 use super::harness::{Harness, numbers, settings};
 use crate::{BackupReader, Embedded};
 
-/// Runs `change` on the first write to the backup.
+/// Runs `change` after the first write to the backup that ends with `marker`.
 struct HookedWriter<F> {
     bytes: Vec<u8>,
+    marker: &'static [u8],
     change: Option<F>,
 }
 
 impl<F: FnOnce()> Write for HookedWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes.extend_from_slice(bytes);
-        if let Some(change) = self.change.take() {
+        if let Some(change) = self.change.take_if(|_| bytes.ends_with(self.marker)) {
             change();
         }
         Ok(bytes.len())
@@ -32,7 +34,7 @@ fn back_up(engine: &Harness, change: impl FnOnce()) -> Vec<u8> {
     let backups = engine.embedded.backups(std::path::Path::new("no-events"));
     let backup = backups.start().expect("starts").expect("no other one is running");
     assert!(backups.start().expect("is available").is_none(), "only one runs at a time");
-    let mut out = HookedWriter { bytes: Vec::new(), change: Some(change) };
+    let mut out = HookedWriter { bytes: Vec::new(), marker: b"", change: Some(change) };
     backup.write(&mut out).expect("writes");
     out.bytes
 }
@@ -78,6 +80,28 @@ async fn later_changes_are_not_part_of_a_backup() {
     assert!(engine.embedded.checkpointer.wal.first() > first, "the segments are removed now");
     assert_eq!(restored(&bytes).await, numbers(1..201));
     assert_eq!(engine.read().await, numbers(201..202));
+}
+
+/// The event log may delete its oldest file after the backup has opened it.
+#[tokio::test]
+async fn an_event_file_that_is_deleted_during_a_backup_is_copied() {
+    const NAME: &str = "events/clients-1.jsonl";
+    let engine = Harness::new(settings());
+    let source = TempDir::new().expect("a folder");
+    let path = source.path().join(NAME);
+    fs::create_dir(source.path().join("events")).expect("creates");
+    fs::write(&path, "event\n").expect("writes");
+    let backups = engine.embedded.backups(source.path());
+    let backup = backups.start().expect("starts").expect("no other one is running");
+    let delete = || fs::remove_file(&path).expect("deletes");
+    let mut out = HookedWriter { bytes: Vec::new(), marker: NAME.as_bytes(), change: Some(delete) };
+    backup.write(&mut out).expect("writes");
+    assert!(!path.exists(), "the file was deleted during the backup");
+
+    let target = TempDir::new().expect("a folder");
+    let backup = BackupReader::open(out.bytes.as_slice()).expect("is a backup");
+    backup.restore(target.path(), false, &mut |_| {}).expect("restores");
+    assert_eq!(fs::read_to_string(target.path().join(NAME)).expect("reads"), "event\n");
 }
 
 /// Truncation and corruption are detected wherever they occur.
