@@ -182,7 +182,9 @@ impl Backup {
                 BlockKind::File,
                 format!("events/{}", entry.file_name().display()).as_bytes(),
             )?;
-            let mut rest = file.take(entry.metadata()?.len());
+            // Get the size from the open file, because its path may have been deleted by now.
+            let bytes = file.metadata()?.len();
+            let mut rest = file.take(bytes);
             let mut buffer = vec![0; BATCH_BYTES];
             loop {
                 let count = rest.read(&mut buffer)?;
