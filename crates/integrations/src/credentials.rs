@@ -244,6 +244,24 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::{TargetRestrictions, kinds, open};
+
+    /// The other targets cannot send a token, so they would connect without credentials.
+    #[tokio::test]
+    async fn only_http_accepts_a_bearer_token() {
+        let credentials = json!({ "type": "bearer", "token": "t" });
+        let configuration = json!({ "clientConfiguration": { "credentials": credentials } });
+        // Files have no credentials.
+        for kind in kinds().iter().copied().filter(|kind| *kind != "FILE") {
+            let opened = open(kind, &configuration, &TargetRestrictions::default());
+            let errors = opened.err().unwrap_or_default();
+            let error =
+                errors.iter().find(|error| error.field == "clientConfiguration.credentials.type");
+            let expected =
+                (kind != "HTTP").then_some("expected one of: anonymous, basic, cert.PEM");
+            assert_eq!(error.map(|error| error.reason.as_str()), expected, "{kind}");
+        }
+    }
 
     /// INT-5: people who may not change an integration see none of its secrets.
     #[test]
