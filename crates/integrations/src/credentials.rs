@@ -34,6 +34,14 @@ enum CredentialsKind {
     Certificate,
 }
 
+/// The values of `credentials.type`. The first one is the default.
+const KINDS: [(&str, CredentialsKind); 4] = [
+    ("anonymous", CredentialsKind::Anonymous),
+    ("basic", CredentialsKind::Basic),
+    ("bearer", CredentialsKind::Bearer),
+    ("cert.PEM", CredentialsKind::Certificate),
+];
+
 pub(crate) struct Credentials {
     kind: CredentialsKind,
     pub(crate) username: String,
@@ -43,16 +51,19 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
+    /// Reads the credentials of a target that cannot send a bearer token.
     pub(crate) fn read(settings: &mut ConfigReader<'_>) -> Self {
-        let kind = settings.choice(
-            "clientConfiguration.credentials.type",
-            &[
-                ("anonymous", CredentialsKind::Anonymous),
-                ("basic", CredentialsKind::Basic),
-                ("bearer", CredentialsKind::Bearer),
-                ("cert.PEM", CredentialsKind::Certificate),
-            ],
-        );
+        let kinds: Vec<_> =
+            KINDS.into_iter().filter(|(_, kind)| *kind != CredentialsKind::Bearer).collect();
+        Self::read_one_of(settings, &kinds)
+    }
+
+    pub(crate) fn read_for_http(settings: &mut ConfigReader<'_>) -> Self {
+        Self::read_one_of(settings, &KINDS)
+    }
+
+    fn read_one_of(settings: &mut ConfigReader<'_>, kinds: &[(&str, CredentialsKind)]) -> Self {
+        let kind = settings.choice("clientConfiguration.credentials.type", kinds);
         let mut text = |key| settings.text(key).unwrap_or_default().to_owned();
         let credentials = Self {
             kind,

@@ -88,7 +88,7 @@ impl HttpTarget {
         let path = settings.checked(URL, parse_path(&path));
         let headers = headers(settings);
         let body = body(settings);
-        let credentials = Credentials::read(settings);
+        let credentials = Credentials::read_for_http(settings);
         let format = Format::read(settings);
         let timeout_ms = settings.number("clientConfiguration.readTimeoutMs", 0, 0..=600_000);
         let timeout_ms = if timeout_ms == 0 { DEFAULT_TIMEOUT_MS } else { timeout_ms };
