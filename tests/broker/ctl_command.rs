@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::http_service::HttpService;
@@ -405,4 +405,28 @@ fn integrations_are_managed_on_the_command_line() {
     broker.eventually("the other one arrives again", |_| count("apple") == 2);
     run(&["delete", "shop"]);
     assert_eq!(ctl.json(&["integrations", "list"])["totalElements"], 0);
+}
+
+/// INT-8: `--topic` is optional with `--file`, and replaces the topic filters in the file.
+#[test]
+fn an_integration_takes_its_topic_filters_from_the_file() {
+    let broker = operator::start().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let file = ctl.folder.path().join("bridge.json");
+    let create = |name: &str, filters: Value, options: &[&str]| {
+        let client = json!({
+            "host": "127.0.0.1", "port": broker.address().port(), "clientId": name,
+            "receiveTopicFilters": ["commands/#"],
+        });
+        let configuration = json!({ "topicFilters": filters, "clientConfiguration": client });
+        std::fs::write(&file, configuration.to_string()).unwrap();
+        let path = file.to_str().unwrap();
+        let command = ["integrations", "create", name, "--type", "MQTT", "--file", path];
+        ctl.json(&[command.as_slice(), options].concat())["configuration"]["topicFilters"].clone()
+    };
+    assert_eq!(create("receiver", json!([]), &[]), json!([]));
+    assert_eq!(create("kept", json!(["a/#"]), &[]), json!(["a/#"]));
+    assert_eq!(create("replaced", json!(["a/#"]), &["--topic", "b/#"]), json!(["b/#"]));
+    ctl.fails(&["integrations", "create", "shop", "--target-url", &ctl.url], 2, "--topic");
 }
