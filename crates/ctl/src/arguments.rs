@@ -386,7 +386,7 @@ pub(crate) enum IntegrationsCommand {
 pub(crate) struct CreateIntegrationArgs {
     pub(crate) name: String,
     /// MQTT topic filter that selects the messages to send. Can be repeated.
-    #[arg(long = "topic", value_name = "FILTER", required = true)]
+    #[arg(long = "topic", value_name = "FILTER", required_unless_present = "file")]
     pub(crate) topics: Vec<String>,
     /// Address of an HTTP service.
     #[arg(long, required_unless_present = "file")]
@@ -395,7 +395,7 @@ pub(crate) struct CreateIntegrationArgs {
     #[arg(long, default_value = "HTTP")]
     pub(crate) r#type: String,
     /// JSON file with the integration's `configuration` object (see docs/integration-targets.md).
-    /// --topic replaces its `topicFilters`.
+    /// If --topic is given, it replaces the `topicFilters` in the file.
     #[arg(long)]
     pub(crate) file: Option<PathBuf>,
     /// Save the integration even if the target cannot be reached.

@@ -138,7 +138,9 @@ fn create(client: &mut Client, args: CreateIntegrationArgs, output: &Output) -> 
         Some(file) => read_json(file)?,
         None => json!({ "clientConfiguration": {} }),
     };
-    configuration["topicFilters"] = json!(args.topics);
+    if !args.topics.is_empty() {
+        configuration["topicFilters"] = json!(args.topics);
+    }
     if let Some(url) = args.target_url {
         set_target_url(&mut configuration, &url)?;
     }
