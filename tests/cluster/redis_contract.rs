@@ -94,7 +94,7 @@ suite! { OnRedis;
     pubrecs_and_packet_ids_survive_a_crash
     opened_and_removed_queues_survive_crashes
     the_oldest_messages_are_dropped_above_the_limit
-    the_backlog_reports_its_size_and_age
+    the_summary_reports_size_and_age
     pages_respect_their_limits
     queues_survive_random_crashes
     messages_that_were_sent_are_never_dropped

@@ -292,7 +292,7 @@ impl GroupRedelivery {
             let handle = self.dispatcher.handle_of(&member.queue);
             if !member.queue.is_application() && handle.is_none_or(|handle| !handle.is_persistent())
             {
-                let size = self.dispatcher.queues.backlog(&member.queue, member.incarnation);
+                let size = self.dispatcher.queues.summary(&member.queue, member.incarnation);
                 if size.await?.messages == 0 {
                     return Ok(true);
                 }

@@ -7,8 +7,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    AppendCallback, Appended, Backlog, BoxFuture, DurableQueues, MessageRef, PacketIdRange, Page,
-    Position, QueueAppend, QueueEntry, QueueKey, QueueState, SourceId, SourceQueue, StorageError,
+    AppendCallback, Appended, BoxFuture, DurableQueues, MessageRef, PacketIdRange, Page, Position,
+    QueueAppend, QueueEntry, QueueKey, QueueState, QueueSummary, SourceId, SourceQueue,
+    StorageError,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::sync::Semaphore;
@@ -104,12 +105,12 @@ impl DurableQueues for SlowQueues {
         self.queues.depth(queue)
     }
 
-    fn backlog(
+    fn summary(
         &self,
         queue: &QueueKey,
         incarnation: u64,
-    ) -> BoxFuture<'_, Result<Backlog, StorageError>> {
-        self.queues.backlog(queue, incarnation)
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
+        self.queues.summary(queue, incarnation)
     }
 }
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, Backlog, BoxFuture, Durability, DurableQueues,
+    AppendCallback, AppendOutcome, Appended, BoxFuture, Durability, DurableQueues,
     IntegrationProgress, LogBatch, PacketIdRange, Page, QueueAppend, QueueKey, QueuePointer,
-    QueueState, QueuedMessage, RetentionLimits, StorageError, pending_append,
+    QueueState, QueueSummary, QueuedMessage, RetentionLimits, StorageError, pending_append,
 };
 use sluice_storage_io::Database;
 use sluice_telemetry::clock::expiry_ms;
@@ -343,11 +343,11 @@ impl DurableQueues for EmbeddedQueues {
         self.queues.depth(queue)
     }
 
-    fn backlog(
+    fn summary(
         &self,
         queue: &QueueKey,
         incarnation: u64,
-    ) -> BoxFuture<'_, Result<Backlog, StorageError>> {
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
         let queue = queue.clone();
         Box::pin(async move {
             let messages = self.queues.depth(&queue);
@@ -355,7 +355,7 @@ impl DurableQueues for EmbeddedQueues {
             // may be in flight.
             let first = self.page(queue, incarnation, 0, u64::MAX, 1, 1).await?.messages.pop();
             let oldest_ms = first.map(|first| first.message.batch().received_at_ms());
-            Ok(Backlog { messages, oldest_ms })
+            Ok(QueueSummary { messages, oldest_ms })
         })
     }
 

@@ -31,10 +31,10 @@ pub use record::{Batch, BatchBuilder, Kind, MessageRef, MessageView, Publisher};
 pub use replay_start::ReplayStart;
 pub use retained::{retained_message, retained_row};
 pub use traits::{
-    AddressedCopy, AppendCallback, AppendOutcome, Appended, ApplicationTopics, Backlog, BoxFuture,
+    AddressedCopy, AppendCallback, AppendOutcome, Appended, ApplicationTopics, BoxFuture,
     ClusterChange, Committed, DropStats, DropStatsRow, Durability, DurableQueues,
     IntegrationProgress, LogBatch, LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position,
-    PublishLog, QueueAppend, QueueEntry, QueuePointer, QueueState, QueuedMessage, ResolvedRow,
-    Resolver, RetentionLimits, Row, SourceId, StorageError, Stores, Table, TableObserver,
-    TableStore, TokenBucket, TopicOwner,
+    PublishLog, QueueAppend, QueueEntry, QueuePointer, QueueState, QueueSummary, QueuedMessage,
+    ResolvedRow, Resolver, RetentionLimits, Row, SourceId, StorageError, Stores, Table,
+    TableObserver, TableStore, TokenBucket, TopicOwner,
 };

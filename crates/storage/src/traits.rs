@@ -485,7 +485,7 @@ pub struct Page {
 
 /// A summary of the unacknowledged entries of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Backlog {
+pub struct QueueSummary {
     pub messages: u64,
     /// When the broker received the oldest one, in milliseconds since the Unix epoch. `None`: there
     /// is none, or the engine does not know the time.
@@ -670,11 +670,11 @@ pub trait DurableQueues: Send + Sync {
     /// Describes the unacknowledged entries for an administrator. Unlike [`Self::read`], this has
     /// no effect on the queue and its connection. In a cluster, any node can query the queues of
     /// DEVICE clients.
-    fn backlog(
+    fn summary(
         &self,
         queue: &QueueKey,
         incarnation: u64,
-    ) -> BoxFuture<'_, Result<Backlog, StorageError>>;
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>>;
 
     /// Applies the limits of an integration's queue, and describes its content. The age limit is
     /// enforced only by this call. Removed messages that were not sent are counted as

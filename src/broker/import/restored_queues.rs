@@ -129,7 +129,7 @@ impl RestoredQueues {
     pub(super) async fn check(&self) -> Result<(), BoxError> {
         let filled: Vec<_> = self.queues.iter().filter(|(_, queue)| queue.length > 0).collect();
         for chunk in filled.chunks(PARALLEL_QUEUES) {
-            let found = chunk.iter().map(|(key, queue)| self.store.backlog(key, queue.incarnation));
+            let found = chunk.iter().map(|(key, queue)| self.store.summary(key, queue.incarnation));
             for ((key, queue), found) in chunk.iter().zip(try_join_all(found).await?) {
                 let stored = found.messages;
                 let length = queue.length;

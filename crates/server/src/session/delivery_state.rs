@@ -3,7 +3,7 @@
 use sluice_delivery::OutboxStatus;
 use sluice_limits::RateWindows;
 use sluice_mqtt::ClientId;
-use sluice_storage::{Backlog, QueueKey};
+use sluice_storage::{QueueKey, QueueSummary};
 
 use super::conn::Conn;
 use super::sessions::Sessions;
@@ -13,7 +13,7 @@ use super::sessions::Sessions;
 pub struct DeliverySnapshot {
     /// The messages that the client has not acknowledged. `None` if storage is unavailable, or for
     /// an APPLICATION client whose session is on another node.
-    pub backlog: Option<Backlog>,
+    pub backlog: Option<QueueSummary>,
     /// `None` if the client is not connected to this node.
     pub connection: Option<ConnectionState>,
 }
@@ -40,8 +40,8 @@ impl Sessions {
             return self.delivery_state_elsewhere(&client_id).await;
         };
         let backlog = match conn.as_deref().and_then(Conn::messages_in_memory) {
-            Some(messages) => Some(Backlog { messages, oldest_ms: None }),
-            None => self.context.queues.backlog(&queue, incarnation).await.ok(),
+            Some(messages) => Some(QueueSummary { messages, oldest_ms: None }),
+            None => self.context.queues.summary(&queue, incarnation).await.ok(),
         };
         let connection = conn.map(|conn| ConnectionState {
             outbox: conn.outbox.status(),
@@ -64,7 +64,7 @@ impl Sessions {
             true => None,
             false => {
                 let queue = QueueKey::of(client_id, false);
-                self.context.queues.backlog(&queue, row.incarnation).await.ok()
+                self.context.queues.summary(&queue, row.incarnation).await.ok()
             }
         };
         Some(DeliverySnapshot { backlog, connection: None })

@@ -96,7 +96,7 @@ pub(super) enum QueueOperation {
         next_seq: u64,
     },
     /// Returns the queue's depth and the time of its oldest message, for an administrator.
-    Backlog,
+    Summary,
     /// Does nothing. The reply arrives once all earlier calls for the same queue have been executed.
     Barrier,
     /// Like `Barrier`, but for all queues. It stays on its master even if earlier calls move.
@@ -219,7 +219,7 @@ impl Call {
             QueueOperation::Reserve { .. } => Script::Reserve,
             QueueOperation::Remove => Script::Remove,
             QueueOperation::Restore { .. } => Script::Restore,
-            QueueOperation::Backlog => Script::Backlog,
+            QueueOperation::Summary => Script::Summary,
             QueueOperation::Barrier | QueueOperation::BarrierAll => return redis::cmd("PING"),
         };
         let keys = &self.keys;
@@ -259,7 +259,7 @@ impl Call {
                 cmd.arg(*next_seq).arg(keys.long_id.as_deref().unwrap_or_default());
             }
             QueueOperation::Remove
-            | QueueOperation::Backlog
+            | QueueOperation::Summary
             | QueueOperation::Barrier
             | QueueOperation::BarrierAll => {}
         }
@@ -270,7 +270,7 @@ impl Call {
     fn as_recent_write(&self, command: &Cmd) -> Option<RecentWrite> {
         let bytes = match &self.operation {
             QueueOperation::Read { .. }
-            | QueueOperation::Backlog
+            | QueueOperation::Summary
             | QueueOperation::Barrier
             | QueueOperation::BarrierAll => {
                 return None;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use redis::Value;
 use sluice_mqtt::PacketId;
 use sluice_storage::{
-    AppendCallback, Appended, Backlog, BoxFuture, DurableQueues, PacketIdRange, Page, QueueAppend,
-    QueueKey, QueueState, QueuedMessage, StorageError,
+    AppendCallback, Appended, BoxFuture, DurableQueues, PacketIdRange, Page, QueueAppend, QueueKey,
+    QueueState, QueueSummary, QueuedMessage, StorageError,
 };
 use sluice_telemetry::DropReason;
 use sluice_telemetry::clock::wall_ms;
@@ -382,16 +382,16 @@ impl DurableQueues for RedisQueues {
         self.shards.open_queues.depth(self.keys(queue).tag)
     }
 
-    fn backlog(
+    fn summary(
         &self,
         queue: &QueueKey,
         incarnation: u64,
-    ) -> BoxFuture<'_, Result<Backlog, StorageError>> {
-        let reply = self.call(self.keys(queue), incarnation, 0, QueueOperation::Backlog);
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
+        let reply = self.call(self.keys(queue), incarnation, 0, QueueOperation::Summary);
         Box::pin(async move {
             match receive(reply).await? {
                 Value::Array(fields) => match fields[..] {
-                    [Value::Int(messages), Value::Int(oldest_ms)] => Ok(Backlog {
+                    [Value::Int(messages), Value::Int(oldest_ms)] => Ok(QueueSummary {
                         messages: messages as u64,
                         oldest_ms: (messages > 0).then_some(oldest_ms as u64),
                     }),

@@ -252,7 +252,7 @@ async fn a_trimmed_entry_in_flight_counts_as_dropped_only_if_never_acknowledged(
     // trimmed entries would count as dropped.
     engine.stores.queues.ack(&engine.queue, 1, &[1], 3);
     // Querying the backlog must not count entry 2 as dropped.
-    engine.stores.queues.backlog(&engine.queue, 1).await.expect("the queue exists");
+    engine.stores.queues.summary(&engine.queue, 1).await.expect("the queue exists");
     // Other tests change the counter, too, so only a lower bound is possible.
     let before = count();
     // The client reconnects, so it can no longer acknowledge entry 2.

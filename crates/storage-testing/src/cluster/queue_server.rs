@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    Appended, Backlog, PacketIdRange, Page, QueueEntry, QueueKey, QueueState, ReplayStart,
+    Appended, PacketIdRange, Page, QueueEntry, QueueKey, QueueState, QueueSummary, ReplayStart,
     StorageError,
 };
 use tokio::sync::Notify;
@@ -51,7 +51,7 @@ pub(super) enum QueueChange {
 #[derive(Clone, Debug)]
 pub(super) enum QueueRead {
     Page { epoch: u64, after: u64, max_messages: usize, max_bytes: usize },
-    Backlog,
+    Summary,
 }
 
 #[derive(Debug)]
@@ -60,7 +60,7 @@ pub(super) enum ServerReply {
     Opened(QueueState, u64),
     Appended(Appended),
     Page(Page),
-    Backlog(Backlog),
+    Summary(QueueSummary),
     Done,
     /// There is no such queue, or a newer connection uses it.
     Fenced,
@@ -140,7 +140,7 @@ impl QueueServer {
             QueueRead::Page { after, max_messages, max_bytes, .. } => {
                 ServerReply::Page(queue.page(after, max_messages, max_bytes))
             }
-            QueueRead::Backlog => ServerReply::Backlog(queue.backlog()),
+            QueueRead::Summary => ServerReply::Summary(queue.summary()),
         }
     }
 

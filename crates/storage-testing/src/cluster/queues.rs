@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, Backlog, BoxFuture, DurableQueues, PacketIdRange,
-    Page, Position, QueueAppend, QueueKey, QueueState, ReplayStart, StorageError,
+    AppendCallback, AppendOutcome, Appended, BoxFuture, DurableQueues, PacketIdRange, Page,
+    Position, QueueAppend, QueueKey, QueueState, QueueSummary, ReplayStart, StorageError,
 };
 use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::task;
@@ -456,16 +456,16 @@ impl DurableQueues for NodeQueues {
         if is_open { self.server.depth(queue) } else { 0 }
     }
 
-    fn backlog(
+    fn summary(
         &self,
         queue: &QueueKey,
         incarnation: u64,
-    ) -> BoxFuture<'_, Result<Backlog, StorageError>> {
-        let request = ServerRequest::Read(queue.clone(), incarnation, QueueRead::Backlog);
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
+        let request = ServerRequest::Read(queue.clone(), incarnation, QueueRead::Summary);
         let reply = self.call(&self.sessions, request);
         Box::pin(async move {
             match reply.await? {
-                ServerReply::Backlog(backlog) => Ok(backlog),
+                ServerReply::Summary(summary) => Ok(summary),
                 ServerReply::Fenced => Err(StorageError::Fenced),
                 other => Err(other.unexpected()),
             }

@@ -34,7 +34,7 @@ pub use queue_cases::{
     messages_that_were_sent_are_never_dropped, messages_with_a_pubrec_are_never_dropped,
     messages_without_an_expiry_get_the_configured_one, moved_messages_leave_their_queue,
     packet_id_ranges_are_kept_until_acknowledged, pages_respect_their_limits,
-    the_backlog_reports_its_size_and_age, the_oldest_messages_are_dropped_above_the_limit,
+    the_oldest_messages_are_dropped_above_the_limit, the_summary_reports_size_and_age,
     the_token_bucket_is_limited, unsent_messages_are_not_marked_as_duplicates,
 };
 pub use random::queues_survive_random_crashes;
@@ -130,7 +130,7 @@ macro_rules! storage_contract {
             pubrecs_and_packet_ids_survive_a_crash
             opened_and_removed_queues_survive_crashes
             the_oldest_messages_are_dropped_above_the_limit
-            the_backlog_reports_its_size_and_age
+            the_summary_reports_size_and_age
             pages_respect_their_limits
             positions_increase_across_crashes
             queues_survive_random_crashes

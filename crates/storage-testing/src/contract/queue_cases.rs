@@ -188,24 +188,24 @@ pub async fn the_oldest_messages_are_dropped_above_the_limit(factory: &dyn Facto
 
 /// ADM-12: the number and the age of the waiting messages are known, even after acknowledgements in
 /// any order.
-pub async fn the_backlog_reports_its_size_and_age(factory: &dyn Factory) {
+pub async fn the_summary_reports_size_and_age(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     let queues = Arc::clone(&harness.stores.queues);
-    assert!(queues.backlog(&queue, 1).await.is_err(), "there is no queue");
+    assert!(queues.summary(&queue, 1).await.is_err(), "there is no queue");
     let mut entries = fill_queue(&mut harness, &queue, &["a", "b"]).await;
     entries.extend(fill_queue(&mut harness, &queue, &["c"]).await);
     for (acked, oldest) in [(0, Some(1)), (2, Some(1)), (1, Some(3)), (3, None)] {
         if acked > 0 {
             queues.ack(&queue, 1, &[acked], 4);
         }
-        let backlog = queues.backlog(&queue, 1).await.expect("the queue exists");
+        let summary = queues.summary(&queue, 1).await.expect("the queue exists");
         let received = |seq: usize| entries[seq - 1].message.batch().received_at_ms();
-        assert_eq!(backlog.oldest_ms, oldest.map(received), "after the acknowledgement of {acked}");
-        assert_eq!(backlog.messages, queues.depth(&queue));
+        assert_eq!(summary.oldest_ms, oldest.map(received), "after the acknowledgement of {acked}");
+        assert_eq!(summary.messages, queues.depth(&queue));
     }
     assert_eq!(queues.depth(&queue), 0);
-    assert!(queues.backlog(&queue, 2).await.is_err(), "that is another session");
+    assert!(queues.summary(&queue, 2).await.is_err(), "that is another session");
 }
 
 /// DEV-5: a message whose PUBREC has arrived stays, because its exchange must finish.

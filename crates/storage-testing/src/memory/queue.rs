@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sluice_storage::{
-    Appended, Backlog, PacketIdRange, Page, QueueEntry, QueueState, QueuedMessage, SourceId,
+    Appended, PacketIdRange, Page, QueueEntry, QueueState, QueueSummary, QueuedMessage, SourceId,
 };
 use sluice_telemetry::{Direction, DropReason, dropped};
 
@@ -211,9 +211,9 @@ impl MemoryQueue {
         self.entries.len() as u64
     }
 
-    pub(crate) fn backlog(&self) -> Backlog {
+    pub(crate) fn summary(&self) -> QueueSummary {
         let first = self.entries.values().next();
         let oldest_ms = first.map(|first| first.message.batch().received_at_ms());
-        Backlog { messages: self.depth(), oldest_ms }
+        QueueSummary { messages: self.depth(), oldest_ms }
     }
 }

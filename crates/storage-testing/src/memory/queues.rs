@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, Backlog, BoxFuture, Durability, DurableQueues,
-    PacketIdRange, Page, QueueAppend, QueueKey, QueueState, StorageError, pending_append,
+    AppendCallback, AppendOutcome, Appended, BoxFuture, Durability, DurableQueues, PacketIdRange,
+    Page, QueueAppend, QueueKey, QueueState, QueueSummary, StorageError, pending_append,
 };
 
 use super::engine::{Engine, MemoryRecord};
@@ -174,13 +174,13 @@ impl DurableQueues for MemoryQueues {
         self.engine.state.lock().queues.get(queue).map_or(0, |queue| queue.depth())
     }
 
-    fn backlog(
+    fn summary(
         &self,
         queue: &QueueKey,
         incarnation: u64,
-    ) -> BoxFuture<'_, Result<Backlog, StorageError>> {
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
         let mut state = self.engine.state.lock();
-        let backlog = state.queue(queue, incarnation).map(|queue| queue.backlog());
-        Box::pin(async move { backlog.ok_or(StorageError::Fenced) })
+        let summary = state.queue(queue, incarnation).map(|queue| queue.summary());
+        Box::pin(async move { summary.ok_or(StorageError::Fenced) })
     }
 }

@@ -27,9 +27,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, ApplicationTopics, Backlog, BoxFuture, DurableQueues,
-    IntegrationProgress, PacketIdRange, Page, QueueAppend, QueueKey, QueueState, RetentionLimits,
-    StorageError, pending_append,
+    AppendCallback, AppendOutcome, Appended, ApplicationTopics, BoxFuture, DurableQueues,
+    IntegrationProgress, PacketIdRange, Page, QueueAppend, QueueKey, QueueState, QueueSummary,
+    RetentionLimits, StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped, task};
 use tokio::time::Instant;
@@ -553,19 +553,19 @@ impl DurableQueues for ApplicationQueues {
         log.map_or(0, |log| log.depth())
     }
 
-    fn backlog(
+    fn summary(
         &self,
         queue: &QueueKey,
         incarnation: u64,
-    ) -> BoxFuture<'_, Result<Backlog, StorageError>> {
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
         if !queue.is_application() {
-            return self.0.other_queues.backlog(queue, incarnation);
+            return self.0.other_queues.summary(queue, incarnation);
         }
         // `oldest_ms` is unknown: reading the oldest message would move the client's read position
         // in the topic.
         let log = self.0.log(queue, incarnation);
-        let backlog = log.map(|log| Backlog { messages: log.depth(), oldest_ms: None });
-        Box::pin(async move { backlog.ok_or(StorageError::Fenced) })
+        let summary = log.map(|log| QueueSummary { messages: log.depth(), oldest_ms: None });
+        Box::pin(async move { summary.ok_or(StorageError::Fenced) })
     }
 
     fn apply_retention(
