@@ -81,7 +81,7 @@ impl Dispatcher {
                 let message = MessageRef::new(Arc::clone(messages), index);
                 let is_valid = match &copy.origin {
                     CopyOrigin::Retained => self.is_newest_retained(&message),
-                    CopyOrigin::MemberSelected(decision) => decisions.is_first(decision, *position),
+                    CopyOrigin::Decided(decision) => decisions.is_first(decision, *position),
                     CopyOrigin::Moved(moved_from) => {
                         self.may_move_from(&moved_from.from, *position)
                             && decisions.is_first_move(moved_from, messages.received_at_ms())

@@ -128,7 +128,7 @@ impl QueueAdmission {
                 let copies = refused.iter().map(|one| AddressedCopy {
                     delivery: one.copy.delivery,
                     subscription_ids: Arc::clone(&dispatcher.no_subscription_ids),
-                    origin: CopyOrigin::MemberSelected(one.decision),
+                    origin: CopyOrigin::Decided(one.decision),
                 });
                 AddressedAppend::refused(publishes, clients, copies.collect())
             })

@@ -578,7 +578,7 @@ impl Dispatcher {
                     let group = message.group;
                     let index = message.index as u32;
                     let decision = GroupDecision { position, index, group };
-                    self.backlog_copy(&source, CopyOrigin::MemberSelected(decision))
+                    self.backlog_copy(&source, CopyOrigin::Decided(decision))
                 });
                 let to = Destination::backlog(messages[0].backlog.clone());
                 AddressedAppend::new(to, publishes, &indices, copies.collect())
@@ -615,7 +615,7 @@ impl Dispatcher {
                     Some(AddressedCopy {
                         delivery: copy.delivery,
                         subscription_ids: copy.subscription_ids_arc(&self.no_subscription_ids),
-                        origin: CopyOrigin::MemberSelected(decision),
+                        origin: CopyOrigin::Decided(decision),
                     })
                 });
                 let to = Destination {

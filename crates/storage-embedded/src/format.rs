@@ -60,7 +60,7 @@ fn read_origin(
             let position = Position { partition: 0, offset: reader.u64()? };
             let index = reader.u32()?;
             let group = reader.u64()?;
-            Ok(CopyOrigin::MemberSelected(GroupDecision { position, index, group }))
+            Ok(CopyOrigin::Decided(GroupDecision { position, index, group }))
         }
         tag @ (MOVED | MOVED_FROM_SAME_QUEUE) => {
             if tag == MOVED {
@@ -219,7 +219,7 @@ pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[Address
         put_ids(&mut out, &copy.subscription_ids);
         match &copy.origin {
             CopyOrigin::Retained => out.push(0),
-            CopyOrigin::MemberSelected(GroupDecision { position, index, group }) => {
+            CopyOrigin::Decided(GroupDecision { position, index, group }) => {
                 out.push(1);
                 out.put_u64_le(position.offset);
                 out.put_u32_le(*index);
@@ -351,7 +351,7 @@ mod tests {
         let (one, other) = (source(None), source(Some(u64::MAX)));
         let copies = [
             CopyOrigin::Retained,
-            CopyOrigin::MemberSelected(GroupDecision { position, index: 7, group: u64::MAX }),
+            CopyOrigin::Decided(GroupDecision { position, index: 7, group: u64::MAX }),
             moved_from(&one, 1),
             moved_from(&one, 2),
             moved_from(&other, u64::MAX),

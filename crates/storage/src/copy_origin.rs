@@ -46,7 +46,7 @@ pub enum CopyOrigin {
     Retained,
     /// The copy records a decision: which member of a shared group was selected, that the message
     /// waits in the backlog of the group, or that a rate limit has refused the copy.
-    MemberSelected(GroupDecision),
+    Decided(GroupDecision),
     /// A message for a shared group was moved from another queue.
     Moved(MovedFrom),
 }
@@ -55,7 +55,7 @@ impl AddressedCopy {
     /// The decision that this copy records.
     pub fn decision(&self) -> Option<GroupDecision> {
         match self.origin {
-            CopyOrigin::MemberSelected(decision) => Some(decision),
+            CopyOrigin::Decided(decision) => Some(decision),
             CopyOrigin::Retained | CopyOrigin::Moved(_) => None,
         }
     }
@@ -64,7 +64,7 @@ impl AddressedCopy {
     pub fn group(&self) -> Option<u64> {
         match &self.origin {
             CopyOrigin::Retained => None,
-            CopyOrigin::MemberSelected(decision) => Some(decision.group),
+            CopyOrigin::Decided(decision) => Some(decision.group),
             CopyOrigin::Moved(moved_from) => Some(moved_from.group),
         }
     }

@@ -176,7 +176,7 @@ pub(super) fn encode_addressed(
         let Delivery { qos, retain } = copy.delivery;
         let decision = match &copy.origin {
             CopyOrigin::Retained => None,
-            CopyOrigin::MemberSelected(GroupDecision { position, index, group }) => {
+            CopyOrigin::Decided(GroupDecision { position, index, group }) => {
                 Some((position.offset, *index, *group))
             }
             CopyOrigin::Moved(MovedFrom { group, .. }) => Some((0, 0, *group)),
@@ -204,7 +204,7 @@ pub(super) fn encode_addressed(
 fn moved_from(copy: &AddressedCopy) -> Option<&MovedFrom> {
     match &copy.origin {
         CopyOrigin::Moved(moved_from) => Some(moved_from),
-        CopyOrigin::Retained | CopyOrigin::MemberSelected(_) => None,
+        CopyOrigin::Retained | CopyOrigin::Decided(_) => None,
     }
 }
 
@@ -267,7 +267,7 @@ fn decode_addressed(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageEr
             (None, None) => CopyOrigin::Retained,
             (Some((offset, index, group)), None) => {
                 let position = Position { partition: 0, offset };
-                CopyOrigin::MemberSelected(GroupDecision { position, index, group })
+                CopyOrigin::Decided(GroupDecision { position, index, group })
             }
             (Some((_, _, group)), Some((from, seq))) => {
                 CopyOrigin::Moved(MovedFrom { from, seq, group })
@@ -444,8 +444,7 @@ mod tests {
         let to = QueueKey::Device(ClientId::new("{ö} "));
         let delivery = Delivery { qos: QoS::ExactlyOnce, retain: true };
         let position = Position { partition: 0, offset: u64::MAX };
-        let decided =
-            CopyOrigin::MemberSelected(GroupDecision { position, index: 3, group: u64::MAX });
+        let decided = CopyOrigin::Decided(GroupDecision { position, index: 3, group: u64::MAX });
         let subscription_ids: Arc<[u32]> = Arc::from([1_u32, 268_435_455]);
         let from = SourceQueue {
             queue: QueueKey::DeviceGroup(Arc::from("g")),

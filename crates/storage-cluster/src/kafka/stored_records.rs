@@ -29,9 +29,9 @@ fn copy(origin: CopyOrigin) -> [AddressedCopy; 1] {
     }]
 }
 
-fn member_selected() -> CopyOrigin {
+fn decided() -> CopyOrigin {
     let position = Position { partition: 0, offset: u64::MAX };
-    CopyOrigin::MemberSelected(GroupDecision { position, index: 3, group: u64::MAX })
+    CopyOrigin::Decided(GroupDecision { position, index: 3, group: u64::MAX })
 }
 
 fn moved() -> CopyOrigin {
@@ -68,7 +68,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("header", header),
         ("publishes", batch.body().to_vec()),
         ("retaining", encode_publishes_with_retained(&[1], &batch)),
-        ("direct", encode_addressed(&to, 5, &one, &copy(member_selected())).1),
+        ("direct", encode_addressed(&to, 5, &one, &copy(decided())).1),
         ("moved", encode_addressed(&to, 5, &one, &copy(moved())).1),
         ("rows", encode_rows(&rows())),
         ("table_row", encode_value(b"value")),

@@ -170,7 +170,7 @@ pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory
         let copies = [AddressedCopy {
             delivery: QOS1,
             subscription_ids: ids,
-            origin: CopyOrigin::MemberSelected(decision),
+            origin: CopyOrigin::Decided(decision),
         }];
         let (append_id, batch) = (harness.next_append_id(), batch_of("publisher", &["copy"], None));
         let (to, callback) = (client("c"), harness.callback());
