@@ -1,4 +1,4 @@
-//! Cost of sending a QoS 0 message to one subscriber: the outbox's lock, encoding, the watermark,
+//! Cost of sending a QoS 0 message to one subscriber: the outbox's lock, encoding, the water mark,
 //! the write and metrics. `cargo bench --bench outbox`.
 //!
 //! The socket accepts everything at once, so the kernel is not measured. With "one message per

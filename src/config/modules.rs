@@ -14,7 +14,7 @@ use super::storage::PIB;
 use super::{Config, EngineKind, ServiceConfig, listeners, memory, security, storage};
 use crate::admin;
 
-/// A watermark above this value was probably given in bytes instead of KB (OUT-1).
+/// A water mark above this value was probably given in bytes instead of KB (OUT-1).
 const PLAUSIBLE_KB_MAX: usize = 16_384;
 
 pub(super) fn read(r: &mut Reader<'_>) -> Config {

@@ -9,7 +9,7 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, pro
 
 const QUIET: Duration = Duration::from_millis(200);
 
-/// Watermarks and a socket buffer so small that a few messages fill them.
+/// Water marks and a socket buffer so small that a few messages fill them.
 fn low_watermarks() -> Start {
     Start::new()
         .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
@@ -204,7 +204,7 @@ fn a_paused_client_that_disconnects_is_noticed() {
     broker.await_metric("connectedSessions", 0.0);
 }
 
-/// OUT-1, OUT-2, OUT-3, MET-1: above the high watermark, the broker drops and counts QoS 0
+/// OUT-1, OUT-2, OUT-3, MET-1: above the high-water mark, the broker drops and counts QoS 0
 /// messages. If buffering in memory is disabled, it does the same with all messages for
 /// non-persistent subscribers. The gauge counts unwritable connections until they recover or close.
 /// Other subscribers are not affected.
@@ -253,7 +253,7 @@ fn messages_for_unwritable_connections_are_dropped_and_counted() {
     });
 }
 
-/// OUT-4, RM-2, INV-6: the watermarks limit the output buffer of each connection, and
+/// OUT-4, RM-2, INV-6: the water marks limit the output buffer of each connection, and
 /// byte limits apply to messages that wait in memory for many subscribers.
 #[test]
 fn slow_subscribers_use_limited_memory() {

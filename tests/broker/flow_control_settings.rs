@@ -19,7 +19,8 @@ const SETTINGS: [(&str, u64, u64); 11] = [
 ];
 
 /// OUT-1, IN-4, RM-1, RM-2, DEV-5: every message is delivered if all settings have their smallest
-/// values, and if all have their largest. The low and the high watermark are equal in both cases.
+/// values, and if all have their largest. The low-water and high-water marks are equal in both
+/// cases.
 #[test]
 fn flow_control_works_with_the_smallest_and_largest_settings() {
     for use_largest in [false, true] {
@@ -38,7 +39,7 @@ fn flow_control_works_with_the_smallest_and_largest_settings() {
         let receive_maximum = publisher.connack.number(0x21).unwrap_or(65_535);
         assert_eq!(receive_maximum, if use_largest { 65_535 } else { 1 });
         for number in 0..20_u8 {
-            // The payload exceeds the smallest watermark, so each packet makes the connection
+            // The payload exceeds the smallest high-water mark, so each packet makes the connection
             // unwritable.
             let payload = format!("{number:<5000}");
             publisher.publish("t", &payload, number % 3);

@@ -6,7 +6,7 @@ use crate::nodes::{nodes_with, nodes_with_own_settings, payloads};
 use crate::operator::{self, Operator};
 use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 
-/// Watermarks so low that a few messages exceed them.
+/// Water marks so low that a few messages exceed them.
 const SMALL_WRITE_BUFFERS: [(&str, &str); 3] = [
     ("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", "64"),
     ("NETTY_WRITE_BUFFER_LOW_WATER_MARK", "32"),
@@ -32,7 +32,8 @@ fn a_congested_session_recovers_on_another_node() {
         Client::connect(broker, &Connect::v5(format!("p{at}")))
     });
     // Once packet IDs are reserved, new messages go straight into the outbox. Otherwise, they would
-    // wait in the queue while the socket is full, and the outbox might never reach its watermark.
+    // wait in the queue while the socket is full, and the outbox might never reach its high-water
+    // mark.
     publishers[0].publish("t", "first", 1);
     assert_eq!(slow.take().payload(), "first");
     let mut next = 0;

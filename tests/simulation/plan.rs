@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     pub(crate) temporary_members: u32,
     /// The maximum number of messages per publisher.
     pub(crate) messages: u32,
-    /// The high watermark of each connection's write buffer.
+    /// The high-water mark of each connection's write buffer.
     pub(crate) high_bytes: usize,
     pub(crate) config: Config,
 }

@@ -10,8 +10,8 @@ use super::DelayedMemory;
 pub struct Config {
     /// Above this number of buffered bytes, a connection is non-writable (OUT-1).
     pub write_buffer_high_bytes: usize,
-    /// Below this number of buffered bytes, it is writable again. Must not exceed the high
-    /// watermark.
+    /// Below this number of buffered bytes, it is writable again. Must not exceed the high-water
+    /// mark.
     pub write_buffer_low_bytes: usize,
     /// Receive Maximum of MQTT 3 clients, which cannot send one (RM-1).
     pub v3_receive_maximum: u16,
@@ -23,7 +23,7 @@ pub struct Config {
     /// The same limit in bytes.
     pub delayed_bytes: usize,
     /// A memory budget for the delayed messages of all sessions. Each session uses it only for the
-    /// bytes that exceed its high watermark. When it is exhausted, further messages are dropped
+    /// bytes that exceed its high-water mark. When it is exhausted, further messages are dropped
     /// with the same reasons.
     pub delayed_memory: DelayedMemory,
     /// How long a message may wait (RM-2) before it is dropped as `Inflight window exceeded`.

@@ -16,7 +16,7 @@ use super::unacked_group_messages::{GroupCopy, ReturnedMessage, message_ref};
 use super::write_state::WriteState;
 
 /// A memory budget for delayed messages, shared by all connections of a node. A connection is
-/// charged only for the bytes above its own high watermark.
+/// charged only for the bytes above its own high-water mark.
 #[derive(Clone, Debug)]
 pub struct DelayedMemory {
     max: usize,
@@ -154,7 +154,7 @@ impl WriteState {
         self.delayed.get_or_insert_default().push(copy, permit);
     }
 
-    /// Sends delayed messages as far as the client's credit and the watermark allow.
+    /// Sends delayed messages as far as the client's credit and the high-water mark allow.
     pub(super) fn send_delayed(&mut self, config: &Config) {
         while self.can_send_delayed() {
             let Some(next) = self.delayed.as_mut().and_then(|delayed| delayed.pop()) else { break };
@@ -189,7 +189,7 @@ mod tests {
         let memory = DelayedMemory::new(100);
         let reserved: Vec<_> = std::iter::from_fn(|| memory.reserve(30)).collect();
         assert_eq!(reserved.len(), 4);
-        assert!(memory.reserve(0).is_some(), "a message below the high watermark needs none");
+        assert!(memory.reserve(0).is_some(), "a message below the high-water mark needs none");
         drop(reserved);
         assert_eq!(memory.used.load(Ordering::Relaxed), 0);
     }

@@ -196,7 +196,7 @@ fn run_connection(direct: bool) {
     EXPLORING.set(true);
     let socket = Arc::new(TestSocket::default());
     let queues = Memory::new(MemoryConfig::default()).stores().queues;
-    // Two messages exceed the high watermark, so QoS 1 messages also wait for the socket.
+    // Two messages exceed the high-water mark, so QoS 1 messages also wait for the socket.
     let config = Config {
         write_buffer_high_bytes: 1500,
         write_buffer_low_bytes: 700,

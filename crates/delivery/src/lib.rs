@@ -2,7 +2,7 @@
 //!
 //! The dispatcher gives the client's [`Outbox`] a copy of each message. The session task gives it
 //! the control packets to send, and the acknowledgements that the client has sent. The outbox
-//! writes to the socket in order, as far as the client's credit and the watermarks of the write
+//! writes to the socket in order, as far as the client's credit and the water marks of the write
 //! buffer allow. It does not decide who receives a message, and never waits for the session task.
 //!
 //! Labels such as OUT-1 and RM-2 refer to docs/requirements.md.

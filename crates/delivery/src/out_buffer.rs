@@ -58,7 +58,7 @@ impl OutputChunk {
     }
 }
 
-/// A connection's write buffer, bounded by its high watermark.
+/// A connection's write buffer, bounded by its high-water mark.
 #[derive(Debug, Default)]
 pub(super) struct OutBuffer {
     chunks: VecDeque<OutputChunk>,

@@ -22,9 +22,9 @@ const JITTER_MAX_MS: u64 = 1000;
 /// Whether a session may send messages from its queue.
 ///
 /// ```text
-///      above high watermark          below low watermark, messages in flight
+///      above high-water mark         below low-water mark, messages in flight
 /// sending ──────────────→ congested ───────────────────────────────────→ draining
-///   ↑                        └──below low watermark, nothing in flight──→ sending
+///   ↑                        └──below low-water mark, nothing in flight─→ sending
 ///   └──── nothing in flight (after an ack, or at a check), or after the last check ────┘
 /// ```
 ///

@@ -182,14 +182,14 @@ fn numbers(got: &[(u32, PacketId)]) -> Vec<u32> {
     got.iter().map(|(number, _)| *number).collect()
 }
 
-/// DEV-2, DEV-3: above the high watermark, no more messages are sent. When the connection is
+/// DEV-2, DEV-3: above the high-water mark, no more messages are sent. When the connection is
 /// writable again, delivery waits until the client has acknowledged everything in flight.
 #[tokio::test(start_paused = true)]
 async fn paused_delivery_resumes_after_the_last_ack() {
     let mut fixture = Fixture::new(1000).await;
     fixture.publish(40).await;
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert!(!fixture.outbox.is_writable(), "above the high watermark");
+    assert!(!fixture.outbox.is_writable(), "above the high-water mark");
     assert!(fixture.outbox.buffered() <= HIGH + 2 * PAYLOAD, "at most one packet above it");
     let first = fixture.read().await;
     assert!((8..12).contains(&first.len()), "{} messages", first.len());

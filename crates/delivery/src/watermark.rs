@@ -10,7 +10,7 @@ pub(super) struct Watermark {
     writable: bool,
 }
 
-/// The watermark that the buffered byte count has just crossed, if any.
+/// The water mark that the buffered byte count has just crossed, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Crossing {
     None,
@@ -62,7 +62,7 @@ mod tests {
 
     use super::*;
 
-    /// OUT-1: non-writable above the high watermark, writable again below the low watermark.
+    /// OUT-1: non-writable above the high-water mark, writable again below the low-water mark.
     #[test]
     fn the_connection_is_writable_below_the_low_mark() {
         let mut watermark = Watermark::new(100, 50);

@@ -23,10 +23,10 @@ use super::{Config, OutboxSettings, Outgoing, SendLimits};
 /// The buffered bytes, in-flight messages and delayed messages of one connection.
 ///
 /// ```text
-///       above high watermark            below low watermark
+///       above high-water mark          below low-water mark
 /// writable ──────────────→ non-writable ─────────────────→ writable
 /// writable ──no credit left──→ QoS 1 and 2 wait, in memory or in the queue ──ack──→ writable
-/// non-writable, with a queue ──below low watermark──→ paused ──nothing in flight──→ writable
+/// non-writable, with a queue ──below low-water mark──→ paused ──nothing in flight──→ writable
 /// any ──close──→ closing: accepts nothing more, sends what is buffered ──→ closed
 /// ```
 pub(super) struct WriteState {

@@ -14,7 +14,7 @@
 //! | one inbound packet that is larger than that | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
 //! | packets before CONNACK (included in the first row) | 0 | [`DEFAULT_PRE_CONNECT_PACKETS`] |
 //! | outbound bytes, including delayed messages | 1 310 720 | [`DEFAULT_WRITE_BUFFER_HIGH_BYTES`] |
-//! | the packet that crossed the high watermark | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
+//! | the packet that crossed the high-water mark | 10 485 760 | [`DEFAULT_MAX_PACKET_BYTES`] |
 //! | acknowledgements, PINGRESP, DISCONNECT | 65 536 | [`CONTROL_PACKET_BYTES`] |
 //! | one page of its durable queue | 524 288 | [`QUEUE_PAGE_BYTES`] |
 //! | topic aliases, 10 topics of 65 535 bytes per direction | 1 310 700 | [`TOPIC_ALIAS_BYTES`] |
@@ -28,7 +28,7 @@
 //! packets that are larger than one read.
 //!
 //! *Delayed messages* are QoS 1 and 2 messages that wait in memory for a client without a durable
-//! queue. They may exceed the high watermark, by up to [`DEFAULT_DELAYED_BYTES`] per client and
+//! queue. They may exceed the high-water mark, by up to [`DEFAULT_DELAYED_BYTES`] per client and
 //! [`DEFAULT_DELAYED_TOTAL_BYTES`] in total.
 //!
 //! # Rates
@@ -77,7 +77,7 @@ pub const DEFAULT_MAX_PACKET_BYTES: usize = 10 * KB * KB;
 pub const DEFAULT_DELAYED_MESSAGES: usize = 10_000;
 /// The same limit in bytes.
 pub const DEFAULT_DELAYED_BYTES: usize = 16 * KB * KB;
-/// Memory for delayed messages in excess of the high watermarks, summed over all sessions.
+/// Memory for delayed messages in excess of the high-water marks, summed over all sessions.
 pub const DEFAULT_DELAYED_TOTAL_BYTES: usize = 256 * KB * KB;
 /// Packets that a client may send before its CONNACK. With more, the connection is closed (MET-3).
 pub const DEFAULT_PRE_CONNECT_PACKETS: usize = 1000;
@@ -320,7 +320,8 @@ const _: () = assert!(4 * DEFAULT_RECEIVE_MAXIMUM < CONTROL_PACKET_BYTES);
 const _: () = assert!(QUEUE_PAGE_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 const _: () = assert!(QUEUE_PAGE_MESSAGES <= DEFAULT_QUEUE_MESSAGES);
 const _: () = assert!(DEFAULT_QUEUE_MESSAGES <= QUEUE_MESSAGES_MAX);
-// The kernel's buffer must be small compared with the watermarks, or they would have little effect.
+// The kernel's buffer must be small compared with the water marks, or they would have little
+// effect.
 const _: () = assert!(NOTSENT_LOWAT_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 // The claim timeout expires first, so a CONNECT is answered within the other two timeouts.
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
