@@ -68,7 +68,7 @@ impl ClusterStorage {
         Ok((Self { kafka, applications, redis, node }, stores))
     }
 
-    /// Waits until this node is fenced, for example because it was declared dead. Returns the
+    /// Waits until this node is fenced, for example because it was declared failed. Returns the
     /// reason.
     pub(super) async fn fenced(&self) -> String {
         self.kafka.peers().fenced().await

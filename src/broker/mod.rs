@@ -133,7 +133,7 @@ impl Broker {
             tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
         if let Some(incomplete) = loaded.incomplete_import_or_restore() {
             // Leave the cluster cleanly. Otherwise, the next restore would have to wait until this
-            // node is declared dead.
+            // node is declared failed.
             engine.stop(config.service.drain_timeout).await?;
             return Err(incomplete.into());
         }

@@ -116,7 +116,7 @@ fn any_node_can_end_a_session() {
     drop(Client::connect(&nodes[1], &Connect::v5("orphan").persistent()));
     nodes[0].eventually("the other node's session is known", |_| lookup_status("orphan") == 200);
     nodes[1].kill();
-    nodes[0].eventually("the session of a dead node can be removed", |_| {
+    nodes[0].eventually("the session of a failed node can be removed", |_| {
         operators[0].delete("/api/client-session/remove?clientId=orphan").status == 200
     });
     assert_eq!(lookup_status("orphan"), 404);

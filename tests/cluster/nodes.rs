@@ -286,7 +286,7 @@ fn a_suspended_node_stops_when_it_was_declared_dead() {
     old.subscribe("q", 1);
     old.ping();
     nodes[0].pause();
-    assert_eq!(watcher.take().payload(), "gone", "the other node declares it dead");
+    assert_eq!(watcher.take().payload(), "gone", "the other node declares it failed");
     let mut new = Client::connect(&nodes[1], &connect);
     assert!(new.session_present);
     nodes[0].resume();

@@ -85,7 +85,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     old.ping();
     block(&partition);
     publisher_b.send(&wire::publish(publisher_b.level, 2, "t", 7, &[], "2"));
-    partition.a.eventually("the other node declares it dead", |a| {
+    partition.a.eventually("the other node declares it failed", |a| {
         a.log().contains("missed its heartbeats")
     });
     let mut new = Client::connect(&partition.a, &mover);

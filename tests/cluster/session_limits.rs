@@ -86,13 +86,13 @@ fn the_session_limit_applies_to_the_whole_cluster() {
     let freed = ending.len();
     ending.into_iter().for_each(|session| session.client.disconnect());
     sessions.extend(fill(&nodes, "after some ended", freed));
-    let dead = 2;
-    nodes[dead].kill();
-    fill(&nodes[..dead], "after a node was killed", 0);
+    let failed = 2;
+    nodes[failed].kill();
+    fill(&nodes[..failed], "after a node was killed", 0);
     let ended =
-        sessions.iter().filter(|session| session.node == dead && !session.is_persistent).count();
-    sessions.extend(fill(&nodes[..dead], "after the node was declared dead", ended));
-    nodes[dead].start_again();
+        sessions.iter().filter(|session| session.node == failed && !session.is_persistent).count();
+    sessions.extend(fill(&nodes[..failed], "after the node was declared failed", ended));
+    nodes[failed].start_again();
     fill(&nodes, "after the node was restarted", 0);
 }
 

@@ -79,7 +79,7 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     std::fs::write(&trigger, "stop").unwrap();
     client.retain("k", "older");
     wait_until("it is suspended", || !trigger.exists());
-    wait_until("it was declared dead", || nodes[1].log().contains("missed its heartbeats"));
+    wait_until("it was declared failed", || nodes[1].log().contains("missed its heartbeats"));
     client.retain("k", "newest");
     wait_until("the successor writes", || is_last(&topic, "k", "newest"));
     nodes[0].resume();

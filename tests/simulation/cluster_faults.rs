@@ -11,7 +11,7 @@ use crate::host::{Backend, Host, Running, StoppedStorage};
 use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
 
-/// Longer than the time after which the other nodes declare a silent node dead.
+/// Longer than the time after which the other nodes declare a silent node failed.
 const MAX_PAUSE_MS: u64 = 12_000;
 
 /// Runs a node until the end of the simulation.

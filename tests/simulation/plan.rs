@@ -58,7 +58,7 @@ impl Plan {
         let mut plan = Plan { storage_kind: StorageKind::Cluster, nodes, ..Plan::new(rng) };
         if plan.faults.storage_errors {
             // With this short timeout, a paused node refuses a CONNECT long before it is declared
-            // dead.
+            // failed.
             plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
         }
         if plan.temporary_members > 0 && rng.chance(500) {

@@ -214,7 +214,7 @@ fn log_change(record: &MembershipRecord, members: &Members) {
             tracing::info!(node, nodes, "a node has left the cluster");
         }
         MembershipRecord::Failed { node, .. } => {
-            tracing::info!(node, nodes, "a node was declared dead");
+            tracing::info!(node, nodes, "a node was declared failed");
         }
         // A heartbeat does not change which nodes are members.
         MembershipRecord::Heartbeat { .. } => {}

@@ -56,7 +56,7 @@ pub(super) enum RecordKind {
     State = 5,
     /// Rows that may be lost in a restart: they are applied, but not copied to their table's topic.
     UnsyncedRows = 6,
-    /// A node joins, leaves, sends a heartbeat, or declares another node dead.
+    /// A node joins, leaves, sends a heartbeat, or declares another node failed.
     Membership = 7,
     /// Like `Publishes`, but some of the messages set or delete a retained message.
     PublishesWithRetained = 8,

@@ -1,4 +1,4 @@
-//! The thread that writes this node's heartbeats into the log, and declares silent nodes dead.
+//! The thread that writes this node's heartbeats into the log, and declares silent nodes failed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub(super) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Runs until `stopped` returns true, or until other nodes have declared this one dead.
+    /// Runs until `stopped` returns true, or until other nodes have declared this one failed.
     pub(super) fn run(&self, stopped: &dyn Fn() -> bool) {
         let mut writer = self.writer.lock();
         let mut last_sent: Option<Instant> = None;
@@ -38,7 +38,7 @@ impl Heartbeat {
             // forces the writer to create a new producer, which would delay heartbeats even more.
             self.announce(&mut writer, &self.peers.heartbeat(), stopped);
             for (node, run) in self.peers.failed_nodes() {
-                tracing::warn!(node, "a node has missed its heartbeats, declaring it dead");
+                tracing::warn!(node, "a node has missed its heartbeats, declaring it failed");
                 self.announce(&mut writer, &MembershipRecord::Failed { node, run }, stopped);
             }
         }

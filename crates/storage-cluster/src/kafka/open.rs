@@ -424,7 +424,7 @@ impl KafkaStartup {
             let is_after_commit = at.offset >= committed.position;
             // The rows at this position may not be in their table topics yet.
             let is_unwritten = at.offset >= committed.tables_written_below;
-            // Rows and addressed copies that a node wrote after it was declared dead have no
+            // Rows and addressed copies that a node wrote after it was declared failed have no
             // effect. The commit lists the live nodes. This list is valid back to the last
             // membership change. Older records all count as valid, because ignoring a valid one
             // would lose its rows.
@@ -439,8 +439,8 @@ impl KafkaStartup {
                 }
                 RecordKind::PublishesWithRetained if is_unwritten => {
                     let item = decode_messages(kind, payload)?;
-                    // As in `LogReader::is_void`, a dead node's messages take effect, but its Wills
-                    // do not.
+                    // As in `LogReader::is_void`, a failed node's messages take effect, but its
+                    // Wills do not.
                     if is_valid || !is_will(item.batch()) {
                         tables.add_recovered(at.offset, retained_rows(payload, item.batch())?);
                     }

@@ -106,7 +106,7 @@ impl LogReader {
     }
 
     /// Whether a record has no effect because the node that wrote it had already been declared
-    /// dead, possibly without knowing it. Messages that clients published through such a node are
+    /// failed, possibly without knowing it. Messages that clients published through such a node are
     /// still delivered, but the Wills that it published are ignored.
     fn is_void(&self, record: &StoredRecord<'_>) -> Result<bool, StorageError> {
         if self.members.lock().is_active(record.header.writer) {

@@ -67,7 +67,7 @@ pub struct KafkaSettings {
     /// How long log records are kept after the last node has processed them.
     pub log_retention: Duration,
     pub heartbeat_interval: Duration,
-    /// A node that sends no heartbeat for this long is declared dead.
+    /// A node that sends no heartbeat for this long is declared failed.
     pub failure_timeout: Duration,
 }
 

@@ -225,7 +225,7 @@ async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
 #[tokio::test]
 async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
     const ALIVE: u64 = 6;
-    const DEAD: u64 = 7;
+    const FAILED: u64 = 7;
     let header = |kind, writer| RecordHeader { kind, writer, number: 0 };
     let example = batch_of("p", &["text"], None);
     let retained = |kind, writer| {
@@ -242,12 +242,12 @@ async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
     let row = Row { table: Table::Subscriptions, key: Bytes::from("key"), value: None };
     let mut records = vec![
         membership(1, ALIVE, MembershipRecord::Joined { node: "a".into(), commit: 1 }),
-        membership(2, DEAD, MembershipRecord::Joined { node: "b".into(), commit: 1 }),
-        retained(Kind::Will, DEAD),
-        membership(4, ALIVE, MembershipRecord::Failed { node: "b".into(), run: DEAD }),
-        retained(Kind::Will, DEAD),
-        (header(RecordKind::Rows, DEAD), encode_rows(&[row])),
-        retained(Kind::Publish, DEAD),
+        membership(2, FAILED, MembershipRecord::Joined { node: "b".into(), commit: 1 }),
+        retained(Kind::Will, FAILED),
+        membership(4, ALIVE, MembershipRecord::Failed { node: "b".into(), run: FAILED }),
+        retained(Kind::Will, FAILED),
+        (header(RecordKind::Rows, FAILED), encode_rows(&[row])),
+        retained(Kind::Publish, FAILED),
         retained(Kind::Will, ALIVE),
     ];
     let commit = Commit { position: 9, tables_written_below: 1, members, state: Vec::new() };

@@ -3,7 +3,7 @@
 //!
 //! The simulated services give exactly the guarantees of Kafka and Redis, and no more. Other nodes
 //! see a record after a delay, a request can be executed even though its response is lost, and the
-//! records of a node that was declared dead have no effect. The queues can lose their newest
+//! records of a node that was declared failed have no effect. The queues can lose their newest
 //! writes, which the nodes then replay (docs/decisions/013).
 //!
 //! In this diagram, `write` and `read` are tasks of each node:
@@ -164,7 +164,7 @@ impl ClusterNode {
         self.log.link().set_faults(faults);
     }
 
-    /// Waits until this node is fenced, for example because the others have declared it dead. A
+    /// Waits until this node is fenced, for example because the others have declared it failed. A
     /// real node then exits.
     pub async fn fenced(&self) {
         self.log.peers.fenced().await;

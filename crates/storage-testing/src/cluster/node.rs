@@ -24,7 +24,7 @@ use super::tables::SimulatedObservers;
 use crate::memory::Rng;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// A node is declared dead after this time without a heartbeat.
+/// A node is declared failed after this time without a heartbeat.
 const FAILURE_TIMEOUT_MS: u64 = 6000;
 pub(super) const INCARNATION: u64 = 77;
 
@@ -295,7 +295,7 @@ pub(super) async fn read(node: Arc<NodeLog>) {
     }
 }
 
-/// Writes this node's heartbeats into the log, and declares silent nodes dead.
+/// Writes this node's heartbeats into the log, and declares silent nodes failed.
 pub(super) async fn send_heartbeats(node: Arc<NodeLog>) {
     let send = |record| {
         let record = vec![(0, SharedRecord::Membership(record))];

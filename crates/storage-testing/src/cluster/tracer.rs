@@ -46,7 +46,7 @@ fn messages(batch: &Batch) -> String {
 }
 
 /// Returns `None` for heartbeats. `is_void` means that the record has no effect, because its writer
-/// had been declared dead.
+/// had been declared failed.
 pub(super) fn describe_record(
     position: u64,
     record: &SharedRecord,

@@ -220,16 +220,16 @@ mod tests {
     #[test]
     fn only_the_first_failure_record_of_a_run_counts() {
         let mut members = three_nodes();
-        let dead = MembershipRecord::Failed { node: "b".into(), run: 101 };
-        assert!(members.apply(20, 100, &dead));
-        assert!(!members.apply(21, 102, &dead), "already known");
+        let failed = MembershipRecord::Failed { node: "b".into(), run: 101 };
+        assert!(members.apply(20, 100, &failed));
+        assert!(!members.apply(21, 102, &failed), "already known");
         assert!(!members.is_active(101) && !members.is_alive("b"));
         assert!(
             !members.apply(22, 101, &MembershipRecord::Failed { node: "a".into(), run: 100 }),
             "written by a failed node"
         );
         assert!(members.apply(23, 200, &joined("b", 5)));
-        assert!(!members.apply(24, 100, &dead), "the record is about an earlier run");
+        assert!(!members.apply(24, 100, &failed), "the record is about an earlier run");
         assert!(members.is_active(200) && members.is_alive("b"));
         assert!(!members.apply(25, 101, &heartbeat("b", 99)));
         assert_eq!(members.completed_below("b"), 0);
