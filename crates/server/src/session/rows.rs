@@ -609,6 +609,28 @@ mod tests {
         assert_eq!(resolved(None, 24, ended(&client, 20)), None);
     }
 
+    /// MQTT-3.14.4-3, SHR-5: the row of an UNSUBSCRIBE is in doubt, and reaches the log after the
+    /// row of the DISCONNECT. The client stays offline, and its Will stays cancelled.
+    #[test]
+    fn a_late_row_does_not_undo_a_disconnect() {
+        let client = ClientId::new("c");
+        let will = WillRow {
+            delay_s: 0,
+            topic: "w".into(),
+            payload: vec![1],
+            qos: 1,
+            retain: false,
+            expiry_s: None,
+            properties: vec![],
+        };
+        let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
+        let late = SessionRow { will: Some(Box::new(will)), ..read(&first) }.with_left_group(true);
+        let offline = SessionRow { offline_since_ms: Some(5), expiry_s: 90, ..read(&first) };
+        let stored = resolved(Some(&first), 11, offline.row(&client)).expect("the epoch matches");
+        let stored = resolved(Some(&stored), 12, late.row(&client)).expect("the epoch matches");
+        assert_eq!(read(&stored), offline.with_left_group(true));
+    }
+
     /// A command applies only to the newest claim, and is removed when the node writes the row
     /// again.
     #[test]
