@@ -371,6 +371,11 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
     let mut new_row = SessionRow::decode(value).ok()?;
     if new_row.claim.is_none() {
         let known = known.filter(|known| known.epoch == new_row.epoch)?;
+        if known.offline_since_ms.is_some() && new_row.offline_since_ms.is_none() {
+            // Only a claim connects a client again, so this row is late: its append was in doubt.
+            // Keep only its flag, because the UNSUBSCRIBE in the same record still takes effect.
+            new_row = known.clone().with_left_group(new_row.has_left_group());
+        }
         // The writer may not have read the row that set this flag yet.
         new_row.version |= known.version & LEFT_GROUP;
         if known.has_queue() && !new_row.has_queue() {
