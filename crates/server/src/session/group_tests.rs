@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_mqtt::ReasonCode;
+use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_storage::{
     AddressedCopy, AppendCallback, Batch, Committed, Durability, LogConsumer, Position, PublishLog,
     QueueKey,
@@ -193,6 +193,38 @@ async fn a_crash_loses_no_message_of_a_session_that_is_about_to_end() {
         let _tasks = node.sessions.start();
         assert_eq!(node.connect(5, b'b').await.receive().await, b'm');
     }
+}
+
+/// SHR-5: an administrator removes a member's session while its UNSUBSCRIBE waits for the lock, so
+/// the UNSUBSCRIBE stores an expiry interval of 0. The node crashes before it stores the
+/// disconnect. After the restart, the other member receives the message of the removed session.
+#[tokio::test(start_paused = true)]
+async fn a_crash_loses_no_message_of_a_former_member_that_is_being_removed() {
+    let delay = Duration::from_secs(1);
+    let node = slow_node(delay, |copy| !is_move(copy));
+    let mut other = join_group(&node, b'b').await;
+    other.send(0xe0, &[]).await;
+    other.expect_end().await;
+    let mut leaving = join_group(&node, b'a').await;
+    let mut publisher = node.connect(5, b'p').await;
+    publisher.send(0x32, &[0, 1, b't', 0, 1, 0, b'm']).await;
+    publisher.expect(0x40).await;
+    tokio::time::sleep(delay / 2).await;
+    // The assignment reaches the log, but the message does not reach the queue.
+    node.dispatcher.abort();
+    tokio::time::sleep(delay).await;
+    // This is the first step of `lifecycle::remove`. The connection has not ended yet.
+    let mut locked = node.sessions.context.registry.lock(&ClientId::new("a")).await;
+    locked.session().as_mut().expect("the session exists").expiry_s = 0;
+    drop(locked);
+    leaving.send(0xa2, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
+    leaving.expect(0xb0).await;
+
+    let node = node.crash(Duration::ZERO);
+    // A node replays its log before it starts the background tasks.
+    tokio::time::sleep(delay).await;
+    let _tasks = node.sessions.start();
+    assert_eq!(node.connect(5, b'b').await.receive().await, b'm');
 }
 
 /// SHR-5: a member unsubscribes and disconnects while a message is moving to it from a session that
