@@ -115,10 +115,12 @@ fn load_session(
         }
     } else {
         // A session can have a queue although its expiry interval is 0: it was resumed with that
-        // interval, or the interval changed when the client disconnected. Log replay must add the
-        // messages that shared groups assigned to the session to this queue, so that the session
-        // can return them to their groups.
-        let may_have_queue = row.incarnation != row.epoch || row.offline_since_ms.is_some();
+        // interval, the interval changed when the client disconnected, or an administrator removed
+        // it while its client was leaving a group. Log replay must add the messages that shared
+        // groups assigned to the session to this queue, so that the session can return them to
+        // their groups.
+        let may_have_queue =
+            row.incarnation != row.epoch || row.offline_since_ms.is_some() || row.has_left_group();
         context.session_handles.ensure(client_id).set(SessionSnapshot {
             incarnation: row.incarnation,
             persistent: row.expiry_s > 0 || may_have_queue,
