@@ -70,6 +70,9 @@ pub(crate) struct Session {
     pub(crate) ended: bool,
     /// How many times the client has unsubscribed from the shared subscription.
     pub(crate) group_exits: u32,
+    /// How many times the client has reconnected after it may have been offline and outside the
+    /// group. Only then may the broker return messages that it has already sent.
+    pub(crate) reconnects_after_exit: u32,
     pub(crate) subscriptions: Vec<Subscription>,
     pub(crate) counts: BTreeMap<Key, Count>,
     /// The numbers of received messages by publisher, topic and QoS, in order of their first
@@ -91,6 +94,8 @@ pub(crate) struct Count {
     pub(crate) all: u32,
     /// Deliveries with DUP=0.
     pub(crate) without_dup: u32,
+    /// [`Session::reconnects_after_exit`] at the first delivery.
+    earlier_reconnects: u32,
 }
 
 /// A received PUBLISH that is not a retransmission of a known exchange.
@@ -167,6 +172,7 @@ impl History {
             persistent,
             ended: false,
             group_exits: 0,
+            reconnects_after_exit: 0,
             subscriptions: Vec::new(),
             counts: BTreeMap::new(),
             first_receipts: BTreeMap::new(),
@@ -229,13 +235,19 @@ impl History {
         // (MQTT-4.6.0-6).
         let is_shared = session.is_member() && matches(SHARED_TOPICS, &got.topic);
         let count = session.counts.entry(got.key).or_default();
+        if count.all == 0 {
+            count.earlier_reconnects = session.reconnects_after_exit;
+        }
         count.all += 1;
         count.without_dup += u32::from(!got.dup);
         let max_count = if message.qos == 1 { message.attempts.len() as u32 } else { 1 };
         let max_count = max_count + if is_shared { extra_returns } else { 0 };
-        // A member that leaves returns its QoS 1 messages, and can get them again if it rejoins.
-        let exits = if is_shared && got.qos == 1 { session.group_exits } else { 0 };
-        let max_count = max_count * (1 + exits);
+        // A member that leaves and disconnects returns its QoS 1 messages, and can get them again
+        // if it rejoins.
+        let reconnects = session.reconnects_after_exit - count.earlier_reconnects;
+        let may_return = is_shared && got.qos == 1;
+        let returns = if may_return { reconnects.min(session.group_exits) } else { 0 };
+        let max_count = max_count * (1 + returns);
         let at_most_once = got.qos != 1 && message.qos != 1;
         if count.without_dup > max_count || at_most_once && count.all > 1 {
             return Err(format!("{:?} was received too often: {count:?}, {message:?}", got.key));

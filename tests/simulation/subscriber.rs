@@ -40,6 +40,10 @@ pub(crate) struct Subscriber {
     request: Option<Request>,
     /// All of `filters` are granted in this session.
     subscribed: bool,
+    /// The client has unsubscribed from the group, and no SUBACK has confirmed that it is back.
+    is_outside_group: bool,
+    /// `is_outside_group` was set at some time during the current connection.
+    was_outside_group: bool,
     /// A rejected subscription is repeated after this time.
     retry_at: Instant,
     /// The next connection starts a new session.
@@ -92,6 +96,8 @@ impl Subscriber {
             acks: VecDeque::new(),
             request: None,
             subscribed: false,
+            is_outside_group: false,
+            was_outside_group: false,
             retry_at: Instant::now(),
             clean_start: false,
         }
@@ -205,13 +211,15 @@ impl Subscriber {
             self.session = self.sim.history.lock().open_session(&self.name, self.persistent);
             self.exchanges = Exchanges::default();
             self.subscribed = false;
+            (self.is_outside_group, self.was_outside_group) = (false, false);
             // An earlier attempt to connect may have created the session although its CONNACK was
             // lost.
             self.exchanges.connections = u32::from(present);
         }
         self.had_session = true;
         self.exchanges.start_connection();
-        if self.sim.history.lock().sessions[self.session].group_exits > 0 {
+        if std::mem::replace(&mut self.was_outside_group, self.is_outside_group) {
+            self.sim.history.lock().sessions[self.session].reconnects_after_exit += 1;
             self.exchanges.forget_returnable();
         }
         self.acks.clear();
@@ -281,6 +289,7 @@ impl Subscriber {
             }
             9 if self.is_unreliable && self.may_leave_group() && self.rng.chance(500) => {
                 self.sim.history.lock().sessions[self.session].group_exits += 1;
+                (self.is_outside_group, self.was_outside_group) = (true, true);
                 self.unsubscribe(connection, SHARED);
             }
             // Subscribes again, and so receives the retained messages again. A former member
@@ -362,7 +371,10 @@ impl Subscriber {
         for (filter, qos) in &request.filters {
             self.sim.history.lock().start_subscription(self.session, filter, *qos);
         }
-        self.subscribed |= request.filters == self.filters;
+        if request.filters == self.filters {
+            self.subscribed = true;
+            self.is_outside_group = false;
+        }
         if self.subscribed && !self.ready {
             self.ready = true;
             self.sim.subscriber_ready();
