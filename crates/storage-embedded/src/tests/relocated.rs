@@ -9,6 +9,7 @@ use sluice_storage_io::{Database, Space};
 use sluice_storage_testing::contract::{client, text};
 
 use super::harness::{Harness, entries, numbers, settings};
+use crate::durable_queues::log_range;
 
 const QUEUES: usize = 50;
 const MESSAGES: u64 = 60;
@@ -109,6 +110,30 @@ async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
     assert!(engine.embedded.checkpointer.wal.first() > first, "no segment was removed");
     let engine = engine.crash();
     assert_eq!(texts(&engine, &engine.queue).await, numbers(1..MESSAGES + 1));
+}
+
+/// IN-8: a checkpoint or an integration reads the range of the log before it locks a queue. If the
+/// dispatcher adds a message in between, that message is stored in its entry, without a pointer. A
+/// chunk that begins with such an entry must not hide the pointers of the previous chunk.
+#[tokio::test]
+async fn messages_before_a_chunk_without_a_first_pointer_are_relocated() {
+    let mut settings = settings();
+    settings.retain_bytes = 20 << 10;
+    let mut engine = Harness::new(settings);
+    engine.open_queue().await;
+    // These messages fill exactly one chunk, and several segments.
+    let messages: Vec<String> = (1..=512).map(|n| format!("{n:0150}")).collect();
+    for batch in messages.chunks(32) {
+        engine.publish(&batch.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    }
+    let outdated = log_range(&engine.embedded.checkpointer.wal);
+    engine.publish(&["513"]).await;
+    engine.route().await;
+    engine.embedded.checkpointer.queues.set_position(&engine.queue, 1, 1, &outdated);
+    engine.checkpoint();
+    assert!(engine.database.bytes(Space::Relocated) > 0);
+    let engine = engine.crash();
+    assert_eq!(texts(&engine, &engine.queue).await, numbers(1..514));
 }
 
 /// A relocated message is deleted once it has been acknowledged in every queue, and not earlier.
