@@ -238,9 +238,12 @@ impl Chunks {
     /// a crash.
     pub(super) fn pointing_into(&self, from: u64, to: u64) -> Option<(u64, u64)> {
         let deleted = self.deleted.iter().filter(|chunk| chunk.min_offset < to);
-        // Pointers never decrease within a queue, so no entry points above the `min_offset` of the
-        // next chunk.
-        let start = self.list.partition_point(|chunk| chunk.min_offset < from).saturating_sub(1);
+        // Pointers never decrease within a queue, so no entry points above the next higher
+        // `min_offset`. A chunk that begins with an inline message repeats the `min_offset` of the
+        // previous chunk, so all chunks with the last value below `from` may reach into the range.
+        let last = self.list.partition_point(|chunk| chunk.min_offset < from).saturating_sub(1);
+        let min_offset = self.list.get(last).map_or(0, |chunk| chunk.min_offset);
+        let start = self.list.partition_point(|chunk| chunk.min_offset < min_offset);
         let end = self.list.partition_point(|chunk| chunk.min_offset < to);
         let chunks = deleted.chain(self.list.range(start.min(end)..end));
         chunks.map(|chunk| chunk.first).fold(None, |keys, key| match keys {
