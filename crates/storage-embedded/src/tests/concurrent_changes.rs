@@ -11,7 +11,7 @@ use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
-use super::harness::{entries, settings};
+use super::harness::{Harness, entries, settings};
 use crate::Driver;
 use crate::Embedded;
 use crate::durable_queues::log_range;
@@ -247,4 +247,24 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     let node = node.crash();
     let page = node.stores.queues.read(&client("c"), 2, 0, 99, 9999).await;
     assert!(page.expect("the new queue exists").messages.is_empty());
+}
+
+/// Only its record leads to the entries of a queue. So if a checkpoint overwrote the record of a
+/// replaced queue first, a crash would leave the old entries in the database forever.
+#[tokio::test]
+async fn an_interrupted_checkpoint_leaves_no_entries_of_a_replaced_queue() {
+    let mut engine = Harness::new(settings());
+    engine.open_queue().await;
+    engine.publish(&["old"]).await;
+    engine.route().await;
+    engine.checkpoint();
+    assert_eq!(engine.stored_entries(), [1]);
+    engine.stores.queues.open(&engine.queue, 2).await.expect("opens");
+    engine.database.fail_space(Some(Space::Entries));
+    engine.embedded.checkpoint().expect_err("the deletion fails");
+    engine.database.sync().expect("syncs");
+
+    let engine = engine.crash();
+    engine.checkpoint();
+    assert!(engine.stored_entries().is_empty());
 }
