@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use ahash::AHashSet;
 use parking_lot::Mutex;
 use sluice_storage::{QueueKey, StorageError, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
@@ -221,7 +222,7 @@ impl Checkpointer {
         self.write_rows()?;
         self.remove_expired()?;
         progress.unsynced |= self.write_queues(kind)?;
-        self.delete_removed_queues()?;
+        self.delete_removed_queues(&[])?;
         let log = progress.last.log;
         let previous = &progress.last;
         let has_changed = (previous.applied, previous.committed) != (applied, committed)
@@ -312,7 +313,11 @@ impl Checkpointer {
             }
             if result.is_ok() && !changes.is_empty() {
                 wrote = true;
-                result = self.database.commit(std::mem::take(&mut changes));
+                // The batch may overwrite the record of a replaced queue. Delete that queue first:
+                // without its record, nothing would delete its entries after a crash.
+                result = self
+                    .delete_removed_queues(&written)
+                    .and_then(|()| self.database.commit(std::mem::take(&mut changes)));
             }
             changes = WriteBatch::default();
             let evict = match kind {
@@ -362,12 +367,17 @@ impl Checkpointer {
         });
     }
 
-    /// Deletes the entries and the records of removed queues.
-    fn delete_removed_queues(&self) -> Result<(), StorageError> {
+    /// Deletes the entries and the records of removed queues. Those in `uncommitted` are left for
+    /// the next call, because their batch is about to write them again.
+    fn delete_removed_queues(&self, uncommitted: &[WrittenQueue]) -> Result<(), StorageError> {
         let removed = self.queues.take_removed();
         if removed.is_empty() {
             return Ok(());
         }
+        let uncommitted: AHashSet<u64> = uncommitted.iter().map(|queue| queue.number).collect();
+        let (later, removed): (Vec<_>, Vec<_>) =
+            removed.into_iter().partition(|(_, number)| uncommitted.contains(number));
+        self.queues.put_back_removed(later);
         let deleted = removed.iter().try_for_each(|(key, number)| self.delete_queue(key, *number));
         if deleted.is_err() {
             self.queues.put_back_removed(removed);
