@@ -268,3 +268,30 @@ async fn an_interrupted_checkpoint_leaves_no_entries_of_a_replaced_queue() {
     engine.checkpoint();
     assert!(engine.stored_entries().is_empty());
 }
+
+/// A queue is removed and opened again with the same incarnation. A checkpoint stores the new
+/// queue, but not its own record, so recovery replays the frames of the old queue.
+#[tokio::test]
+async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
+    let mut engine = Harness::new(settings());
+    engine.open_queue().await;
+    engine.publish(&["old"]).await;
+    engine.route().await;
+    let outcomes = Arc::new(AppendOutcomes::default());
+    let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+    engine.stores.queues.mark_received(&engine.queue, 1, &[1], callback, 1);
+    outcomes.stored(1).await;
+    engine.stores.queues.remove(&engine.queue, 1);
+    engine.open_queue().await;
+    engine.publish(&["new"]).await;
+    engine.route().await;
+    engine.database.fail_space(Some(Space::Meta));
+    engine.embedded.checkpoint().expect_err("the last batch fails");
+    engine.database.sync().expect("syncs");
+
+    let engine = engine.crash();
+    let page = engine.stores.queues.read(&engine.queue, 1, 0, 99, 9999).await.expect("reads");
+    let found: Vec<_> =
+        page.messages.iter().map(|one| (text(&one.message), one.received)).collect();
+    assert_eq!(found, [("new".to_owned(), false)]);
+}
