@@ -213,11 +213,11 @@ impl Queues {
             }
             FrameKind::Pubrec => {
                 let (key, incarnation, seqs) = read_pubrec_frame(metadata)?;
-                self.modify(&key, incarnation, |queue| queue.mark_received(&seqs));
+                self.apply_change(offset, &key, incarnation, |queue| queue.mark_received(&seqs));
             }
             FrameKind::PacketIdRange => {
                 let (key, incarnation, range) = read_id_range_frame(metadata)?;
-                self.modify(&key, incarnation, |queue| queue.reserve(range));
+                self.apply_change(offset, &key, incarnation, |queue| queue.reserve(range));
             }
             FrameKind::Publishes | FrameKind::Addressed | FrameKind::Rows => {}
         }
@@ -258,6 +258,22 @@ impl Queues {
         if old.dirty {
             shard.dirty.retain(|dirty| dirty != key);
         }
+    }
+
+    /// Applies a frame's change, unless the queue was opened after that frame. A replay can meet
+    /// such a queue if it was removed and then opened again with the same incarnation.
+    fn apply_change(
+        &self,
+        offset: u64,
+        key: &QueueKey,
+        incarnation: u64,
+        change: impl FnOnce(&mut Queue),
+    ) {
+        self.modify(key, incarnation, |queue| {
+            if queue.meta.number < offset {
+                change(queue);
+            }
+        });
     }
 
     /// Schedules the deletion of a removed queue, and counts the messages that are lost with its
