@@ -9,4 +9,5 @@ mod contract_sim;
 mod damage;
 mod harness;
 mod limits;
+mod random_checkpoints;
 mod relocated;

@@ -1,0 +1,483 @@
+//! Changes a few long queues at random, also in the middle of checkpoints, and compares them with a
+//! model after each crash.
+//!
+//! A checkpoint runs on its own thread, and pauses before each scan and each write to the database.
+//! The test thread runs only during these pauses, so a seed always leads to the same interleaving.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
+
+use sluice_mqtt::ClientId;
+use sluice_storage::{
+    Durability, LogConsumer, QueueAppend, QueueEntry, QueueKey, QueuedMessage, StorageError, Stores,
+};
+use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
+use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
+use sluice_storage_testing::simulated::{MemoryDatabase, Random, SimDisk};
+
+use super::harness::{entries, settings};
+use crate::Embedded;
+use crate::checkpoint::CheckpointKind;
+use crate::durable_queues::log_range;
+use crate::records::{chunk_list_key, entry_key, read_chunk_list, read_queue};
+
+const SEEDS: u64 = 5;
+const CHECKPOINTS: u64 = 36;
+/// The limit of the DEVICE queue. A full queue has enough chunks for a separate list.
+const LIMIT: u64 = 3000;
+
+/// A checkpoint that waits until this value is dropped.
+struct Pause {
+    /// The next batch changes queue records.
+    changes_queues: bool,
+    _resume: SyncSender<()>,
+}
+
+thread_local! {
+    /// Set only on the thread of a checkpoint.
+    static PAUSES: RefCell<Option<SyncSender<Pause>>> = const { RefCell::new(None) };
+}
+
+fn pause(changes_queues: bool) {
+    let Some(pauses) = PAUSES.with_borrow(Clone::clone) else { return };
+    let (resume, resumed) = sync_channel(0);
+    if pauses.send(Pause { changes_queues, _resume: resume }).is_ok() {
+        resumed.recv().expect_err("the sender is only dropped");
+    }
+}
+
+#[derive(Debug)]
+struct PausingDatabase(MemoryDatabase);
+
+impl Database for PausingDatabase {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        self.0.get(space, key)
+    }
+
+    fn scan(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+        visit: Visit<'_>,
+    ) -> Result<(), StorageError> {
+        pause(false);
+        self.0.scan(space, from, to, visit)
+    }
+
+    fn snapshot(&self) -> Result<Vec<(Space, Rows)>, StorageError> {
+        self.0.snapshot()
+    }
+
+    fn commit(&self, changes: WriteBatch) -> Result<(), StorageError> {
+        pause(changes.list.iter().any(|change| change.space == Space::Queues));
+        self.0.commit(changes)
+    }
+
+    fn sync(&self) -> Result<(), StorageError> {
+        pause(false);
+        self.0.sync()
+    }
+
+    fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError> {
+        pause(false);
+        self.0.delete_below(space, end)
+    }
+
+    fn bytes(&self, space: Space) -> u64 {
+        self.0.bytes(space)
+    }
+
+    fn close(&self) {}
+}
+
+struct Node {
+    disk: SimDisk,
+    database: Arc<PausingDatabase>,
+    embedded: Embedded,
+    stores: Stores,
+    consumer: Box<dyn LogConsumer>,
+}
+
+impl Node {
+    fn open(disk: SimDisk, database: MemoryDatabase, random: &mut Random) -> Self {
+        let mut settings = settings();
+        settings.queue_limit = LIMIT;
+        settings.retain_bytes = 48 << 10;
+        if random.below(3) == 0 {
+            // A crash can then discard several checkpoints.
+            settings.sync_every = Duration::from_secs(3600);
+        }
+        if random.below(3) == 0 {
+            settings.hot_bytes = 64 << 10;
+        }
+        let database = Arc::new(PausingDatabase(database));
+        let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings);
+        let (embedded, stores) = opened.expect("opens");
+        // The engine's own checkpoints would block this thread while the test's one is paused.
+        embedded.checkpointer.checkpoint_trigger.stop();
+        let (_, consumer) = stores.log.consumer(0);
+        Self { disk, database, embedded, stores, consumer }
+    }
+
+    /// What a power failure at this moment leaves behind.
+    fn crash(&self, random: &mut Random) -> (SimDisk, MemoryDatabase) {
+        let keep = random.below(self.database.0.unsynced() as u64 + 1);
+        (self.disk.crash(), self.database.0.crash(keep as usize))
+    }
+
+    /// Checks that the database contains exactly the chunks that the queue records list.
+    fn check_database(&self) {
+        let database = &self.database.0;
+        let mut listed = BTreeSet::new();
+        let scanned = database.scan(Space::Queues, &[], &[], &mut |_, record| {
+            let (meta, chunks) = read_queue(record)?;
+            let list_key = chunk_list_key(meta.number);
+            let list = database.get(Space::Entries, &list_key)?;
+            // A list that has become short leaves its record behind until the queue is deleted.
+            if list.is_some() {
+                listed.insert(list_key);
+            }
+            let chunks = match chunks {
+                Some(chunks) => chunks,
+                None => read_chunk_list(&list.expect("the list of chunks exists"))?,
+            };
+            listed.extend(chunks.iter().map(|chunk| entry_key(meta.number, chunk.first)));
+            Ok(true)
+        });
+        scanned.expect("scans");
+        let mut stored = BTreeSet::new();
+        let scanned = database.scan(Space::Entries, &[], &[], &mut |key, _| {
+            stored.insert(key.to_vec());
+            Ok(true)
+        });
+        scanned.expect("scans");
+        assert_eq!(stored, listed);
+    }
+
+    async fn read(&self, queue: &ModelQueue) -> Result<Vec<QueuedMessage>, StorageError> {
+        let mut all: Vec<QueuedMessage> = Vec::new();
+        loop {
+            let after = all.last().map_or(0, |last| last.seq);
+            let read = self.stores.queues.read(&queue.key, queue.incarnation, after, 2000, 1 << 30);
+            let page = read.await?.messages;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Presence {
+    Required,
+    /// The entry has expired, or a crash may have restored it.
+    Optional,
+    /// The entry was removed after this many checkpoints had started.
+    RemovedAfter(u64),
+}
+
+#[derive(Debug)]
+struct ModelEntry {
+    /// The payload.
+    number: u64,
+    presence: Presence,
+    received: bool,
+}
+
+#[derive(Debug)]
+struct ModelQueue {
+    key: QueueKey,
+    incarnation: u64,
+    is_open: bool,
+    /// The log offsets of the batches for this queue, and whether their messages have expired.
+    batches: BTreeMap<u64, bool>,
+    /// All entries that were ever added, starting at sequence number 1.
+    entries: Vec<ModelEntry>,
+}
+
+impl ModelQueue {
+    fn new(key: QueueKey, incarnation: u64, is_open: bool) -> Self {
+        Self { key, incarnation, is_open, batches: BTreeMap::new(), entries: Vec::new() }
+    }
+
+    /// The entries that the test has not removed, with their sequence numbers.
+    fn remaining(&mut self) -> impl Iterator<Item = (u64, &mut ModelEntry)> {
+        let all = (1_u64..).zip(&mut self.entries);
+        all.filter(|(_, entry)| !matches!(entry.presence, Presence::RemovedAfter(_)))
+    }
+
+    /// Selects this queue's entries, as the dispatcher would.
+    fn route(&self, entries: &[QueueEntry]) -> QueueAppend {
+        let select = |entry: &QueueEntry| {
+            let has_expired = *self.batches.get(&entry.source.position.offset)?;
+            let expires_at_ms = if has_expired { Some(1) } else { entry.expires_at_ms };
+            Some(QueueEntry { expires_at_ms, ..entry.clone() })
+        };
+        let entries = entries.iter().filter_map(select).collect();
+        QueueAppend { queue: self.key.clone(), incarnation: self.incarnation, entries }
+    }
+
+    fn check(&self, found: &[QueuedMessage]) {
+        let key = &self.key;
+        let count = self.entries.len() as u64;
+        let mut found = found.iter().peekable();
+        for (seq, entry) in (1_u64..).zip(&self.entries) {
+            let Some(one) = found.next_if(|one| one.seq == seq) else {
+                let may_be_trimmed = !key.is_application() && seq + LIMIT <= count;
+                let is_required = entry.presence == Presence::Required && !may_be_trimmed;
+                assert!(!is_required, "{key}: {seq} is lost");
+                continue;
+            };
+            assert!(!matches!(entry.presence, Presence::RemovedAfter(_)), "{key}: {seq} is back");
+            assert_eq!(text(&one.message), entry.number.to_string(), "{key}: {seq}");
+            assert_eq!(one.received, entry.received, "{key}: the PUBREC of {seq}");
+        }
+        assert_eq!(found.next().map(|one| one.seq), None, "{key}: an unexpected entry");
+    }
+}
+
+struct Scenario {
+    random: Random,
+    node: Node,
+    queues: [ModelQueue; 3],
+    published: u64,
+    /// The number of checkpoints that have started, and the last one that is known to be synced.
+    started: u64,
+    synced: u64,
+}
+
+impl Scenario {
+    async fn new(seed: u64) -> Self {
+        let mut random = Random(seed);
+        let node = Node::open(SimDisk::new(seed), MemoryDatabase::default(), &mut random);
+        let keys = [
+            client("device"),
+            QueueKey::Application(ClientId::new("application")),
+            QueueKey::ApplicationGroup(Arc::from("$share/group/t")),
+        ];
+        for key in &keys {
+            node.stores.queues.open(key, 1).await.expect("opens");
+        }
+        let queues = keys.map(|key| ModelQueue::new(key, 1, true));
+        Self { random, node, queues, published: 0, started: 0, synced: 0 }
+    }
+
+    async fn change(&mut self) {
+        let at = self.random.below(3) as usize;
+        if !self.queues[at].is_open {
+            let incarnation = self.queues[at].incarnation + self.random.below(2);
+            self.open(at, incarnation).await;
+            return;
+        }
+        // Most queues must live long enough to need a separate list of chunks.
+        let may_end = self.queues[at].entries.len() as u64 > LIMIT || self.random.below(5) == 0;
+        match self.random.below(20) {
+            0 | 1 if may_end => self.open(at, self.queues[at].incarnation + 1).await,
+            2 if may_end => self.remove(at).await,
+            3..7 => self.acknowledge(at),
+            7 => self.trim(at),
+            // The DEVICE queue's limit skips entries with a PUBREC, which the model does not cover.
+            8 | 9 if self.queues[at].key.is_application() => self.mark_received(at).await,
+            10 => self.publish_with_outdated_log_range(at).await,
+            _ => self.publish().await,
+        }
+    }
+
+    async fn open(&mut self, at: usize, incarnation: u64) {
+        let key = self.queues[at].key.clone();
+        self.node.stores.queues.open(&key, incarnation).await.expect("opens");
+        self.queues[at] = ModelQueue::new(key, incarnation, true);
+    }
+
+    async fn remove(&mut self, at: usize) {
+        let (key, incarnation) = (self.queues[at].key.clone(), self.queues[at].incarnation);
+        self.node.stores.queues.remove(&key, incarnation);
+        self.queues[at] = ModelQueue::new(key, incarnation, false);
+        // A removal reports no outcome. It is applied once a later frame is stored.
+        self.publish().await;
+    }
+
+    /// Publishes a batch for some of the queues, and routes the whole log.
+    async fn publish(&mut self) {
+        let numbers = self.published..self.published + 1 + self.random.below(400);
+        self.published = numbers.end;
+        let texts: Vec<String> = numbers.clone().map(|number| number.to_string()).collect();
+        let batch = batch_of("p", &texts.iter().map(String::as_str).collect::<Vec<_>>(), None);
+        let outcomes = Arc::new(AppendOutcomes::default());
+        let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+        self.node.stores.log.append(batch, Durability::Durable, callback, 1);
+        let offset = outcomes.stored(1).await.offset;
+        for queue in &mut self.queues {
+            if !queue.is_open || self.random.below(3) == 0 {
+                continue;
+            }
+            let has_expired = !queue.key.is_application() && self.random.below(8) == 0;
+            let presence = if has_expired { Presence::Optional } else { Presence::Required };
+            let entry = |number| ModelEntry { number, presence, received: false };
+            queue.batches.insert(offset, has_expired);
+            queue.entries.extend(numbers.clone().map(entry));
+        }
+        loop {
+            let batch = self.node.consumer.next().await.expect("reads");
+            let all = entries(&batch);
+            let appends = self.queues.iter().map(|queue| queue.route(&all)).collect();
+            self.node.stores.queues.append(appends).await.expect("appends");
+            if self.random.below(4) > 0 {
+                self.node.consumer.commit(batch.end, &mut Vec::new);
+            }
+            if batch.end.offset > offset {
+                return;
+            }
+        }
+    }
+
+    /// Messages can arrive after a thread has read the range of the log, and before it adds them to
+    /// chunks. They are then stored inline.
+    async fn publish_with_outdated_log_range(&mut self, at: usize) {
+        let outdated = log_range(&self.node.embedded.checkpointer.wal);
+        self.publish().await;
+        let (queues, queue) = (&self.node.embedded.checkpointer.queues, &self.queues[at]);
+        queues.set_position(&queue.key, queue.incarnation, 1, &outdated);
+    }
+
+    /// Removes consecutive entries from the model, and returns their sequence numbers.
+    fn take_entries(&mut self, at: usize, skip: u64) -> Vec<u64> {
+        let count = 1 + self.random.below(600);
+        let mut seqs = Vec::new();
+        for (seq, entry) in self.queues[at].remaining().skip(skip as usize).take(count as usize) {
+            entry.presence = Presence::RemovedAfter(self.started);
+            seqs.push(seq);
+        }
+        seqs
+    }
+
+    fn acknowledge(&mut self, at: usize) {
+        let skip = if self.random.below(2) == 0 { self.random.below(1000) } else { 0 };
+        let seqs = self.take_entries(at, skip);
+        let queue = &self.queues[at];
+        self.node.stores.queues.ack(&queue.key, queue.incarnation, &seqs, 0);
+    }
+
+    /// Removes the oldest entries, as the retention limits of an integration do.
+    fn trim(&mut self, at: usize) {
+        let Some(last) = self.take_entries(at, 0).pop() else { return };
+        let (queues, queue) = (&self.node.embedded.checkpointer.queues, &self.queues[at]);
+        queues.remove_below(&queue.key, queue.incarnation, last + 1);
+    }
+
+    async fn mark_received(&mut self, at: usize) {
+        let queue = &mut self.queues[at];
+        let required = queue.remaining().filter(|(_, entry)| entry.presence == Presence::Required);
+        let mut seqs = Vec::new();
+        for (seq, entry) in required.take(20) {
+            entry.received = true;
+            seqs.push(seq);
+        }
+        let outcomes = Arc::new(AppendOutcomes::default());
+        let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+        self.node.stores.queues.mark_received(&queue.key, queue.incarnation, &seqs, callback, 1);
+        outcomes.stored(1).await;
+    }
+
+    /// Runs a checkpoint. It may be interrupted by changes, a database error or a crash.
+    async fn checkpoint(&mut self) {
+        self.started += 1;
+        let kind = [CheckpointKind::Early, CheckpointKind::Regular][self.random.below(2) as usize];
+        let checkpointer = Arc::clone(&self.node.embedded.checkpointer);
+        let (sender, pauses) = sync_channel::<Pause>(0);
+        let thread = std::thread::spawn(move || {
+            PAUSES.set(Some(sender));
+            let result = checkpointer.write(kind);
+            PAUSES.set(None);
+            result
+        });
+        let (mut crashed, mut has_failed) = (None, false);
+        for paused in pauses {
+            self.node.check_database();
+            if crashed.is_some() {
+                continue;
+            }
+            let changes = match paused.changes_queues {
+                true => self.random.below(4),
+                false => u64::from(self.random.below(4) == 0),
+            };
+            for _ in 0..changes {
+                self.change().await;
+            }
+            match self.random.below(80) {
+                0 => crashed = Some(self.node.crash(&mut self.random)),
+                1 => has_failed = true,
+                _ => {}
+            }
+            self.node.database.0.fail(has_failed);
+            drop(paused);
+        }
+        let result = thread.join().expect("the checkpoint does not panic");
+        assert!(result.is_ok() || has_failed, "{result:?}");
+        self.node.database.0.fail(false);
+        self.node.check_database();
+        if crashed.is_none() && result.is_ok() && self.node.database.0.unsynced() == 0 {
+            self.synced = self.started;
+        }
+        if let Some(storage) = crashed {
+            self.recover(storage).await;
+        }
+    }
+
+    async fn crash(&mut self) {
+        let storage = self.node.crash(&mut self.random);
+        self.recover(storage).await;
+    }
+
+    async fn recover(&mut self, (disk, database): (SimDisk, MemoryDatabase)) {
+        assert_eq!(self.node.stores.log.damage(), None);
+        self.node = Node::open(disk, database, &mut self.random);
+        for entry in self.queues.iter_mut().flat_map(|queue| &mut queue.entries) {
+            if matches!(entry.presence, Presence::RemovedAfter(started) if started >= self.synced) {
+                entry.presence = Presence::Optional;
+            }
+        }
+        // This also routes the messages after the last stored commit again.
+        self.publish().await;
+        self.check_queues().await;
+    }
+
+    async fn check_queues(&self) {
+        for queue in &self.queues {
+            let found = self.node.read(queue).await;
+            if queue.is_open {
+                queue.check(&found.expect("reads"));
+            } else {
+                assert!(matches!(found, Err(StorageError::Fenced)), "{} is back", queue.key);
+            }
+        }
+        assert_eq!(self.node.stores.log.damage(), None);
+    }
+}
+
+/// STO-3, DEV-8: the database is consistent after each batch of a checkpoint. After a crash, the
+/// engine starts, and each queue has its messages with their sequence numbers and PUBRECs.
+#[tokio::test]
+async fn long_queues_survive_changes_and_crashes_during_checkpoints() {
+    for seed in 1..=SEEDS {
+        // The output is shown only if the test fails.
+        println!("seed {seed}");
+        let mut scenario = Scenario::new(seed).await;
+        for _ in 0..CHECKPOINTS {
+            for _ in 0..scenario.random.below(6) {
+                scenario.change().await;
+            }
+            if scenario.random.below(30) == 0 {
+                scenario.crash().await;
+            }
+            scenario.checkpoint().await;
+        }
+        scenario.check_queues().await;
+        scenario.crash().await;
+    }
+}
