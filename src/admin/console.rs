@@ -1,5 +1,5 @@
-//! The web console: static files that are part of the program. The browser gets all data from the
-//! REST API.
+//! The web console: static files that are embedded in the binary. The browser gets all data from
+//! the REST API.
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -51,17 +51,17 @@ static FILES: &[(&str, &[u8])] = files! {
 pub(super) fn router() -> Router {
     FILES.iter().fold(Router::new(), |router, (name, content)| {
         let path = if *name == "index.html" { "/".into() } else { format!("/{name}") };
-        let tag = format!("\"{:016x}\"", xxh3_64(content));
+        let etag = format!("\"{:016x}\"", xxh3_64(content));
         router.route(
             &path,
-            get(move |headers: HeaderMap| async move { reply(name, content, &tag, &headers) }),
+            get(move |headers: HeaderMap| async move { reply(name, content, &etag, &headers) }),
         )
     })
 }
 
-fn reply(name: &str, content: &'static [u8], tag: &str, request: &HeaderMap) -> Response {
+fn reply(name: &str, content: &'static [u8], etag: &str, request: &HeaderMap) -> Response {
     let cached = request.get(header::IF_NONE_MATCH);
-    let mut response = match cached.is_some_and(|cached| cached.as_bytes() == tag.as_bytes()) {
+    let mut response = match cached.is_some_and(|cached| cached.as_bytes() == etag.as_bytes()) {
         true => StatusCode::NOT_MODIFIED.into_response(),
         false => content.into_response(),
     };
@@ -72,7 +72,7 @@ fn reply(name: &str, content: &'static [u8], tag: &str, request: &HeaderMap) -> 
         }
     };
     set(header::CONTENT_TYPE, content_type(name));
-    set(header::ETAG, tag);
+    set(header::ETAG, etag);
     // After an upgrade of the broker, the browser must not use old files.
     set(header::CACHE_CONTROL, "no-cache");
     response

@@ -172,9 +172,10 @@ fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
     if args.dry_run {
         return print(&(report.preview() + &next_steps::preparation(&file, &config)));
     }
-    let others = file.write_and_then(&config, || store(config.clone(), import, args.overwrite))?;
+    let preexisting =
+        file.write_and_then(&config, || store(config.clone(), import, args.overwrite))?;
     let steps = next_steps::preparation(&file, &config) + &next_steps::start(&file, &config);
-    print(&(report.result(others) + &steps))
+    print(&(report.result(preexisting) + &steps))
 }
 
 /// Stores the data, and returns the names of the existing credentials that are not in the import.

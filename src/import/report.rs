@@ -38,13 +38,13 @@ impl<'a> Report<'a> {
         self.text("Would import", "Would add to")
     }
 
-    /// The report for a successful import. `others` are the names of the credentials that Sluice
-    /// has in addition to the imported ones.
-    pub(super) fn result(&self, mut others: Vec<String>) -> String {
-        others.sort();
+    /// The report for a successful import. `preexisting` names the credentials that Sluice has in
+    /// addition to the imported ones.
+    pub(super) fn result(&self, mut preexisting: Vec<String>) -> String {
+        preexisting.sort();
         let heading = "These credentials are not from this import, and still work. Delete those \
                        that you have removed from the old broker";
-        self.text("Imported", "Added to") + &section(heading, &others)
+        self.text("Imported", "Added to") + &section(heading, &preexisting)
     }
 
     fn text(&self, imported: &str, added_to: &str) -> String {

@@ -42,8 +42,10 @@ struct PublisherExchanges {
 /// The serialized form of the deduplicator, which is stored with each commit.
 #[derive(Serialize, Deserialize)]
 struct StoredDeduplicator<'a> {
+    /// Client id, incarnation, epoch and packet ids.
     #[serde(borrow)]
     exchanges: Vec<(&'a str, u64, u64, Vec<u16>)>,
+    /// Client id and epoch.
     #[serde(borrow)]
     wills: Vec<(&'a str, u64)>,
 }
@@ -59,7 +61,8 @@ impl Deduplicator {
             ids: HashSet::default(),
         };
         let open = inner.exchanges.entry(publisher.client_id.clone()).or_insert_with(new);
-        // A record from an earlier connection was stored after one from a later connection.
+        // Ignore a PUBLISH that reached the log after one from a later connection. The client got
+        // no PUBREC for it, and sends it again if it resumes the session.
         if open.epoch > publisher.epoch {
             return false;
         }

@@ -1,5 +1,5 @@
-//! Encodes and decodes log frame metadata. The metadata starts with a version, and an unknown
-//! version is an error. All numbers are little endian.
+//! Encodes and decodes the metadata of log frames, and provides helpers for database records. Both
+//! start with a version, and an unknown version is an error. All numbers are little endian.
 
 use std::sync::Arc;
 
@@ -14,11 +14,17 @@ use sluice_storage::{
 const VERSION: u8 = 1;
 /// The flag of a rows frame that was written with `Durability::Unsynced`.
 const UNSYNCED: u8 = 1;
-/// An addressed copy is a message for one specific queue, so it is not routed. One byte
-/// encodes its [`CopyOrigin`]: 0 = a retained message, 1 = a shared group has selected this member,
-/// 2 = moved from the queue whose key is encoded next, 3 = moved from the same queue as the
-/// previous moved copy.
+
+// An addressed copy is a message for one specific queue, so it is not routed. One of the following
+// bytes encodes its `CopyOrigin`.
+
+/// A retained message.
+const RETAINED: u8 = 0;
+/// A shared group has selected the queue's client to receive the message.
+const DECIDED: u8 = 1;
+/// Moved from the queue whose key is encoded next.
 const MOVED: u8 = 2;
+/// Moved from the same queue as the previous moved copy.
 const MOVED_FROM_SAME_QUEUE: u8 = 3;
 
 /// Checks the version of a record, and returns a reader for its fields. Use it only for records
@@ -55,8 +61,8 @@ fn read_origin(
     previous: &mut Option<Arc<SourceQueue>>,
 ) -> Result<CopyOrigin, StorageError> {
     match reader.u8()? {
-        0 => Ok(CopyOrigin::Retained),
-        1 => {
+        RETAINED => Ok(CopyOrigin::Retained),
+        DECIDED => {
             let position = Position { partition: 0, offset: reader.u64()? };
             let index = reader.u32()?;
             let group = reader.u64()?;
@@ -92,8 +98,8 @@ pub(super) fn new_record(capacity: usize) -> Vec<u8> {
     out
 }
 
-/// Writes a value as the difference from an earlier one. Small differences, including negative
-/// ones, need few bytes.
+/// Writes a value as the difference from an earlier one. With zigzag encoding, small differences
+/// need few bytes even if they are negative.
 pub(super) fn put_difference(out: &mut Vec<u8>, value: u64, earlier: u64) {
     let difference = value.wrapping_sub(earlier);
     put_varint(out, (difference << 1) ^ ((difference as i64 >> 63) as u64));
@@ -212,15 +218,16 @@ pub(super) fn read_id_range_frame(
 // === addressed copies ===
 
 pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[AddressedCopy]) -> Bytes {
+    // Only a capacity hint: the encoded size of a copy varies.
     let mut out = queue_metadata(to, incarnation, 29 * copies.len());
     let mut previous: Option<&Arc<SourceQueue>> = None;
     for copy in copies {
         put_delivery(&mut out, copy.delivery);
         put_ids(&mut out, &copy.subscription_ids);
         match &copy.origin {
-            CopyOrigin::Retained => out.push(0),
+            CopyOrigin::Retained => out.push(RETAINED),
             CopyOrigin::Decided(GroupDecision { position, index, group }) => {
-                out.push(1);
+                out.push(DECIDED);
                 out.put_u64_le(position.offset);
                 out.put_u32_le(*index);
                 out.put_u64_le(*group);

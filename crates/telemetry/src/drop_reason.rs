@@ -19,7 +19,8 @@ named_values! {
         MessageExpired = "Message expired",
         SessionEnded = "Session ended",
         DeliveryFailed = "Delivery failed",
-        /// An MQTT bridge's incoming message has no valid topic.
+        /// An MQTT bridge's incoming message has no valid topic. The label does not say so,
+        /// but dashboards depend on it.
         InvalidBridgeTopic = "Processing give up",
         InternalError = "Internal error",
         /// The publisher or the subscriber is not authorized.

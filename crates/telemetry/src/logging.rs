@@ -19,8 +19,8 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// The filter if `RUST_LOG` is not set. fjall, the storage engine, logs details about its files at
-/// the level INFO.
+/// The filter if `RUST_LOG` is not set. fjall, the database of embedded storage, logs details about
+/// its files at the level INFO.
 pub const DEFAULT_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
 
 /// The fields whose values clients choose. Such a value can be 64 KiB long.

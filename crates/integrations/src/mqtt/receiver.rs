@@ -108,7 +108,9 @@ impl Receiver {
             let mut unreleased = std::mem::take(&mut *saved_ids);
             let mut pending = Vec::new();
             let mut result = loop {
-                match session.next(|packet| self.handle(&packet, &mut unreleased, broker, inbox)) {
+                match session
+                    .next_packet(|packet| self.handle(&packet, &mut unreleased, broker, inbox))
+                {
                     Ok(Some(work)) => pending.push(work),
                     Ok(None) => break Ok(()),
                     Err(error) => break Err(error),
@@ -154,7 +156,7 @@ impl Receiver {
             _ => Ok(false),
         };
         loop {
-            match session.next(is_subscribed)? {
+            match session.next_packet(is_subscribed)? {
                 Some(true) => return Ok(()),
                 Some(false) => {}
                 None => session.read().await?,

@@ -115,7 +115,7 @@ impl BridgeSession {
         let mut session = Self::new(stream, connect.version);
         session.write(&[Packet::Connect(Box::new(connect.clone()))]).await?;
         let connack = loop {
-            if let Some(connack) = session.next(|packet| match packet {
+            if let Some(connack) = session.next_packet(|packet| match packet {
                 Packet::Connack(connack) => Ok(*connack),
                 other => {
                     Err(BridgeError::Invalid(format!("expected CONNACK, got {}", other.name())))
@@ -138,7 +138,7 @@ impl BridgeSession {
         if connack.code != 0 {
             return Err(BridgeError::Refused(match ReasonCode::from_byte(connack.code) {
                 Some(reason) if self.version.is_v5() => reason.text().to_owned(),
-                _ => refusal(connack.code).to_owned(),
+                _ => v3_refusal_text(connack.code).to_owned(),
             }));
         }
         self.session_present = connack.session_present;
@@ -279,7 +279,7 @@ impl BridgeSession {
     }
 
     fn next_response(&mut self) -> Result<Option<Response>, BridgeError> {
-        self.next(|packet| match packet {
+        self.next_packet(|packet| match packet {
             Packet::Ack(kind, ack) => Ok(Response::Ack(kind, ack)),
             Packet::Pingresp => Ok(Response::Pong),
             Packet::Disconnect(disconnect) => {
@@ -342,7 +342,7 @@ impl BridgeSession {
 
     /// Passes the next packet in the read buffer to `handle`. Returns `None` if the buffer holds no
     /// complete packet.
-    pub(super) fn next<T>(
+    pub(super) fn next_packet<T>(
         &mut self,
         handle: impl FnOnce(Packet<'_>) -> Result<T, BridgeError>,
     ) -> Result<Option<T>, BridgeError> {
@@ -379,7 +379,7 @@ fn is_rejection(reason: ReasonCode) -> bool {
 }
 
 /// Describes a CONNACK return code of MQTT 3.1.1 (section 3.2.2.3).
-fn refusal(code: u8) -> &'static str {
+fn v3_refusal_text(code: u8) -> &'static str {
     match code {
         1 => "unacceptable protocol version",
         2 => "client identifier rejected",

@@ -112,8 +112,8 @@ impl Skipped {
     fn add_notes(self, import: &mut Import) {
         if !self.without_hash.is_empty() {
             import.notes.push(format!(
-                "credentials whose password hashes this TBMQ release does not return, not \
-                 imported: {}; add --credentials (docs/migration.md)",
+                "this TBMQ release does not return password hashes, so these credentials were \
+                 not imported: {}; add --credentials (docs/migration.md)",
                 self.without_hash.join(", ")
             ));
         }
@@ -166,8 +166,8 @@ impl TbmqCredential {
             password: value.password.map(ImportedPassword::Hash),
             publish: rules.publish,
             subscribe: rules.subscribe,
-            // A credential without any rules may use all topics, but in TBMQ an empty `publish` or
-            // `subscribe` list allows none. An explicit, empty `rules` list preserves that.
+            // In TBMQ, an empty `publish` or `subscribe` list denies all topics. In an import, it
+            // allows all topics unless `rules` is present, so add an empty `rules` list.
             rules: has_empty_list.then(Vec::new),
         }))
     }
@@ -261,9 +261,11 @@ fn translate_rules(rules: Option<AuthRules>) -> Result<AuthRules, String> {
 }
 
 /// Sluice also reads an expression such as `cmd/#` as a topic filter, but TBMQ does not. Wrapping
-/// the expression in `(?:…)` prevents this. Subscribe rules whose wildcards are `#` or `\+` are not
-/// wrapped: they must still act as filters, because TBMQ delivers everything that matches an
-/// allowed subscription.
+/// the expression in `(?:…)` prevents this.
+///
+/// Most subscribe rules must still act as filters: in TBMQ, `cmd/#` and `cmd/\+` allow a wildcard
+/// subscription, and the client then receives all matching messages. Only subscribe rules with an
+/// unescaped `+` level are wrapped.
 fn prevent_filter_matching(mut rules: AuthRules) -> AuthRules {
     // In a regular expression, `a/+/b` repeats the slash. It is not a wildcard.
     let has_repeated_slash = |text: &&mut String| text.split('/').any(|level| level == "+");

@@ -94,10 +94,13 @@ impl Sessions {
         if is_cluster || locked.session().is_none() {
             let node = &self.context.node.0;
             let offline_since_ms = Some(clock::wall_ms());
+            // The claim assigns the incarnation and the epoch, so both start as 0.
+            let clean_start = false;
             let mut row =
                 SessionRow::new(0, 0, node, ProtocolVersion::V5, NEVER, offline_since_ms, None)
                     .with_application(true)
-                    .claiming(false);
+                    .claiming(clean_start);
+            // A cluster stores client details with each claim. For an integration, they are empty.
             row.client = is_cluster.then(Box::default);
             ownership::claim_offline(&self.context, &client_id, &mut locked, row)
                 .await
@@ -106,15 +109,15 @@ impl Sessions {
         let session = locked.session().as_ref().ok_or_else(unavailable)?;
         let incarnation = session.incarnation;
         let epoch = session.epoch;
-        let key = QueueKey::of(&client_id, true);
+        let key = QueueKey::Application(client_id.clone());
         let state = self.context.queues.open_with_epoch(&key, incarnation, epoch).await?;
         let publisher = Publisher { client_id, incarnation, epoch };
         Ok(IntegrationQueue { key, incarnation, state, publisher })
     }
 
     /// Replaces the topic filters of an integration whose queue exists. Its queue receives all
-    /// messages that are published after this has returned. `definition` is the integration's own
-    /// row, if it changes too: either both changes are stored, or neither.
+    /// messages that are published after this has returned. `definition` is the row with the
+    /// integration's settings, if they have changed. It is stored atomically with the filters.
     pub(crate) async fn set_integration_filters(
         &self,
         id: &str,

@@ -118,7 +118,8 @@ fn client(
     let info: ConnectionInfo = address.into_connection_info()?.set_redis_settings(redis);
     match certificates {
         None => Client::open(info),
-        // The original error quotes a line, which is the whole key if it has no line breaks.
+        // Replace the original error, which could leak the private key: it quotes the invalid PEM
+        // line, and a key without line breaks is a single line.
         Some(certificates) => Client::build_with_tls(info, certificates).map_err(|_| {
             (ErrorKind::InvalidClientConfig, "invalid PEM in a certificate or key file").into()
         }),

@@ -91,9 +91,13 @@ Prometheus can read the metrics at `GET /actuator/prometheus` on the HTTP port (
 default 8083). Each node reports its own values.
 [Flow control](flow-control.md#monitor-and-troubleshoot) explains the most important metrics.
 
-Where TBMQ has the same metric, Sluice uses TBMQ's name for it. No label depends on clients or
-topics, so the number of time series changes only with the number of integrations. Each histogram
-`x_seconds` consists of `x_seconds_bucket`, `x_seconds_sum` and `x_seconds_count`.
+Many metric names, labels and drop reasons come from TBMQ, another MQTT broker, for compatibility
+with its dashboards. The label `consumerId` is always `0`. Where the label `statsName` gives
+a result, it is `successfulMsgs`, `failedMsgs`, or `totalMsgs` for all messages.
+
+No label depends on clients or topics, so the number of time series changes only with the number of
+integrations. Each histogram `x_seconds` consists of `x_seconds_bucket`, `x_seconds_sum` and
+`x_seconds_count`.
 
 This page is generated from `crates/telemetry/src/metrics`.
 "#;

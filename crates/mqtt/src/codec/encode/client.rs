@@ -19,6 +19,7 @@ pub(super) fn encode(
         Packet::Connect(packet) => connect(packet, out),
         Packet::Subscribe(packet) => subscribe(packet, version, out),
         Packet::Unsubscribe(packet) => unsubscribe(packet, version, out),
+        // Not reached: the caller encodes all other packets itself.
         _ => Err(EncodeError::NotInVersion),
     }
 }
@@ -103,7 +104,7 @@ fn subscribe(subscribe: &Subscribe, version: ProtocolVersion, out: &mut Vec<u8>)
             })?;
         }
         for filter in &subscribe.filters {
-            put_text(out, text(&filter.filter)?)?;
+            put_text(out, filter_text(&filter.filter)?)?;
             out.push(match version {
                 ProtocolVersion::V5 => filter.options.to_byte(),
                 ProtocolVersion::V31 | ProtocolVersion::V311 => filter.options.qos.bits(),
@@ -131,12 +132,12 @@ fn unsubscribe(
             put_property_list(out, |out| put_user_properties(out, &unsubscribe.user_properties))?;
         }
         for filter in &unsubscribe.filters {
-            put_text(out, text(filter)?)?;
+            put_text(out, filter_text(filter)?)?;
         }
         Ok(())
     })
 }
 
-fn text(filter: &std::result::Result<TopicFilter, TopicError>) -> Result<&str> {
+fn filter_text(filter: &std::result::Result<TopicFilter, TopicError>) -> Result<&str> {
     filter.as_ref().map(TopicFilter::as_str).map_err(|_| EncodeError::InvalidFilter)
 }
