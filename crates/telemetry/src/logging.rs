@@ -367,6 +367,16 @@ mod tests {
     }
 
     #[test]
+    fn a_misspelled_level_is_an_error() {
+        for invalid in ["warning", "inof,sluice=debug"] {
+            assert!(filter(invalid).is_err(), "{invalid}");
+        }
+        for valid in ["WARN", "off", "sluice", "info,sluice_server::session", "fjall=trace"] {
+            assert!(filter(valid).is_ok(), "{valid}");
+        }
+    }
+
+    #[test]
     fn an_invalid_filter_is_quoted_in_the_error() {
         let error = filter("sluice=loud").unwrap_err().to_string();
         assert!(error.contains("sluice=loud"), "{error}");
