@@ -265,12 +265,24 @@ fn filter(value: &str) -> Result<Targets, LoggingError> {
     let directives = value.split(',').map(str::trim).filter(|directive| !directive.is_empty());
     let directives = directives.collect::<Vec<_>>().join(",");
     let directives = if directives.is_empty() { DEFAULT_FILTER } else { &directives };
+    if let Some(word) = directives.split(',').find(|directive| is_unknown_level(directive)) {
+        let error = format!("{word:?} is not one of off, error, warn, info, debug and trace");
+        return Err(LoggingError::Filter { value: value.to_owned(), error });
+    }
     // rustls warns about invalid handshakes, so any client could fill the log.
     let rustls = if directives.contains("rustls") { "" } else { ",rustls=error" };
     format!("{directives}{rustls}").parse().map_err(|error: ParseError| LoggingError::Filter {
         value: value.to_owned(),
         error: error.to_string(),
     })
+}
+
+/// Whether a directive without `=` is neither a level nor a module of Sluice. [`Targets`] would
+/// read a word such as `warning` as a module name, and log nothing else, not even errors.
+fn is_unknown_level(directive: &str) -> bool {
+    !directive.contains('=')
+        && !directive.starts_with("sluice")
+        && directive.parse::<LevelFilter>().is_err()
 }
 
 /// The message of a panic.
