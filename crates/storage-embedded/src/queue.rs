@@ -173,6 +173,11 @@ impl Queue {
         &self.chunks
     }
 
+    #[cfg(test)]
+    pub(super) fn hot_capacity(&self) -> usize {
+        self.hot.capacity()
+    }
+
     /// How the memory counters change when the queue is removed.
     pub(super) fn removal_delta(&self) -> CounterDelta {
         CounterDelta {

@@ -78,6 +78,23 @@ async fn stored_messages_are_evicted_from_memory() {
     assert_eq!(engine.read().await, expected, "cold entries and hot ones");
 }
 
+/// INV-5: a queue does not keep the buffer that it needed for a burst of messages.
+#[tokio::test]
+async fn a_queue_shrinks_its_buffer_after_a_burst() {
+    let mut engine = Harness::new(settings());
+    engine.open_queue().await;
+    engine.publish(&vec!["burst"; 3000]).await;
+    engine.route().await;
+    engine.checkpoint();
+    engine.publish(&["later"]).await;
+    engine.route().await;
+    engine.checkpoint();
+    let queues = &engine.embedded.checkpointer.queues;
+    let capacity = queues.shard(&engine.queue).queues[&engine.queue].hot_capacity();
+    assert!(capacity < 100, "the buffer has space for {capacity} entries");
+    assert_eq!(engine.read().await.len(), 3001);
+}
+
 /// INV-4: appends do not wait for checkpoints, even if these fail. Memory stays limited, because
 /// queues evict messages that they can read back from the log.
 #[tokio::test]
