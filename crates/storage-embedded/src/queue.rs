@@ -71,6 +71,8 @@ pub(super) struct Queue {
 
 /// An empty queue frees its buffer if the capacity exceeds this many entries.
 const KEPT_CAPACITY: usize = 4096;
+/// A checkpoint shrinks a buffer that is mostly unused, but not below this many entries.
+const IDLE_CAPACITY: usize = 16;
 /// When memory is short, each queue may keep this many bytes of messages in memory.
 const HOT_BYTES_UNDER_PRESSURE: usize = 16 << 10;
 /// If an integration is more than this many messages behind, new ones are evicted from memory at
@@ -731,6 +733,10 @@ impl Queue {
             let keep_from = if evict == Evict::All { below } else { self.stored_below };
             self.stored_below = self.stored_below.max(below);
             self.drop_hot_below(keep_from, &mut delta);
+        }
+        // No limit counts the unused part of the buffer, and there can be millions of queues.
+        if self.hot.capacity() > 8 * self.hot.len() {
+            self.hot.shrink_to(IDLE_CAPACITY.max(2 * self.hot.len()));
         }
         delta
     }
