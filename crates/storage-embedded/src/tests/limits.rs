@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{Durability, LogItem, PacketIdRange, Row, Table};
+use sluice_mqtt::ClientId;
+use sluice_storage::{Durability, LogItem, PacketIdRange, QueueKey, RetentionLimits, Row, Table};
 use sluice_storage_testing::contract::{RecordedRows, batch_of};
 use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far};
 
@@ -159,6 +160,54 @@ async fn the_limit_also_drops_stored_messages() {
     engine.route().await;
     engine.checkpoint();
     assert_eq!(engine.stored_entries(), [8, 9, 10, 11, 12]);
+}
+
+/// Adds 1500 messages of 1000 bytes to the queue. About 1000 of them fit into 1 MiB.
+async fn queue_large_messages(engine: &mut Harness) {
+    let payload = "x".repeat(1000);
+    for _ in 0..150 {
+        engine.publish(&[payload.as_str(); 10]).await;
+    }
+    engine.route().await;
+}
+
+/// INT-4: a lower size limit removes the oldest messages, and not the whole queue.
+#[tokio::test]
+async fn lowering_the_limit_of_an_integration_keeps_the_newest_messages() {
+    let mut engine = Harness::new(settings());
+    engine.queue = QueueKey::Application(ClientId::new("$integration/1"));
+    engine.open_queue().await;
+    let queues = Arc::clone(&engine.embedded.checkpointer.queues);
+    queues.set_retention_bytes(&engine.queue, 1, 1 << 30);
+    queue_large_messages(&mut engine).await;
+    engine.stores.queues.set_position(&engine.queue, 1, 1491);
+    let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::MAX };
+    engine.stores.queues.apply_retention(&engine.queue, 1, limits).await.expect("applies");
+    engine.publish(&["new"]).await;
+    engine.route().await;
+    assert_eq!(queues.progress(&engine.queue, 1).expect("exists").lost, 0);
+    let kept = engine.read().await.len();
+    assert!((900..1050).contains(&kept), "{kept} messages are left");
+}
+
+/// APP-3: if a queue had no size limit, a new limit removes only its oldest messages.
+#[tokio::test]
+async fn a_new_size_limit_keeps_the_newest_messages() {
+    let key = QueueKey::Application(ClientId::new("a"));
+    let mut settings = settings();
+    settings.application_bytes = None;
+    let mut engine = Harness::new(settings);
+    engine.queue = key.clone();
+    engine.open_queue().await;
+    queue_large_messages(&mut engine).await;
+    engine.checkpoint();
+    engine.settings.application_bytes = Some(1 << 20);
+    let mut engine = engine.crash();
+    engine.queue = key;
+    engine.publish(&["new"]).await;
+    engine.route().await;
+    let kept = engine.read().await.len();
+    assert!((900..1050).contains(&kept), "{kept} messages are left");
 }
 
 /// DEV-5, DEV-6: expired messages are removed from a full queue before valid ones, in memory and on
