@@ -230,15 +230,16 @@ impl Queue {
             QueueLimit::Bytes(max_bytes) => {
                 let sizes = self.hot.range((first_seq - self.hot_first) as usize..).map(size);
                 let max_bytes = self.retention_bytes.unwrap_or(max_bytes);
-                match self.retention_bytes {
-                    // The integration has not started yet, for example during recovery.
-                    Some(u64::MAX) => self.meta.extents.add_without_limit(first_seq, sizes),
-                    Some(_) | None => self.meta.extents.add(first_seq, sizes, max_bytes),
+                match max_bytes {
+                    // A limit may be set later, for example when the integration starts.
+                    u64::MAX => self.meta.extents.add_without_limit(first_seq, sizes),
+                    _ => self.meta.extents.add(first_seq, sizes, max_bytes),
                 }
-                while let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) {
-                    match self.retention_bytes {
-                        Some(_) => self.remove_below(end, &mut delta),
-                        None => while self.trim(end, &mut delta) {},
+                if self.retention_bytes.is_some() {
+                    self.remove_over_limit(max_bytes, &mut delta);
+                } else {
+                    while let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) {
+                        while self.trim(end, &mut delta) {}
                     }
                 }
             }
@@ -453,11 +454,19 @@ impl Queue {
     pub(super) fn set_retention_bytes(&mut self, max_bytes: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         self.retention_bytes = Some(max_bytes);
-        while let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) {
-            self.remove_below(end, &mut delta);
-        }
+        self.remove_over_limit(max_bytes, &mut delta);
         self.prune_metadata(&mut delta);
         delta
+    }
+
+    /// Removes the oldest entries until the queue is within its size limit.
+    fn remove_over_limit(&mut self, max_bytes: u64, delta: &mut CounterDelta) {
+        loop {
+            let floor = self.floor();
+            self.meta.extents.split_oldest(floor, max_bytes);
+            let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) else { return };
+            self.remove_below(end, delta);
+        }
     }
 
     /// Removes all entries below `end`. Those that were not sent are counted as dropped.

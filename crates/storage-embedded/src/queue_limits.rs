@@ -14,6 +14,8 @@ use super::settings::EmbeddedSettings;
 /// The size limit is divided into this many extents. When a queue is too large, its oldest extent
 /// is removed.
 const EXTENTS: u64 = 64;
+/// An extent is split before its removal if it is larger than the limit divided by this.
+const SPLIT_DIVISOR: u64 = 16;
 /// The smallest size limit to assume while the real one is unknown.
 const SMALLEST_ASSUMED_LIMIT: u64 = 1 << 20;
 
@@ -83,6 +85,21 @@ impl SizeExtents {
     pub(super) fn push(&mut self, end: u64, bytes: u64) {
         self.bytes = self.bytes.saturating_add(bytes);
         self.extents.push_back((end, bytes));
+    }
+
+    /// If the total size exceeds `max_bytes`, halves the oldest extent until it is a small part of
+    /// that limit. An extent that was filled under a higher limit may contain the whole queue.
+    /// `first_seq` is the extent's first message. Its messages are assumed to have equal sizes.
+    pub(super) fn split_oldest(&mut self, first_seq: u64, max_bytes: u64) {
+        while self.bytes > max_bytes
+            && let Some((end, bytes)) = self.extents.front_mut()
+            && *bytes > max_bytes / SPLIT_DIVISOR
+            && end.saturating_sub(first_seq) > 1
+        {
+            let older = (first_seq.midpoint(*end), *bytes / 2);
+            *bytes -= older.1;
+            self.extents.push_front(older);
+        }
     }
 
     /// If the total size exceeds `max_bytes`, removes the oldest extent and returns its end. The
