@@ -9,5 +9,6 @@ mod contract_sim;
 mod damage;
 mod harness;
 mod limits;
+mod long_keys;
 mod random_checkpoints;
 mod relocated;
