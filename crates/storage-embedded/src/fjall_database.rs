@@ -15,7 +15,7 @@ use sluice_storage::{StorageError, Table};
 use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 use tokio::time::Instant;
 
-use super::torn_journal;
+use super::{long_keys, torn_journal};
 
 /// The number of files that the state database keeps open.
 pub const STATE_FILES: usize = 200;
@@ -209,6 +209,12 @@ impl Open {
 
 impl Database for FjallDatabase {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        if long_keys::is_long(key) {
+            let hashed = long_keys::hashed_key(space, key);
+            let Some(record) = self.get(Space::Meta, &hashed)? else { return Ok(None) };
+            let (_, value) = long_keys::read_record(&record)?;
+            return Ok(Some(value.to_vec()));
+        }
         let found = self.with(|open| open.space(space).get(key))?;
         Ok(found.map(|value| value.to_vec()))
     }
@@ -228,6 +234,19 @@ impl Database for FjallDatabase {
         for guard in range {
             let (key, value) = guard.into_inner().map_err(|error| self.storage_error(&error))?;
             if !visit(&key, &value)? {
+                return Ok(());
+            }
+        }
+        if !long_keys::can_occur_in(space) {
+            return Ok(());
+        }
+        let long =
+            self.with(|open| Ok(open.space(Space::Meta).prefix(long_keys::prefix(space))))?;
+        for guard in long {
+            let record = guard.value().map_err(|error| self.storage_error(&error))?;
+            let (key, value) = long_keys::read_record(&record)?;
+            let is_in_range = key >= from && (to.is_empty() || key < to);
+            if is_in_range && !visit(key, value)? {
                 break;
             }
         }
@@ -257,7 +276,7 @@ impl Database for FjallDatabase {
         let bytes = changes.bytes() as u64;
         self.write(|open| {
             let mut batch = open.database.batch();
-            for Write { space, key, value } in changes.list {
+            for Write { space, key, value } in changes.list.into_iter().map(long_keys::redirect) {
                 match value {
                     Some(value) => batch.insert(open.space(space), key, value),
                     None => batch.remove(open.space(space), key),

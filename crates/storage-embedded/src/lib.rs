@@ -20,6 +20,7 @@ mod expiry_order;
 mod fjall_database;
 mod format;
 mod format_file;
+mod long_keys;
 mod publish_log;
 mod queue;
 mod queue_limits;

@@ -65,7 +65,8 @@ pub type Rows = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StorageError>
 pub trait Database: Send + Sync + fmt::Debug {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
-    /// Visits the keys in `from..to` in order. An empty `to` means no upper limit.
+    /// Visits the keys in `from..to` in order. An empty `to` means no upper limit. Keys above
+    /// 65,535 bytes may come last, in any order.
     fn scan(
         &self,
         space: Space,
