@@ -2,6 +2,7 @@
 //! meantime. These tests change the queues between two of these batches.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -294,4 +295,17 @@ async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
     let found: Vec<_> =
         page.messages.iter().map(|one| (text(&one.message), one.received)).collect();
     assert_eq!(found, [("new".to_owned(), false)]);
+}
+
+/// A checkpoint that panics loses the changes that it has taken. If a later checkpoint succeeded,
+/// the next start would not replay them from the log.
+#[tokio::test]
+async fn no_checkpoint_follows_one_that_panicked() {
+    let node = open(SimDisk::new(3), Arc::default());
+    node.stores.queues.open(&client("c"), 1).await.expect("opens");
+    let hook: Hook = Box::new(|| panic!("on purpose"));
+    *node.database.hook.lock() = Some((Space::Queues, hook));
+    assert!(catch_unwind(AssertUnwindSafe(|| node.embedded.checkpoint())).is_err());
+    assert!(node.stores.log.problem().is_some_and(|text| text.contains("restart the node")));
+    node.embedded.stop().expect_err("the last checkpoint is not written");
 }
