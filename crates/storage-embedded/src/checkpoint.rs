@@ -165,6 +165,21 @@ pub(super) struct CheckpointProgress {
     /// The database has changed since the last sync.
     pub(super) unsynced: bool,
     pub(super) retention: RetentionProgress,
+    /// Set while a checkpoint runs. It stays set if the checkpoint panics.
+    pub(super) is_unfinished: bool,
+}
+
+const PANIC_PROBLEM: &str = "a checkpoint has crashed; restart the node";
+
+/// Reports a panic as a problem of the storage, so that the health check fails.
+struct ReportPanic<'a>(&'a Mutex<Option<String>>);
+
+impl Drop for ReportPanic<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            *self.0.lock() = Some(PANIC_PROBLEM.into());
+        }
+    }
 }
 
 /// A queue whose record and entries are in the current batch.
@@ -182,7 +197,14 @@ impl Checkpointer {
     pub(super) fn write(&self, kind: CheckpointKind) -> Result<(), StorageError> {
         let started = Instant::now();
         let mut progress = self.progress.lock();
+        // After a panic, only the log has the changes that the checkpoint was writing. Another
+        // checkpoint would keep the next start from replaying them.
+        if std::mem::replace(&mut progress.is_unfinished, true) {
+            return Err(StorageError::Unavailable(PANIC_PROBLEM.into()));
+        }
+        let _report_panic = ReportPanic(&self.problem);
         let result = self.try_write(kind, &mut progress);
+        progress.is_unfinished = false;
         if result.is_err() {
             progress.retention.restart_copy();
             // Some batches may have been committed before the error, and still need a sync.

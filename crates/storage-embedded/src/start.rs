@@ -97,8 +97,14 @@ pub(super) fn build(
     let synced_to = checkpoint.applied;
     let replay_from = checkpoint.applied.min(checkpoint.committed);
     let retention = RetentionProgress::new(replay_from, database.bytes(Space::Relocated));
-    let progress =
-        CheckpointProgress { last: checkpoint, synced, synced_to, unsynced: false, retention };
+    let progress = CheckpointProgress {
+        last: checkpoint,
+        synced,
+        synced_to,
+        unsynced: false,
+        retention,
+        is_unfinished: false,
+    };
     let checkpointer = Arc::new(Checkpointer {
         database,
         tables,
