@@ -142,6 +142,25 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
     assert!(open_at(&disk.disk(), small(), 0).is_err());
 }
 
+/// If the segment size is not a multiple of 8, neither are the offsets of most frames.
+#[tokio::test(start_paused = true)]
+async fn damage_is_reported_with_any_segment_size() {
+    let disk = SimDisk::new(1);
+    let config = WalConfig { segment_bytes: 4097, ..small() };
+    // The second start creates its segment after the first one.
+    drop(open_at(&disk.disk(), config.clone(), 0).expect("opens"));
+    let (wal, _) = open_at(&disk.disk(), config.clone(), 0).expect("opens again");
+    wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
+    let callback = Outcomes::traced(&disk);
+    for append_id in 0..3 {
+        store(&wal, &callback, append_id..append_id + 1, 300).await;
+    }
+    assert_eq!(callback.offset(0), 4096 + 4097);
+    let image = disk.crash();
+    image.damage(&format::file_name(callback.offset(0)), 4096 + 50);
+    assert!(matches!(open_at(&image.disk(), config, 0), Err(StorageError::Damaged(_))));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_missing_segment_is_an_error_if_it_is_needed() {
     let disk = SimDisk::new(1);
