@@ -165,12 +165,13 @@ impl SegmentReader {
     }
 
     /// Returns the highest `synced` value (the offset up to which the log was durable) in any frame
-    /// header at or after `from`. Looks for a header at every multiple of 8 bytes, because the
-    /// frame boundaries after a damaged frame are unknown.
+    /// header at or after `from`. Looks for a header every 8 bytes, because the frame boundaries
+    /// after a damaged frame are unknown. `from` must be a frame boundary: frames are aligned
+    /// relative to the segment's base, which can be any number.
     pub(super) fn max_synced_from(&self, from: u64) -> Result<u64, StorageError> {
         let mut frames = self.frames()?;
         let mut synced = 0;
-        let mut offset = from.max(self.header.base).next_multiple_of(8);
+        let mut offset = from.max(self.header.base);
         loop {
             let bytes = frames.bytes(offset, FRAME_HEADER);
             let bytes = bytes.map_err(|error| self.unreadable(&error))?;
