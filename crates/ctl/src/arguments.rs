@@ -311,10 +311,10 @@ pub(crate) struct ImportCredentialsArgs {
     /// CSV file whose first line names the columns: name, username, client_id, password,
     /// password_hash, client_type, pub_auth_rule_patterns, sub_auth_rule_patterns.
     pub(crate) file: PathBuf,
-    /// Only check the file.
+    /// Check the file for errors, but import nothing.
     #[arg(long)]
     pub(crate) check: bool,
-    /// First line to import, to continue an import that was interrupted.
+    /// Start at this line, to continue an interrupted import. Line 1 names the columns.
     #[arg(long, value_name = "NUMBER", default_value_t = 2)]
     pub(crate) from_line: usize,
 }
@@ -403,18 +403,18 @@ pub(crate) struct CreateIntegrationArgs {
     pub(crate) no_check: bool,
 }
 
-/// Reads a number with a unit: s, m, h or d.
+/// Parses a number with a unit: s, m, h or d.
 fn parse_period(text: &str) -> Result<Duration, String> {
     let period = || {
         let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-        let seconds = match unit {
+        let unit_seconds = match unit {
             "s" => 1,
             "m" => 60,
             "h" => 3600,
             "d" => 86_400,
             _ => return None,
         };
-        Some(Duration::from_secs(number.parse::<u64>().ok()?.checked_mul(seconds)?))
+        Some(Duration::from_secs(number.parse::<u64>().ok()?.checked_mul(unit_seconds)?))
     };
     period().ok_or_else(|| "expected a number and a unit, for example 30m, 12h or 7d".to_owned())
 }

@@ -10,10 +10,10 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Body};
 
 use super::arguments::ConnectionArgs;
-use super::context::{Contexts, DEFAULT, LoginContext};
+use super::context::{Contexts, DEFAULT_CONTEXT, LoginContext};
 
 const DEFAULT_URL: &str = "http://localhost:8083";
-const LOGIN: &str = "/api/auth/login";
+const LOGIN_PATH: &str = "/api/auth/login";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a command has failed.
@@ -53,7 +53,7 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(args: &ConnectionArgs, contexts: Contexts) -> Result<Self, CtlError> {
-        let context_name = args.context.clone().unwrap_or_else(|| DEFAULT.to_owned());
+        let context_name = args.context.clone().unwrap_or_else(|| DEFAULT_CONTEXT.to_owned());
         let stored = contexts.get(&context_name).cloned();
         let url = args.url.as_deref().map(|url| url.trim_end_matches('/'));
         // Never send a stored token to a different address.
@@ -80,7 +80,7 @@ impl Client {
     /// Logs in, and stores the tokens.
     pub(crate) fn log_in(&mut self, username: &str, password: &str) -> Result<(), CtlError> {
         let body = json!({ "username": username, "password": password });
-        self.fetch_and_store_tokens(LOGIN, &body)
+        self.fetch_and_store_tokens(LOGIN_PATH, &body)
     }
 
     /// Logs in without storing the token. The login lasts until the token expires.
@@ -90,7 +90,7 @@ impl Client {
         password: &str,
     ) -> Result<(), CtlError> {
         let body = json!({ "username": username, "password": password });
-        self.request_tokens(LOGIN, &body)?;
+        self.fetch_tokens(LOGIN_PATH, &body)?;
         self.context.refresh_token.clear();
         Ok(())
     }
@@ -100,28 +100,28 @@ impl Client {
     }
 
     fn fetch_and_store_tokens(&mut self, path: &str, body: &Value) -> Result<(), CtlError> {
-        self.request_tokens(path, body)?;
+        self.fetch_tokens(path, body)?;
         self.contexts.set(&self.context_name, Some(self.context.clone()))
     }
 
-    fn request_tokens(&mut self, path: &str, body: &Value) -> Result<(), CtlError> {
+    fn fetch_tokens(&mut self, path: &str, body: &Value) -> Result<(), CtlError> {
         let response = self.send(&Method::POST, path, Some(body))?;
-        let tokens = read(response)?;
+        let tokens = read_json(response)?;
         let text = |name: &str| tokens[name].as_str().unwrap_or_default().to_owned();
         (self.context.token, self.context.refresh_token) = (text("token"), text("refreshToken"));
         Ok(())
     }
 
     pub(crate) fn get(&mut self, path: &str, query: &[(&str, &str)]) -> Result<Value, CtlError> {
-        read(self.request(&Method::GET, &with_query(path, query), None)?)
+        read_json(self.request(&Method::GET, &with_query(path, query), None)?)
     }
 
     pub(crate) fn post(&mut self, path: &str, body: &Value) -> Result<Value, CtlError> {
-        read(self.request(&Method::POST, path, Some(body))?)
+        read_json(self.request(&Method::POST, path, Some(body))?)
     }
 
     pub(crate) fn put(&mut self, path: &str, body: &Value) -> Result<Value, CtlError> {
-        read(self.request(&Method::PUT, path, Some(body))?)
+        read_json(self.request(&Method::PUT, path, Some(body))?)
     }
 
     pub(crate) fn delete(&mut self, path: &str, query: &[(&str, &str)]) -> Result<(), CtlError> {
@@ -137,7 +137,8 @@ impl Client {
         self.request(&Method::GET, &with_query(path, query), None)
     }
 
-    /// Sends a request. If the token has expired, gets a new one and sends the request again.
+    /// Sends a request. If the broker refuses it with 401 or 403, the token may have expired, so
+    /// this gets a new token and tries once more.
     fn request(
         &mut self,
         method: &Method,
@@ -191,7 +192,7 @@ impl Client {
             None => format!("{url} answered with status {status}"),
         };
         Err(match status {
-            401 if self.context.token.is_empty() && path != LOGIN => {
+            401 if self.context.token.is_empty() && path != LOGIN_PATH => {
                 CtlError::NotAllowed(format!("not logged in to {url}: run `sluice ctl login`"))
             }
             401 | 403 => CtlError::NotAllowed(message),
@@ -201,7 +202,8 @@ impl Client {
     }
 }
 
-/// Trusts the certificates in the file `ca`, or else those of the system.
+/// Builds an HTTP client that trusts the certificates in the file `ca`, or else those of the
+/// system.
 fn agent(ca: Option<&Path>) -> Result<Agent, CtlError> {
     let certificates: Vec<Certificate<'static>> = match ca {
         Some(path) => {
@@ -231,7 +233,7 @@ fn agent(ca: Option<&Path>) -> Result<Agent, CtlError> {
 }
 
 /// Parses the response body as JSON. Returns null if the body is empty.
-fn read(mut response: Response<Body>) -> Result<Value, CtlError> {
+fn read_json(mut response: Response<Body>) -> Result<Value, CtlError> {
     let text = response.body_mut().read_to_string();
     let text = text.map_err(|error| CtlError::Other(format!("incomplete response: {error}")))?;
     if text.is_empty() {

@@ -22,6 +22,10 @@ use super::security::{accounts, blocks, certificates, providers};
 
 type Result<T> = std::result::Result<T, CtlError>;
 
+/// The number of events that `clients show` prints.
+const LATEST_EVENTS: u32 = 10;
+/// The page size for `clients list --all`.
+const SCAN_PAGE_SIZE: &str = "1000";
 const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(100);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Give up after this many consecutive polls in which the node is not draining. A node needs up to
@@ -147,21 +151,21 @@ fn nodes(client: &mut Client, command: NodesCommand, output: &Output) -> Result<
 
 /// Shows how many clients are left, until there are none.
 fn wait_until_drained(client: &mut Client, name: &str, output: &Output) -> Result<()> {
-    let mut shown = None;
-    let mut polls = 0;
-    while polls < MAX_POLLS_WITHOUT_DRAINING {
+    let mut last_shown = None;
+    let mut polls_without_draining = 0;
+    while polls_without_draining < MAX_POLLS_WITHOUT_DRAINING {
         let overview = client.get("/api/overview", &[])?;
         let mut nodes = overview["nodes"].as_array().into_iter().flatten();
         let draining = nodes.find(|node| node["nodeId"] == name && node["draining"] == true);
         match draining.and_then(|node| node["connections"].as_u64()) {
             Some(0) => return output.done("drained"),
             Some(left) => {
-                if shown.replace(left) != Some(left) {
+                if last_shown.replace(left) != Some(left) {
                     output.done(&format!("clients left: {left}"))?;
                 }
-                polls = 0;
+                polls_without_draining = 0;
             }
-            None => polls += 1,
+            None => polls_without_draining += 1,
         }
         thread::sleep(DRAIN_POLL_INTERVAL);
     }
@@ -173,7 +177,7 @@ fn clients(client: &mut Client, command: ClientsCommand, output: &Output) -> Res
         ClientsCommand::List(args) => list_clients(client, &args, output),
         ClientsCommand::Show { client_id } => show_client(client, &client_id, output),
         ClientsCommand::Events { client_id, limit } => {
-            let events = events(client, client_id.as_deref(), limit.limit)?;
+            let events = fetch_events(client, client_id.as_deref(), limit.limit)?;
             output.value(&events, |output| show_events(&events["data"], output))
         }
         ClientsCommand::Disconnect { client_id } => {
@@ -189,7 +193,7 @@ fn clients(client: &mut Client, command: ClientsCommand, output: &Output) -> Res
 
 fn list_clients(client: &mut Client, args: &ClientListArgs, output: &Output) -> Result<()> {
     let limit = args.list.limit.to_string();
-    let mut query = vec![("pageSize", if args.list.all { "1000" } else { &limit })];
+    let mut query = vec![("pageSize", if args.list.all { SCAN_PAGE_SIZE } else { &limit })];
     query.extend(args.search.as_deref().map(|text| ("textSearch", text)));
     if args.connected || args.offline {
         let state = if args.connected { "CONNECTED" } else { "DISCONNECTED" };
@@ -228,18 +232,18 @@ fn list_all(
     output: &Output,
 ) -> Result<()> {
     let mut cursor = None::<String>;
-    let mut has_printed_header = false;
+    let mut has_printed_titles = false;
     loop {
         let cursor_parameter = cursor.iter().map(|cursor| ("cursor", cursor.as_str()));
         let query: Vec<_> = query.iter().copied().chain(cursor_parameter).collect();
         let page = client.get(path, &query)?;
         let entries = page["data"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let print = |output: &Output| output.entries(entries, columns, !has_printed_header);
-        output.events(entries, print)?;
-        has_printed_header |= !entries.is_empty();
+        let print = |output: &Output| output.entries(entries, columns, !has_printed_titles);
+        output.streamed_values(entries, print)?;
+        has_printed_titles |= !entries.is_empty();
         match page["nextCursor"].as_str() {
             Some(next) => cursor = Some(next.to_owned()),
-            None if has_printed_header => return Ok(()),
+            None if has_printed_titles => return Ok(()),
             None => return output.done("none found"),
         }
     }
@@ -248,7 +252,7 @@ fn list_all(
 fn show_client(client: &mut Client, client_id: &str, output: &Output) -> Result<()> {
     let session = client.get("/api/client-session", &[("clientId", client_id)])?;
     let details = client.get("/api/client-session/details", &[("clientId", client_id)])?;
-    let events = events(client, Some(client_id), 10)?;
+    let events = fetch_events(client, Some(client_id), LATEST_EVENTS)?;
     let all = json!({ "session": session, "details": details, "events": events["data"] });
     output.value(&all, |output| {
         for (title, name) in [
@@ -319,7 +323,7 @@ fn show_delivery(session: &Value, details: &Value, output: &Output) -> Result<()
     Ok(())
 }
 
-fn events(client: &mut Client, client_id: Option<&str>, limit: u32) -> Result<Value> {
+fn fetch_events(client: &mut Client, client_id: Option<&str>, limit: u32) -> Result<Value> {
     let limit = limit.to_string();
     let mut query = vec![("limit", limit.as_str())];
     query.extend(client_id.map(|client_id| ("clientId", client_id)));
@@ -423,13 +427,14 @@ fn publish(client: &mut Client, args: PublishArgs, output: &Output) -> Result<()
     });
     let reply = client.post("/api/mqtt/publish", &body)?;
     output.value(&reply, |output| match reply["reasonCode"].as_u64() {
+        // The reason code of the PUBACK: 0 is Success.
         Some(0) => output.line("published"),
         _ => output.line("published, but no client has a matching subscription"),
     })
 }
 
-/// Shows messages until an error occurs. The broker ends the stream when the token expires; then
-/// this subscribes again, which renews the token.
+/// Shows messages until an error occurs. The broker ends the stream when the token expires.
+/// Subscribing again renews the token.
 fn subscribe(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Result<()> {
     loop {
         show_stream(client, args, output)?;
@@ -437,6 +442,8 @@ fn subscribe(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Resu
     }
 }
 
+/// Shows the server-sent events of one response. An event contains either a message, or the `count`
+/// of messages that the broker has skipped.
 fn show_stream(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Result<()> {
     let mut query = vec![("topicFilter", args.filter.as_str())];
     query.extend(args.client.as_deref().map(|client_id| ("clientId", client_id)));
@@ -445,7 +452,7 @@ fn show_stream(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Re
         let line = line?;
         let Some(data) = line.strip_prefix("data:") else { continue };
         let message: Value = serde_json::from_str(data.trim_start()).unwrap_or_default();
-        output.event(&message, |output| match message["count"].as_u64() {
+        output.streamed_value(&message, |output| match message["count"].as_u64() {
             Some(count) => output.line(&format!("({count} messages were skipped)")),
             None => {
                 let payload = STANDARD.decode(text(&message["payload"])).unwrap_or_default();
@@ -501,7 +508,7 @@ fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output
     }
 }
 
-/// Returns a rule that allows an operation for all topics of a filter.
+/// Returns a rule that allows an operation on all topics that match a filter.
 fn allow(operation: &str, filter: &str) -> Value {
     json!({ "action": "allow", "operation": operation, "filter": filter })
 }
@@ -515,8 +522,8 @@ fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
     // filters therefore needs an explicit `#`.
     let or_all_topics =
         |filters: Vec<String>| if filters.is_empty() { vec!["#".to_owned()] } else { filters };
-    let restricted = !args.publish.is_empty() || !args.subscribe.is_empty();
-    let rules: Option<Vec<Value>> = restricted.then(|| {
+    let is_restricted = !args.publish.is_empty() || !args.subscribe.is_empty();
+    let rules: Option<Vec<Value>> = is_restricted.then(|| {
         let publish =
             or_all_topics(args.publish).into_iter().map(|filter| allow("publish", &filter));
         let subscribe =
@@ -549,8 +556,8 @@ fn access(client: &mut Client, args: &AccessArgs, output: &Output) -> Result<()>
     });
     let response = client.post("/api/access-check", &body)?;
     output.value(&response, |output| {
-        let allowed = if response["allowed"] == true { "allowed" } else { "denied" };
-        output.line(&format!("{allowed}: {}", text(&response["explanation"])))
+        let verdict = if response["allowed"] == true { "allowed" } else { "denied" };
+        output.line(&format!("{verdict}: {}", text(&response["explanation"])))
     })
 }
 

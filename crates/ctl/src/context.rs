@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::client::CtlError;
 use super::private_file;
 
-pub(crate) const DEFAULT: &str = "default";
+pub(crate) const DEFAULT_CONTEXT: &str = "default";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Contexts {
@@ -33,8 +33,8 @@ pub(crate) struct LoginContext {
 
 impl Contexts {
     pub(crate) fn load() -> Result<Self, CtlError> {
-        let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".config"));
-        let folder = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home);
+        let default = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".config"));
+        let folder = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).or_else(default);
         let path = folder.unwrap_or_default().join("sluice/ctl.json");
         let contexts = match fs::read_to_string(&path) {
             Ok(text) => serde_json::from_str(&text).map_err(io::Error::from),
@@ -49,7 +49,7 @@ impl Contexts {
         self.contexts.get(name)
     }
 
-    /// Stores a login, or deletes it.
+    /// Stores a login, or deletes it if `context` is `None`.
     pub(crate) fn set(
         &mut self,
         name: &str,
@@ -66,10 +66,10 @@ impl Contexts {
     fn save(&self) -> io::Result<()> {
         let text = serde_json::to_string_pretty(self)?;
         fs::create_dir_all(self.path.parent().unwrap_or(Path::new(".")))?;
-        let new = self.path.with_extension("new");
-        let mut file = private_file::create(&new)?;
+        let new_path = self.path.with_extension("new");
+        let mut file = private_file::create(&new_path)?;
         file.write_all(text.as_bytes())?;
-        private_file::rename(&file, &new, &self.path)
+        private_file::rename(&file, &new_path, &self.path)
     }
 }
 

@@ -14,12 +14,21 @@ use super::output::Output;
 const PATH: &str = "/api/mqtt/client/credentials/bulk_import";
 /// Maximum lines per request. This keeps a request to a few seconds, because proxies may close the
 /// connection if it takes longer.
-const PART_LINES: usize = 100;
+const MAX_PART_LINES: usize = 100;
 /// Maximum CSV bytes per request. JSON escaping can double the size, and the broker accepts 64 KiB.
-const PART_BYTES: usize = 28 * 1024;
+const MAX_PART_BYTES: usize = 28 * 1024;
 /// Limits the errors printed, because a wrong header makes every line fail.
-const SHOWN_ERRORS: usize = 100;
+const MAX_SHOWN_ERRORS: usize = 100;
+/// The number of the first line after the header.
+const FIRST_DATA_LINE: usize = 2;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    Check,
+    Import,
+}
+
+/// The lines that are sent in one request.
 struct FilePart<'a> {
     /// The number of its first line in the file.
     first_line: usize,
@@ -34,33 +43,35 @@ pub(crate) fn import_credentials(
     let text = read(&args.file)?;
     let mut lines = text.lines();
     let mapping = mapping(lines.next().unwrap_or_default());
-    let parts = parts(lines, args.from_line);
+    let parts = split_into_parts(lines, args.from_line);
     let last_line = parts.last().map_or(0, |part| part.first_line + part.lines.len() - 1);
     let mut errors: Vec<String> = Vec::new();
     for part in &parts {
-        errors.extend(errors_of(&send(client, part, &mapping, true)?));
+        errors.extend(errors_of(&send(client, part, &mapping, Pass::Check)?));
     }
     if !errors.is_empty() {
         let count = errors.len();
-        errors.truncate(SHOWN_ERRORS);
+        errors.truncate(MAX_SHOWN_ERRORS);
         let errors = errors.join("\n");
         return Err(CtlError::Other(format!(
             "nothing was imported; invalid lines: {count}\n{errors}"
         )));
     }
     let mut totals = ["created", "updated", "unchanged"].map(|name| (name, 0));
+    // With `--check`, the second pass is skipped.
     for part in parts.iter().filter(|_| !args.check) {
         let first_line = part.first_line;
-        let stopped = |error: &str| {
+        let interrupted = |error: &str| {
             CtlError::Other(format!(
                 "{error}\nthe file was imported up to, but not including, line {first_line}; to \
                  continue, add --from-line {first_line}"
             ))
         };
-        let result = send(client, part, &mapping, false).map_err(|e| stopped(&e.to_string()))?;
+        let result =
+            send(client, part, &mapping, Pass::Import).map_err(|e| interrupted(&e.to_string()))?;
         let errors = errors_of(&result);
         if !errors.is_empty() {
-            return Err(stopped(&errors.join("\n")));
+            return Err(interrupted(&errors.join("\n")));
         }
         for (name, total) in &mut totals {
             *total += result[*name].as_u64().unwrap_or(0);
@@ -96,22 +107,26 @@ fn mapping(header: &str) -> Value {
         "columns": columns,
         "delimiter": delimiter,
         "authRulesDelimiter": ";",
+        // The parts do not include the header line.
         "header": false,
     })
 }
 
 /// Splits the lines after the header into parts that fit into a request.
-fn parts<'a>(lines: impl Iterator<Item = &'a str>, from_line: usize) -> Vec<FilePart<'a>> {
+fn split_into_parts<'a>(
+    lines: impl Iterator<Item = &'a str>,
+    from_line: usize,
+) -> Vec<FilePart<'a>> {
     let mut parts: Vec<FilePart<'a>> = Vec::new();
     let mut bytes = 0;
     for (index, line) in lines.enumerate() {
-        let number = index + 2;
+        let number = FIRST_DATA_LINE + index;
         if number < from_line {
             continue;
         }
         bytes += line.len();
         match parts.last_mut() {
-            Some(part) if part.lines.len() < PART_LINES && bytes <= PART_BYTES => {
+            Some(part) if part.lines.len() < MAX_PART_LINES && bytes <= MAX_PART_BYTES => {
                 part.lines.push(line);
             }
             Some(_) | None => {
@@ -127,13 +142,13 @@ fn send(
     client: &mut Client,
     part: &FilePart<'_>,
     mapping: &Value,
-    check_only: bool,
+    pass: Pass,
 ) -> Result<Value, CtlError> {
     let body = json!({
         "file": part.lines.join("\n"),
         "mapping": mapping,
         "firstLine": part.first_line,
-        "checkOnly": check_only,
+        "checkOnly": pass == Pass::Check,
     });
     client.post(PATH, &body)
 }
@@ -167,14 +182,14 @@ mod tests {
 
     #[test]
     fn parts_are_limited_in_lines_and_bytes() {
-        let long = "x".repeat(PART_BYTES);
-        let mut lines = vec!["short"; PART_LINES + 1];
+        let long = "x".repeat(MAX_PART_BYTES);
+        let mut lines = vec!["short"; MAX_PART_LINES + 1];
         lines.extend([long.as_str(), "short"]);
         let sizes = |from_line| -> Vec<(usize, usize)> {
-            let parts = parts(lines.iter().copied(), from_line);
+            let parts = split_into_parts(lines.iter().copied(), from_line);
             parts.iter().map(|part| (part.first_line, part.lines.len())).collect()
         };
-        assert_eq!(sizes(0), [(2, PART_LINES), (102, 1), (103, 1), (104, 1)]);
+        assert_eq!(sizes(0), [(2, MAX_PART_LINES), (102, 1), (103, 1), (104, 1)]);
         assert_eq!(sizes(102), [(102, 1), (103, 1), (104, 1)]);
         assert!(sizes(105).is_empty());
     }

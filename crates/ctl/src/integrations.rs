@@ -13,6 +13,10 @@ use super::output::{Output, TableColumn, text};
 
 type Result<T> = std::result::Result<T, CtlError>;
 
+/// One page of this size holds all integrations, or all dead letters of one integration, because
+/// the broker limits their number.
+const FULL_PAGE_SIZE: &str = "1000";
+
 pub(crate) fn integrations(
     client: &mut Client,
     command: IntegrationsCommand,
@@ -63,9 +67,10 @@ fn path_of(integration: &Value) -> String {
 }
 
 fn find(client: &mut Client, name: &str) -> Result<Value> {
-    let page = client.get("/api/integrations", &[("textSearch", name), ("pageSize", "1000")])?;
-    let mut found = page["data"].as_array().into_iter().flatten();
-    let found = found.find(|integration| integration["name"] == name);
+    let page =
+        client.get("/api/integrations", &[("textSearch", name), ("pageSize", FULL_PAGE_SIZE)])?;
+    let mut candidates = page["data"].as_array().into_iter().flatten();
+    let found = candidates.find(|integration| integration["name"] == name);
     found.cloned().ok_or_else(|| CtlError::NotFound(format!("integration {name} not found")))
 }
 
@@ -182,7 +187,7 @@ fn dead_letters(
         client.delete(&path, &[])?;
         return output.done("deleted");
     }
-    let page = client.get(&path, &[("pageSize", "1000")])?;
+    let page = client.get(&path, &[("pageSize", FULL_PAGE_SIZE)])?;
     let time = |letter: &Value| output.time(&letter["rejectedTime"]);
     let columns: [TableColumn<'_>; 5] = [
         ("TIME", &time),

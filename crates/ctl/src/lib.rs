@@ -1,8 +1,8 @@
 //! `sluice ctl`: inspects and manages a local or remote broker. Every command uses the same REST
 //! API as the web console.
 //!
-//! `sluice ctl login` stores the address of the broker and a token in a file, so that you need not
-//! pass them to the other commands.
+//! `sluice ctl login` stores the address of the broker and a token in a file, from which the other
+//! commands read them.
 
 mod arguments;
 mod client;
@@ -30,8 +30,8 @@ use output::Output;
 use password::read_password;
 
 /// Runs one command. Exit codes: 0 for success, 1 for an error, 3 if something does not exist, 4 if
-/// the user is not logged in or lacks permission. If the arguments are invalid, the caller exits
-/// with 2.
+/// the user is not logged in or lacks permission. Clap has already exited with 2 if the arguments
+/// are invalid.
 pub fn run(args: CtlArgs) -> ExitCode {
     let output = Output::new(args.json);
     let result = execute(args, &output);
@@ -74,5 +74,6 @@ impl RestClient {
 
 /// Formats milliseconds since 1970 as a local time.
 pub fn local_time(ms: u64) -> String {
-    Output::new(false).time(&ms.into())
+    let json = false;
+    Output::new(json).time(&ms.into())
 }

@@ -11,12 +11,12 @@ use super::client::CtlError;
 pub(crate) struct Output {
     json: bool,
     /// Times are shown in the time zone of the user.
-    offset: UtcOffset,
+    utc_offset: UtcOffset,
 }
 
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json, offset: UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC) }
+        Self { json, utc_offset: UtcOffset::current_local_offset().unwrap_or(UtcOffset::UTC) }
     }
 
     pub(crate) fn line(&self, text: &str) -> Result<(), CtlError> {
@@ -29,16 +29,16 @@ impl Output {
     }
 
     /// Prints a streamed value as one line of JSON in JSON mode, and calls `print` otherwise.
-    pub(crate) fn event(
+    pub(crate) fn streamed_value(
         &self,
         value: &Value,
         print: impl FnOnce(&Self) -> Result<(), CtlError>,
     ) -> Result<(), CtlError> {
-        self.events(std::slice::from_ref(value), print)
+        self.streamed_values(std::slice::from_ref(value), print)
     }
 
-    /// Like [`Self::event`], for several values at once.
-    pub(crate) fn events(
+    /// Like [`Self::streamed_value`], for several values at once.
+    pub(crate) fn streamed_values(
         &self,
         values: &[Value],
         print: impl FnOnce(&Self) -> Result<(), CtlError>,
@@ -59,8 +59,7 @@ impl Output {
         if self.json { Ok(writeln!(io::stdout(), "{value:#}")?) } else { print(self) }
     }
 
-    /// Prints the entries in `data` of a response as a table. Each column has a title and a
-    /// function that returns the cell text for an entry.
+    /// Prints the array `data` of a response as a table. In JSON mode, prints the whole response.
     pub(crate) fn table(&self, body: &Value, columns: &[TableColumn<'_>]) -> Result<(), CtlError> {
         self.value(body, |output| output.rows(&body["data"], columns))
     }
@@ -89,7 +88,8 @@ impl Output {
         let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
         let widths: Vec<usize> = (0..columns.len()).filter_map(width).collect();
         let mut out = io::stdout().lock();
-        for row in rows.iter().skip(usize::from(!with_titles || entries.is_empty())) {
+        let skip_titles = !with_titles || entries.is_empty();
+        for row in rows.iter().skip(usize::from(skip_titles)) {
             let mut line = String::new();
             for (text, width) in row.iter().zip(&widths) {
                 line.push_str(&format!("{text:width$}  "));
@@ -99,11 +99,11 @@ impl Output {
         Ok(())
     }
 
-    /// Formats milliseconds since 1970. Empty for null.
+    /// Formats milliseconds since 1970 as a local time. Returns an empty string for null.
     pub(crate) fn time(&self, ms: &Value) -> String {
         let format = format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
         let time = ms.as_i64().and_then(|ms| OffsetDateTime::from_unix_timestamp(ms / 1000).ok());
-        let time = time.and_then(|time| time.to_offset(self.offset).format(&format).ok());
+        let time = time.and_then(|time| time.to_offset(self.utc_offset).format(&format).ok());
         time.unwrap_or_default()
     }
 }
@@ -111,7 +111,7 @@ impl Output {
 /// The title of a column, and a function that returns the cell text for an entry.
 pub(crate) type TableColumn<'a> = (&'a str, &'a dyn Fn(&Value) -> String);
 
-/// The text of a field. Empty for null.
+/// Formats a JSON value, without quotes if it is a string. Returns an empty string for null.
 pub(crate) fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn times_and_control_characters_are_readable() {
-        let output = Output { json: false, offset: UtcOffset::UTC };
+        let output = Output { json: false, utc_offset: UtcOffset::UTC };
         assert_eq!(output.time(&1_797_744_444_576_u64.into()), "2026-12-20 05:27:24");
         assert_eq!(output.time(&Value::Null), "");
         assert_eq!(printable("a\u{1b}[2Kb"), "a\\u{1b}[2Kb");

@@ -28,14 +28,15 @@ pub(crate) fn read_password(prompt: &str) -> Result<String, CtlError> {
 /// the line, and SIGINT is raised after the terminal has been restored.
 fn read_hidden(prompt: &str) -> io::Result<String> {
     let stdin = io::stdin();
-    let normal = tcgetattr(&stdin)?;
-    let ctrl_c = normal.special_codes[SpecialCodeIndex::VINTR];
-    let mut hidden = normal.clone();
+    let original = tcgetattr(&stdin)?;
+    let ctrl_c = original.special_codes[SpecialCodeIndex::VINTR];
+    let mut hidden = original.clone();
     hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+    // VEOL is an additional character that ends a line.
     hidden.special_codes[SpecialCodeIndex::VEOL] = ctrl_c;
     tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
     let line = prompt_and_read(prompt);
-    tcsetattr(&stdin, OptionalActions::Now, &normal)?;
+    tcsetattr(&stdin, OptionalActions::Now, &original)?;
     writeln!(io::stderr())?;
     let line = line?;
     if line.last() == Some(&ctrl_c) {

@@ -6,8 +6,8 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Creates the new file. An existing one is removed, because it may be a link, or readable by
-/// others.
+/// Creates a file that only its owner can read. Removes an existing file first, because it may be a
+/// link, or readable by others.
 pub fn create(path: &Path) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -12,7 +12,7 @@ type Result<T> = std::result::Result<T, CtlError>;
 
 pub(crate) fn blocks(client: &mut Client, command: BlocksCommand, output: &Output) -> Result<()> {
     const PATH: &str = "/api/blockedClient";
-    let kind = |block: &BlockArgs| block.by.to_uppercase().replace('-', "_");
+    let block_type = |block: &BlockArgs| block.by.to_uppercase().replace('-', "_");
     match command {
         BlocksCommand::List(limit) => {
             let page = client.get(PATH, &[("pageSize", &limit.limit.to_string())])?;
@@ -26,12 +26,13 @@ pub(crate) fn blocks(client: &mut Client, command: BlocksCommand, output: &Outpu
             output.table(&page, &columns)
         }
         BlocksCommand::Add { block, reason } => {
-            let body = json!({ "type": kind(&block), "value": block.value, "description": reason });
+            let body =
+                json!({ "type": block_type(&block), "value": block.value, "description": reason });
             client.post(PATH, &body)?;
             output.done("blocked")
         }
         BlocksCommand::Delete(block) => {
-            client.delete(PATH, &[("type", &kind(&block)), ("value", &block.value)])?;
+            client.delete(PATH, &[("type", &block_type(&block)), ("value", &block.value)])?;
             output.done("unblocked")
         }
     }

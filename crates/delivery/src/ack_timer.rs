@@ -1,5 +1,5 @@
-//! Measures how long APPLICATION clients take to acknowledge. It takes samples: each connection
-//! measures only one message at a time.
+//! Measures how long APPLICATION clients take to acknowledge messages. Each connection times only
+//! one message at a time, as a sample.
 
 use sluice_mqtt::PacketId;
 use sluice_mqtt::codec::AckKind;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 struct AckSample {
     id: PacketId,
     expected: AckKind,
-    since: Instant,
+    sent_at: Instant,
 }
 
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl AckTimer {
     /// Records a sent packet that the client must answer with `expected`.
     pub(super) fn sent(&mut self, id: PacketId, expected: AckKind) {
         if self.enabled && self.sample.is_none() {
-            self.sample = Some(AckSample { id, expected, since: Instant::now() });
+            self.sample = Some(AckSample { id, expected, sent_at: Instant::now() });
         }
     }
 
@@ -38,7 +38,7 @@ impl AckTimer {
         if sample.expected != kind {
             return;
         }
-        let elapsed = sample.since.elapsed();
+        let elapsed = sample.sent_at.elapsed();
         match kind {
             AckKind::Puback => metrics::APP_PUBACK.observe(elapsed),
             AckKind::Pubrec => metrics::APP_PUBREC.observe(elapsed),

@@ -14,25 +14,26 @@ pub(super) enum Aliased {
     Known(u16),
 }
 
-/// The first `max` topics that have at least `topic_bytes_min` bytes get an alias (MEM-7). All
+/// The first `max` topics that have at least `min_topic_bytes` bytes get an alias (MEM-7). All
 /// others are sent without one.
 #[derive(Debug)]
 pub(super) struct Aliases {
     max: u16,
-    topic_bytes_min: usize,
+    min_topic_bytes: usize,
     known: HashMap<Box<str>, u16, ahash::RandomState>,
 }
 
 impl Aliases {
     /// Returns `None` if the client allows no aliases (MQTT-3.1.2-27).
-    pub(super) fn new(max: u16, topic_bytes_min: usize) -> Option<Box<Self>> {
+    pub(super) fn new(max: u16, min_topic_bytes: usize) -> Option<Box<Self>> {
         let known = HashMap::default();
-        (max > 0).then(|| Box::new(Self { max, topic_bytes_min, known }))
+        (max > 0).then(|| Box::new(Self { max, min_topic_bytes, known }))
     }
 
-    /// After a message with [`Aliased::First`] is buffered, call [`Self::remember`].
+    /// Does not assign an alias, because the message may still be dropped. If the result is
+    /// [`Aliased::First`], call [`Self::remember`] once the message is buffered.
     pub(super) fn look_up(&self, topic: &str) -> Aliased {
-        if topic.len() < self.topic_bytes_min {
+        if topic.len() < self.min_topic_bytes {
             return Aliased::No;
         }
         match self.known.get(topic) {

@@ -14,6 +14,8 @@ use super::watermark::Watermark;
 use super::{Outbox, Outgoing, SendLimits};
 
 const ROUNDS: usize = 10_000;
+/// Must be unique, because all tests share the statistics of dropped messages.
+const CLIENT_ID: &str = "a dropped message allocates nothing";
 
 /// Returns the bytes that this thread allocates while it runs `work`.
 fn allocated(work: impl FnOnce()) -> u64 {
@@ -40,9 +42,9 @@ fn watermark_and_credit_allocate_nothing() {
 #[tokio::test]
 async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
     let queues = Memory::new(MemoryConfig::default()).stores().queues;
-    let mut stuck = settings(10);
-    stuck.client_id = sluice_mqtt::ClientId::new("a dropped message allocates nothing");
-    let outbox = Outbox::new(stuck, config(), queues);
+    let mut outbox_settings = settings(10);
+    outbox_settings.client_id = sluice_mqtt::ClientId::new(CLIENT_ID);
+    let outbox = Outbox::new(outbox_settings, config(), queues);
     let messages = batch(1, QoS::AtMostOnce, false);
     let offer = |times| {
         let copy = Outgoing {
@@ -59,8 +61,8 @@ async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
     };
     // This call enables the statistics.
     drop_stats::while_locked(|| ());
-    // After this call, the connection is not writable, and its first dropped message has created
-    // its row in the statistics.
+    // Fill the outbox, which has no socket. The first dropped message creates the connection's row
+    // in the statistics, which allocates.
     offer(100);
     assert!(!outbox.is_writable());
     let counted = || dropped_so_far(DropReason::ChannelNotWritable, Direction::Outbound);
@@ -79,7 +81,7 @@ async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
     });
     assert!(counted() >= before + 1 + ROUNDS as u64);
     let mut rows = drop_stats::rows();
-    rows.retain(|row| &*row.client == "a dropped message allocates nothing");
+    rows.retain(|row| &*row.client == CLIENT_ID);
     assert_eq!(rows.len(), 1, "{rows:?}");
     assert!(&*rows[0].topic == "t" && rows[0].count > ROUNDS as u64, "{rows:?}");
 }

@@ -32,6 +32,7 @@ pub struct WrongAck;
 #[derive(Debug)]
 pub(super) struct PendingPubrecs {
     next_append_id: u64,
+    /// The ID of each append, and the packet ids of the PUBRECs that it stores.
     pending: VecDeque<(u64, Vec<PacketId>)>,
 }
 
@@ -42,6 +43,7 @@ impl Default for PendingPubrecs {
 }
 
 impl PendingPubrecs {
+    /// Returns the ID for the append that stores these PUBRECs.
     fn add(&mut self, ids: Vec<PacketId>) -> u64 {
         let append_id = self.next_append_id;
         self.next_append_id += 1;
@@ -68,6 +70,7 @@ impl Outbox {
         if state.closing {
             return Ok(());
         }
+        // The metrics count PUBCOMPs separately from the answers to a PUBLISH.
         let mut pubcomps = 0;
         let mut result = Ok(());
         for ack in acks {
@@ -131,15 +134,16 @@ impl Outbox {
         }
         let entry = state.ids.get(ack.id);
         let stage = entry.map(|entry| entry.stage);
-        let failed = ack.reason.is_error();
+        let is_rejected = ack.reason.is_error();
         match (ack.kind, stage) {
             (AckKind::Puback, Some(Stage::Puback)) | (AckKind::Pubcomp, Some(Stage::Pubcomp)) => {
                 Self::finish_exchange(state, ack.id, acked);
             }
-            (AckKind::Pubrec, Some(Stage::Pubrec)) if failed => {
+            (AckKind::Pubrec, Some(Stage::Pubrec)) if is_rejected => {
                 Self::finish_exchange(state, ack.id, acked);
             }
             (AckKind::Pubrec, Some(Stage::Pubrec)) => match entry {
+                // The message is in a durable queue, so PUBREL waits until the PUBREC is stored.
                 Some(InFlight { seq, .. }) if seq > 0 => {
                     state.ids.set_stage(ack.id, Stage::StoringPubrec);
                     acked.received.push((ack.id, seq));
@@ -149,11 +153,12 @@ impl Outbox {
                     send_pubrel(state, ack.id, ReasonCode::Success);
                 }
             },
-            (AckKind::Pubrec, Some(Stage::Pubcomp)) if !failed => {
+            // The client has repeated its PUBREC.
+            (AckKind::Pubrec, Some(Stage::Pubcomp)) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::Success);
             }
             // Answer an unknown PUBREC, so that the client can end the exchange.
-            (AckKind::Pubrec, None) if !failed => {
+            (AckKind::Pubrec, None) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::PacketIdentifierNotFound);
             }
             // If this were ignored, the message would stay in flight forever.

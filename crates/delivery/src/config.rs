@@ -15,10 +15,10 @@ pub struct Config {
     pub write_buffer_low_bytes: usize,
     /// Receive Maximum of MQTT 3 clients, which cannot send one (RM-1).
     pub v3_receive_maximum: u16,
-    /// How many QoS 1 and 2 messages of one session without a durable queue may wait in memory
-    /// while the client's Receive Maximum is reached or its socket is not writable (RM-2). Further
-    /// messages are dropped as `Inflight window exceeded`, or as `Channel not writable` if the
-    /// client does not read.
+    /// The maximum number of delayed messages per connection (RM-2). If a session has no durable
+    /// queue, its QoS 1 and 2 messages are *delayed* in memory while the client has no credit or is
+    /// not writable. Further messages are dropped as `Inflight window exceeded`, or as
+    /// `Channel not writable` if the client does not read.
     pub delayed_messages: usize,
     /// The same limit in bytes.
     pub delayed_bytes: usize,
@@ -26,7 +26,7 @@ pub struct Config {
     /// bytes that exceed its high-water mark. When it is exhausted, further messages are dropped
     /// with the same reasons.
     pub delayed_memory: DelayedMemory,
-    /// How long a message may wait (RM-2) before it is dropped as `Inflight window exceeded`.
+    /// How long a message may be delayed (RM-2) before it is dropped as `Inflight window exceeded`.
     pub delayed_ttl: Duration,
     /// The maximum number of topic aliases per client, or 0 to disable aliases (MEM-7).
     pub topic_alias_max: u16,

@@ -9,8 +9,8 @@ use sluice_telemetry::metrics;
 pub(super) struct ConnectionMetrics {
     /// Messages sent since the last update, by QoS.
     sent: [u32; 3],
-    in_flight: u32,
-    delayed: u32,
+    reported_in_flight: u32,
+    reported_delayed: u32,
 }
 
 impl ConnectionMetrics {
@@ -28,11 +28,11 @@ impl ConnectionMetrics {
             }
         }
         let gauges = [
-            (&mut self.in_flight, in_flight, &metrics::INFLIGHT),
-            (&mut self.delayed, delayed, &metrics::DELAYED),
+            (&mut self.reported_in_flight, in_flight, &metrics::INFLIGHT),
+            (&mut self.reported_delayed, delayed, &metrics::DELAYED),
         ];
-        for (reported, now, gauge) in gauges {
-            let before = std::mem::replace(reported, now as u32);
+        for (reported, current, gauge) in gauges {
+            let before = std::mem::replace(reported, current as u32);
             if *reported != before {
                 gauge.add(i64::from(*reported) - i64::from(before));
             }

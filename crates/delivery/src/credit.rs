@@ -50,18 +50,18 @@ mod tests {
             steps in prop::collection::vec(any::<bool>(), 0..300),
         ) {
             let mut credit = Credit::new(initial);
-            let mut open = 0u16;
+            let mut in_flight = 0u16;
             for take in steps {
                 if take {
                     let taken = credit.take();
-                    prop_assert_eq!(taken, open < initial);
-                    open += u16::from(taken);
+                    prop_assert_eq!(taken, in_flight < initial);
+                    in_flight += u16::from(taken);
                 } else {
                     credit.release();
-                    open = open.saturating_sub(1);
+                    in_flight = in_flight.saturating_sub(1);
                 }
-                prop_assert_eq!(credit.in_flight(), open);
-                prop_assert_eq!(credit.left(), initial - open);
+                prop_assert_eq!(credit.in_flight(), in_flight);
+                prop_assert_eq!(credit.left(), initial - in_flight);
             }
         }
     }

@@ -38,7 +38,7 @@ impl DelayedMemory {
     }
 }
 
-/// Compares the configured maximum only.
+/// Lets [`Config`] derive `PartialEq`. Compares only the configured maximum.
 impl PartialEq for DelayedMemory {
     fn eq(&self, other: &Self) -> bool {
         self.max == other.max
@@ -65,7 +65,7 @@ struct DelayedMessage {
     message: MessageRef,
     delivery: Delivery,
     subscription_ids: Arc<[u32]>,
-    since: Instant,
+    delayed_at: Instant,
     bytes: usize,
     group: Option<GroupCopy>,
     _memory: ReservedMemory,
@@ -79,11 +79,13 @@ pub(super) struct DelayedMessages {
     bytes: usize,
 }
 
-/// Estimated memory overhead of a delayed message.
+/// The estimated memory that a delayed message uses in addition to its topic, properties and
+/// payload.
 const OVERHEAD_BYTES: usize = size_of::<DelayedMessage>() + 128;
 
 /// Permission to delay one message.
 pub(super) struct DelayPermit {
+    /// The message's size with overhead. `memory` covers only the part above the high-water mark.
     bytes: usize,
     memory: ReservedMemory,
 }
@@ -95,7 +97,7 @@ impl DelayedMessages {
             message: message_ref(copy.batch, copy.index),
             delivery: copy.delivery,
             subscription_ids: Arc::from(copy.subscription_ids),
-            since: Instant::now(),
+            delayed_at: Instant::now(),
             bytes: permit.bytes,
             group: copy.group,
             _memory: permit.memory,
@@ -146,8 +148,8 @@ impl WriteState {
         }
         let bytes = copy.batch.message_bytes(copy.index) + OVERHEAD_BYTES;
         let total = self.watermark.buffered() + delayed_bytes + bytes;
-        let above_high = total.saturating_sub(config.write_buffer_high_bytes).min(bytes);
-        Some(DelayPermit { bytes, memory: config.delayed_memory.reserve(above_high)? })
+        let above_high_water_mark = total.saturating_sub(config.write_buffer_high_bytes).min(bytes);
+        Some(DelayPermit { bytes, memory: config.delayed_memory.reserve(above_high_water_mark)? })
     }
 
     pub(super) fn delay(&mut self, copy: &Outgoing<'_>, permit: DelayPermit) {
@@ -166,7 +168,7 @@ impl WriteState {
                 charged: true,
                 group: next.group,
             };
-            if next.since.elapsed() > config.delayed_ttl {
+            if next.delayed_at.elapsed() > config.delayed_ttl {
                 metrics::FLOW_DROPS_TTL.inc();
                 self.count_dropped(DropReason::InflightWindowExceeded, &copy);
                 continue;

@@ -19,6 +19,7 @@ use super::{Config, DelayedMemory, Outbox, OutboxSettings, Owner, Socket};
 /// The socket's capacity in bytes.
 const SOCKET_BYTES: usize = 16;
 const PINGRESP: [u8; 2] = [0xd0, 0];
+const DISCONNECT_FIRST_BYTE: u8 = 0xe0;
 
 /// A socket that counts its writer tasks.
 struct TestSocket {
@@ -120,8 +121,7 @@ impl Fixture {
         self.outbox.attach_socket(Arc::clone(&self.socket) as _, owner);
     }
 
-    /// Returns how many writer tasks have started and how many are still running.
-    fn tasks(&self) -> (usize, usize) {
+    fn started_and_running_writers(&self) -> (usize, usize) {
         (self.socket.started.load(Ordering::SeqCst), self.socket.running.load(Ordering::SeqCst))
     }
 
@@ -144,13 +144,13 @@ async fn a_writer_task_runs_only_while_the_socket_is_full() {
     fixture.send_pingresps(2);
     fixture.attach_socket();
     fixture.expect_pingresps(2).await;
-    assert_eq!(fixture.tasks(), (0, 0), "everything fits");
+    assert_eq!(fixture.started_and_running_writers(), (0, 0), "everything fits");
     for round in 1..=3 {
         fixture.send_pingresps(40);
-        assert_eq!(fixture.tasks(), (round, 1));
+        assert_eq!(fixture.started_and_running_writers(), (round, 1));
         fixture.expect_pingresps(40).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
-        assert_eq!(fixture.tasks(), (round, 0), "everything is written");
+        assert_eq!(fixture.started_and_running_writers(), (round, 0), "everything is written");
     }
     assert_eq!(fixture.owner.write_side_ended.load(Ordering::SeqCst), 0);
 }
@@ -159,30 +159,29 @@ async fn a_writer_task_runs_only_while_the_socket_is_full() {
 /// not. The outbox's [`Owner`] is notified once.
 #[tokio::test(start_paused = true)]
 async fn the_last_packet_is_sent_and_the_owner_notified() {
-    for (pingresps, attached) in [(0, true), (40, true), (4, false)] {
+    for (pingresps, attach_first) in [(0, true), (40, true), (4, false)] {
         let mut fixture = Fixture::without_socket();
-        if attached {
+        if attach_first {
             fixture.attach_socket();
         }
         fixture.send_pingresps(pingresps);
         fixture.outbox.close(Some(&Packet::Disconnect(Disconnect::new(ReasonCode::ServerBusy))));
         fixture.outbox.close(None);
-        if !attached {
+        if !attach_first {
             fixture.attach_socket();
         }
         fixture.expect_pingresps(pingresps).await;
         let mut rest = Vec::new();
         fixture.client.read_to_end(&mut rest).await.expect("a clean end");
-        assert_eq!(rest.first(), Some(&0xe0), "{rest:02x?}");
+        assert_eq!(rest.first(), Some(&DISCONNECT_FIRST_BYTE), "{rest:02x?}");
         fixture.outbox.closed().await;
         tokio::task::yield_now().await;
-        assert_eq!(fixture.tasks(), (1, 0), "one task, which has ended");
+        assert_eq!(fixture.started_and_running_writers(), (1, 0), "one task, which has ended");
         assert_eq!(fixture.owner.write_side_ended.load(Ordering::SeqCst), 1);
     }
 }
 
-/// Without the notification, the connection would stay open although nothing is written to it any
-/// more.
+/// Without the notification, the connection would stay open after its write side has ended.
 #[tokio::test(start_paused = true)]
 async fn the_owner_is_notified_if_the_client_never_reads_the_last_packet() {
     let fixture = Fixture::without_socket();

@@ -1,4 +1,4 @@
-//! Runs two dispatcher threads, the session and the writer task of one outbox in thousands of
+//! Runs two dispatcher threads, the session and the writer task of one outbox in hundreds of
 //! interleavings. Shuttle, a library for concurrency testing, chooses which thread continues
 //! whenever one takes the outbox's lock or uses the socket. This finds lost wake-ups, writer tasks
 //! that are not started or run twice, and bytes out of order.
@@ -28,6 +28,10 @@ const INTERLEAVINGS: usize = 300;
 const DISPATCHERS: usize = 2;
 /// Messages per dispatcher, alternately at QoS 0 and QoS 1.
 const MESSAGES: usize = 4;
+const RECEIVE_MAXIMUM: u16 = 2;
+/// The PCT (probabilistic concurrency testing) scheduler looks for bugs that depend on up to this
+/// many ordering constraints between threads.
+const PCT_DEPTH: usize = 3;
 /// The socket's capacity in bytes, which is less than one message.
 const SOCKET_BYTES: usize = 700;
 
@@ -48,7 +52,7 @@ struct TestSocket {
     /// Written by the broker but not yet read by the client.
     bytes: Mutex<VecDeque<u8>>,
     /// A writer task waiting for buffer space.
-    waiting: Mutex<Option<Waker>>,
+    writer_waker: Mutex<Option<Waker>>,
     /// Writer tasks to be started.
     to_start: Mutex<VecDeque<(Arc<Outbox>, Weak<dyn Owner>)>>,
     running: AtomicUsize,
@@ -68,7 +72,7 @@ impl TestSocket {
     fn read(&self, into: &mut Vec<u8>) {
         maybe_switch_thread();
         into.extend(self.bytes.lock().drain(..));
-        if let Some(writer) = self.waiting.lock().take() {
+        if let Some(writer) = self.writer_waker.lock().take() {
             writer.wake();
         }
     }
@@ -97,7 +101,7 @@ impl AsyncWrite for WriteHalf {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         maybe_switch_thread();
-        *self.0.waiting.lock() = Some(cx.waker().clone());
+        *self.0.writer_waker.lock() = Some(cx.waker().clone());
         maybe_switch_thread();
         match self.0.write_what_fits(&[IoSlice::new(bytes)]) {
             0 => Poll::Pending,
@@ -144,6 +148,7 @@ fn dispatch(outbox: &Outbox, dispatcher: usize) {
 fn session(outbox: &Outbox, socket: &TestSocket) {
     let mut unread = Vec::new();
     let mut acknowledged = 0;
+    // The lowest acceptable message number for each stream, that is, each dispatcher and QoS.
     let mut next: BTreeMap<(bool, bool), u32> = BTreeMap::new();
     while acknowledged < DISPATCHERS * MESSAGES / 2 {
         socket.read(&mut unread);
@@ -167,7 +172,7 @@ fn session(outbox: &Outbox, socket: &TestSocket) {
         }
         acknowledged += acks.len();
         outbox.acknowledge(&acks).expect("an expected acknowledgement");
-        assert!(outbox.in_flight() <= 2, "above Receive Maximum");
+        assert!(outbox.in_flight() <= RECEIVE_MAXIMUM, "above Receive Maximum");
     }
 }
 
@@ -190,9 +195,16 @@ fn writers(socket: &Arc<TestSocket>) {
     }
 }
 
-/// Runs one connection from start to end. With `direct`, the outbox writes to the socket itself and
-/// starts writer tasks when needed; otherwise, one writer task runs all the time.
-fn run_connection(direct: bool) {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriterTask {
+    /// One writer task runs all the time.
+    Permanent,
+    /// The outbox writes to the socket itself, and starts writer tasks when needed.
+    Temporary,
+}
+
+/// Runs one connection from start to end.
+fn run_connection(writer_task: WriterTask) {
     EXPLORING.set(true);
     let socket = Arc::new(TestSocket::default());
     let queues = Memory::new(MemoryConfig::default()).stores().queues;
@@ -202,9 +214,9 @@ fn run_connection(direct: bool) {
         write_buffer_low_bytes: 700,
         ..(*super::tests::config()).clone()
     };
-    let outbox = Outbox::new(settings(2), Arc::new(config), queues);
+    let outbox = Outbox::new(settings(RECEIVE_MAXIMUM), Arc::new(config), queues);
     let owner: Arc<dyn Owner> = Arc::new(NoOwner);
-    if direct {
+    if writer_task == WriterTask::Temporary {
         outbox.attach_socket(Arc::clone(&socket) as _, Arc::downgrade(&owner));
     } else {
         socket.to_start.lock().push_back((Arc::clone(&outbox), Arc::downgrade(&owner)));
@@ -230,7 +242,7 @@ fn run_connection(direct: bool) {
     EXPLORING.set(false);
 }
 
-fn explore(scheduler: impl Scheduler + 'static, direct: bool) {
+fn explore(scheduler: impl Scheduler + 'static, writer_task: WriterTask) {
     let mut shuttle = ShuttleConfig::new();
     // After a lost wake-up, the threads wait in loops forever, and exceed this limit.
     shuttle.max_steps = MaxSteps::FailAfter(200_000);
@@ -239,7 +251,7 @@ fn explore(scheduler: impl Scheduler + 'static, direct: bool) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.expect("the runtime needs no threads");
     let _entered = runtime.enter();
-    Runner::new(scheduler, shuttle).run(move || run_connection(direct));
+    Runner::new(scheduler, shuttle).run(move || run_connection(writer_task));
 }
 
 fn interleavings() -> usize {
@@ -251,12 +263,12 @@ fn interleavings() -> usize {
 /// the client's credit, and the connection ends.
 #[test]
 fn no_wake_up_is_lost_with_a_permanent_writer_task() {
-    explore(RandomScheduler::new(interleavings()), false);
-    explore(PctScheduler::new(3, interleavings()), false);
+    explore(RandomScheduler::new(interleavings()), WriterTask::Permanent);
+    explore(PctScheduler::new(PCT_DEPTH, interleavings()), WriterTask::Permanent);
 }
 
 #[test]
 fn no_wake_up_is_lost_with_temporary_writer_tasks() {
-    explore(RandomScheduler::new(interleavings()), true);
-    explore(PctScheduler::new(3, interleavings()), true);
+    explore(RandomScheduler::new(interleavings()), WriterTask::Temporary);
+    explore(PctScheduler::new(PCT_DEPTH, interleavings()), WriterTask::Temporary);
 }

@@ -74,8 +74,9 @@ pub struct OutboxSettings {
     pub topic_alias_maximum: u16,
     /// Whether acknowledgements may carry Reason Strings and User Properties (MQTT-3.1.2-29).
     pub problem_information: bool,
-    /// The topics that the client may receive. `None` allows all topics, except those of the
-    /// connect and disconnect events under `$SYS` (see [`Outbox::may_receive`]).
+    /// The topics that the client may receive. With `None`, the outbox sends every message that it
+    /// is offered. Callers must therefore ask [`Outbox::may_receive`] before they offer a connect
+    /// or disconnect event under `$SYS`.
     pub permissions: Option<ReceivePermissions>,
 }
 
@@ -85,10 +86,11 @@ pub struct Outgoing<'a> {
     pub batch: &'a Arc<Batch>,
     /// The message's index in the batch.
     pub index: usize,
+    /// The QoS and the RETAIN flag for this client.
     pub delivery: Delivery,
     pub subscription_ids: &'a [u32],
     /// The throughput quota has already been charged for this copy.
     pub charged: bool,
-    /// Set if the copy belongs to a shared group and is not queued.
+    /// Set if the copy belongs to a shared group and is not stored in a durable queue.
     pub group: Option<GroupCopy>,
 }

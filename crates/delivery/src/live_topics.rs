@@ -14,8 +14,7 @@ const MAX_TOPICS: usize = 100_000;
 
 #[derive(Debug)]
 pub(super) struct LiveTopics {
-    /// Replays in progress.
-    replays: usize,
+    running_replays: usize,
     /// The number of the replay that began last. Numbers start at 1.
     newest_replay: u64,
     /// Maps a topic's hash to the value of `newest_replay` when its last live message was sent.
@@ -28,17 +27,22 @@ impl WriteState {
     pub(super) fn begin_retained_replay(&mut self) -> u64 {
         let live = self.live_topics.get_or_insert_with(|| {
             let hasher = ahash::RandomState::new();
-            Box::new(LiveTopics { replays: 0, newest_replay: 0, topics: HashMap::new(), hasher })
+            Box::new(LiveTopics {
+                running_replays: 0,
+                newest_replay: 0,
+                topics: HashMap::new(),
+                hasher,
+            })
         });
-        live.replays += 1;
+        live.running_replays += 1;
         live.newest_replay += 1;
         live.newest_replay
     }
 
     pub(super) fn end_retained_replay(&mut self) {
         let Some(live) = &mut self.live_topics else { return };
-        live.replays -= 1;
-        if live.replays == 0 {
+        live.running_replays -= 1;
+        if live.running_replays == 0 {
             self.live_topics = None;
         }
     }
@@ -57,7 +61,8 @@ impl WriteState {
         }
     }
 
-    /// Whether a newer message than the retained one was sent since this replay began.
+    /// Whether a newer message than the retained one was sent since the replay with this number
+    /// began. Always `true` once [`MAX_TOPICS`] is reached.
     pub(super) fn was_sent_live(&self, topic: &str, replay: u64) -> bool {
         let Some(live) = &self.live_topics else { return false };
         let sent_during = live.topics.get(&live.hasher.hash_one(topic));

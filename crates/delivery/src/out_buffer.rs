@@ -9,11 +9,11 @@ use bytes::{Buf, Bytes};
 use sluice_telemetry::metrics::Timer;
 use tokio::time::Instant;
 
-/// When a chunk is larger than this, the next packet begins a new one. A chunk that kept growing
-/// would be copied again and again.
+/// Once a chunk has reached this size, the next packet begins a new one. A chunk that kept growing
+/// would be reallocated and copied again and again.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Larger payloads are shared instead of copied. In benchmarks, copying is faster up to about 1
-/// KiB.
+/// Larger payloads are shared instead of copied. In benchmarks, copying is faster up to about
+/// 1 KiB.
 pub(super) const MAX_COPIED_PAYLOAD_BYTES: usize = 1024;
 /// Memory overhead of a shared payload: the packet's header, and two [`OutputChunk`] values (one
 /// for the header, one for the payload).
@@ -37,7 +37,9 @@ const MAX_SLICES: usize = 32;
 
 #[derive(Debug)]
 enum OutputChunk {
+    /// Encoded packets. The first `sent` bytes have been written to the socket.
     Copied { bytes: Vec<u8>, sent: usize },
+    /// The unsent part of a payload. `overhead` is the memory that it uses beyond its length.
     Shared { bytes: Bytes, overhead: u32 },
 }
 
@@ -111,7 +113,7 @@ impl OutBuffer {
         });
     }
 
-    /// Appends what `encode` writes. Returns its length and the closure's result.
+    /// Appends the bytes that `encode` writes. Returns their number, and the result of `encode`.
     pub(super) fn push_with<T>(&mut self, encode: impl FnOnce(&mut Vec<u8>) -> T) -> (usize, T) {
         let has_space = match self.chunks.back() {
             Some(OutputChunk::Copied { bytes, .. }) => bytes.len() < CHUNK_BYTES,
@@ -131,7 +133,7 @@ impl OutBuffer {
     }
 
     /// Appends bytes without copying them. `memory` is the size of the allocation that they keep
-    /// alive. Returns the total memory used.
+    /// alive. Returns how many bytes count towards the high-water mark.
     pub(super) fn push_shared(&mut self, bytes: Bytes, memory: usize) -> usize {
         let len = bytes.len();
         let overhead = SHARED_OVERHEAD_BYTES + memory.saturating_sub(len);
@@ -162,16 +164,16 @@ impl OutBuffer {
     pub(super) fn advance(&mut self, mut written: usize) -> Released {
         self.len -= written;
         let mut released = Released { sent: written, memory: written };
-        let mut remaining = self.chunks.len();
+        let mut chunks_left = self.chunks.len();
         while let Some(chunk) = self.chunks.front_mut() {
             let unsent = chunk.unsent().len();
-            remaining -= 1;
+            chunks_left -= 1;
             if unsent <= written
                 && let OutputChunk::Shared { overhead, .. } = chunk
             {
                 released.memory += std::mem::take(overhead) as usize;
             }
-            if unsent <= written && remaining > 0 {
+            if unsent <= written && chunks_left > 0 {
                 written -= unsent;
                 self.chunks.pop_front();
                 continue;
@@ -199,9 +201,9 @@ mod tests {
             let all: Vec<u8> = slices[..count].iter().flat_map(|s| s.iter().copied()).collect();
             let taken = all.len().min(step);
             out.extend_from_slice(&all[..taken]);
-            let now = buffer.advance(taken);
-            released =
-                Released { sent: released.sent + now.sent, memory: released.memory + now.memory };
+            let Released { sent, memory } = buffer.advance(taken);
+            released.sent += sent;
+            released.memory += memory;
         }
         (out, released)
     }

@@ -34,14 +34,15 @@ pub struct OutboxStatus {
     pub delayed: usize,
     /// Bytes not yet written to the socket.
     pub buffered: usize,
-    /// Nothing more is sent until the client has read, and possibly acknowledged, earlier messages.
+    /// Sending is paused, because the connection is not writable, or because it was not writable
+    /// and the client has not yet acknowledged the messages in flight (DEV-3).
     pub paused: bool,
 }
 
 /// Sends the retained messages for one SUBSCRIBE. The replay ends when this is dropped.
 pub struct RetainedSender {
     outbox: Arc<Outbox>,
-    number: u64,
+    replay_number: u64,
 }
 
 impl RetainedSender {
@@ -55,7 +56,7 @@ impl RetainedSender {
             if !state.accepts_retained(copy.delivery.qos.is_acknowledged()) {
                 break;
             }
-            if !state.was_sent_live(copy.batch.view(copy.index).topic, self.number) {
+            if !state.was_sent_live(copy.batch.view(copy.index).topic, self.replay_number) {
                 state.send_now(&copy);
             }
             processed += 1;
@@ -66,7 +67,7 @@ impl RetainedSender {
 
     /// Whether a newer message than the retained one was sent since the replay began.
     pub fn was_sent_live(&self, topic: &str) -> bool {
-        self.outbox.state.lock().was_sent_live(topic, self.number)
+        self.outbox.state.lock().was_sent_live(topic, self.replay_number)
     }
 }
 
@@ -87,7 +88,9 @@ pub struct Outbox {
     pub(super) writer: Notify,
     /// Wakes tasks waiting for buffer space, for credit, or for the end of the connection.
     pub(super) changed: Notify,
+    /// Allocated on first use. If `state` is needed too, lock it first.
     pub(super) pubrecs: Mutex<Option<Box<PendingPubrecs>>>,
+    /// Lets methods that take `&self` pass the outbox to storage callbacks and writer tasks.
     pub(super) this: Weak<Outbox>,
 }
 
@@ -154,8 +157,8 @@ impl Outbox {
         self.wake_waiters(state);
     }
 
-    /// Waits until the write side has ended, which happens some time after [`Self::close`]. Cancel
-    /// safe: yes.
+    /// Waits until the write side has ended, which happens some time after [`Self::close`].
+    /// Cancel safe: yes.
     pub async fn closed(&self) {
         self.wait_until(|state| state.closed).await;
     }
@@ -169,7 +172,7 @@ impl Outbox {
         let has_work = state.has_work() && !state.writing;
         // The writer task also runs the timer that ends a pause in queue delivery (see `pause`).
         // Such a pause may just have begun.
-        let wake_writer = has_work || has_space && state.next_pause_check().is_some();
+        let wake_writer = has_work || (has_space && state.next_pause_check().is_some());
         state.update_metrics();
         let wake_waiters = has_space && std::mem::take(&mut state.has_waiters);
         if wake_writer {
@@ -206,8 +209,8 @@ impl Outbox {
         }
     }
 
-    /// Offers copies that are not stored in a queue. Returns the indices of those that must go back
-    /// to their shared groups; usually there are none.
+    /// Sends, delays or drops copies that are not stored in a queue. Returns the indices of the
+    /// copies that must go back to their shared groups instead; usually there are none.
     pub fn offer<'a>(
         &self,
         copies: impl Iterator<Item = Outgoing<'a>>,
@@ -298,8 +301,8 @@ impl Outbox {
     /// which it has sent live (newly published) retained messages. Call this before the
     /// subscription takes effect, so that no such message goes unnoticed.
     pub fn begin_retained_replay(self: &Arc<Self>) -> RetainedSender {
-        let number = self.state.lock().begin_retained_replay();
-        RetainedSender { outbox: Arc::clone(self), number }
+        let replay_number = self.state.lock().begin_retained_replay();
+        RetainedSender { outbox: Arc::clone(self), replay_number }
     }
 
     /// Waits until there is buffer space for a retained message, and credit if `needs_ack` is set.
@@ -315,6 +318,7 @@ impl Outbox {
         self.wait_until(|state| state.closing || state.watermark.buffered() <= bytes).await;
     }
 
+    /// The bytes that wait for the socket, including the overhead of shared payloads.
     pub fn buffered(&self) -> usize {
         self.state.lock().watermark.buffered()
     }

@@ -34,8 +34,8 @@ pub(super) struct InFlight {
     /// The sequence number in the client's queue; 0 if the message is not queued.
     pub seq: u64,
     pub stage: Stage,
-    /// Whether it holds a credit. An exchange that continues with PUBREL on a new connection does
-    /// not (RM-4).
+    /// Whether the exchange holds a credit. It holds none if it was started by an earlier
+    /// connection and continues with PUBREL (RM-4).
     pub credited: bool,
 }
 
@@ -50,7 +50,10 @@ pub(super) struct PacketIds {
     next: Option<PacketId>,
 }
 
+/// The initial size of the table. Must be a power of two.
 const MIN_ENTRIES: usize = 16;
+/// A larger table is freed when it becomes empty.
+const MAX_IDLE_ENTRIES: usize = 64;
 
 // The documented worst case for the memory of a connection includes the largest table.
 const _: () = assert!(
@@ -69,6 +72,7 @@ impl PacketIds {
         }
     }
 
+    /// While the table is not allocated, the result is out of bounds.
     fn position(&self, id: PacketId) -> usize {
         usize::from(id.get()) & self.entries.len().wrapping_sub(1)
     }
@@ -118,7 +122,7 @@ impl PacketIds {
         let position = self.position(id);
         self.entries[position] = None;
         self.len -= 1;
-        if self.len == 0 && self.entries.len() > 64 {
+        if self.len == 0 && self.entries.len() > MAX_IDLE_ENTRIES {
             self.entries = Vec::new();
         }
         Some(entry)
@@ -210,10 +214,11 @@ mod tests {
         ) {
             let mut ids = PacketIds::default();
             let mut model: HashMap<PacketId, InFlight> = HashMap::new();
-            for (step, number) in steps {
+            for (operation, number) in steps {
                 // Spread the ids over the whole range so that low bits collide.
                 let id = PacketId::new(number.wrapping_mul(641).max(1)).expect("not 0");
-                match step {
+                // Insert, remove, look up, or allocate a range.
+                match operation {
                     0 => {
                         let fresh = !model.contains_key(&id);
                         prop_assert_eq!(ids.insert(id, WAITING), fresh);

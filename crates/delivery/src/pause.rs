@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Intervals between the checks for messages in flight, about half a minute in total.
+/// Intervals between the checks for messages in flight, about half a minute in total (DEV-3).
 const CHECK_INTERVALS: [Duration; 6] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
@@ -35,7 +35,9 @@ pub(super) enum Pause {
     /// The session may send.
     #[default]
     Sending,
+    /// The connection is not writable.
     Congested,
+    /// The connection has become writable again, and the session waits for acknowledgements.
     Draining {
         /// The number of checks so far.
         checks: usize,
@@ -99,6 +101,7 @@ impl Pause {
     }
 }
 
+/// The time until the check with this index. `jitter` can be any random number.
 fn interval(check: usize, jitter: u64) -> Duration {
     CHECK_INTERVALS[check] + Duration::from_millis(jitter % (JITTER_MAX_MS + 1))
 }
@@ -108,27 +111,27 @@ mod tests {
     use super::*;
 
     /// Waits until the pause is over. Returns the times of the checks, in seconds.
-    fn checks(jitter: u64) -> Vec<f64> {
+    fn check_times(jitter: u64) -> Vec<f64> {
         let start = Instant::now();
-        let (mut pause, mut now, mut at) = (Pause::Congested, start, Vec::new());
+        let (mut pause, mut now, mut times) = (Pause::Congested, start, Vec::new());
         pause.writable(3, now, jitter);
         while let Some(next_check) = pause.next_check() {
             pause.check(3, true, next_check - Duration::from_millis(1), jitter);
             assert_eq!(pause.next_check(), Some(next_check), "too early for a check");
             now = next_check;
-            at.push((now - start).as_secs_f64());
+            times.push((now - start).as_secs_f64());
             pause.check(3, true, now, jitter);
         }
         assert!(pause.allows_sending());
-        at
+        times
     }
 
     /// DEV-3: intervals of 1, 2, 3, 5, 9 and 10 s, each with up to 1 s of jitter.
     #[test]
     fn the_pause_ends_after_about_half_a_minute() {
-        assert_eq!(checks(0), [1.0, 3.0, 6.0, 11.0, 20.0, 30.0]);
-        assert_eq!(checks(1000), [2.0, 5.0, 9.0, 15.0, 25.0, 36.0]);
-        assert_eq!(checks(1001), checks(0), "jitter is at most a second");
+        assert_eq!(check_times(0), [1.0, 3.0, 6.0, 11.0, 20.0, 30.0]);
+        assert_eq!(check_times(1000), [2.0, 5.0, 9.0, 15.0, 25.0, 36.0]);
+        assert_eq!(check_times(1001), check_times(0), "jitter is at most a second");
     }
 
     /// DEV-3: the pause ends when no message is in flight.

@@ -21,7 +21,7 @@ const RESERVE_BELOW: u64 = 512;
 /// ```text
 /// attach ──→ behind ──read──→ reading ──page──→ behind … until the end of the queue ──→ following
 /// following ──new message is the next one, and can be sent──→ following (sent from memory)
-/// following ──any other new message──→ behind (the queue is read when there is room)
+/// following ──any other new message──→ behind (the queue is read when the client can take more)
 /// ```
 #[derive(Debug)]
 pub(super) struct QueueCursor {
@@ -32,10 +32,11 @@ pub(super) struct QueueCursor {
     pub next_seq: u64,
     /// The end of the queue, as far as this node knows.
     end_seq: u64,
-    /// Messages below this may have been sent on an earlier connection, so they are sent with
-    /// DUP=1.
+    /// Messages with lower sequence numbers may have been sent on an earlier connection, so they
+    /// are sent with DUP=1.
     dup_below: u64,
-    /// The first message that was sent since storage last learned the send position.
+    /// The sequence number of the first message that was sent since the send position
+    /// ([`Self::sent_below`]) was last reported to storage.
     first_unreported: Option<NonZeroU64>,
     /// Reserved packet ids for messages from `next_seq` on.
     id_ranges: VecDeque<PacketIdRange>,
@@ -111,12 +112,13 @@ impl QueueCursor {
         seq < self.dup_below
     }
 
-    /// The position to store with the queue: messages from here on were never sent.
+    /// The *send position*, which is stored with the queue: messages from this sequence number on
+    /// were never sent.
     pub(super) fn sent_below(&self) -> u64 {
         self.next_seq.max(self.dup_below)
     }
 
-    /// Storage is about to learn [`Self::sent_below`].
+    /// Call this when reporting [`Self::sent_below`] to storage.
     pub(super) fn position_reported(&mut self) {
         self.first_unreported = None;
     }
@@ -136,9 +138,8 @@ impl QueueCursor {
         self.never_read || self.missing_ids().is_none() && self.id_ranges.back().is_some_and(covers)
     }
 
-    /// How many messages from the next one on have no packet id, although later ones do. This
-    /// happens in a cluster if Redis has lost the reserved ranges, and has only those that were
-    /// reserved afterwards.
+    /// The number of messages between `next_seq` and the first reserved range, which have no packet
+    /// ids. Such a gap appears in a cluster if Redis has lost older ranges, but kept newer ones.
     pub(super) fn missing_ids(&self) -> Option<u16> {
         let missing = self.id_ranges.front()?.first_seq.checked_sub(self.next_seq)?;
         (missing > 0).then(|| u16::try_from(missing).unwrap_or(u16::MAX))
@@ -179,6 +180,7 @@ impl QueueCursor {
         (end < self.next_seq + RESERVE_BELOW).then_some(end)
     }
 
+    /// The sequence number after the last reserved range, and at least `next_seq`.
     fn reserved_end(&self) -> u64 {
         let end = self.id_ranges.back().map_or(0, |range| range.first_seq + u64::from(range.count));
         end.max(self.next_seq)
@@ -203,6 +205,7 @@ impl QueueCursor {
     }
 }
 
+/// The packet id that `range` assigns to the message `seq`. Ids wrap around from 65 535 to 1.
 fn id_at(range: &PacketIdRange, seq: u64) -> PacketId {
     let steps = (seq - range.first_seq) % u64::from(u16::MAX);
     let zero_based = (u64::from(range.first_id.get()) - 1 + steps) % u64::from(u16::MAX);
