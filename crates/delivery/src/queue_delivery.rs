@@ -19,12 +19,12 @@ use super::{Outbox, Outgoing};
 /// What the writer task should do next.
 pub(super) enum Work {
     Write(Box<OutBuffer>),
-    /// Read up to `messages` messages from the client's queue, with sequence numbers above `after`.
+    /// Read a page of the client's queue, with sequence numbers above `after_seq`.
     ReadQueue {
         queue: QueueKey,
         incarnation: u64,
-        after: u64,
-        messages: usize,
+        after_seq: u64,
+        max_messages: usize,
     },
     /// The outbox is closed and empty: close the connection.
     Close,
@@ -36,7 +36,8 @@ pub(super) enum Work {
 
 impl Outbox {
     /// Offers messages that were just stored in the session's queue, with sequence numbers from
-    /// `first_seq` on. `live` is `false` for the messages of a retained replay.
+    /// `first_seq` on. `live` is `true` for newly published messages, and `false` for retained
+    /// messages that are replayed after a SUBSCRIBE.
     pub fn offer_queued(
         &self,
         incarnation: u64,
@@ -49,7 +50,7 @@ impl Outbox {
             if live {
                 state.remember_live_topic(&outgoing(entry));
             }
-            if state.queue.as_ref().is_none_or(|queue| queue.incarnation != incarnation) {
+            if state.queue.as_ref().is_none_or(|cursor| cursor.incarnation != incarnation) {
                 return;
             }
             self.send_if_possible(&mut state, seq, entry);
@@ -62,7 +63,7 @@ impl Outbox {
     }
 
     /// Encodes the queue's newest message, number `seq`, as a PUBLISH. The caller then writes it to
-    /// the socket. After an early return, the writer task sends the message later.
+    /// the socket. If the message cannot be sent yet, the writer task sends it later.
     fn send_if_possible(&self, state: &mut WriteState, seq: u64, entry: &QueueEntry) {
         let client_is_ready = state.can_send_queued();
         let Some(cursor) = state.queue.as_deref_mut() else { return };
@@ -87,10 +88,10 @@ impl Outbox {
     /// Another node has added messages to the session's queue, which now ends at `end`.
     pub fn queue_extended(&self, incarnation: u64, end: u64) {
         let mut state = self.state.lock();
-        if let Some(queue) = state.queue.as_deref_mut()
-            && queue.incarnation == incarnation
+        if let Some(cursor) = state.queue.as_deref_mut()
+            && cursor.incarnation == incarnation
         {
-            queue.extended_to(end);
+            cursor.extended_to(end);
         }
         self.report_position_if_due(&mut state);
         // Reserve packet ids first, because the writer task does not read the queue without them.
@@ -99,9 +100,9 @@ impl Outbox {
         self.store_reservation(reservation);
     }
 
-    /// DEV-5: tells storage which messages were sent, before the queue limit can drop them. Usually
-    /// the client's acknowledgements do that much earlier. The state stays locked, so that this
-    /// report cannot follow the final one in [`Self::close`].
+    /// Tells storage which messages were sent, so that the queue limit does not drop them (DEV-5).
+    /// This is rarely due, because each acknowledgement also reports the position. The state stays
+    /// locked, so that this report cannot follow the final one in [`Self::close`].
     fn report_position_if_due(&self, state: &mut WriteState) {
         let Some(cursor) = state.queue.as_deref_mut() else { return };
         let limit = self.queues.message_limit(&cursor.queue);
@@ -113,8 +114,8 @@ impl Outbox {
 
     /// Removes a message that can never be sent.
     fn remove_from_queue(&self, state: &WriteState, seq: u64) {
-        if let Some(queue) = &state.queue {
-            self.queues.ack(&queue.queue, queue.incarnation, &[seq], queue.sent_below());
+        if let Some(cursor) = &state.queue {
+            self.queues.ack(&cursor.queue, cursor.incarnation, &[seq], cursor.sent_below());
         }
     }
 
@@ -145,18 +146,18 @@ impl Outbox {
         state.check_pause();
         if !state.should_read_queue() {
             let next_check = state.next_pause_check();
-            let reading = state.queue.as_deref().is_some_and(|queue| queue.reading);
+            let reading = state.queue.as_deref().is_some_and(|cursor| cursor.reading);
             state.writer_stopped = next_check.is_none() && !reading && state.socket.is_some();
             return if state.writer_stopped { Work::Stop } else { Work::Wait(next_check) };
         }
-        let messages = QUEUE_PAGE_MESSAGES.min(usize::from(state.credit.left()).max(1));
-        let Some(queue) = state.queue.as_deref_mut() else { return Work::Wait(None) };
-        queue.reading = true;
+        let max_messages = QUEUE_PAGE_MESSAGES.min(usize::from(state.credit.left()).max(1));
+        let Some(cursor) = state.queue.as_deref_mut() else { return Work::Wait(None) };
+        cursor.reading = true;
         Work::ReadQueue {
-            queue: queue.queue.clone(),
-            incarnation: queue.incarnation,
-            after: queue.next_seq - 1,
-            messages,
+            queue: cursor.queue.clone(),
+            incarnation: cursor.incarnation,
+            after_seq: cursor.next_seq - 1,
+            max_messages,
         }
     }
 
@@ -178,8 +179,8 @@ impl Outbox {
     /// Sends as many messages as possible from a page that the writer task has read.
     pub(super) fn page_read(&self, page: Result<Page, StorageError>) {
         let mut state = self.state.lock();
-        let Some(queue) = state.queue.as_deref_mut() else { return };
-        queue.reading = false;
+        let Some(cursor) = state.queue.as_deref_mut() else { return };
+        cursor.reading = false;
         let page = match page {
             Ok(page) => page,
             Err(error) => {
@@ -188,17 +189,17 @@ impl Outbox {
                     StorageError::Unavailable(_) | StorageError::Rejected(_) => return,
                     // Expected: a newer connection has taken over the session.
                     StorageError::Fenced => {
-                        tracing::debug!(queue = %queue.queue, %error, "stopped reading the queue");
+                        tracing::debug!(queue = %cursor.queue, %error, "stopped reading the queue");
                     }
                     StorageError::Damaged(_) => {
-                        tracing::warn!(queue = %queue.queue, %error, "queue cannot be read");
+                        tracing::warn!(queue = %cursor.queue, %error, "queue cannot be read");
                     }
                 }
                 drop(state);
                 return self.close(None);
             }
         };
-        let end = page.messages.last().map_or(page.next_seq, |last| last.seq + 1);
+        let page_end = page.messages.last().map_or(page.next_seq, |last| last.seq + 1);
         let mut all_sent = true;
         for message in &page.messages {
             if !self.send_queued(&mut state, message) {
@@ -206,10 +207,10 @@ impl Outbox {
                 break;
             }
         }
-        if let Some(queue) = state.queue.as_deref_mut() {
-            queue.extended_to(page.next_seq);
-            if all_sent && end >= page.next_seq {
-                queue.reached_end(page.next_seq);
+        if let Some(cursor) = state.queue.as_deref_mut() {
+            cursor.extended_to(page.next_seq);
+            if all_sent && page_end >= page.next_seq {
+                cursor.reached_end(page.next_seq);
             }
         }
         self.report_position_if_due(&mut state);
@@ -219,18 +220,20 @@ impl Outbox {
         self.store_reservation(reservation);
     }
 
-    /// Returns `false` if the message has to wait for credit, buffer space or a packet id.
+    /// Sends or drops one message of a page. Returns `false` if the message has to wait for credit,
+    /// buffer space or a packet id.
     fn send_queued(&self, state: &mut WriteState, message: &QueuedMessage) -> bool {
         let can_send = state.can_send_queued();
-        let Some(queue) = state.queue.as_deref_mut() else { return false };
-        queue.skip_to(message.seq);
-        let dup = queue.is_dup(message.seq);
-        if !message.received && !can_send {
+        let Some(cursor) = state.queue.as_deref_mut() else { return false };
+        cursor.skip_to(message.seq);
+        let dup = cursor.is_dup(message.seq);
+        let has_pubrec = message.received;
+        if !has_pubrec && !can_send {
             return false;
         }
-        let Some(id) = queue.reserved_packet_id(message.seq) else { return false };
-        queue.advance_past(message.seq);
-        if message.received {
+        let Some(id) = cursor.reserved_packet_id(message.seq) else { return false };
+        cursor.advance_past(message.seq);
+        if has_pubrec {
             // The client has already sent PUBREC, so the exchange continues with PUBREL.
             let entry = InFlight { seq: message.seq, stage: Stage::Pubcomp, credited: false };
             if state.ids.insert(id, entry) {

@@ -28,7 +28,7 @@ pub struct SessionHandle {
     id: HandleId,
     client_id: ClientId,
     state: Mutex<SessionSnapshot>,
-    /// What [`last_session_number`] returned when the session began.
+    /// The number that the session got when it began, see [`last_session_number`].
     session_number: AtomicU64,
     /// Another node delivers messages to this session, as of the dispatcher's log position.
     remote: AtomicBool,
@@ -36,8 +36,9 @@ pub struct SessionHandle {
     connected_remotely: AtomicBool,
     /// The last claim of the session, as of the dispatcher's log position. Only in a cluster.
     claim: Mutex<Option<Box<NodeClaim>>>,
-    /// The epoch of the last connection that has finished a QoS 2 exchange as the publisher, as of
-    /// the dispatcher's log position. Only in a cluster.
+    /// The epoch of the newest connection that has finished a QoS 2 exchange as the publisher, as
+    /// of the dispatcher's log position. The dispatcher ignores a QoS 2 PUBLISH from an older
+    /// connection, because it may be a duplicate. Only in a cluster.
     finished_epoch: AtomicU64,
 }
 
@@ -118,10 +119,12 @@ impl SessionHandle {
         self.finished_epoch.load(Ordering::Relaxed)
     }
 
+    /// Has no effect if a higher epoch is already set.
     pub fn set_finished_epoch(&self, epoch: u64) {
         self.finished_epoch.fetch_max(epoch, Ordering::Relaxed);
     }
 
+    /// Replaces the state. A different incarnation is a new session, which gets the next number.
     pub fn set(&self, snapshot: SessionSnapshot) {
         let mut state = self.state.lock();
         if state.incarnation != snapshot.incarnation {
@@ -161,7 +164,7 @@ pub struct SessionHandles {
 struct Inner {
     by_client: HashSet<ByClientId<Arc<SessionHandle>>, ahash::RandomState>,
     by_id: Vec<Option<Arc<SessionHandle>>>,
-    free: Vec<u32>,
+    free_ids: Vec<u32>,
 }
 
 impl HasClientId for SessionHandle {
@@ -180,9 +183,9 @@ impl SessionHandles {
         if let Some(handle) = inner.by_client.get(client_id.as_str()) {
             return Arc::clone(&handle.0);
         }
-        let number = inner.free.pop().unwrap_or(inner.by_id.len() as u32);
+        let id = inner.free_ids.pop().unwrap_or(inner.by_id.len() as u32);
         let handle = Arc::new(SessionHandle {
-            id: HandleId(number),
+            id: HandleId(id),
             client_id: client_id.clone(),
             state: Mutex::default(),
             session_number: AtomicU64::new(0),
@@ -192,10 +195,10 @@ impl SessionHandles {
             finished_epoch: AtomicU64::new(0),
         });
         inner.by_client.insert(ByClientId(Arc::clone(&handle)));
-        if number as usize == inner.by_id.len() {
+        if id as usize == inner.by_id.len() {
             inner.by_id.push(None);
         }
-        inner.by_id[number as usize] = Some(Arc::clone(&handle));
+        inner.by_id[id as usize] = Some(Arc::clone(&handle));
         handle
     }
 
@@ -227,7 +230,7 @@ impl SessionHandles {
         if current.is_some_and(|current| Arc::ptr_eq(current, handle)) {
             inner.by_id[handle.id.0 as usize] = None;
             inner.by_client.remove(handle.client_id.as_str());
-            inner.free.push(handle.id.0);
+            inner.free_ids.push(handle.id.0);
         }
     }
 }

@@ -12,7 +12,7 @@ use super::write_state::WriteState;
 
 /// The write half of a connection that can be written from any task.
 pub trait Socket: Send + Sync {
-    /// Writes as much as fits without blocking. Returns `WouldBlock` if nothing does.
+    /// Writes as much as fits without blocking. Returns `WouldBlock` if nothing fits.
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
 
     /// Starts a task that runs [`write`](super::write) on this socket. May be called from any
@@ -48,7 +48,7 @@ impl WriteState {
             return false;
         }
         let Some(mut out) = self.out.take() else { return false };
-        let mut has_space = false;
+        let mut should_wake = false;
         while !out.is_empty()
             && let Some(direct) = &self.socket
         {
@@ -60,11 +60,10 @@ impl WriteState {
             };
             let Ok(written @ 1..) = written else { break };
             let client = &self.settings().client_id;
-            let bytes = written;
-            tracing::trace!(step = 11, %client, bytes, "writing at once");
+            tracing::trace!(step = 11, %client, bytes = written, "writing at once");
             let released = out.advance(written);
             metrics::SENT_BYTES.add(released.sent as u64);
-            has_space |= self.bytes_released(released.memory) || self.watermark.buffered() == 0;
+            should_wake |= self.bytes_released(released.memory) || self.watermark.buffered() == 0;
         }
         if out.is_empty() {
             out.observe(&metrics::DELIVERY);
@@ -72,6 +71,6 @@ impl WriteState {
         } else {
             self.out = Some(out);
         }
-        has_space
+        should_wake
     }
 }

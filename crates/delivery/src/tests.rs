@@ -19,15 +19,15 @@ use super::{
     ClientAck, Config, DelayedMemory, Outbox, OutboxSettings, Outgoing, Owner, SendLimits,
 };
 
-const HIGH: usize = 8 * 1024;
-const LOW: usize = 4 * 1024;
-const PAYLOAD: usize = 1024;
-const SLOW: Duration = Duration::from_secs(3600);
+const HIGH_WATER_MARK: usize = 8 * 1024;
+const LOW_WATER_MARK: usize = 4 * 1024;
+const PAYLOAD_BYTES: usize = 1024;
+const STORAGE_DELAY: Duration = Duration::from_secs(3600);
 
 pub(super) fn config() -> Arc<Config> {
     Arc::new(Config {
-        write_buffer_high_bytes: HIGH,
-        write_buffer_low_bytes: LOW,
+        write_buffer_high_bytes: HIGH_WATER_MARK,
+        write_buffer_low_bytes: LOW_WATER_MARK,
         v3_receive_maximum: 65_535,
         delayed_messages: 10,
         delayed_bytes: 1 << 20,
@@ -51,11 +51,12 @@ pub(super) fn settings(receive_maximum: u16) -> OutboxSettings {
     }
 }
 
+/// Creates `count` messages. Each payload starts with the number of its message, counted from 0.
 pub(super) fn batch(count: usize, qos: QoS, retain: bool) -> Arc<Batch> {
     let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
     let mut builder = BatchBuilder::new(Arc::new(publisher), sluice_telemetry::clock::wall_ms());
     for number in 0..count {
-        let mut payload = vec![0; PAYLOAD];
+        let mut payload = vec![0; PAYLOAD_BYTES];
         payload[..4].copy_from_slice(&(number as u32).to_be_bytes());
         builder.push(&MessageView {
             kind: Kind::Publish,
@@ -96,7 +97,7 @@ impl Fixture {
         let state = queues.open(&queue, 1).await.expect("the queue can be opened");
         let outbox = Outbox::new(settings(receive_maximum), config(), Arc::clone(&queues));
         // The socket holds only one message, so that the outbox fills up.
-        let (broker_end, socket) = tokio::io::duplex(PAYLOAD);
+        let (broker_end, socket) = tokio::io::duplex(PAYLOAD_BYTES);
         let writing = Arc::clone(&outbox);
         task::spawn("writer", super::write(writing, broker_end, Weak::<NoOwner>::new()));
         outbox.attach_queue(queue.clone(), &state);
@@ -127,16 +128,17 @@ impl Fixture {
         let sluice_storage::Appended::Added { first_seq, .. } = results[0] else {
             panic!("the queue is open");
         };
-        self.outbox.offer_queued(1, first_seq, &entries, true);
+        let (incarnation, live) = (1, true);
+        self.outbox.offer_queued(incarnation, first_seq, &entries, live);
     }
 
     /// Makes all later storage writes very slow.
     fn make_storage_slow(&self) {
-        self.memory.set_faults(Faults { delay: SLOW, ..Faults::default() });
+        self.memory.set_faults(Faults { delay: STORAGE_DELAY, ..Faults::default() });
     }
 
-    /// Reads everything that the client can receive now.
-    async fn receive(&mut self) {
+    /// Appends all bytes that the client can receive now to `undecoded`.
+    async fn read_bytes(&mut self) {
         let mut chunk = [0; 4096];
         let quiet = Duration::from_millis(1);
         while let Ok(Ok(read)) = tokio::time::timeout(quiet, self.socket.read(&mut chunk)).await
@@ -148,8 +150,8 @@ impl Fixture {
 
     /// Returns the numbers and packet ids of all messages that the client can receive now.
     async fn read(&mut self) -> Vec<(u32, PacketId)> {
-        self.receive().await;
-        let mut got = Vec::new();
+        self.read_bytes().await;
+        let mut messages = Vec::new();
         let version = Some(ProtocolVersion::V311);
         while let Some(frame) =
             codec::frame_length(&self.undecoded, version, Peer::Server, u32::MAX)
@@ -160,26 +162,26 @@ impl Fixture {
             if let Packet::Publish(publish) = packet.expect("a valid packet") {
                 let number = publish.payload[..4].try_into().map(u32::from_be_bytes);
                 let id = publish.packet_id.expect("QoS 1");
-                got.push((number.expect("four bytes"), id));
+                messages.push((number.expect("four bytes"), id));
             }
             self.undecoded.drain(..frame.total);
         }
-        got
+        messages
     }
 
-    fn acknowledge(&self, got: &[(u32, PacketId)]) {
+    fn acknowledge(&self, messages: &[(u32, PacketId)]) {
         let ack = |(_, id): &(u32, PacketId)| ClientAck {
             kind: AckKind::Puback,
             id: *id,
             reason: ReasonCode::Success,
         };
-        let acks: Vec<_> = got.iter().map(ack).collect();
+        let acks: Vec<_> = messages.iter().map(ack).collect();
         self.outbox.acknowledge(&acks).expect("an expected acknowledgement");
     }
 }
 
-fn numbers(got: &[(u32, PacketId)]) -> Vec<u32> {
-    got.iter().map(|(number, _)| *number).collect()
+fn numbers(messages: &[(u32, PacketId)]) -> Vec<u32> {
+    messages.iter().map(|(number, _)| *number).collect()
 }
 
 /// DEV-2, DEV-3: above the high-water mark, no more messages are sent. When the connection is
@@ -190,7 +192,10 @@ async fn paused_delivery_resumes_after_the_last_ack() {
     fixture.publish(40).await;
     tokio::time::sleep(Duration::from_millis(10)).await;
     assert!(!fixture.outbox.is_writable(), "above the high-water mark");
-    assert!(fixture.outbox.buffered() <= HIGH + 2 * PAYLOAD, "at most one packet above it");
+    assert!(
+        fixture.outbox.buffered() <= HIGH_WATER_MARK + 2 * PAYLOAD_BYTES,
+        "at most one packet above it"
+    );
     let first = fixture.read().await;
     assert!((8..12).contains(&first.len()), "{} messages", first.len());
     assert!(fixture.outbox.is_writable());
@@ -232,18 +237,18 @@ async fn a_slow_client_gets_all_messages_in_order() {
         fixture.publish(30).await;
         // The client reads only in every second round.
         if round % 2 == 1 {
-            let got = fixture.read().await;
-            fixture.acknowledge(&got);
-            all.extend(numbers(&got));
+            let messages = fixture.read().await;
+            fixture.acknowledge(&messages);
+            all.extend(numbers(&messages));
         }
     }
     loop {
-        let got = fixture.read().await;
-        fixture.acknowledge(&got);
-        if got.is_empty() {
+        let messages = fixture.read().await;
+        fixture.acknowledge(&messages);
+        if messages.is_empty() {
             break;
         }
-        all.extend(numbers(&got));
+        all.extend(numbers(&messages));
     }
     let expected: Vec<u32> = (0..10).flat_map(|_| 0..30).collect();
     assert_eq!(all, expected);
@@ -294,14 +299,14 @@ async fn two_replays_send_the_same_retained_message() {
 async fn nothing_is_sent_after_the_outbox_is_closed() {
     let mut fixture = Fixture::new(10).await;
     fixture.publish_at(QoS::ExactlyOnce, 1).await;
-    let got = fixture.read().await;
+    let messages = fixture.read().await;
     let pubrec = |(_, id): &(u32, PacketId)| ClientAck {
         kind: AckKind::Pubrec,
         id: *id,
         reason: ReasonCode::Success,
     };
-    assert_eq!(got.len(), 1);
-    let pubrecs: Vec<_> = got.iter().map(pubrec).collect();
+    assert_eq!(messages.len(), 1);
+    let pubrecs: Vec<_> = messages.iter().map(pubrec).collect();
     fixture.outbox.acknowledge(&pubrecs).expect("an expected acknowledgement");
     fixture.outbox.close(None);
     fixture.outbox.control(&Packet::Pingresp);
@@ -323,12 +328,12 @@ async fn pubrel_waits_until_its_pubrec_is_stored() {
         .outbox
         .acknowledge(&[ClientAck { kind, id, reason }])
         .expect("an expected acknowledgement");
-    fixture.receive().await;
+    fixture.read_bytes().await;
     assert!(fixture.undecoded.is_empty(), "{:02x?} was sent too early", fixture.undecoded);
-    tokio::time::sleep(SLOW).await;
-    fixture.receive().await;
+    tokio::time::sleep(STORAGE_DELAY).await;
+    fixture.read_bytes().await;
     let [high, low] = id.get().to_be_bytes();
-    assert_eq!(fixture.undecoded, [0x62, 2, high, low]);
+    assert_eq!(fixture.undecoded, [0x62, 2, high, low], "expected PUBREL");
 }
 
 /// FLO-8, MQTT-4.4.0-1, docs/decisions/016: a packet id is used only when its reservation is
@@ -339,6 +344,6 @@ async fn messages_wait_until_their_packet_ids_are_reserved() {
     fixture.make_storage_slow();
     fixture.publish(2).await;
     assert_eq!(fixture.read().await, [], "sent with an id that is not reserved yet");
-    tokio::time::sleep(SLOW).await;
+    tokio::time::sleep(STORAGE_DELAY).await;
     assert_eq!(numbers(&fixture.read().await), [0, 1]);
 }

@@ -30,7 +30,7 @@ pub(super) struct UnackedGroupMessages(Option<Box<Unacked>>);
 struct Unacked {
     /// Each message with its position in the send order: clients may acknowledge in any order.
     by_id: HashMap<PacketId, (u64, ReturnedMessage), ahash::RandomState>,
-    next: u64,
+    next_position: u64,
 }
 
 impl UnackedGroupMessages {
@@ -42,8 +42,8 @@ impl UnackedGroupMessages {
         };
         let message = message_ref(copy.batch, copy.index);
         let unacked = self.0.get_or_insert_default();
-        unacked.by_id.insert(id, (unacked.next, (message, group.group)));
-        unacked.next += 1;
+        unacked.by_id.insert(id, (unacked.next_position, (message, group.group)));
+        unacked.next_position += 1;
     }
 
     pub(super) fn acknowledged(&mut self, id: PacketId) {
@@ -58,13 +58,13 @@ impl UnackedGroupMessages {
     pub(super) fn iter(&self) -> impl Iterator<Item = &ReturnedMessage> {
         let unacked = self.0.iter().flat_map(|unacked| unacked.by_id.values());
         let mut messages: Vec<&(u64, ReturnedMessage)> = unacked.collect();
-        messages.sort_unstable_by_key(|(order, _)| *order);
+        messages.sort_unstable_by_key(|(position, _)| *position);
         messages.into_iter().map(|(_, message)| message)
     }
 }
 
 /// Returns a reference that can be held for a long time. A reference keeps its whole batch in
-/// memory, so a message that is small relative to its batch is copied.
+/// memory, so a message that is less than a quarter of its batch is copied.
 pub(super) fn message_ref(batch: &Arc<Batch>, index: usize) -> MessageRef {
     let message = MessageRef::new(Arc::clone(batch), index);
     let view = message.view();

@@ -30,7 +30,7 @@ impl Watermark {
         self.writable
     }
 
-    /// Bytes that were not written to the socket yet.
+    /// The memory, in bytes, held by data that has not been written to the socket yet.
     pub(super) fn buffered(&self) -> usize {
         self.buffered
     }

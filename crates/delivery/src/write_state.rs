@@ -23,8 +23,7 @@ use super::{Config, OutboxSettings, Outgoing, SendLimits};
 /// The buffered bytes, in-flight messages and delayed messages of one connection.
 ///
 /// ```text
-///       above high-water mark          below low-water mark
-/// writable ──────────────→ non-writable ─────────────────→ writable
+/// writable ──above high-water mark──→ non-writable ──below low-water mark──→ writable
 /// writable ──no credit left──→ QoS 1 and 2 wait, in memory or in the queue ──ack──→ writable
 /// non-writable, with a queue ──below low-water mark──→ paused ──nothing in flight──→ writable
 /// any ──close──→ closing: accepts nothing more, sends what is buffered ──→ closed
@@ -77,6 +76,7 @@ pub(super) enum Sent {
     Yes,
     TooLarge,
     Expired,
+    /// The client is not authorized to receive messages on this topic.
     Denied,
 }
 
@@ -112,11 +112,11 @@ impl WriteState {
     }
 
     /// Attaches the session's queue. From now on, QoS 1 and 2 messages come from it.
-    pub(super) fn attach_queue(&mut self, mut queue: QueueCursor) {
+    pub(super) fn attach_queue(&mut self, mut cursor: QueueCursor) {
         if !self.watermark.is_writable() {
-            queue.pause.congested();
+            cursor.pause.congested();
         }
-        self.queue = Some(Box::new(queue));
+        self.queue = Some(Box::new(cursor));
     }
 
     fn buffer(&mut self) -> &mut OutBuffer {
@@ -130,8 +130,8 @@ impl WriteState {
     fn bytes_buffered(&mut self, bytes: usize) {
         if self.watermark.add(bytes) == Crossing::High {
             self.non_writable = Some(CountGuard::new(&metrics::NON_WRITABLE_CLIENTS));
-            if let Some(queue) = &mut self.queue {
-                queue.pause.congested();
+            if let Some(cursor) = &mut self.queue {
+                cursor.pause.congested();
             }
         }
     }
@@ -141,8 +141,8 @@ impl WriteState {
         let writable_again = self.watermark.remove(bytes) == Crossing::Low;
         if writable_again {
             self.non_writable = None;
-            if let Some(queue) = &mut self.queue {
-                queue.pause.writable(self.ids.len(), Instant::now(), jitter());
+            if let Some(cursor) = &mut self.queue {
+                cursor.pause.writable(self.ids.len(), Instant::now(), jitter());
             }
         }
         writable_again
@@ -153,9 +153,9 @@ impl WriteState {
     /// Ends the pause if no message is in flight any more.
     pub(super) fn resume_if_drained(&mut self) {
         if self.ids.len() == 0
-            && let Some(queue) = &mut self.queue
+            && let Some(cursor) = &mut self.queue
         {
-            queue.pause.drained(self.watermark.is_writable());
+            cursor.pause.drained(self.watermark.is_writable());
         }
     }
 
@@ -166,26 +166,26 @@ impl WriteState {
 
     pub(super) fn check_pause(&mut self) {
         if self.next_pause_check().is_some()
-            && let Some(queue) = &mut self.queue
+            && let Some(cursor) = &mut self.queue
         {
             let writable = self.watermark.is_writable();
-            queue.pause.check(self.ids.len(), writable, Instant::now(), jitter());
+            cursor.pause.check(self.ids.len(), writable, Instant::now(), jitter());
         }
     }
 
     /// Whether the next message of the queue could be sent now.
     pub(super) fn can_send_queued(&self) -> bool {
         self.has_capacity()
-            && self.queue.as_deref().is_some_and(|queue| queue.pause.allows_sending())
+            && self.queue.as_deref().is_some_and(|cursor| cursor.pause.allows_sending())
     }
 
     pub(super) fn should_read_queue(&self) -> bool {
-        let Some(queue) = self.queue.as_deref() else { return false };
+        let Some(cursor) = self.queue.as_deref() else { return false };
         !self.closing
-            && queue.has_more()
-            && !queue.reading
+            && cursor.has_more()
+            && !cursor.reading
             && self.can_send_queued()
-            && queue.is_ready_to_read()
+            && cursor.is_ready_to_read()
     }
 
     /// Whether there is work for the writer task.
@@ -195,21 +195,21 @@ impl WriteState {
 
     /// Reserves another range of packet ids when few are left.
     pub(super) fn reserve_ids(&mut self) -> Option<IdReservation> {
-        let queue = self.queue.as_deref_mut()?;
-        let first_seq = queue.next_reservation()?;
-        let missing = queue.missing_ids();
-        // The new range must not contain ids that are already reserved. If most ids are in use,
-        // wait for acknowledgements.
-        let used = queue.unused_ids() as usize + self.ids.len();
-        let ids_are_scarce = used + usize::from(IDS_PER_RESERVATION) > usize::from(u16::MAX);
-        if ids_are_scarce && queue.unused_ids() > 0 && missing.is_none() {
+        let cursor = self.queue.as_deref_mut()?;
+        let first_seq = cursor.next_reservation()?;
+        let missing = cursor.missing_ids();
+        // The new range must not overlap ids that are reserved or in flight. If too few ids are
+        // free, use up the reserved ones first, while acknowledgements free others.
+        let taken = cursor.unused_ids() as usize + self.ids.len();
+        let ids_are_scarce = taken + usize::from(IDS_PER_RESERVATION) > usize::from(u16::MAX);
+        if ids_are_scarce && cursor.unused_ids() > 0 && missing.is_none() {
             return None;
         }
         let count = missing.unwrap_or(IDS_PER_RESERVATION).min(IDS_PER_RESERVATION);
         let (first_id, count) = self.ids.allocate_range(count)?;
         let range = PacketIdRange { first_seq, first_id, count };
-        queue.reservation_started(range);
-        Some(IdReservation { queue: queue.queue.clone(), incarnation: queue.incarnation, range })
+        cursor.reservation_started(range);
+        Some(IdReservation { queue: cursor.queue.clone(), incarnation: cursor.incarnation, range })
     }
 
     /// Buffers a control packet, even if the connection is not writable (OUT-4).
@@ -241,7 +241,7 @@ impl WriteState {
         let must_wait = needs_ack && !self.has_capacity();
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
         let writable = self.watermark.is_writable();
-        let is_full = must_wait && permit.is_none() || !writable;
+        let is_full = (must_wait && permit.is_none()) || !writable;
         if is_full && group.is_some_and(|group| group.from_backlog) {
             return false;
         }
@@ -270,7 +270,8 @@ impl WriteState {
         if copy.delivery.qos.is_acknowledged() {
             self.send_with_new_id(copy);
         } else {
-            let sent = self.send(copy, None, false);
+            let dup = false;
+            let sent = self.send(copy, None, dup);
             self.count_unsent(sent, copy);
         }
     }
@@ -279,7 +280,8 @@ impl WriteState {
         let Some(id) = self.ids.allocate() else {
             return self.count_dropped(DropReason::InternalError, copy);
         };
-        let sent = self.send(copy, Some(id), false);
+        let dup = false;
+        let sent = self.send(copy, Some(id), dup);
         if sent == Sent::Yes {
             self.add_in_flight(id, 0, copy.delivery);
             self.unacked_group_messages.sent(id, copy);
@@ -302,8 +304,8 @@ impl WriteState {
 
     /// Times how long the client takes to answer a packet that was just sent.
     pub(super) fn start_ack_timer(&mut self, id: PacketId, expected: AckKind) {
-        if let Some(queue) = self.queue.as_deref_mut() {
-            queue.ack_timer.sent(id, expected);
+        if let Some(cursor) = self.queue.as_deref_mut() {
+            cursor.ack_timer.sent(id, expected);
         }
     }
 
@@ -330,7 +332,7 @@ impl WriteState {
             Some(aliases) => aliases.look_up(view.topic),
             None => Aliased::No,
         };
-        let mut head = PublishHeader {
+        let mut header = PublishHeader {
             version: self.settings.version,
             dup,
             qos: copy.delivery.qos,
@@ -347,18 +349,18 @@ impl WriteState {
             payload_len: view.payload.len(),
         };
         if let Some(max) = self.settings.maximum_packet_size
-            && head.wire_len() > max as usize
+            && header.wire_len() > max as usize
         {
             // A new alias makes the packet larger, so it may still fit without one.
             aliased = Aliased::No;
-            head = PublishHeader { topic: view.topic, alias: None, ..head };
-            if head.wire_len() > max as usize {
+            header = PublishHeader { topic: view.topic, alias: None, ..header };
+            if header.wire_len() > max as usize {
                 return Sent::TooLarge;
             }
         }
         let share_payload = view.payload.len() > MAX_COPIED_PAYLOAD_BYTES;
         let (bytes, encoded) = self.buffer().push_with(|out| {
-            let encoded = head.encode(out).is_ok();
+            let encoded = header.encode(out).is_ok();
             if encoded && !share_payload {
                 out.extend_from_slice(view.payload);
             }
@@ -422,6 +424,7 @@ impl WriteState {
         self.drops.get_or_insert_default().count(reason, self.settings.client_id.as_str(), topic);
     }
 
+    /// Counts the copy as dropped, unless it was sent.
     pub(super) fn count_unsent(&mut self, sent: Sent, copy: &Outgoing<'_>) {
         match sent {
             Sent::Yes => {}
@@ -434,7 +437,8 @@ impl WriteState {
         }
     }
 
-    /// Called once per lock acquisition rather than once per change.
+    /// Updates the gauges of in-flight and delayed messages. Call this once before releasing the
+    /// lock, rather than after each change.
     pub(super) fn update_metrics(&mut self) {
         if !self.closing {
             let delayed = self.delayed_count();

@@ -22,7 +22,7 @@ use super::{Outbox, Owner};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before reading a queue again after an error.
-const READ_RETRY: Duration = Duration::from_millis(200);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why the loop of a writer task has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,11 +69,12 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                 let write = Box::pin(write_all(outbox, io, buffer));
                 read_during(write, &mut reading, |page| outbox.page_read(page)).await?;
             }
-            Work::ReadQueue { queue, incarnation, after, messages } => {
+            Work::ReadQueue { queue, incarnation, after_seq, max_messages } => {
                 let queues = outbox.queues();
                 reading = Some(Box::pin(async move {
                     let started = Instant::now();
-                    let page = read_queue(&*queues, &queue, incarnation, after, messages).await;
+                    let page =
+                        read_queue(&*queues, &queue, incarnation, after_seq, max_messages).await;
                     metrics::PERSISTENT_PROCESSING.observe(started.elapsed());
                     if let Err(error) = &page {
                         delay_retry(&queue, error).await;
@@ -99,8 +100,8 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
     }
 }
 
-/// Waits for `write`, and continues `reading` meanwhile. A read that is not polled would keep its
-/// permit for the disk, so a client that stops reading would block the reads of others (INV-4).
+/// Waits for `write`, and keeps polling `reading` meanwhile. Otherwise, the page read would keep
+/// its disk permit, and a client with a full socket would block the page reads of others (INV-4).
 async fn read_during(
     mut write: impl Future<Output = io::Result<()>> + Unpin,
     reading: &mut Option<ReadPage>,
@@ -125,15 +126,17 @@ async fn read_queue(
     queues: &dyn DurableQueues,
     queue: &QueueKey,
     incarnation: u64,
-    after: u64,
-    messages: usize,
+    after_seq: u64,
+    max_messages: usize,
 ) -> Result<Page, StorageError> {
-    let page = queues.read(queue, incarnation, after, messages, QUEUE_PAGE_BYTES).await?;
+    let page = queues.read(queue, incarnation, after_seq, max_messages, QUEUE_PAGE_BYTES).await?;
     let received = page.messages.iter().filter(|message| message.received);
     let seqs: Vec<u64> = received.map(|message| message.seq).collect();
     if !seqs.is_empty() {
         let (callback, mut pending) = pending_append();
-        queues.mark_received(queue, incarnation, &seqs, callback, 0);
+        // The callback serves only this append, so any ID will do.
+        let append_id = 0;
+        queues.mark_received(queue, incarnation, &seqs, callback, append_id);
         if !matches!(pending.outcome().await, AppendOutcome::Stored(_)) {
             return Err(StorageError::Unavailable("cannot store PUBRECs".into()));
         }
@@ -146,7 +149,7 @@ async fn delay_retry(queue: &QueueKey, error: &StorageError) {
     match error {
         StorageError::Unavailable(_) | StorageError::Rejected(_) => {
             tracing::debug!(%queue, %error, "queue cannot be read yet");
-            tokio::time::sleep(READ_RETRY).await;
+            tokio::time::sleep(READ_RETRY_DELAY).await;
         }
         StorageError::Damaged(_) | StorageError::Fenced => {}
     }
@@ -209,7 +212,7 @@ mod tests {
 
     use super::*;
 
-    /// INV-4.
+    /// INV-4: a client with a full socket does not keep a disk permit.
     #[tokio::test(start_paused = true)]
     async fn a_blocked_write_does_not_suspend_a_read() {
         static DISK: Semaphore = Semaphore::const_new(1);
@@ -230,7 +233,10 @@ mod tests {
         let queue = QueueKey::Device(sluice_mqtt::ClientId::new("c"));
         for error in [StorageError::Unavailable("down".into()), StorageError::Rejected("no".into())]
         {
-            assert!(timeout(READ_RETRY / 2, delay_retry(&queue, &error)).await.is_err(), "{error}");
+            assert!(
+                timeout(READ_RETRY_DELAY / 2, delay_retry(&queue, &error)).await.is_err(),
+                "{error}"
+            );
         }
     }
 }

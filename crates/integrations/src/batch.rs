@@ -24,21 +24,24 @@ impl Failure {
 pub(crate) struct PreparedMessage<'a, T> {
     pub(crate) message: &'a Message,
     pub(crate) content: T,
+    /// The position of the message in its batch.
     index: usize,
 }
 
-/// The messages of a batch. If the target rejects a group of messages, the group is bisected and
-/// resent until the offending messages are isolated.
+/// The messages of a batch, which are sent in parts. If the target rejects a part, each half of it
+/// is sent separately, until the offending messages are isolated.
 pub(crate) struct TargetBatch<'a, T> {
+    /// One for each message of the batch, `None` while it is unknown.
     outcomes: Vec<Option<Outcome>>,
+    /// The messages to send: all that `prepare` has neither skipped nor rejected.
     items: Vec<PreparedMessage<'a, T>>,
-    /// The parts that are not sent yet, in reverse order.
+    /// The ranges of `items` that have not been sent yet. The last range is sent next.
     parts: Vec<Range<usize>>,
 }
 
 impl<'a, T> TargetBatch<'a, T> {
-    /// `prepare` returns what to send for a message, or `None` to skip it. The target gets at most
-    /// `max_part_len` messages at a time.
+    /// `prepare` returns what to send for a message, `None` to skip it, or an error to reject it.
+    /// The target gets at most `max_part_len` messages at a time.
     pub(crate) fn new(
         messages: &'a [Message],
         max_part_len: usize,

@@ -11,14 +11,15 @@ use crate::FieldError;
 /// default.
 pub(crate) struct ConfigReader<'a> {
     configuration: &'a Value,
+    /// Every key that was read. [`Self::finish`] reports all other keys as unknown.
     known: Vec<&'static str>,
     errors: Vec<FieldError>,
 }
 
 impl<'a> ConfigReader<'a> {
-    /// `others` are keys that are read elsewhere, so they are not reported as unknown.
-    pub(crate) fn new(configuration: &'a Value, others: &[&'static str]) -> Self {
-        Self { configuration, known: others.to_vec(), errors: Vec::new() }
+    /// The keys in `read_elsewhere` are not reported as unknown.
+    pub(crate) fn new(configuration: &'a Value, read_elsewhere: &[&'static str]) -> Self {
+        Self { configuration, known: read_elsewhere.to_vec(), errors: Vec::new() }
     }
 
     pub(crate) fn error(&mut self, key: &str, reason: impl Into<String>) {
@@ -33,6 +34,7 @@ impl<'a> ConfigReader<'a> {
         })
     }
 
+    /// Marks `key` as known, and returns its value unless that is missing, `null` or `""`.
     pub(crate) fn value(&mut self, key: &'static str) -> Option<&'a Value> {
         self.known.push(key);
         let value = key.split('.').try_fold(self.configuration, |value, part| value.get(part))?;
@@ -95,7 +97,7 @@ impl<'a> ConfigReader<'a> {
         found.map_or(default, |(_, choice)| choice).clone()
     }
 
-    /// An object whose values are strings, such as headers.
+    /// Reads an object whose values are strings, such as headers.
     pub(crate) fn pairs(&mut self, key: &'static str) -> Vec<(&'a str, &'a str)> {
         let Some(value) = self.value(key) else { return Vec::new() };
         let pairs = value.as_object().and_then(|object| {
@@ -127,21 +129,21 @@ impl<'a> ConfigReader<'a> {
             if self.known.contains(&path.as_str()) {
                 continue;
             }
-            let children = format!("{path}.");
-            let has_children = self.known.iter().any(|known| known.starts_with(&children));
+            let child_prefix = format!("{path}.");
+            let has_children = self.known.iter().any(|known| known.starts_with(&child_prefix));
             match value {
-                Value::Object(object) if has_children => self.check_names(object, &children),
+                Value::Object(object) if has_children => self.check_names(object, &child_prefix),
                 Value::Null if has_children => {}
                 _ if has_children => self.error(&path, "expected an object"),
                 _ => {
-                    let siblings = self.siblings(parent).join(", ");
+                    let siblings = self.known_names_in(parent).join(", ");
                     self.error(&path, format!("unknown setting, expected one of: {siblings}"));
                 }
             }
         }
     }
 
-    fn siblings(&self, parent: &str) -> Vec<&'static str> {
+    fn known_names_in(&self, parent: &str) -> Vec<&'static str> {
         let name = |known: &&'static str| known.strip_prefix(parent)?.split('.').next();
         let mut names: Vec<_> = self.known.iter().filter_map(name).collect();
         names.dedup();

@@ -17,8 +17,8 @@ const TOKEN: &str = "clientConfiguration.credentials.token";
 /// JSON pointer to the URL to which librdkafka sends its OAuth client secret.
 const TOKEN_URL: &str = "/clientConfiguration/otherProperties/sasl.oauthbearer.token.endpoint.url";
 
-/// The objects in a configuration in which secrets are recognized by their names ([`is_secret`]),
-/// as JSON pointers.
+/// JSON pointers to the objects that can contain secrets. [`is_secret`] decides by name which of
+/// their fields are secret.
 const OBJECTS_WITH_SECRETS: [&str; 4] = [
     "/clientConfiguration/credentials",
     "/clientConfiguration/headers",
@@ -110,7 +110,7 @@ fn tls(settings: &mut ConfigReader<'_>, kind: CredentialsKind) -> OutboundTlsCon
     let certificate = pem(CERTIFICATE);
     let key = pem("clientConfiguration.credentials.privateKey");
     if certificate.is_some() != key.is_some()
-        || kind == CredentialsKind::Certificate && certificate.is_none()
+        || (kind == CredentialsKind::Certificate && certificate.is_none())
     {
         settings.error(CERTIFICATE, "cert and privateKey are both required, in PEM format");
     }
@@ -138,7 +138,7 @@ pub fn hide_secrets(configuration: &mut Value) {
     }
 }
 
-/// The objects in a configuration in which any value can be a secret, whatever its name. Their
+/// JSON pointers to the objects in which any value can be a secret, whatever its name. Their
 /// values are hidden from users with read-only access, except for [`PUBLIC_HEADERS`].
 const PRIVATE_OBJECTS: [&str; 3] = [
     "/clientConfiguration/headers",
@@ -179,7 +179,7 @@ fn redact_url(url: &str) -> String {
 pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), Vec<FieldError>> {
     // This URL is hidden like a secret, so it is `null` unless it was entered again.
     let new_token_url = configuration.pointer(TOKEN_URL).filter(|url| !url.is_null());
-    let is_new_address = destination(configuration) != destination(previous)
+    let is_new_destination = destination(configuration) != destination(previous)
         || new_token_url.is_some_and(|url| Some(url) != previous.pointer(TOKEN_URL));
     let mut errors = Vec::new();
     for path in OBJECTS_WITH_SECRETS {
@@ -193,7 +193,7 @@ pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), V
             if !value.is_null() {
                 continue;
             }
-            if is_new_address && secret.as_str().is_some_and(|secret| !secret.is_empty()) {
+            if is_new_destination && secret.as_str().is_some_and(|secret| !secret.is_empty()) {
                 let field = format!("{}.{name}", path[1..].replace('/', "."));
                 let reason =
                     "the address has changed: enter this secret again, or \"\" to remove it";
@@ -218,11 +218,11 @@ fn destination(configuration: &Value) -> Vec<Value> {
     settings.into_iter().chain(properties).cloned().chain([server.into()]).collect()
 }
 
-/// Returns the value of `result`, or records its error for the field that caused it. `address` is
-/// the field with the URL or the host.
+/// Returns the value of `result`, or records its error for the field that caused it.
+/// `address_field` is the key of the URL or the host.
 pub(crate) fn checked<T>(
     settings: &mut ConfigReader<'_>,
-    address: &str,
+    address_field: &str,
     result: Result<T, InvalidSetting>,
 ) -> Option<T> {
     let error = match result {
@@ -230,7 +230,7 @@ pub(crate) fn checked<T>(
         Err(error) => error,
     };
     let field = match error {
-        InvalidSetting::Url(_) | InvalidSetting::Header(_) => address,
+        InvalidSetting::Url(_) | InvalidSetting::Header(_) => address_field,
         InvalidSetting::CaCertificates(_) => CA,
         InvalidSetting::ClientCertificate(_) => CERTIFICATE,
     };
@@ -239,13 +239,13 @@ pub(crate) fn checked<T>(
 }
 
 /// Attributes a connection failure to the setting that most likely caused it.
-pub(crate) fn connect_error(address: &str, error: &ConnectError) -> FieldError {
+pub(crate) fn connect_error(address_field: &str, error: &ConnectError) -> FieldError {
     let field = match error {
         ConnectError::Tls(_) => CA,
         ConnectError::Resolve(..)
         | ConnectError::PrivateAddress(_)
         | ConnectError::Connect(_)
-        | ConnectError::ServerName => address,
+        | ConnectError::ServerName => address_field,
     };
     FieldError { field: field.into(), reason: error.to_string() }
 }
@@ -274,7 +274,7 @@ mod tests {
         }
     }
 
-    /// INT-5: people who may not change an integration see none of its secrets.
+    /// INT-5: users with read-only access to an integration see none of its secrets.
     #[test]
     fn private_settings_are_hidden() {
         let mut configuration = json!({ "topicFilters": ["a/#"], "clientConfiguration": {
@@ -298,7 +298,7 @@ mod tests {
         }
     }
 
-    /// INT-5
+    /// INT-5: an administrator cannot redirect a stored secret to another server.
     #[test]
     fn secrets_are_kept_only_for_the_same_destination() {
         let previous = json!({ "clientConfiguration": {
@@ -307,12 +307,12 @@ mod tests {
         let mut shown = previous.clone();
         hide_secrets(&mut shown);
         assert!(!shown.to_string().contains("secret"), "{shown}");
-        let change = |name: &str, value: Value| {
+        let keeps_secret = |name: &str, value: Value| {
             let mut changed = shown.clone();
             changed["clientConfiguration"][name] = value;
             keep_secrets(&mut changed, &previous).map(|()| changed.to_string().contains("secret"))
         };
-        assert_eq!(change("restEndpointUrl", json!("https://a/other")), Ok(true));
+        assert_eq!(keeps_secret("restEndpointUrl", json!("https://a/other")), Ok(true));
         for (name, value) in [
             ("restEndpointUrl", json!("http://a/")),
             ("restEndpointUrl", json!("https://a:1/")),
@@ -322,7 +322,7 @@ mod tests {
             ("otherProperties", json!({ "metadata.broker.list": "b" })),
             ("otherProperties", json!({ "sasl.oauthbearer.token.endpoint.url": "b" })),
         ] {
-            let errors = change(name, value).expect_err(name);
+            let errors = keeps_secret(name, value).expect_err(name);
             assert_eq!(errors[0].field, "clientConfiguration.kafkaHeaders.token");
         }
     }

@@ -13,21 +13,20 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::{Message, time};
 
-/// Maximum length of an expression.
-const MAX_LENGTH: usize = 1000;
+const MAX_EXPRESSION_BYTES: usize = 1000;
 
 /// Stack size of the compiler thread. Only the pages that it touches consume memory.
-const COMPILER_STACK: usize = 64 << 20;
+const COMPILER_STACK_BYTES: usize = 64 << 20;
 
 /// Maximum nesting depth. Each level uses stack space during evaluation.
 const MAX_DEPTH: usize = 40;
 
 /// For payloads above this size, parsing and evaluation run in `block_in_place`, so that they do
 /// not delay session tasks.
-const SMALL_PAYLOAD: usize = 16 * 1024;
+const LARGE_PAYLOAD_BYTES: usize = 16 * 1024;
 
 /// An `f64` represents all integers up to this one exactly.
-const MAX_EXACT: u64 = 1 << 53;
+const MAX_EXACT_INTEGER: u64 = 1 << 53;
 
 /// The CEL standard library.
 static ENVIRONMENT: LazyLock<Arc<Env>> =
@@ -66,7 +65,7 @@ pub(crate) const VARIABLES: [&str; 13] = [
     "correlationData",
 ];
 
-/// A message as expressions see it.
+/// A message as expressions see it. The payload is parsed at most once, on first use.
 pub(crate) struct View<'a> {
     pub(crate) message: &'a Message,
     payload: OnceCell<Value>,
@@ -78,15 +77,15 @@ impl<'a> View<'a> {
         Self { message, payload: OnceCell::new(), cel_payload: OnceCell::new() }
     }
 
-    /// The payload as JSON, if possible, else as text, else encoded with base64.
+    /// The payload as JSON if it is valid JSON, else as text if it is valid UTF-8, else in base64.
     pub(crate) fn payload(&self) -> &Value {
         self.payload.get_or_init(|| {
             let payload = &self.message.payload;
-            let decode = || match str::from_utf8(payload) {
+            let as_string = || match str::from_utf8(payload) {
                 Ok(text) => text.into(),
                 Err(_) => STANDARD.encode(payload).into(),
             };
-            self.compute(|| serde_json::from_slice(payload).unwrap_or_else(|_| decode()))
+            self.compute(|| serde_json::from_slice(payload).unwrap_or_else(|_| as_string()))
         })
     }
 
@@ -105,7 +104,7 @@ impl<'a> View<'a> {
             Handle::try_current()
                 .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
         };
-        match self.message.payload.len() > SMALL_PAYLOAD && is_multi_threaded() {
+        match self.message.payload.len() > LARGE_PAYLOAD_BYTES && is_multi_threaded() {
             true => tokio::task::block_in_place(work),
             false => work(),
         }
@@ -138,9 +137,10 @@ impl<'a> View<'a> {
 pub(crate) enum Expression {
     /// A variable followed by field names or indexes, the most common kind of expression. Paths
     /// bypass the interpreter and return numbers exactly as they are in the payload.
-    Path(String, Vec<String>),
+    Path { variable: String, steps: Vec<String> },
     Program {
         program: Program,
+        /// The variables that the program uses. Only these are computed for a message.
         variables: Vec<&'static str>,
     },
 }
@@ -154,8 +154,8 @@ pub(crate) enum EvaluationError {
 
 impl Expression {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        if text.len() > MAX_LENGTH {
-            return Err(format!("the expression is longer than {MAX_LENGTH} bytes"));
+        if text.len() > MAX_EXPRESSION_BYTES {
+            return Err(format!("the expression is longer than {MAX_EXPRESSION_BYTES} bytes"));
         }
         if let Some(path) = parse_path(text) {
             return path;
@@ -190,7 +190,7 @@ impl Expression {
 
     fn evaluate(&self, view: &View<'_>) -> Result<Value, EvaluationError> {
         let (program, variables) = match self {
-            Expression::Path(variable, steps) => return resolve_path(view, variable, steps),
+            Expression::Path { variable, steps } => return resolve_path(view, variable, steps),
             Expression::Program { program, variables } => (program, variables),
         };
         view.compute(|| {
@@ -218,7 +218,7 @@ fn compile(text: &str) -> Result<Program, String> {
         Ok(program)
     };
     thread::scope(|scope| {
-        let thread = thread::Builder::new().stack_size(COMPILER_STACK);
+        let thread = thread::Builder::new().stack_size(COMPILER_STACK_BYTES);
         let compiler = thread.spawn_scoped(scope, compile).map_err(|error| error.to_string())?;
         compiler.join().unwrap_or_else(|_| Err("the expression cannot be compiled".into()))
     })
@@ -287,7 +287,7 @@ fn parse_path(text: &str) -> Option<Result<Expression, String>> {
     if !VARIABLES.contains(&variable.as_str()) {
         return Some(Err(unknown_variable(&variable)));
     }
-    Some(Ok(Expression::Path(variable, steps)))
+    Some(Ok(Expression::Path { variable, steps }))
 }
 
 fn resolve_path(
@@ -320,7 +320,7 @@ fn to_cel(value: &Value) -> cel::Value {
         Value::Null => cel::Value::Null,
         Value::Bool(value) => (*value).into(),
         Value::Number(number) => match (number.as_i64(), number.as_u64()) {
-            (Some(integer), _) if integer.unsigned_abs() > MAX_EXACT => integer.into(),
+            (Some(integer), _) if integer.unsigned_abs() > MAX_EXACT_INTEGER => integer.into(),
             (None, Some(unsigned)) => unsigned.into(),
             _ => number.as_f64().unwrap_or_default().into(),
         },
@@ -339,7 +339,9 @@ fn from_cel(value: &cel::Value) -> Result<Value, String> {
         cel::Value::Bool(value) => (*value).into(),
         cel::Value::Int(value) => (*value).into(),
         cel::Value::UInt(value) => (*value).into(),
-        cel::Value::Float(value) if value.fract() == 0.0 && value.abs() <= MAX_EXACT as f64 => {
+        cel::Value::Float(value)
+            if value.fract() == 0.0 && value.abs() <= MAX_EXACT_INTEGER as f64 =>
+        {
             (*value as i64).into()
         }
         cel::Value::Float(value) => (*value).into(),
@@ -361,16 +363,17 @@ fn from_cel(value: &cel::Value) -> Result<Value, String> {
 mod tests {
     use super::*;
 
-    fn error(text: &str) -> String {
+    fn parse_error(text: &str) -> String {
         Expression::parse(text).expect_err("the expression must be rejected")
     }
 
-    /// The test's thread has as much stack as the threads of the broker.
+    /// Test threads have the same stack size as the threads of the broker.
     #[test]
     fn nested_expressions_do_not_overflow_the_stack() {
         let nested = |open: &str, count: usize, close: &str| {
             format!("{}1{}", open.repeat(count), close.repeat(count))
         };
+        // The counts keep each text below the length limit, so that it reaches the parser.
         for text in [
             nested("[", 490, "]"),
             nested("(", 490, ")"),
@@ -380,7 +383,7 @@ mod tests {
             format!("true{}", "?true:true".repeat(90)),
             format!("topic{}", ".a[0]".repeat(150)) + " == 1",
         ] {
-            error(&text);
+            parse_error(&text);
         }
         let message = Message::default();
         let deepest = nested("[", MAX_DEPTH, "]");
@@ -393,13 +396,13 @@ mod tests {
 
     #[test]
     fn loops_and_unknown_functions_are_rejected() {
-        assert!(error("payload.exists(a, a == 1.0)").contains("not supported"));
-        assert!(error("payload.map(topic, topic)").contains("not supported"));
+        assert!(parse_error("payload.exists(a, a == 1.0)").contains("not supported"));
+        assert!(parse_error("payload.map(topic, topic)").contains("not supported"));
         for name in
             ["matches('a')", "optional.of(1)", "foo(1)", "starts_with('a')", "timestamp('x')"]
         {
             let text = format!("topic.{name}");
-            assert!(error(&text).contains("unknown function"), "{text}");
+            assert!(parse_error(&text).contains("unknown function"), "{text}");
         }
         let message = Message::default();
         let is_true = |text: &str| {

@@ -1,8 +1,8 @@
 //! Writes messages to files, as lines of JSON.
 //!
-//! Each integration has a folder. A file has the suffix `.part` until it is complete. After a
-//! crash, the unfinished last line of such a file is removed: its message was not confirmed, so it
-//! is written again.
+//! Each integration has a folder. A file has the suffix `.part` until it is *complete*, which means
+//! that nothing more is appended to it. After a crash, the unfinished last line of a `.part` file
+//! is removed: its message was not confirmed, so it is written again.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, BufRead, BufReader, Write};
@@ -26,7 +26,7 @@ use crate::{
 const FOLDER: &str = "clientConfiguration.folder";
 const MAX_TOTAL_SIZE: &str = "clientConfiguration.maxTotalSizeMb";
 const MB: u64 = 1024 * 1024;
-const PART: &str = "part";
+const PART_EXTENSION: &str = "part";
 
 pub(crate) struct FileTarget {
     format: Format,
@@ -139,12 +139,13 @@ impl FileWriter {
         Ok(path)
     }
 
-    /// Completes any files left by an earlier process, and creates a new one.
+    /// Completes any files left by a crash or a failed write, and creates a new one. `new_bytes` is
+    /// the size of its first write.
     fn create_file(&mut self, new_bytes: u64) -> io::Result<CurrentFile> {
-        self.lock()?;
+        self.lock_folder()?;
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
-            if entry.path().extension().is_some_and(|suffix| suffix == PART) {
+            if entry.path().extension().is_some_and(|suffix| suffix == PART_EXTENSION) {
                 remove_unfinished_line(&entry.path())?;
                 complete(&entry.path())?;
             }
@@ -165,7 +166,7 @@ impl FileWriter {
         Ok(CurrentFile { file, path, bytes: 0 })
     }
 
-    fn lock(&mut self) -> io::Result<()> {
+    fn lock_folder(&mut self) -> io::Result<()> {
         if self.lock.is_some() {
             return Ok(());
         }
@@ -205,7 +206,7 @@ fn check_writable(folder: &Path) -> io::Result<()> {
 fn unused_path(folder: &Path, mut time_ms: u64) -> PathBuf {
     loop {
         let time = time::rfc3339(time_ms).replace([':', '.'], "-");
-        let path = folder.join(format!("{time}.jsonl.{PART}"));
+        let path = folder.join(format!("{time}.jsonl.{PART_EXTENSION}"));
         if !path.with_extension("").exists() {
             return path;
         }
@@ -300,7 +301,7 @@ mod tests {
             .collect();
         paths.sort();
         let read = |path: PathBuf| {
-            let is_part = path.extension().is_some_and(|suffix| suffix == PART);
+            let is_part = path.extension().is_some_and(|suffix| suffix == PART_EXTENSION);
             (is_part, fs::read_to_string(path).expect("the file is UTF-8"))
         };
         paths.into_iter().map(read).collect()
@@ -342,8 +343,9 @@ mod tests {
         let target = target(dir.path(), json!({"folder": "a", "maxFileAgeMinutes": 5}));
         let target = target.expect("valid settings");
         assert!(target.deliver(&[message("1")]).await.is_ok());
-        assert!(files(&dir.path().join("a"))[0].0, "the file was completed too early");
-        while files(&dir.path().join("a"))[0].0 {
+        let is_incomplete = || files(&dir.path().join("a"))[0].0;
+        assert!(is_incomplete(), "the file was completed too early");
+        while is_incomplete() {
             tokio::time::sleep(Duration::from_secs(60)).await;
         }
     }

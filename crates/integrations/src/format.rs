@@ -12,14 +12,20 @@ use serde_json::{Map, Value};
 use crate::config_reader::ConfigReader;
 use crate::expression::{Expression, View};
 
+/// The name in `fields` that stands for all fields of an object.
+const ALL_FIELDS: &str = "*";
+
 pub(crate) struct Format {
+    /// Messages that do not satisfy this condition are skipped.
     condition: Option<Expression>,
     /// The fields of the JSON object. If none are configured, the [`Envelope`] is sent, or just the
     /// payload if `only_payload` is set.
     fields: Vec<(String, Expression)>,
+    /// Fixed values that are added to every [`Envelope`].
     metadata: Map<String, Value>,
     only_payload: bool,
     payload_type: PayloadType,
+    /// A payload that is not of `payload_type` is treated as binary instead of being rejected.
     binary_on_error: bool,
 }
 
@@ -34,7 +40,7 @@ enum PayloadType {
     Binary,
 }
 
-/// The fields have the same names as in TBMQ.
+/// The default format: the payload together with its MQTT attributes, named as in TBMQ.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Envelope<'a> {
@@ -68,15 +74,17 @@ enum Payload<'a> {
 
 impl Format {
     pub(crate) fn read(settings: &mut ConfigReader<'_>) -> Self {
-        Self::with_default(settings, false)
+        let only_payload_by_default = false;
+        Self::read_with(settings, only_payload_by_default)
     }
 
     /// Like [`Format::read`], but forwards the payload unchanged by default.
     pub(crate) fn read_for_mqtt(settings: &mut ConfigReader<'_>) -> Self {
-        Self::with_default(settings, true)
+        let only_payload_by_default = true;
+        Self::read_with(settings, only_payload_by_default)
     }
 
-    fn with_default(settings: &mut ConfigReader<'_>, only_payload: bool) -> Self {
+    fn read_with(settings: &mut ConfigReader<'_>, only_payload_by_default: bool) -> Self {
         let condition = settings.text("condition").map(Expression::parse).transpose();
         let mut fields = Vec::new();
         for (name, text) in settings.pairs("fields") {
@@ -92,7 +100,8 @@ impl Format {
             condition: settings.checked("condition", condition),
             fields,
             metadata: metadata.map(|(name, value)| (name.to_owned(), value.into())).collect(),
-            only_payload: settings.flag("clientConfiguration.sendOnlyMsgPayload", only_payload),
+            only_payload: settings
+                .flag("clientConfiguration.sendOnlyMsgPayload", only_payload_by_default),
             payload_type: settings.choice(
                 "clientConfiguration.payloadContentType",
                 &[
@@ -203,6 +212,3 @@ impl Format {
         }
     }
 }
-
-/// The name in `fields` that stands for all fields of an object.
-const ALL_FIELDS: &str = "*";

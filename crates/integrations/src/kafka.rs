@@ -27,7 +27,7 @@ const SERVERS: &str = "clientConfiguration.bootstrapServers";
 const TOPIC: &str = "clientConfiguration.topic";
 const KEY: &str = "clientConfiguration.key";
 const HEADERS: &str = "clientConfiguration.kafkaHeaders";
-const OTHER: &str = "clientConfiguration.otherProperties";
+const OTHER_PROPERTIES: &str = "clientConfiguration.otherProperties";
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long Kafka may take to store a message.
@@ -53,7 +53,7 @@ struct KafkaRecord {
     payload: Bytes,
 }
 
-/// Collects what Kafka reports about the messages of a batch.
+/// Collects the delivery reports for the messages of a batch.
 struct Reports {
     /// Whether the topic depends on the message.
     has_topic_template: bool,
@@ -62,9 +62,10 @@ struct Reports {
 
 struct Results {
     outcomes: Vec<Option<Outcome>>,
+    /// The first temporary error.
     error: Option<KafkaError>,
-    /// The number of messages without a report.
-    waiting: usize,
+    missing_reports: usize,
+    /// Notified when the last report arrives.
     finished: Option<oneshot::Sender<()>>,
 }
 
@@ -74,7 +75,7 @@ impl Reports {
         let results = Results {
             outcomes: vec![None; messages],
             error: None,
-            waiting: messages,
+            missing_reports: messages,
             finished: Some(sender),
         };
         (Arc::new(Self { has_topic_template, results: Mutex::new(results) }), receiver)
@@ -89,8 +90,8 @@ impl Reports {
             }
             Err(error) => drop(results.error.get_or_insert(error)),
         }
-        results.waiting -= 1;
-        if results.waiting == 0
+        results.missing_reports -= 1;
+        if results.missing_reports == 0
             && let Some(finished) = results.finished.take()
         {
             // The caller may have been cancelled.
@@ -139,6 +140,7 @@ impl ClientContext for DeliveryContext {
         match error.rdkafka_error_code() {
             Some(RDKafkaErrorCode::Authentication) => *cause = Some(error_in(CREDENTIALS)),
             Some(RDKafkaErrorCode::SSL) => *cause = Some(error_in(CA)),
+            // This only follows other errors, and does not name a cause.
             Some(RDKafkaErrorCode::AllBrokersDown) => {}
             Some(_) | None => *cause = cause.take().or_else(|| Some(error_in(SERVERS))),
         }
@@ -161,7 +163,7 @@ impl KafkaTarget {
         restrictions: &TargetRestrictions,
     ) -> Option<Self> {
         if restrictions.only_public_addresses {
-            // The brokers of the cluster advertise other addresses, which librdkafka cannot check.
+            // librdkafka connects to any address that a Kafka broker advertises, public or not.
             settings.error("type", "KAFKA is disabled, because only public addresses are allowed");
         }
         let mut config = ClientConfig::new();
@@ -177,15 +179,15 @@ impl KafkaTarget {
         // Kafka keeps the order only among records with the same key.
         let key = settings.text(KEY).unwrap_or("${clientId}");
         let key = settings.checked(KEY, Template::parse(key));
-        let headers = headers(settings);
-        producer_settings(settings, &mut config);
-        security_settings(settings, &mut config);
+        let headers = read_headers(settings);
+        configure_producer(settings, &mut config);
+        configure_security(settings, &mut config);
         let format = Format::read(settings);
-        for (name, value) in settings.pairs(OTHER) {
-            // librdkafka must not even validate these, because that already loads plugins.
+        for (name, value) in settings.pairs(OTHER_PROPERTIES) {
+            // Keep such properties out of `config`: merely validating it would load plugins.
             if reads_files_or_runs_code(name) {
                 let reason = "properties that read files or run code are not allowed";
-                settings.error(&format!("{OTHER}.{name}"), reason);
+                settings.error(&format!("{OTHER_PROPERTIES}.{name}"), reason);
             } else {
                 config.set(name, value);
             }
@@ -197,11 +199,11 @@ impl KafkaTarget {
                  build it with `--features kafka-tls`, or use the Docker image",
             ),
             Ok(_) => {}
-            // The text of this error ends with the value, which may be a password or a key.
+            // Do not show the whole error: it ends with the value, which may be a password.
             Err(KafkaError::ClientConfig(_, reason, name, _)) => {
-                settings.error(OTHER, format!("{name}: {reason}"));
+                settings.error(OTHER_PROPERTIES, format!("{name}: {reason}"));
             }
-            Err(error) => settings.error(OTHER, error.to_string()),
+            Err(error) => settings.error(OTHER_PROPERTIES, error.to_string()),
         }
         Some(Self { config, producer: Mutex::default(), topic, key, headers, format })
     }
@@ -233,7 +235,7 @@ impl KafkaTarget {
         let new =
             DeliveryProducer::from_config_and_context(&self.config, DeliveryContext::default())?;
         let new = Arc::new(new);
-        close(producer.replace(Arc::clone(&new)));
+        drop_in_background(producer.replace(Arc::clone(&new)));
         Ok(new)
     }
 
@@ -268,14 +270,14 @@ impl KafkaTarget {
     }
 
     /// Tests the connection by fetching metadata, and checks that `topic` exists. This blocks.
-    fn test(config: &ClientConfig, topic: Option<String>) -> Result<(), FieldError> {
+    fn check_connection(config: &ClientConfig, topic: Option<String>) -> Result<(), FieldError> {
         let error = |field: &str, error: KafkaError| FieldError {
             field: field.into(),
             reason: error.to_string(),
         };
         let producer =
             DeliveryProducer::from_config_and_context(config, DeliveryContext::default());
-        let producer = producer.map_err(|reason| error(OTHER, reason))?;
+        let producer = producer.map_err(|reason| error(OTHER_PROPERTIES, reason))?;
         let metadata = producer.client().fetch_metadata(topic.as_deref(), CHECK_TIMEOUT);
         let metadata = metadata.map_err(|reason| {
             let cause = producer.context().connect_error.lock().take();
@@ -323,7 +325,7 @@ fn check_topic(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn headers(settings: &mut ConfigReader<'_>) -> Vec<(String, Template)> {
+fn read_headers(settings: &mut ConfigReader<'_>) -> Vec<(String, Template)> {
     let mut headers = Vec::new();
     for (name, value) in settings.pairs(HEADERS) {
         // An empty value removes a secret header. Omitting the header would not remove it, because
@@ -346,7 +348,7 @@ fn reads_files_or_runs_code(name: &str) -> bool {
         || matches!(last_part, Some("file" | "location" | "path"))
 }
 
-fn producer_settings(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
+fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
     let client_id = settings.text("clientConfiguration.clientIdPrefix").unwrap_or("sluice");
     let compression = settings.choice(
         "clientConfiguration.compression",
@@ -378,6 +380,7 @@ fn producer_settings(settings: &mut ConfigReader<'_>, config: &mut ClientConfig)
         .set("acks", acks)
         // Prevents duplicates and reordering when a request is retried.
         .set("enable.idempotence", (acks == "all").to_string());
+    // 0 keeps the default of librdkafka.
     if batch_bytes > 0 {
         config.set("batch.size", batch_bytes.to_string());
     }
@@ -390,7 +393,7 @@ fn needs_openssl(config: &ClientConfig) -> bool {
         || mechanisms.iter().any(|name| name.starts_with("SCRAM-") || name == "OAUTHBEARER")
 }
 
-fn security_settings(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
+fn configure_security(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
     let credentials = Credentials::read(settings);
     let has_ssl = settings.flag("clientConfiguration.ssl", false);
     let mechanism = settings.choice(
@@ -426,7 +429,7 @@ fn security_settings(settings: &mut ConfigReader<'_>, config: &mut ClientConfig)
 
 /// Drops the producer on a separate thread, because dropping it blocks until librdkafka has
 /// stopped.
-fn close(producer: Option<Arc<DeliveryProducer>>) {
+fn drop_in_background(producer: Option<Arc<DeliveryProducer>>) {
     if let Some(producer) = producer {
         std::thread::spawn(move || drop(producer));
     }
@@ -434,7 +437,7 @@ fn close(producer: Option<Arc<DeliveryProducer>>) {
 
 impl Drop for KafkaTarget {
     fn drop(&mut self) {
-        close(self.producer.get_mut().take());
+        drop_in_background(self.producer.get_mut().take());
     }
 }
 
@@ -459,8 +462,8 @@ impl Target for KafkaTarget {
         let config = self.config.clone();
         let topic = (!self.topic.has_expressions()).then(|| self.topic.prefix().to_owned());
         Box::pin(async move {
-            let test = tokio::task::spawn_blocking(move || Self::test(&config, topic));
-            let result = test.await.unwrap_or_else(|error| {
+            let check = tokio::task::spawn_blocking(move || Self::check_connection(&config, topic));
+            let result = check.await.unwrap_or_else(|error| {
                 Err(FieldError { field: SERVERS.into(), reason: error.to_string() })
             });
             result.map_err(|error| vec![error])
@@ -531,7 +534,7 @@ mod tests {
             let errors = crate::open("KAFKA", &configuration, &TargetRestrictions::default()).err();
             let errors = errors.expect("the property is refused");
             assert_eq!(errors.len(), 1, "librdkafka must not get the property: {errors:?}");
-            assert_eq!(errors[0].field, format!("{OTHER}.{name}"));
+            assert_eq!(errors[0].field, format!("{OTHER_PROPERTIES}.{name}"));
         }
     }
 

@@ -26,7 +26,7 @@ const DEFAULT_TIMEOUT_MS: u64 = 10_000;
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Maximum number of characters of a response body quoted in an error.
-const REASON_CHARS: usize = 200;
+const MAX_QUOTED_CHARS: usize = 200;
 
 /// Maximum number of idle connections kept open.
 const MAX_IDLE_CONNECTIONS: usize = 64;
@@ -39,7 +39,7 @@ pub(crate) struct HttpTarget {
     path: Template,
     headers: Vec<(HeaderName, Template)>,
     authorization: Option<HeaderValue>,
-    /// If set, overrides `format`.
+    /// If set, this is sent instead of the body that `format` produces.
     body: Option<Template>,
     format: Format,
     request_format: RequestFormat,
@@ -48,6 +48,7 @@ pub(crate) struct HttpTarget {
 /// How messages are grouped into requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequestFormat {
+    /// One request per message.
     Single,
     /// All messages of a batch, as an array.
     JsonArray,
@@ -86,8 +87,8 @@ impl HttpTarget {
             ],
         );
         let path = settings.checked(URL, parse_path(&path));
-        let headers = headers(settings);
-        let body = body(settings);
+        let headers = read_headers(settings);
+        let body = read_body(settings);
         let credentials = Credentials::read_for_http(settings);
         let format = Format::read(settings);
         let timeout_ms = settings.number("clientConfiguration.readTimeoutMs", 0, 0..=600_000);
@@ -156,6 +157,7 @@ impl HttpTarget {
         }
     }
 
+    /// Values in a body template are escaped if the content type is JSON, which is the default.
     fn body_escape(&self) -> Escape {
         let content_type = self.headers.iter().find(|(name, _)| name == CONTENT_TYPE);
         let is_json = content_type.is_none_or(|(_, value)| value.prefix().contains("json"));
@@ -220,13 +222,13 @@ impl HttpTarget {
         }
         let body = String::from_utf8_lossy(&response.body);
         let body = body.split_whitespace().collect::<Vec<_>>().join(" ");
-        let body: String = body.chars().take(REASON_CHARS).collect();
+        let body: String = body.chars().take(MAX_QUOTED_CHARS).collect();
         let reason = format!("the service responded with status {}: {body}", response.status);
         let reason = reason.trim_end_matches([':', ' ']).to_owned();
         if self.is_rejection(response.status) {
             return Err(Failure::Rejected(reason));
         }
-        let retry_after = response.headers.get(RETRY_AFTER).and_then(retry_after);
+        let retry_after = response.headers.get(RETRY_AFTER).and_then(parse_retry_after);
         Err(Failure::Temporary(TemporaryError {
             message: reason,
             retry_after,
@@ -238,15 +240,17 @@ impl HttpTarget {
     /// password or host, can be corrected without losing messages.
     fn is_rejection(&self, status: u16) -> bool {
         match status {
+            // Bad Request, Conflict, Content Too Large, URI Too Long, Unsupported Media Type,
+            // Unprocessable Content, Request Header Fields Too Large.
             400 | 409 | 413 | 414 | 415 | 422 | 431 => true,
-            // If the path contains expressions, the message has determined the missing resource.
+            // Not Found, Gone: the message is at fault only if the path depends on it.
             404 | 410 => self.path.has_expressions(),
             _ => false,
         }
     }
 
     /// Sends a HEAD request, which has no effect, to test the connection and the credentials.
-    async fn test(&self) -> Result<(), FieldError> {
+    async fn check_connection(&self) -> Result<(), FieldError> {
         let mut headers = HeaderMap::new();
         // Expressions cannot be evaluated without a message.
         for (name, value) in self.headers.iter().filter(|(_, value)| !value.has_expressions()) {
@@ -269,7 +273,7 @@ impl HttpTarget {
         }
     }
 
-    fn describe(&self, message: &Message) -> Result<Value, String> {
+    fn preview_request(&self, message: &Message) -> Result<Value, String> {
         let messages = std::slice::from_ref(message);
         let batch = TargetBatch::new(messages, 1, |view| self.prepare(view));
         let Ok(Some(items)) = batch.next_part(&|| false) else {
@@ -304,7 +308,7 @@ fn parse_path(path: &str) -> Result<Template, String> {
     Ok(template)
 }
 
-fn headers(settings: &mut ConfigReader<'_>) -> Vec<(HeaderName, Template)> {
+fn read_headers(settings: &mut ConfigReader<'_>) -> Vec<(HeaderName, Template)> {
     let mut headers = Vec::new();
     // An empty value removes the header. This is the only way to remove a secret header, because
     // `keep_secrets` restores those that are omitted.
@@ -318,13 +322,13 @@ fn headers(settings: &mut ConfigReader<'_>) -> Vec<(HeaderName, Template)> {
     headers
 }
 
-fn body(settings: &mut ConfigReader<'_>) -> Option<Template> {
+fn read_body(settings: &mut ConfigReader<'_>) -> Option<Template> {
     let template = settings.text(BODY).map(Template::parse).transpose();
     settings.checked(BODY, template)
 }
 
 /// Parses a `Retry-After` header, which contains a number of seconds or a date.
-fn retry_after(value: &HeaderValue) -> Option<Duration> {
+fn parse_retry_after(value: &HeaderValue) -> Option<Duration> {
     let text = value.to_str().ok()?;
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
@@ -353,11 +357,11 @@ impl Target for HttpTarget {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>> {
-        Box::pin(async { self.test().await.map_err(|error| vec![error]) })
+        Box::pin(async { self.check_connection().await.map_err(|error| vec![error]) })
     }
 
     fn preview(&self, message: &Message) -> Value {
-        self.describe(message).unwrap_or_else(|reason| json!({ "rejected": reason }))
+        self.preview_request(message).unwrap_or_else(|reason| json!({ "rejected": reason }))
     }
 }
 

@@ -35,7 +35,7 @@ struct Server {
     received: Arc<Mutex<Vec<Received>>>,
 }
 
-/// `None`: the server does not respond.
+/// Returns the response to a request, or `None` to leave the request unanswered.
 type Answer = fn(&Received) -> Option<Response<Full<Bytes>>>;
 
 impl Server {
@@ -56,14 +56,16 @@ impl Server {
         Self { url, received }
     }
 
-    fn received(&self) -> Vec<Received> {
+    fn take_received(&self) -> Vec<Received> {
         std::mem::take(&mut self.received.lock())
     }
 
-    fn target(&self, mut client: Value, others: Value) -> Arc<dyn Target> {
+    /// Opens a target for this server. `client` is its `clientConfiguration`, with only a path in
+    /// `restEndpointUrl`. `top_level` is the rest of the configuration.
+    fn target(&self, mut client: Value, top_level: Value) -> Arc<dyn Target> {
         let path = client["restEndpointUrl"].as_str().unwrap_or("/events");
         client["restEndpointUrl"] = format!("{}{path}", self.url).into();
-        let mut configuration = others;
+        let mut configuration = top_level;
         configuration["clientConfiguration"] = client;
         open("HTTP", &configuration, &TargetRestrictions::default())
             .expect("the settings are valid")
@@ -119,7 +121,7 @@ async fn a_message_is_sent_as_in_tbmq() {
     sent.user_properties = vec![("unit".into(), "C".into())];
     let outcomes = target.deliver(&[sent]).await;
     assert_eq!(outcomes, Ok(vec![Outcome::Delivered]));
-    let received = &server.received()[0];
+    let received = &server.take_received()[0];
     assert_eq!((received.method.as_str(), received.path.as_str()), ("PUT", "/events"));
     assert_eq!(received.headers["authorization"], "Basic dTpw");
     assert_eq!(received.headers["content-type"], "application/json");
@@ -147,7 +149,7 @@ async fn templates_fill_the_url_the_headers_and_the_body() {
     let outcomes = target.deliver(&messages).await.expect("no temporary error");
     let missing = Outcome::Rejected("a value in the URL is missing".into());
     assert_eq!(outcomes, [Outcome::Delivered, missing]);
-    let received = &server.received()[0];
+    let received = &server.take_received()[0];
     assert_eq!(received.path, "/devices/b%20c?client=sensor-1");
     assert_eq!(received.headers["x-id"], "7-123");
     assert_eq!(received.json(), json!({"value": 1, "name": "say \"hi\""}));
@@ -166,7 +168,8 @@ async fn template_values_cannot_cause_path_traversal() {
     for outcome in &outcomes[2..4] {
         assert!(matches!(outcome, Outcome::Rejected(_)), "{outcomes:?}");
     }
-    let paths: Vec<String> = server.received().into_iter().map(|request| request.path).collect();
+    let paths: Vec<String> =
+        server.take_received().into_iter().map(|request| request.path).collect();
     assert_eq!(
         paths,
         ["/devices/..x/state?q=y", "/devices/.x/state?q=y", "/devices/.ab./state?q="]
@@ -198,7 +201,7 @@ async fn conditions_and_fields_select_what_is_sent() {
     let expected = json!([{
         "t": 31, "big": 9_007_199_254_740_993_u64, "min": i64::MIN, "device": "1", "time": time,
     }]);
-    assert_eq!(server.received()[0].json(), expected);
+    assert_eq!(server.take_received()[0].json(), expected);
 }
 
 #[tokio::test]
@@ -214,7 +217,7 @@ async fn a_batch_is_sent_as_lines_and_only_bad_messages_are_rejected() {
     let outcomes = target.deliver(&messages).await.expect("no temporary error");
     assert!(matches!(&outcomes[2], Outcome::Rejected(reason) if reason.contains("status 400")));
     assert_eq!(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count(), 3);
-    let bodies: Vec<_> = server.received().into_iter().map(|request| request.body).collect();
+    let bodies: Vec<_> = server.take_received().into_iter().map(|request| request.body).collect();
     assert_eq!(bodies[0], "{ \"a\": 1  }\n\"text\"\n\"bad\"\n2\n");
     assert_eq!(bodies[1], "{ \"a\": 1  }\n\"text\"\n");
     assert_eq!(bodies.last().map(|body| &body[..]), Some(&b"2\n"[..]));
@@ -253,6 +256,7 @@ async fn the_connection_check_finds_wrong_credentials_and_addresses() {
     let server = Server::start(|request| {
         let is_known =
             request.headers.get("authorization").is_some_and(|value| value == "Bearer t");
+        // 405: a service that does not support HEAD still passes the check.
         status(if is_known { 405 } else { 401 })
     })
     .await;
@@ -264,7 +268,7 @@ async fn the_connection_check_finds_wrong_credentials_and_addresses() {
     assert_eq!(check("t").await, Ok(()));
     let errors = check("x").await.expect_err("the token is wrong");
     assert_eq!(errors[0].field, "clientConfiguration.credentials");
-    assert!(server.received().iter().all(|request| request.method == "HEAD"));
+    assert!(server.take_received().iter().all(|request| request.method == "HEAD"));
 
     let closed = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = closed.local_addr().expect("an address");
@@ -283,8 +287,8 @@ async fn the_connection_check_finds_wrong_credentials_and_addresses() {
 
 #[tokio::test]
 async fn invalid_settings_are_reported_with_their_fields() {
-    let errors = |client: Value, others: Value| -> Vec<(String, String)> {
-        let mut configuration = others;
+    let errors = |client: Value, top_level: Value| -> Vec<(String, String)> {
+        let mut configuration = top_level;
         configuration["clientConfiguration"] = client;
         let errors = open("HTTP", &configuration, &TargetRestrictions::default()).err();
         let errors = errors.expect("the settings are invalid").into_iter();
@@ -338,7 +342,7 @@ async fn the_preview_shows_the_request_without_secrets() {
     let mut skipped = message("a", "text");
     skipped.qos = 0;
     assert_eq!(target.preview(&skipped), json!({"skipped": true}));
-    assert!(server.received().is_empty());
+    assert!(server.take_received().is_empty());
 }
 
 #[tokio::test]
@@ -346,7 +350,7 @@ async fn the_connection_check_omits_headers_that_depend_on_a_message() {
     let server = Server::start(|_| status(200)).await;
     let client = json!({"headers": {"X-Api-Key": "k", "Idempotency-Key": "${id}"}});
     assert_eq!(server.target(client, json!({})).check().await, Ok(()));
-    let received = server.received();
+    let received = server.take_received();
     assert_eq!(received[0].headers["x-api-key"], "k");
     assert!(!received[0].headers.contains_key("idempotency-key"));
 }
@@ -355,6 +359,7 @@ async fn the_connection_check_omits_headers_that_depend_on_a_message() {
 async fn an_invalid_path_does_not_block_other_messages() {
     let server = Server::start(|_| status(200)).await;
     let target = server.target(json!({"restEndpointUrl": "/?v=${payload}"}), json!({}));
+    // Each space becomes `%20`, so the URL exceeds the 64 KiB that hyper allows.
     let long = Message { payload: " ".repeat(22_000).into(), ..message("a", "") };
     let outcomes = target.deliver(&[long, message("a", "1")]).await;
     let rejected = Outcome::Rejected("the URL has an invalid path".into());
@@ -383,5 +388,5 @@ async fn no_request_is_sent_after_delivery_is_stopped() {
     let is_stopped = || !server.received.lock().is_empty();
     let error = target.deliver_until(&messages, &is_stopped).await.expect_err("it has stopped");
     assert_eq!(error.outcomes, [Some(Outcome::Delivered), None, None]);
-    assert_eq!(server.received().len(), 1);
+    assert_eq!(server.take_received().len(), 1);
 }
