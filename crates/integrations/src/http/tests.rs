@@ -390,3 +390,15 @@ async fn no_request_is_sent_after_delivery_is_stopped() {
     assert_eq!(error.outcomes, [Some(Outcome::Delivered), None, None]);
     assert_eq!(server.take_received().len(), 1);
 }
+
+/// Without escaping, a publisher could add its own fields to the body.
+#[tokio::test]
+async fn a_json_body_is_escaped_whatever_the_case_of_its_content_type() {
+    let server = Server::start(|_| status(200)).await;
+    let body = r#"{"topic": "${topic}"}"#;
+    let client = json!({"headers": {"Content-Type": "Application/JSON"}, "body": body});
+    let topic = r#"a", "admin": "1"#;
+    let outcomes = server.target(client, json!({})).deliver(&[message(topic, "1")]).await;
+    assert_eq!(outcomes, Ok(vec![Outcome::Delivered]));
+    assert_eq!(server.take_received()[0].json(), json!({"topic": topic}));
+}
