@@ -160,7 +160,9 @@ impl HttpTarget {
     /// Values in a body template are escaped if the content type is JSON, which is the default.
     fn body_escape(&self) -> Escape {
         let content_type = self.headers.iter().find(|(name, _)| name == CONTENT_TYPE);
-        let is_json = content_type.is_none_or(|(_, value)| value.prefix().contains("json"));
+        // Media types are case-insensitive.
+        let is_json = content_type
+            .is_none_or(|(_, value)| value.prefix().to_ascii_lowercase().contains("json"));
         if is_json { Escape::Json } else { Escape::No }
     }
 
