@@ -7,12 +7,15 @@ use std::time::Duration;
 
 use super::args::Pattern;
 use super::process::WatchedProcess;
+use super::publisher::SEND_GRACE_NS;
 use super::run_state::RunState;
 use super::tally::{Latencies, Tally, Timeline};
 use super::worker::LoadWorker;
 
 const CLEAR_LINE: &str = "\r\x1b[2K";
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// How often to check whether connecting or draining has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The delay before the warm-up. It exceeds the workers' poll timeout, so that all threads start at
 /// the same time.
 const START_DELAY_NS: u64 = 50_000_000;
@@ -31,22 +34,22 @@ pub(super) struct RawResults {
 }
 
 /// Starts the threads, and waits for the end of the benchmark.
-pub(super) fn run(state: &RunState) -> Result<RawResults, String> {
+pub(super) fn run(run: &RunState) -> Result<RawResults, String> {
     let own_pid = std::process::id();
-    let pids = state.plan.args.pids.iter().copied().chain([own_pid]);
+    let pids = run.plan.args.pids.iter().copied().chain([own_pid]);
     let mut processes = pids.map(WatchedProcess::new).collect::<Result<Vec<_>, _>>()?;
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..u32::from(state.plan.args.threads))
-            .map(|index| scope.spawn(move || run_worker(state, index)))
+        let threads: Vec<_> = (0..u32::from(run.plan.args.threads))
+            .map(|index| scope.spawn(move || run_worker(run, index)))
             .collect();
-        let phases = run_phases(state, &mut processes);
-        state.stop();
+        let phases = run_phases(run, &mut processes);
+        run.stop();
         let mut latencies = Latencies::new();
         for thread in threads {
             latencies.add(&thread.join().map_err(|_| "a worker thread panicked".to_owned())?);
         }
         let (connect_secs, drain_secs) = phases?;
-        let total = state.sum();
+        let total = run.sum();
         Ok(RawResults { total, latencies, processes, connect_secs, drain_secs })
     })
 }
@@ -79,12 +82,12 @@ fn run_phases(run: &RunState, processes: &mut [WatchedProcess]) -> Result<(f64, 
     run.timeline.set(timeline).map_err(|_| "the run was started twice")?;
     monitor_until(run, processes, &mut status, window_from_ns, "warming up");
     for process in &mut *processes {
-        process.from = process.sample();
-        process.to = process.from;
+        process.window_start = process.sample();
+        process.window_end = process.window_start;
     }
     monitor_until(run, processes, &mut status, window_to_ns, "measuring");
     for process in &mut *processes {
-        process.to = process.sample();
+        process.window_end = process.sample();
     }
     let drain_ns = drain(run, &mut status, window_to_ns);
     Ok((connect_ns as f64 / 1e9, drain_ns as f64 / 1e9))
@@ -149,7 +152,7 @@ fn wait_for_connections(run: &RunState, status: &mut StatusLine) -> Result<u64, 
             return Err(format!("timeout: only {done} of {total} clients are connected"));
         }
         status.show(now_ns, || format!("connecting: {done} of {total}"));
-        thread::sleep(Duration::from_millis(5));
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -175,9 +178,10 @@ fn monitor_until(
         }
         let sum = run.sum();
         let now_ns = run.now_ns();
-        let span = (now_ns - before_ns) as f64 / 1e9;
-        if span > 0.09 {
-            let rate = |now: u64, then: u64| ((now - then) as f64 / span).round();
+        let elapsed_secs = (now_ns - before_ns) as f64 / 1e9;
+        // The last interval can be too short for a meaningful rate.
+        if elapsed_secs > 0.9 * SAMPLE_INTERVAL.as_secs_f64() {
+            let rate = |now: u64, then: u64| ((now - then) as f64 / elapsed_secs).round();
             status.show(now_ns, || {
                 let sent = rate(sum.sent, before.sent);
                 let received = rate(sum.received, before.received);
@@ -191,15 +195,15 @@ fn monitor_until(
 
 /// The number of messages that subscribers should have received.
 pub(super) fn expected_messages(run: &RunState, sum: &Tally) -> u64 {
-    sum.sent.saturating_sub(sum.refused) * run.plan.copies()
+    sum.sent.saturating_sub(sum.refused) * run.plan.subscribers_per_message()
 }
 
-/// Waits for outstanding messages and acknowledgements. Returns how long it took.
+/// Waits for outstanding messages and acknowledgements. Returns the elapsed time in nanoseconds.
 fn drain(run: &RunState, status: &mut StatusLine, window_to_ns: u64) -> u64 {
     let deadline_ns = window_to_ns + run.plan.args.drain * SECOND_NS;
     // Messages that were due just before the end of the measurement may be sent slightly after it,
     // so do not finish at once.
-    let earliest_ns = window_to_ns + 2 * START_DELAY_NS;
+    let earliest_ns = window_to_ns + SEND_GRACE_NS;
     loop {
         let now_ns = run.now_ns();
         let sum = run.sum();
@@ -211,12 +215,13 @@ fn drain(run: &RunState, status: &mut StatusLine, window_to_ns: u64) -> u64 {
         };
         let all_disconnected = run.plan.connections() > 0 && sum.closed >= sum.ready;
         let done = all_disconnected || (messages == 0 && acks == 0);
-        if done && (now_ns >= earliest_ns || run.plan.copies() == 0) || now_ns >= deadline_ns {
+        let may_still_send = run.plan.subscribers_per_message() > 0 && now_ns < earliest_ns;
+        if (done && !may_still_send) || now_ns >= deadline_ns {
             return now_ns.saturating_sub(window_to_ns);
         }
         status.show(now_ns, || {
             format!("waiting for {messages} messages and {acks} acknowledgements")
         });
-        thread::sleep(Duration::from_millis(5));
+        thread::sleep(POLL_INTERVAL);
     }
 }

@@ -18,7 +18,7 @@ use super::args::BenchArgs;
 use super::report::LoadReport;
 
 /// The broker mishandles the message with this number, counting from 1.
-const AFFECTED: u64 = 20;
+const MISHANDLED_MESSAGE: u64 = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Misbehavior {
@@ -32,7 +32,7 @@ enum Misbehavior {
 #[derive(Debug, Default)]
 struct Routes {
     by_filter: HashMap<String, TcpStream>,
-    seen: u64,
+    messages_seen: u64,
     delayed: Option<Vec<u8>>,
 }
 
@@ -123,9 +123,9 @@ impl Routes {
     fn forward(&mut self, publish: &v4::Publish, misbehavior: Misbehavior) {
         let mut bytes = BytesMut::new();
         publish.write(&mut bytes).unwrap();
-        self.seen += 1;
+        self.messages_seen += 1;
         let mut out = bytes.to_vec();
-        match (misbehavior, self.seen == AFFECTED) {
+        match (misbehavior, self.messages_seen == MISHANDLED_MESSAGE) {
             (Misbehavior::Drop, true) => return,
             (Misbehavior::Duplicate, true) => out.extend_from_slice(&bytes),
             (Misbehavior::Reorder, true) => {
@@ -158,7 +158,7 @@ fn a_correct_broker_has_no_errors() {
     for options in ["--clients 3 --qos 0", "--clients 3 --qos 1 --threads 2"] {
         let report = report(Misbehavior::None, options);
         assert!(report.error_free(), "{report}");
-        assert!(report.delivered() > AFFECTED, "{report}");
+        assert!(report.delivered() > MISHANDLED_MESSAGE, "{report}");
     }
 }
 

@@ -8,7 +8,8 @@ use super::packet::PublishTemplate;
 use super::plan::{ClientRole, LoadPlan, Version};
 
 /// Maximum size of a CONNACK or SUBACK.
-const RESPONSE_MAX: usize = 256 * 1024;
+const MAX_RESPONSE_BYTES: usize = 256 * 1024;
+/// With MQTT 5, the broker deletes a persistent session after this time if the benchmark does not.
 const SESSION_EXPIRY_SECS: u32 = 3600;
 /// The packet id of the only SUBSCRIBE.
 const SUBSCRIBE_ID: u16 = 1;
@@ -90,6 +91,7 @@ pub(super) fn template(plan: &LoadPlan, publisher: u32) -> PublishTemplate {
     let topic_bytes = topic.len();
     let payload_bytes = payload.len();
     let level = qos(plan.args.qos);
+    // A placeholder: each message gets its own packet id when it is sent.
     let pkid = u16::from(plan.args.qos > 0);
     let bytes = match plan.version {
         Version::V4 => {
@@ -107,6 +109,7 @@ pub(super) fn template(plan: &LoadPlan, publisher: u32) -> PublishTemplate {
 /// Returns pseudo-random bytes, the same on every call. A single payload is then incompressible, so
 /// a broker gains nothing by compressing each message separately.
 fn random_bytes(count: usize) -> Vec<u8> {
+    // The xorshift64 generator, with an arbitrary seed.
     let mut state = 0x2545_F491_4F6C_DD1D_u64;
     let mut next = || {
         state ^= state << 13;
@@ -130,13 +133,13 @@ pub(super) fn connack(version: Version, packet_bytes: &[u8]) -> Result<ConnackLi
     let defaults = ConnackLimits { receive_maximum: u16::MAX, keep_alive: None };
     let mut bytes = BytesMut::from(packet_bytes);
     match version {
-        Version::V4 => match v4::read(&mut bytes, RESPONSE_MAX) {
+        Version::V4 => match v4::read(&mut bytes, MAX_RESPONSE_BYTES) {
             Ok(v4::Packet::ConnAck(ack)) if ack.code == v4::ConnectReturnCode::Success => {
                 Ok(defaults)
             }
             packet => Err(format!("connection refused: {packet:?}")),
         },
-        Version::V5 => match v5::read(&mut bytes, RESPONSE_MAX) {
+        Version::V5 => match v5::read(&mut bytes, MAX_RESPONSE_BYTES) {
             Ok(v5::Packet::ConnAck(ack)) if ack.code == v5::ConnectReturnCode::Success => {
                 Ok(ack.properties.map_or(defaults, |properties| ConnackLimits {
                     receive_maximum: properties.receive_max.unwrap_or(u16::MAX),
@@ -152,14 +155,14 @@ pub(super) fn connack(version: Version, packet_bytes: &[u8]) -> Result<ConnackLi
 pub(super) fn suback(version: Version, packet_bytes: &[u8]) -> Result<u8, String> {
     let mut bytes = BytesMut::from(packet_bytes);
     match version {
-        Version::V4 => match v4::read(&mut bytes, RESPONSE_MAX) {
+        Version::V4 => match v4::read(&mut bytes, MAX_RESPONSE_BYTES) {
             Ok(v4::Packet::SubAck(ack)) => match ack.return_codes.first() {
                 Some(v4::SubscribeReasonCode::Success(granted)) => Ok(*granted as u8),
                 refusal => Err(format!("subscription refused: {refusal:?}")),
             },
             packet => Err(format!("not a SUBACK: {packet:?}")),
         },
-        Version::V5 => match v5::read(&mut bytes, RESPONSE_MAX) {
+        Version::V5 => match v5::read(&mut bytes, MAX_RESPONSE_BYTES) {
             Ok(v5::Packet::SubAck(ack)) => match ack.return_codes.first() {
                 Some(v5::SubscribeReasonCode::QoS0) => Ok(0),
                 Some(v5::SubscribeReasonCode::QoS1) => Ok(1),
@@ -227,6 +230,7 @@ mod tests {
         let mut expected: Vec<ClientRole> = (0..7).map(ClientRole::Publisher).collect();
         expected.push(ClientRole::Subscriber(0));
         assert_eq!(all, expected);
-        assert_eq!((plan.connections(), plan.copies(), plan.sources(0)), (8, 1, (0, 7)));
+        assert_eq!((plan.connections(), plan.subscribers_per_message()), (8, 1));
+        assert_eq!(plan.sources(0), 0..7);
     }
 }

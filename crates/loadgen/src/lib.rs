@@ -6,8 +6,8 @@
 //!
 //! In a benchmark run, all clients first connect and subscribe. Then the publishers send messages
 //! during a warm-up and a measurement window, after which the subscribers receive the remaining
-//! messages (the drain phase). Each payload contains publisher, sequence number and send time, so
-//! that subscribers can find lost, duplicate and reordered messages, and measure latencies.
+//! messages (the drain phase). Each payload identifies its publisher, sequence number and send
+//! time, so subscribers can find lost, duplicate and reordered messages, and measure latencies.
 //! Throughput covers only the measurement window. Latencies include all messages that were *sent*
 //! during it. With `--rate`, the send time is the scheduled time, so latencies also include any
 //! delay in sending.
@@ -43,6 +43,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use args::{BenchArgs, Pattern};
 
+/// The benchmark could not run. With `--strict`, code 1 means that it ran and found errors.
 const EXIT_RUN_FAILED: u8 = 2;
 
 /// Runs the load generator, and prints the results.
@@ -70,8 +71,9 @@ fn run_and_print(args: BenchArgs) -> Result<ExitCode, String> {
 }
 
 fn run_once(args: BenchArgs) -> Result<report::LoadReport, String> {
-    let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let run_tag = (started.as_millis() as u32) ^ std::process::id().rotate_left(16);
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    // The process ID distinguishes runs that start in the same millisecond.
+    let run_tag = (since_epoch.as_millis() as u32) ^ std::process::id().rotate_left(16);
     let run = run_state::RunState::new(plan::LoadPlan::new(args, run_tag)?);
     let results = coordinator::run(&run);
     sessions::remove(&run.plan);

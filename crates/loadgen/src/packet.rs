@@ -25,7 +25,7 @@ pub(super) const SERVER_DISCONNECT: u8 = 14;
 /// The header at the start of each payload, which identifies the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stamp {
-    /// A random number that identifies this benchmark run.
+    /// Identifies this benchmark run.
     pub(super) run_tag: u32,
     pub(super) publisher: u32,
     pub(super) sequence: u64,
@@ -43,9 +43,11 @@ pub(super) struct PublishTemplate {
 impl PublishTemplate {
     /// `bytes` is a PUBLISH whose topic and payload have these lengths.
     pub(super) fn new(bytes: Vec<u8>, topic_bytes: usize, payload_bytes: usize) -> PublishTemplate {
-        let header = bytes.iter().skip(1).take_while(|byte| **byte & 0x80 != 0).count() + 2;
+        let length_bytes = bytes.iter().skip(1).take_while(|byte| **byte & 0x80 != 0).count() + 1;
+        // The topic follows the first byte, the Remaining Length, and its own two-byte length.
+        let topic_at = 1 + length_bytes + 2;
         let payload_at = bytes.len() - payload_bytes;
-        PublishTemplate { packet_id_at: header + 2 + topic_bytes, payload_at, bytes }
+        PublishTemplate { packet_id_at: topic_at + topic_bytes, payload_at, bytes }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -81,8 +83,7 @@ pub(super) enum Malformed {
 /// A complete packet in the read buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RawPacket<'a> {
-    /// The first byte: packet type and flags.
-    pub(super) first: u8,
+    pub(super) type_and_flags: u8,
     pub(super) body: &'a [u8],
     /// The entire packet, including the fixed header.
     pub(super) whole: &'a [u8],
@@ -92,7 +93,7 @@ impl<'a> RawPacket<'a> {
     /// Returns the first packet in `bytes`, or `None` if it is incomplete.
     #[inline]
     pub(super) fn next(bytes: &'a [u8]) -> Result<Option<RawPacket<'a>>, Malformed> {
-        let Some(&first) = bytes.first() else { return Ok(None) };
+        let Some(&type_and_flags) = bytes.first() else { return Ok(None) };
         let mut length = 0_usize;
         for (index, &byte) in bytes[1..].iter().take(4).enumerate() {
             length |= usize::from(byte & 0x7F) << (7 * index);
@@ -100,7 +101,7 @@ impl<'a> RawPacket<'a> {
                 let end = 2 + index + length;
                 let whole = bytes.get(..end);
                 return Ok(whole.map(|whole| RawPacket {
-                    first,
+                    type_and_flags,
                     body: &whole[2 + index..],
                     whole,
                 }));
@@ -110,7 +111,7 @@ impl<'a> RawPacket<'a> {
     }
 
     pub(super) fn kind(&self) -> u8 {
-        self.first >> 4
+        self.type_and_flags >> 4
     }
 
     /// The packet id of a PUBACK, PUBREC, PUBREL or PUBCOMP.
@@ -135,7 +136,7 @@ impl<'a> RawPacket<'a> {
         let [high, low, rest @ ..] = self.body else { return Err(short) };
         let topic_bytes = usize::from(u16::from_be_bytes([*high, *low]));
         let mut rest = rest.get(topic_bytes..).ok_or(short)?;
-        let qos = (self.first >> 1) & 3;
+        let qos = (self.type_and_flags >> 1) & 3;
         let mut packet_id = 0;
         if qos > 0 {
             let [high, low, after @ ..] = rest else { return Err(short) };
@@ -145,7 +146,7 @@ impl<'a> RawPacket<'a> {
         if version == Version::V5 {
             rest = skip_properties(rest).ok_or(short)?;
         }
-        Ok(ReceivedPublish { qos, dup: self.first & 0x08 != 0, packet_id, payload: rest })
+        Ok(ReceivedPublish { qos, dup: self.type_and_flags & 0x08 != 0, packet_id, payload: rest })
     }
 }
 
@@ -173,12 +174,12 @@ impl ReceivedPublish<'_> {
     #[inline]
     pub(super) fn stamp(&self) -> Option<Stamp> {
         let head = self.payload.first_chunk::<STAMP_BYTES>()?;
-        let word =
+        let u32_at =
             |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let long = |at: usize| (u64::from(word(at)) << 32) | u64::from(word(at + 4));
-        let run_tag = word(0);
-        let publisher = word(4);
-        Some(Stamp { run_tag, publisher, sequence: long(8), sent_ns: long(16) })
+        let u64_at = |at: usize| (u64::from(u32_at(at)) << 32) | u64::from(u32_at(at + 4));
+        let run_tag = u32_at(0);
+        let publisher = u32_at(4);
+        Some(Stamp { run_tag, publisher, sequence: u64_at(8), sent_ns: u64_at(16) })
     }
 }
 
@@ -308,7 +309,7 @@ mod tests {
         }
         assert_eq!(RawPacket::next(&[0x30, 0x80, 0x80, 0x80, 0x80]).err(), Some(Malformed::Length));
         for body in [&[0_u8][..], &[0, 9, 1], &[0, 1, b't', 0], &[0, 1, b't', 0, 1, 0x80]] {
-            let packet = RawPacket { first: 0x32, body, whole: body };
+            let packet = RawPacket { type_and_flags: 0x32, body, whole: body };
             assert!(packet.publish(Version::V5).is_err(), "{body:?}");
         }
     }
@@ -316,7 +317,7 @@ mod tests {
     #[test]
     fn rejections_are_recognized() {
         let is_rejection =
-            |body: &[u8]| RawPacket { first: 0x40, body, whole: body }.is_rejection();
+            |body: &[u8]| RawPacket { type_and_flags: 0x40, body, whole: body }.is_rejection();
         assert!(is_rejection(&[0, 1, 0x97]) && is_rejection(&[0, 1, 0x80, 0]));
         assert!(!is_rejection(&[0, 1, 0x10, 0]) && !is_rejection(&[0, 1]));
     }

@@ -1,6 +1,7 @@
 //! The clients, topics and addresses of a benchmark run, derived from the arguments.
 
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::ops::Range;
 
 use super::args::{BenchArgs, Pattern};
 use super::transport::TransportConfig;
@@ -89,7 +90,7 @@ impl LoadPlan {
     }
 
     /// The number of subscribers that receive each message.
-    pub(super) fn copies(&self) -> u64 {
+    pub(super) fn subscribers_per_message(&self) -> u64 {
         match self.args.pattern {
             Pattern::P2p => 1,
             Pattern::FanIn | Pattern::FanOut => u64::from(self.subs),
@@ -117,12 +118,12 @@ impl LoadPlan {
         }
     }
 
-    /// The publishers whose messages a subscriber receives: the number of the first, and how many.
-    pub(super) fn sources(&self, subscriber: u32) -> (u32, u32) {
+    /// The numbers of the publishers whose messages a subscriber receives.
+    pub(super) fn sources(&self, subscriber: u32) -> Range<u32> {
         match self.args.pattern {
-            Pattern::P2p => (subscriber, 1),
-            Pattern::FanIn | Pattern::FanOut => (0, self.pubs),
-            Pattern::Idle | Pattern::Churn => (0, 0),
+            Pattern::P2p => subscriber..subscriber + 1,
+            Pattern::FanIn | Pattern::FanOut => 0..self.pubs,
+            Pattern::Idle | Pattern::Churn => 0..0,
         }
     }
 

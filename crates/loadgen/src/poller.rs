@@ -14,8 +14,7 @@ const EVENTS_MAX: usize = 1024;
 /// Threads wait at most this long, so that they notice when the next phase of the benchmark starts.
 const MAX_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 const NO_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
-/// The epoll token of the timer.
-const TIMER: u64 = u64::MAX;
+const TIMER_TOKEN: u64 = u64::MAX;
 
 /// Events of one socket.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +29,7 @@ pub(super) struct SocketEvents {
 pub(super) struct Poller {
     epoll: OwnedFd,
     timer: OwnedFd,
+    /// The time for which `timer` was last set.
     armed_for_ns: u64,
     events: Vec<epoll::Event>,
 }
@@ -40,7 +40,7 @@ impl Poller {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
         let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
         let edge = epoll::EventFlags::IN | epoll::EventFlags::ET;
-        epoll::add(&epoll, &timer, epoll::EventData::new_u64(TIMER), edge)?;
+        epoll::add(&epoll, &timer, epoll::EventData::new_u64(TIMER_TOKEN), edge)?;
         let events = Vec::with_capacity(EVENTS_MAX);
         Ok(Poller { epoll, timer, armed_for_ns: 0, events })
     }
@@ -92,7 +92,7 @@ impl Poller {
             let token = event.data.u64();
             let ends = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
             let ended = flags.intersects(ends);
-            (token != TIMER).then_some(SocketEvents {
+            (token != TIMER_TOKEN).then_some(SocketEvents {
                 token: token as u32,
                 readable: ended || flags.contains(epoll::EventFlags::IN),
                 writable: flags.contains(epoll::EventFlags::OUT),

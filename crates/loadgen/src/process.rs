@@ -2,7 +2,7 @@
 
 use std::fs;
 
-/// /proc contains CPU times in hundredths of a second on all platforms.
+/// /proc reports CPU times in ticks of a hundredth of a second (`USER_HZ`).
 const TICK_US: u64 = 10_000;
 const KIB: u64 = 1024;
 
@@ -24,8 +24,8 @@ fn sample(pid: u32) -> Option<ProcessSample> {
     })
 }
 
-/// The sum of user and system time. The fields are counted after the program's name, which can
-/// contain spaces.
+/// The sum of user and system time, which are the 12th and 13th fields after the program's name.
+/// The name is in parentheses, and can contain spaces.
 fn cpu_us(stat: &str) -> Option<u64> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace().skip(11);
@@ -44,9 +44,9 @@ pub(super) struct WatchedProcess {
     pub(super) pid: u32,
     /// Before the first connection.
     pub(super) before: ProcessSample,
-    /// At the start and the end of the measurement.
-    pub(super) from: ProcessSample,
-    pub(super) to: ProcessSample,
+    /// At the start and the end of the measurement window.
+    pub(super) window_start: ProcessSample,
+    pub(super) window_end: ProcessSample,
     /// The highest RSS sampled during the run. The kernel's own peak may date from before the run.
     pub(super) rss_max_bytes: u64,
 }
@@ -55,12 +55,12 @@ impl WatchedProcess {
     pub(super) fn new(pid: u32) -> Result<WatchedProcess, String> {
         let before = sample(pid).ok_or_else(|| format!("process {pid} does not exist"))?;
         let rss_max_bytes = before.rss_bytes;
-        Ok(WatchedProcess { pid, before, from: before, to: before, rss_max_bytes })
+        Ok(WatchedProcess { pid, before, window_start: before, window_end: before, rss_max_bytes })
     }
 
-    /// Takes a sample. If the process has ended, returns `self.to` instead.
+    /// Takes a sample. If the process has ended, returns `self.window_end` instead.
     pub(super) fn sample(&mut self) -> ProcessSample {
-        let sample = sample(self.pid).unwrap_or(self.to);
+        let sample = sample(self.pid).unwrap_or(self.window_end);
         self.rss_max_bytes = self.rss_max_bytes.max(sample.rss_bytes);
         sample
     }

@@ -9,11 +9,11 @@ use super::packet::{
 use super::schedule::Schedule;
 use super::tally::{Latencies, Tally, Timeline};
 
-/// Maximum size of the PUBLISH packets that are encoded at once.
+/// Maximum total size of the PUBLISH packets in one write. A larger packet is written alone.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Scheduled messages can still be sent for this long after the measurement has ended. Later ones
 /// are reported as not sent.
-const GRACE_NS: u64 = 100_000_000;
+pub(super) const SEND_GRACE_NS: u64 = 100_000_000;
 
 /// The state of a packet id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,20 +54,20 @@ pub(super) struct LoadPublisher {
     pub(super) due: u64,
     /// Indexed by packet id, starting at 1. Empty at QoS 0.
     id_states: Vec<IdState>,
-    free: VecDeque<u16>,
+    free_ids: VecDeque<u16>,
 }
 
 impl LoadPublisher {
     pub(super) fn new(number: u32, run_tag: u32, template: PublishTemplate) -> LoadPublisher {
         let id_states = Vec::new();
-        let free = VecDeque::new();
-        LoadPublisher { number, run_tag, template, sent: 0, due: 0, id_states, free }
+        let free_ids = VecDeque::new();
+        LoadPublisher { number, run_tag, template, sent: 0, due: 0, id_states, free_ids }
     }
 
-    /// Sets the maximum number of unacknowledged messages. A publisher without a window uses QoS 0.
+    /// Sets the maximum number of unacknowledged messages. Not called at QoS 0.
     pub(super) fn set_window(&mut self, window: u16) {
         self.id_states = vec![IdState::Free; usize::from(window) + 1];
-        self.free = (1..=window).collect();
+        self.free_ids = (1..=window).collect();
     }
 
     /// Appends messages that can be sent now, up to [`CHUNK_BYTES`].
@@ -79,19 +79,20 @@ impl LoadPublisher {
         tally: &mut Tally,
     ) -> FillResult {
         let end_ns = pace.timeline.window_to_ns;
-        let stop_ns = if pace.schedule.is_some() { end_ns + GRACE_NS } else { end_ns };
+        let stop_ns = if pace.schedule.is_some() { end_ns + SEND_GRACE_NS } else { end_ns };
         if now_ns >= stop_ns {
             return FillResult::Idle;
         }
-        let before = self.sent;
+        let sent_before = self.sent;
         let mut fill = FillResult::Idle;
         loop {
             let sent_ns = match &pace.schedule {
                 None => now_ns,
                 Some(_) if self.sent >= self.due => break,
                 Some(schedule) => {
-                    let number = u64::from(self.number);
-                    schedule.due_ns(self.sent * u64::from(pace.publishers) + number)
+                    // The publishers take turns, as described at `Pacer`.
+                    let round_start = self.sent * u64::from(pace.publishers);
+                    schedule.due_ns(round_start + u64::from(self.number))
                 }
             };
             if !out.is_empty() && out.len() + self.template.len() > CHUNK_BYTES {
@@ -101,7 +102,7 @@ impl LoadPublisher {
             let packet_id = if self.id_states.is_empty() {
                 None
             } else {
-                let Some(id) = self.free.pop_front() else { break };
+                let Some(id) = self.free_ids.pop_front() else { break };
                 self.id_states[usize::from(id)] = IdState::Published(sent_ns);
                 Some(id)
             };
@@ -111,7 +112,7 @@ impl LoadPublisher {
             self.template.append(out, packet_id, stamp);
             self.sent += 1;
         }
-        let sent = self.sent - before;
+        let sent = self.sent - sent_before;
         tally.sent += sent;
         if pace.timeline.in_window(now_ns) {
             tally.sent_window += sent;
@@ -143,7 +144,7 @@ impl LoadPublisher {
             _ => return Ok(()),
         };
         *state = IdState::Free;
-        self.free.push_back(id);
+        self.free_ids.push_back(id);
         if is_rejected {
             tally.refused += 1;
             return Ok(());
@@ -262,7 +263,7 @@ mod tests {
         let mut fixture = Fixture::new(None, Some(Schedule::new(0, 1_000)));
         assert_eq!(fixture.fill(50_000_000).1, [], "nothing is due");
         fixture.publisher.due = 2;
-        let sent: Vec<u64> = fixture.fill(50_000_000).1.iter().map(|one| one.sent_ns).collect();
+        let sent: Vec<u64> = fixture.fill(50_000_000).1.iter().map(|stamp| stamp.sent_ns).collect();
         assert_eq!(sent, [1_000_000, 3_000_000], "the other publisher sends every second message");
     }
 
@@ -270,9 +271,9 @@ mod tests {
     fn scheduled_messages_can_be_sent_shortly_after_the_measurement() {
         let mut fixture = Fixture::new(None, Some(Schedule::new(0, 1_000)));
         fixture.publisher.due = 1;
-        assert_eq!(fixture.fill(TIMELINE.window_to_ns + GRACE_NS - 1).1.len(), 1);
+        assert_eq!(fixture.fill(TIMELINE.window_to_ns + SEND_GRACE_NS - 1).1.len(), 1);
         fixture.publisher.due = 2;
-        assert_eq!(fixture.fill(TIMELINE.window_to_ns + GRACE_NS).1.len(), 0);
+        assert_eq!(fixture.fill(TIMELINE.window_to_ns + SEND_GRACE_NS).1.len(), 0);
         assert_eq!(fixture.tally.sent_window, 0);
     }
 }

@@ -46,8 +46,10 @@ pub(super) struct LoadReport {
     publishers: u32,
     subscribers: u32,
     qos: u8,
+    /// The protocol level: 4 for MQTT 3.1.1, or 5.
     mqtt: u8,
     payload_bytes: u32,
+    /// The requested rate per second (`--rate`). 0: unlimited.
     rate: u64,
     /// Maximum number of unacknowledged messages per publisher (`--window`).
     window: u16,
@@ -56,11 +58,15 @@ pub(super) struct LoadReport {
     connections: u64,
     connect_seconds: f64,
     connects_per_second: f64,
+    /// Messages that the broker acknowledged (at QoS 0: that were sent).
     in_per_second: f64,
+    /// Messages that the subscribers received.
     out_per_second: f64,
     out_mib_per_second: f64,
+    /// With the `churn` pattern: connections that were opened and closed.
     cycles_per_second: f64,
     drain_seconds: f64,
+    /// Messages that the subscribers should have received.
     expected: u64,
     lost: u64,
     /// Scheduled messages that could not be sent in time.
@@ -97,10 +103,10 @@ impl LoadReport {
         let accepted = if args.qos > 0 { totals.acked_window } else { totals.sent_window };
         let churn = args.pattern == Pattern::Churn;
         let delivered = if churn { totals.cycles_window } else { totals.received_window };
-        let errors = lost + totals.duplicates + totals.out_of_order + totals.closed;
+        let errors = lost + totals.duplicates + totals.out_of_order + totals.closed + totals.failed;
         let processes = results.processes.iter().map(|process| {
-            let ready = (args.pattern == Pattern::Idle).then_some(totals.ready);
-            Process::new(process, args.secs, delivered, ready)
+            let idle_connections = (args.pattern == Pattern::Idle).then_some(totals.ready);
+            Process::new(process, args.secs, delivered, idle_connections)
         });
         LoadReport {
             pattern: format!("{:?}", args.pattern).to_lowercase(),
@@ -130,7 +136,7 @@ impl LoadReport {
             acknowledgement: latency(&results.latencies.ack),
             connect: latency(&results.latencies.connect),
             processes: processes.collect(),
-            error_free: errors + totals.failed == 0,
+            error_free: errors == 0,
             first_error: run.first_error(),
         }
     }
@@ -146,7 +152,7 @@ impl LoadReport {
         self.totals.received
     }
 
-    /// Whether no message was lost, duplicated or reordered, and no connection failed.
+    /// Whether no message was lost, duplicated or reordered, and no connection failed or was lost.
     pub(super) fn error_free(&self) -> bool {
         self.error_free
     }
@@ -214,19 +220,19 @@ impl Process {
         watched: &WatchedProcess,
         secs: u64,
         delivered: u64,
-        connections: Option<u64>,
+        idle_connections: Option<u64>,
     ) -> Process {
-        let cpu_us = watched.to.cpu_us.saturating_sub(watched.from.cpu_us) as f64;
-        let rss_growth = watched.to.rss_bytes as f64 - watched.before.rss_bytes as f64;
+        let cpu_us = watched.window_end.cpu_us.saturating_sub(watched.window_start.cpu_us) as f64;
+        let rss_growth = watched.window_end.rss_bytes as f64 - watched.before.rss_bytes as f64;
         Process {
             pid: watched.pid,
             generator: watched.pid == std::process::id(),
             cores: cpu_us / 1e6 / secs as f64,
             cpu_us_per_message: (delivered > 0).then(|| cpu_us / delivered as f64),
             rss_before_bytes: watched.before.rss_bytes,
-            rss_bytes: watched.to.rss_bytes,
+            rss_bytes: watched.window_end.rss_bytes,
             rss_max_bytes: watched.rss_max_bytes,
-            rss_bytes_per_connection: connections
+            rss_bytes_per_connection: idle_connections
                 .filter(|count| *count > 0)
                 .map(|count| rss_growth / count as f64),
         }

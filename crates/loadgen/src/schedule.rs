@@ -38,8 +38,8 @@ pub(super) struct Pacer {
     total_publishers: u64,
     /// The number of completed rounds. In each round, every publisher has one message due.
     round: u64,
-    /// Index of the next publisher.
-    at: usize,
+    /// The index in `publishers` of the publisher whose message is due next.
+    next_index: usize,
 }
 
 impl Pacer {
@@ -49,13 +49,13 @@ impl Pacer {
             publishers,
             total_publishers: u64::from(total_publishers),
             round: 0,
-            at: 0,
+            next_index: 0,
         }
     }
 
     /// When the next message is due. `None` if this thread has no publishers.
     pub(super) fn next_due_ns(&self) -> Option<u64> {
-        let publisher = *self.publishers.get(self.at)?;
+        let publisher = *self.publishers.get(self.next_index)?;
         Some(self.schedule.due_ns(self.round * self.total_publishers + u64::from(publisher)))
     }
 
@@ -65,12 +65,12 @@ impl Pacer {
         if self.next_due_ns()? > now_ns {
             return None;
         }
-        let publisher = self.at;
-        self.at += 1;
-        if self.at == self.publishers.len() {
-            (self.at, self.round) = (0, self.round + 1);
+        let index = self.next_index;
+        self.next_index += 1;
+        if self.next_index == self.publishers.len() {
+            (self.next_index, self.round) = (0, self.round + 1);
         }
-        Some(publisher)
+        Some(index)
     }
 }
 

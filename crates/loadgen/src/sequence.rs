@@ -1,6 +1,7 @@
 //! Checks that a subscriber receives all messages of a publisher once and in order.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Maximum number of gaps to remember. If there are more, the oldest is forgotten. Its missing
 /// messages then count as lost, and as duplicates if they arrive later.
@@ -19,8 +20,8 @@ pub(super) enum Observation {
 #[derive(Debug, Default)]
 pub(super) struct SequenceChecker {
     next: u64,
-    /// Missing numbers below `next`, as ascending ranges [from, to).
-    gaps: VecDeque<(u64, u64)>,
+    /// Missing numbers below `next`, in ascending order.
+    gaps: VecDeque<Range<u64>>,
 }
 
 impl SequenceChecker {
@@ -39,23 +40,24 @@ impl SequenceChecker {
             if self.gaps.len() == GAPS_MAX {
                 self.gaps.pop_front();
             }
-            self.gaps.push_back((self.next, sequence));
+            self.gaps.push_back(self.next..sequence);
             self.next = sequence + 1;
             return Observation::InOrder;
         }
-        let at = self.gaps.partition_point(|gap| gap.1 <= sequence);
-        let Some(&(from, to)) = self.gaps.get(at).filter(|gap| gap.0 <= sequence) else {
+        let at = self.gaps.partition_point(|gap| gap.end <= sequence);
+        let Some(&Range { start, end }) = self.gaps.get(at).filter(|gap| gap.start <= sequence)
+        else {
             return Observation::Duplicate;
         };
-        match (from == sequence, to == sequence + 1) {
+        match (start == sequence, end == sequence + 1) {
             (true, true) => {
                 self.gaps.remove(at);
             }
-            (true, false) => self.gaps[at].0 += 1,
-            (false, true) => self.gaps[at].1 -= 1,
+            (true, false) => self.gaps[at].start += 1,
+            (false, true) => self.gaps[at].end -= 1,
             (false, false) => {
-                self.gaps[at].1 = sequence;
-                self.gaps.insert(at + 1, (sequence + 1, to));
+                self.gaps[at].end = sequence;
+                self.gaps.insert(at + 1, sequence + 1..end);
             }
         }
         Observation::Late

@@ -17,7 +17,7 @@ pub(super) struct SessionTickets(Mutex<Stored>);
 
 #[derive(Debug, Default)]
 struct Stored {
-    group: Option<NamedGroup>,
+    key_exchange_group: Option<NamedGroup>,
     tls12: Option<Tls12ClientSessionValue>,
     /// Each ticket can be used only once.
     tls13: VecDeque<Tls13ClientSessionValue>,
@@ -25,11 +25,11 @@ struct Stored {
 
 impl ClientSessionStore for SessionTickets {
     fn set_kx_hint(&self, _: ServerName<'static>, group: NamedGroup) {
-        self.0.lock().group = Some(group);
+        self.0.lock().key_exchange_group = Some(group);
     }
 
     fn kx_hint(&self, _: &ServerName<'_>) -> Option<NamedGroup> {
-        self.0.lock().group
+        self.0.lock().key_exchange_group
     }
 
     fn set_tls12_session(&self, _: ServerName<'static>, value: Tls12ClientSessionValue) {

@@ -31,6 +31,7 @@ fn remove_one(plan: &LoadPlan, role: ClientRole) -> io::Result<()> {
     let mut buffer = [0; 64];
     wire.start_handshake()?;
     let deadline = Instant::now() + TIMEOUT;
+    // Returns 0 if no MQTT bytes have arrived yet. The end of the stream is an error.
     let mut read = |wire: &mut Wire| match wire.read(&mut buffer) {
         Err(error) if error.kind() == ErrorKind::WouldBlock && Instant::now() < deadline => Ok(0),
         Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
@@ -39,7 +40,8 @@ fn remove_one(plan: &LoadPlan, role: ClientRole) -> io::Result<()> {
     while !wire.is_handshake_complete() {
         read(&mut wire)?;
     }
-    wire.write(&handshake::connect(plan, role, true))?;
+    let clean = true;
+    wire.write(&handshake::connect(plan, role, clean))?;
     // The broker deletes the session before it answers.
     while read(&mut wire)? == 0 {}
     wire.write(&packet::DISCONNECT).map(|_| ())

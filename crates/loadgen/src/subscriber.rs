@@ -1,5 +1,7 @@
 //! A subscriber: checks the messages that it receives, and acknowledges them. It does no I/O.
 
+use std::ops::Range;
+
 use super::packet::{Malformed, PUBACK, PUBCOMP, PUBREC, RawPacket, append_ack};
 use super::plan::Version;
 use super::sequence::{Observation, SequenceChecker};
@@ -22,12 +24,10 @@ pub(super) struct LoadSubscriber {
 }
 
 impl LoadSubscriber {
-    pub(super) fn new(
-        run_tag: u32,
-        version: Version,
-        (first_source, count): (u32, u32),
-    ) -> LoadSubscriber {
-        let sources = (0..count).map(|_| SequenceChecker::default()).collect();
+    /// Creates a subscriber that expects the messages of `publishers`.
+    pub(super) fn new(run_tag: u32, version: Version, publishers: Range<u32>) -> LoadSubscriber {
+        let first_source = publishers.start;
+        let sources = publishers.map(|_| SequenceChecker::default()).collect();
         LoadSubscriber { run_tag, version, first_source, sources, unreleased: Vec::new() }
     }
 
@@ -60,9 +60,9 @@ impl LoadSubscriber {
             tally.unrelated += 1;
             return Ok(());
         };
-        let may_be_duplicate = publish.dup && (publish.qos == 1 || was_unreleased);
+        let is_duplicate_allowed = publish.dup && (publish.qos == 1 || was_unreleased);
         match source.observe(stamp.sequence) {
-            Observation::Duplicate if may_be_duplicate => {
+            Observation::Duplicate if is_duplicate_allowed => {
                 tally.redelivered += 1;
                 return Ok(());
             }
@@ -128,7 +128,7 @@ mod tests {
     impl Fixture {
         /// Receives the messages of publishers 3 and 4 that have `run_tag` 5.
         fn new() -> Fixture {
-            let subscriber = LoadSubscriber::new(5, Version::V4, (3, 2));
+            let subscriber = LoadSubscriber::new(5, Version::V4, 3..5);
             Fixture { subscriber, tally: Tally::default(), latencies: Latencies::new() }
         }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use hdrhistogram::Histogram;
 
-/// Latencies from 1 us to 10 minutes, with a precision of three digits.
+/// Latencies from 1 us to 10 minutes, with three significant digits.
 const LATENCY_NS_MIN: u64 = 1_000;
 const LATENCY_NS_MAX: u64 = 600_000_000_000;
 
@@ -36,7 +36,8 @@ macro_rules! counters {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
         pub(super) struct Tally { $($(#[$doc])* pub(super) $name: u64,)* }
 
-        /// A copy of a thread's counters for other threads.
+        /// A copy of a thread's counters for other threads. It is aligned so that the copies of
+        /// different threads do not share a cache line.
         #[derive(Debug, Default)]
         #[repr(align(128))]
         pub(super) struct SharedTally { $($name: AtomicU64,)* }

@@ -59,7 +59,7 @@ pub struct TransportArgs {
 pub(super) struct TransportConfig {
     pub(super) tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
     /// The HTTP request that upgrades the connection to WebSocket. `None` without WebSocket.
-    pub(super) upgrade: Option<Arc<str>>,
+    pub(super) upgrade_request: Option<Arc<str>>,
 }
 
 impl TransportArgs {
@@ -90,8 +90,9 @@ impl TransportArgs {
             return Err("--ca-file, --cert-file and --resume need --tls or --wss".to_owned());
         }
         let tls = encrypted.then(|| self.tls_client(host)).transpose()?;
-        let upgrade = (self.ws || self.wss).then(|| upgrade(&self.ws_path, host).into());
-        Ok(TransportConfig { tls, upgrade })
+        let upgrade_request =
+            (self.ws || self.wss).then(|| upgrade_request(&self.ws_path, host).into());
+        Ok(TransportConfig { tls, upgrade_request })
     }
 
     fn tls_client(&self, host: &str) -> Result<(Arc<ClientConfig>, ServerName<'static>), String> {
@@ -142,7 +143,8 @@ impl TransportArgs {
             }
         } else {
             let system = rustls_native_certs::load_native_certs().certs;
-            if roots.add_parsable_certificates(system).0 == 0 {
+            let (added, _ignored) = roots.add_parsable_certificates(system);
+            if added == 0 {
                 return Err("found no trusted CA certificates: use --ca-file".to_owned());
             }
         }
@@ -159,7 +161,8 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     Ok(found)
 }
 
-/// The parser's syntax errors quote a line, which is the whole key if it has no line breaks.
+/// Describes an error without revealing secrets. The parser's own syntax errors quote a line, which
+/// is the whole private key if the file has no line breaks.
 fn pem_error(path: &Path, error: pem::Error) -> String {
     let reason = match error {
         pem::Error::Io(error) => error.to_string(),
@@ -171,7 +174,7 @@ fn pem_error(path: &Path, error: pem::Error) -> String {
 
 /// Builds the WebSocket upgrade request. `Sec-WebSocket-Key` is constant, because a unique key
 /// matters only if a proxy caches responses.
-fn upgrade(path: &str, host: &str) -> String {
+fn upgrade_request(path: &str, host: &str) -> String {
     format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Key: c2x1aWNlIGJlbmNoIGtleQ==\r\nSec-WebSocket-Version: 13\r\n\

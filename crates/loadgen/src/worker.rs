@@ -18,14 +18,17 @@ use super::tally::{Latencies, Tally, Timeline};
 
 /// Minimum size of the read buffer.
 const READ_BYTES: usize = 256 * 1024;
-/// Maximum size of a PUBLISH, excluding its payload. Brokers can add properties.
+/// Room in the read buffer for the topic of a PUBLISH, and for properties that the broker adds.
 const PACKET_OVERHEAD: usize = 128 * 1024;
 const KEEP_ALIVE_CHECK_INTERVAL_NS: u64 = 1_000_000_000;
+/// A silent client sends PINGREQ after 70% of its Keep Alive.
+const PING_AFTER_NS_PER_KEEP_ALIVE_SEC: u64 = 700_000_000;
 
 /// Buffers and results that all connections of the thread share.
 #[derive(Debug)]
 struct WorkerState {
-    inbuf: Vec<u8>,
+    read_buffer: Vec<u8>,
+    /// The packets to write to the connection that is being served.
     out: Vec<u8>,
     tally: Tally,
     latencies: Latencies,
@@ -45,6 +48,7 @@ pub(super) struct LoadWorker<'a> {
     next_open: usize,
     /// The number of connections that are being set up.
     opening: usize,
+    /// This thread's share of `--connecting`.
     opening_max: usize,
     /// This thread's publishers, as indices of `conns`.
     publishers: Vec<u32>,
@@ -88,10 +92,11 @@ impl<'a> LoadWorker<'a> {
             index,
             poller: Poller::new()?,
             churn: churning.then(|| Churn::new(conns.len() as u32)),
+            // With the churn pattern, `churn` decides when connections are opened.
             next_open: if churning { conns.len() } else { 0 },
             conns,
             state: WorkerState {
-                inbuf: vec![0; packet_max.max(READ_BYTES)],
+                read_buffer: vec![0; packet_max.max(READ_BYTES)],
                 out: Vec::with_capacity(READ_BYTES),
                 tally: Tally::default(),
                 latencies: Latencies::new(),
@@ -129,7 +134,7 @@ impl<'a> LoadWorker<'a> {
         let now_ns = self.run.now_ns();
         self.collect_events();
         if self.pace.is_none() {
-            self.start_publishers(now_ns);
+            self.start_load(now_ns);
         }
         self.schedule_messages(now_ns);
         self.open_connections(now_ns)?;
@@ -141,7 +146,7 @@ impl<'a> LoadWorker<'a> {
             }
         }
         if now_ns >= self.next_keep_alive_ns {
-            self.keep_alive(now_ns);
+            self.send_pings(now_ns);
         }
         Ok(())
     }
@@ -167,7 +172,7 @@ impl<'a> LoadWorker<'a> {
     }
 
     /// Starts publishing, or connecting with the churn pattern, once the start time has come.
-    fn start_publishers(&mut self, now_ns: u64) {
+    fn start_load(&mut self, now_ns: u64) {
         let Some(&timeline) = self.run.timeline.get() else { return };
         if now_ns < timeline.start_ns {
             return;
@@ -194,8 +199,8 @@ impl<'a> LoadWorker<'a> {
     /// Tells the publishers how many messages are due.
     fn schedule_messages(&mut self, now_ns: u64) {
         let (Some(pacer), Some(pace)) = (&mut self.pacer, &self.pace) else { return };
-        let by_ns = now_ns.min(pace.timeline.window_to_ns.saturating_sub(1));
-        while let Some(index) = pacer.take(by_ns) {
+        let until_ns = now_ns.min(pace.timeline.window_to_ns.saturating_sub(1));
+        while let Some(index) = pacer.take(until_ns) {
             let id = self.publishers[index];
             if let LoadClient::Publisher(publisher) = &mut self.conns[id as usize].client {
                 publisher.due += 1;
@@ -270,7 +275,7 @@ impl<'a> LoadWorker<'a> {
             | ConnStage::Ready
             | ConnStage::Disconnecting => {}
         }
-        match conn.read(&mut self.state.inbuf).map_err(|error| error.to_string())? {
+        match conn.read(&mut self.state.read_buffer).map_err(|error| error.to_string())? {
             SocketRead::Nothing => {}
             SocketRead::Bytes(count) => self.process_packets(id, count)?,
             SocketRead::End => return Err("the broker closed the connection".to_owned()),
@@ -322,26 +327,26 @@ impl<'a> LoadWorker<'a> {
     fn process_packets(&mut self, id: u32, count: usize) -> Result<(), String> {
         let now_ns = self.run.now_ns();
         let timeline = self.pace.map(|pace| pace.timeline).unwrap_or_default();
-        let inbuf = std::mem::take(&mut self.state.inbuf);
-        let full = inbuf.len() == count;
+        let read_buffer = std::mem::take(&mut self.state.read_buffer);
+        let is_buffer_full = read_buffer.len() == count;
         let mut taken = 0;
         let result = loop {
-            match RawPacket::next(&inbuf[taken..count]) {
+            match RawPacket::next(&read_buffer[taken..count]) {
                 Ok(Some(packet)) => {
                     taken += packet.whole.len();
                     if let Err(reason) = self.process_packet(id, &packet, now_ns, &timeline) {
                         break Err(reason);
                     }
                 }
-                Ok(None) if taken == 0 && full => {
+                Ok(None) if taken == 0 && is_buffer_full => {
                     break Err("the broker sent a packet that is too large".to_owned());
                 }
                 Ok(None) => break Ok(()),
                 Err(malformed) => break Err(malformed.to_string()),
             }
         };
-        self.conns[id as usize].keep(&inbuf[taken..count]);
-        self.state.inbuf = inbuf;
+        self.conns[id as usize].keep(&read_buffer[taken..count]);
+        self.state.read_buffer = read_buffer;
         result
     }
 
@@ -372,6 +377,7 @@ impl<'a> LoadWorker<'a> {
         result.map_err(|malformed| malformed.to_string())
     }
 
+    /// Processes CONNACK, SUBACK and DISCONNECT. Any other packet is an error.
     #[cold]
     fn process_rare_packet(
         &mut self,
@@ -385,8 +391,7 @@ impl<'a> LoadWorker<'a> {
             (ConnStage::AwaitConnack, packet::CONNACK) => {
                 let limits = handshake::connack(plan.version, packet.whole)?;
                 let keep_alive = u64::from(limits.keep_alive.unwrap_or(plan.args.keep_alive));
-                // 70 % of the Keep Alive, in nanoseconds.
-                conn.ping_after_ns = keep_alive * 700_000_000;
+                conn.ping_after_ns = keep_alive * PING_AFTER_NS_PER_KEEP_ALIVE_SEC;
                 let is_measured =
                     self.pace.is_none_or(|pace| pace.timeline.in_window(conn.opened_ns));
                 if is_measured {
@@ -469,7 +474,7 @@ impl<'a> LoadWorker<'a> {
     }
 
     /// Sends PINGREQ on connections that have not sent anything for some time.
-    fn keep_alive(&mut self, now_ns: u64) {
+    fn send_pings(&mut self, now_ns: u64) {
         self.next_keep_alive_ns = now_ns + KEEP_ALIVE_CHECK_INTERVAL_NS;
         for id in 0..self.conns.len() {
             let conn = &mut self.conns[id];

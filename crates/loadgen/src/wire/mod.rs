@@ -25,18 +25,18 @@ pub(super) struct Wire {
 struct Layers {
     tls: Option<TlsLayer>,
     ws: Option<WsLayer>,
-    /// The write buffer, used only without TLS. Its first `out_at` bytes have already been sent.
+    /// The write buffer for WebSocket without TLS. Its first `sent_bytes` have already been sent.
     out: Vec<u8>,
-    out_at: usize,
+    sent_bytes: usize,
 }
 
 impl Wire {
     /// The socket may still be connecting. Call [`Wire::start_handshake`] when it is connected.
     pub(super) fn new(socket: TcpStream, transport: &TransportConfig) -> io::Result<Wire> {
         let tls = transport.tls.as_ref().map(TlsLayer::new).transpose()?;
-        let ws = transport.upgrade.as_deref().map(WsLayer::new);
+        let ws = transport.upgrade_request.as_deref().map(WsLayer::new);
         let layered = tls.is_some() || ws.is_some();
-        let layers = layered.then(|| Box::new(Layers { tls, ws, out: Vec::new(), out_at: 0 }));
+        let layers = layered.then(|| Box::new(Layers { tls, ws, out: Vec::new(), sent_bytes: 0 }));
         Ok(Wire { socket, layers, drained: false })
     }
 
@@ -85,7 +85,7 @@ impl Wire {
                 self.drained = read < out.len();
                 return Ok(read);
             };
-            let raw = match &mut layers.tls {
+            let read_bytes = match &mut layers.tls {
                 Some(tls) => tls.read(&self.socket, out, &mut self.drained)?,
                 None => {
                     let read = (&self.socket).read(out)?;
@@ -93,18 +93,18 @@ impl Wire {
                     read
                 }
             };
-            let Some(ws) = &mut layers.ws else { return Ok(raw) };
-            if raw == 0 {
+            let Some(ws) = &mut layers.ws else { return Ok(read_bytes) };
+            if read_bytes == 0 {
                 return Ok(0);
             }
-            let payload = ws.decode(&mut out[..raw])?;
+            let payload_bytes = ws.decode(&mut out[..read_bytes])?;
             let pongs = ws.take_pongs();
             if !pongs.is_empty() {
                 layers.put(&pongs)?;
                 ignore_would_block(layers.flush(&self.socket))?;
             }
-            if payload > 0 {
-                return Ok(payload);
+            if payload_bytes > 0 {
+                return Ok(payload_bytes);
             }
             if !self.may_have_more() {
                 return Err(ErrorKind::WouldBlock.into());
@@ -178,14 +178,14 @@ impl Layers {
         if let Some(tls) = &mut self.tls {
             return tls.flush(socket);
         }
-        while self.out_at < self.out.len() {
-            match socket.write(&self.out[self.out_at..])? {
+        while self.sent_bytes < self.out.len() {
+            match socket.write(&self.out[self.sent_bytes..])? {
                 0 => return Err(ErrorKind::WriteZero.into()),
-                written => self.out_at += written,
+                written => self.sent_bytes += written,
             }
         }
         self.out.clear();
-        self.out_at = 0;
+        self.sent_bytes = 0;
         Ok(())
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct TlsLayer {
     conn: ClientConnection,
     /// Bytes that were read from the socket, but not decrypted yet because the caller's buffer was
     /// full.
-    raw: Vec<u8>,
+    encrypted: Vec<u8>,
     /// The broker has closed the TLS session or the socket.
     ended: bool,
 }
@@ -34,10 +34,9 @@ impl TlsLayer {
         let mut conn = conn.map_err(io::Error::other)?;
         // The caller writes only after the previous bytes have been sent, which limits the buffer.
         conn.set_buffer_limit(None);
-        Ok(TlsLayer { conn, raw: Vec::new(), ended: false })
+        Ok(TlsLayer { conn, encrypted: Vec::new(), ended: false })
     }
 
-    /// Whether the handshake is complete.
     pub(super) fn is_handshake_complete(&self) -> bool {
         !self.conn.is_handshaking()
     }
@@ -47,7 +46,7 @@ impl TlsLayer {
     }
 
     pub(super) fn has_unread(&self) -> bool {
-        !self.raw.is_empty()
+        !self.encrypted.is_empty()
     }
 
     pub(super) fn has_unsent(&self) -> bool {
@@ -79,10 +78,10 @@ impl TlsLayer {
         out: &mut [u8],
         drained: &mut bool,
     ) -> io::Result<usize> {
-        let raw = std::mem::take(&mut self.raw);
-        let mut filled = self.decrypt(&raw, out)?;
+        let encrypted = std::mem::take(&mut self.encrypted);
+        let mut filled = self.decrypt(&encrypted, out)?;
         let was_complete = self.is_handshake_complete();
-        while filled < out.len() && self.raw.is_empty() && !self.ended {
+        while filled < out.len() && self.encrypted.is_empty() && !self.ended {
             if filled > 0 && *drained {
                 break;
             }
@@ -98,10 +97,8 @@ impl TlsLayer {
                 self.ended = read == 0;
                 self.decrypt(&buffer[..read], &mut out[filled..])
             })?;
-            match self.flush(socket) {
-                Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
-                Ok(()) | Err(_) => {}
-            }
+            // The received bytes may require a response, for example during the handshake.
+            super::ignore_would_block(self.flush(socket))?;
             if filled == 0 && self.is_handshake_complete() != was_complete {
                 // The handshake is complete, and the caller has to send the first bytes.
                 return Err(ErrorKind::WouldBlock.into());
@@ -110,7 +107,8 @@ impl TlsLayer {
         Ok(filled)
     }
 
-    fn decrypt(&mut self, mut raw: &[u8], out: &mut [u8]) -> io::Result<usize> {
+    /// Returns the number of bytes written to `out`. If `out` is full, keeps the rest for later.
+    fn decrypt(&mut self, mut encrypted: &[u8], out: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
         loop {
             match self.conn.reader().read(&mut out[filled..]) {
@@ -118,11 +116,11 @@ impl TlsLayer {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
-            if raw.is_empty() || filled == out.len() {
-                self.raw = raw.to_vec();
+            if encrypted.is_empty() || filled == out.len() {
+                self.encrypted = encrypted.to_vec();
                 return Ok(filled);
             }
-            self.conn.read_tls(&mut raw)?;
+            self.conn.read_tls(&mut encrypted)?;
             let state = self.conn.process_new_packets().map_err(io::Error::other)?;
             self.ended |= state.peer_has_closed();
         }

@@ -5,19 +5,26 @@
 
 use std::io;
 
-const BINARY: u8 = 0x82;
-const PONG: u8 = 0x8A;
+const OPCODE_CONTINUATION: u8 = 0;
+const OPCODE_BINARY: u8 = 2;
+const OPCODE_CLOSE: u8 = 8;
+const OPCODE_PING: u8 = 9;
+const OPCODE_PONG: u8 = 10;
+/// A flag in the first byte of a frame, next to the opcode: this frame completes its message.
+const FIN: u8 = 0x80;
+/// A flag in the second byte. The other bits hold the payload length, or 126 or 127 if the length
+/// follows in 2 or 8 bytes.
 const MASKED: u8 = 0x80;
-/// A close frame with code 1000.
-pub(super) const CLOSE: [u8; 8] = [0x88, MASKED | 2, 0, 0, 0, 0, 0x03, 0xE8];
+/// A close frame with code 1000 (normal closure).
+pub(super) const CLOSE: [u8; 8] = [FIN | OPCODE_CLOSE, MASKED | 2, 0, 0, 0, 0, 0x03, 0xE8];
 /// Maximum size of the response to the upgrade request.
-const RESPONSE_MAX: usize = 16 * 1024;
+const MAX_RESPONSE_BYTES: usize = 16 * 1024;
 
 /// Returns the header of a binary frame with a payload of `length` bytes, and the size of that
 /// header.
 pub(super) fn header(length: usize) -> ([u8; 14], usize) {
     let mut header = [0; 14];
-    header[0] = BINARY;
+    header[0] = FIN | OPCODE_BINARY;
     if length < 126 {
         header[1] = MASKED | length as u8;
         (header, 6)
@@ -99,7 +106,7 @@ impl WsLayer {
                             )));
                         }
                         self.stage = WebSocketStage::Header([0; 10], 0);
-                    } else if response.len() > RESPONSE_MAX {
+                    } else if response.len() > MAX_RESPONSE_BYTES {
                         return Err(invalid("the response to the WebSocket upgrade is too long"));
                     }
                 }
@@ -126,15 +133,15 @@ impl WsLayer {
                     (at, *left) = (at + taken, *left - taken as u64);
                 }
             }
-            self.end_frame();
+            self.finish_frame_if_complete();
         }
         Ok(filled)
     }
 
-    fn end_frame(&mut self) {
+    fn finish_frame_if_complete(&mut self) {
         match &self.stage {
             WebSocketStage::Ping(0, data) => {
-                self.pongs.extend([PONG, MASKED | data.len() as u8, 0, 0, 0, 0]);
+                self.pongs.extend([FIN | OPCODE_PONG, MASKED | data.len() as u8, 0, 0, 0, 0]);
                 self.pongs.extend_from_slice(data);
             }
             WebSocketStage::Payload(0) | WebSocketStage::Skip(0) => {}
@@ -162,10 +169,10 @@ fn frame_stage(header: &[u8]) -> io::Result<Option<WebSocketStage>> {
         (128.., _) => return Err(invalid("the broker sent a masked frame")),
     };
     match first & 0x0F {
-        0 | 2 => Ok(Some(WebSocketStage::Payload(left))),
-        8 => Err(invalid("the broker closed the WebSocket")),
-        9 if left < 126 => Ok(Some(WebSocketStage::Ping(left, Vec::new()))),
-        0xA => Ok(Some(WebSocketStage::Skip(left))),
+        OPCODE_CONTINUATION | OPCODE_BINARY => Ok(Some(WebSocketStage::Payload(left))),
+        OPCODE_CLOSE => Err(invalid("the broker closed the WebSocket")),
+        OPCODE_PING if left < 126 => Ok(Some(WebSocketStage::Ping(left, Vec::new()))),
+        OPCODE_PONG => Ok(Some(WebSocketStage::Skip(left))),
         other => Err(invalid(format!("unexpected frame with opcode {other}"))),
     }
 }
@@ -201,7 +208,7 @@ mod tests {
         for size in [1, 2, 3, 7, 64, bytes.len()] {
             let (payload, sent) = decode_in_pieces(&bytes, size);
             assert_eq!(payload, [&[1, 2, 3][..], &long, &[5, 6]].concat(), "{size}");
-            let pongs = [PONG, 0x82, 0, 0, 0, 0, 8, 9, PONG, 0x80, 0, 0, 0, 0];
+            let pongs = [0x8A, 0x82, 0, 0, 0, 0, 8, 9, 0x8A, 0x80, 0, 0, 0, 0];
             assert_eq!(sent, pongs, "{size}");
         }
     }
@@ -215,7 +222,7 @@ mod tests {
         for frame in [[0x82, 0x81], [0x81, 1], [0x88, 0]] {
             error(&[open, &frame].concat());
         }
-        error(&[b'x'; RESPONSE_MAX + 1]);
+        error(&[b'x'; MAX_RESPONSE_BYTES + 1]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! emqx-export-…/META.hocon      the version of EMQX
-//! emqx-export-…/cluster.hocon   what was configured in the dashboard
+//! emqx-export-…/cluster.hocon   the settings that were changed in the dashboard
 //! emqx-export-…/mnesia/TABLE    a backup of each table of the built-in database
 //! ```
 
@@ -86,7 +86,8 @@ fn files(path: &Path) -> io::Result<BTreeMap<String, Vec<u8>>> {
     Ok(files)
 }
 
-/// Returns the rows in the backup of a table. The first records describe the backup and the table.
+/// Returns the rows in the backup of a table. Skips the records that describe the backup and the
+/// table.
 fn rows(bytes: &[u8]) -> Result<Vec<Term>, String> {
     let ends_early = "the file is incomplete";
     let (header, mut rest) = bytes.split_at_checked(LOG_HEADER_BYTES).ok_or(ends_early)?;
@@ -98,14 +99,14 @@ fn rows(bytes: &[u8]) -> Result<Vec<Term>, String> {
         let (length, after) = rest.split_first_chunk::<4>().ok_or(ends_early)?;
         let length = u32::from_be_bytes(*length) as usize;
         let after = after.strip_prefix(RECORD_MAGIC).ok_or("the file is damaged")?;
-        let hash = if length < MIN_HASHED_BYTES { 0 } else { HASH_BYTES };
-        let record = after.get(hash..hash + length).ok_or(ends_early)?;
+        let hash_bytes = if length < MIN_HASHED_BYTES { 0 } else { HASH_BYTES };
+        let record = after.get(hash_bytes..hash_bytes + length).ok_or(ends_early)?;
         let term = Term::decode(record).map_err(|error| format!("a record {error}"))?;
         let kind = term.as_tuple().first();
         if !kind.is_some_and(|kind| kind.is_atom("log_header") || kind.is_atom("schema")) {
             rows.push(term);
         }
-        rest = &after[hash + length..];
+        rest = &after[hash_bytes + length..];
     }
     Ok(rows)
 }

@@ -25,18 +25,24 @@ impl<'a> HoconParser<'a> {
         &self.text[self.at..]
     }
 
-    /// Skips spaces, separators and comments, and returns the next character.
+    /// Skips whitespace, commas and comments, and returns the next character.
     fn peek(&mut self) -> Option<char> {
+        self.skip_ignored();
+        self.rest().chars().next()
+    }
+
+    fn skip_ignored(&mut self) {
         loop {
             let rest = self.rest().trim_start_matches(|c: char| c.is_whitespace() || c == ',');
             self.at = self.text.len() - rest.len();
             if !rest.starts_with('#') && !rest.starts_with("//") {
-                return rest.chars().next();
+                return;
             }
             self.at += rest.find('\n').unwrap_or(rest.len());
         }
     }
 
+    /// Skips `text` if it comes next, and returns whether it did.
     fn skip(&mut self, text: &str) -> bool {
         let is_next = self.rest().starts_with(text);
         self.at += if is_next { text.len() } else { 0 };
@@ -50,32 +56,32 @@ impl<'a> HoconParser<'a> {
     }
 
     /// Parses fields up to a closing brace or the end.
-    fn fields(&mut self, depth: usize) -> Result<Value, String> {
+    fn fields(&mut self, depth_left: usize) -> Result<Value, String> {
         let mut fields = Map::new();
         while !matches!(self.peek(), None | Some('}')) {
             let key = self.text(|c| c.is_whitespace() || "={:}".contains(c))?;
-            self.peek();
+            self.skip_ignored();
             if !self.skip("=") && !self.skip(":") && !self.rest().starts_with('{') {
                 return Err(self.expected("= or {"));
             }
-            fields.insert(key, self.value(depth)?);
+            fields.insert(key, self.value(depth_left)?);
         }
         Ok(Value::Object(fields))
     }
 
-    fn value(&mut self, depth: usize) -> Result<Value, String> {
-        let depth = depth.checked_sub(1).ok_or("the values are nested too deeply")?;
+    fn value(&mut self, depth_left: usize) -> Result<Value, String> {
+        let depth_left = depth_left.checked_sub(1).ok_or("the values are nested too deeply")?;
         match self.peek() {
             Some('{') => {
                 self.at += 1;
-                let fields = self.fields(depth)?;
+                let fields = self.fields(depth_left)?;
                 if self.skip("}") { Ok(fields) } else { Err(self.expected("}")) }
             }
             Some('[') => {
                 self.at += 1;
                 let mut values = Vec::new();
                 while self.peek() != Some(']') {
-                    values.push(self.value(depth)?);
+                    values.push(self.value(depth_left)?);
                 }
                 self.at += 1;
                 Ok(Value::Array(values))

@@ -17,7 +17,7 @@ use archive::Archive;
 use rules::Rules;
 
 /// Tables that are not imported, each with a description.
-const OTHER_TABLES: [(&str, &str); 8] = [
+const SKIPPED_TABLES: [(&str, &str); 8] = [
     ("emqx_acl_ns", "namespaced topic rules"),
     ("emqx_admin", "dashboard users"),
     ("emqx_app", "API keys"),
@@ -67,22 +67,23 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     Ok(import)
 }
 
+/// Adds notes for the rules, tables and sessions that are not imported.
 fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
     let known: HashSet<_> = import
         .credentials
         .iter()
         .map(|credential| (credential.username.as_deref(), credential.client_id.as_deref()))
         .collect();
-    let mut unknown: Vec<&str> = rules
+    let mut without_credential: Vec<&str> = rules
         .names()
         .filter(|names| !known.contains(names))
         .filter_map(|(username, client_id)| username.or(client_id))
         .collect();
-    unknown.dedup();
-    if !unknown.is_empty() {
+    without_credential.dedup();
+    if !without_credential.is_empty() {
         import.notes.push(format!(
             "topic rules for user names or client IDs without a password: {}; not imported",
-            unknown.join(", ")
+            without_credential.join(", ")
         ));
     }
     if users::allows_anonymous(archive) && rules.restricts_anonymous_clients() {
@@ -92,10 +93,10 @@ fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
                 .into(),
         );
     }
-    for (table, content) in OTHER_TABLES {
+    for (table, description) in SKIPPED_TABLES {
         let count = archive.rows(table).len();
         if count > 0 {
-            import.notes.push(format!("{content}: {count} not imported"));
+            import.notes.push(format!("{description}: {count} not imported"));
         }
     }
     import.notes.push(

@@ -24,7 +24,7 @@ pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) -> Result
     for row in archive.rows(TABLE) {
         let message =
             message(row).ok_or_else(|| format!("cannot decode a retained message: {row}"))?;
-        let has_expired = message.expires_at_s.is_some_and(|end_s| end_s <= now_s);
+        let has_expired = message.expires_at_s.is_some_and(|expires_at_s| expires_at_s <= now_s);
         // Skip `$SYS` topics, which hold EMQX's own status.
         if !has_expired && !message.topic.starts_with("$SYS/") {
             import.retained.push(Arc::new(message));
@@ -53,9 +53,9 @@ fn message(row: &Term) -> Option<ImportedMessage> {
 /// Encodes the properties that are forwarded to subscribers.
 fn properties(map: &Term) -> Vec<u8> {
     let mut encoded = Vec::new();
-    // EMQX has received these values in MQTT packets, so they are not too long.
+    // EMQX has received these values in MQTT packets, so they fit, and encoding cannot fail.
     let mut put = |property: ForwardedProperty<'_>| {
-        let _put = put_forwarded_property(&mut encoded, property);
+        let _result = put_forwarded_property(&mut encoded, property);
     };
     let text = |name| map.get(name).and_then(Term::as_text);
     if let Some(format) = map.get("Payload-Format-Indicator") {

@@ -13,7 +13,7 @@ use super::archive::Archive;
 use super::term::{self, Term};
 
 /// The first EMQX release that, by default, denies access if no rule matches.
-const DENIES_BY_DEFAULT: (u32, u32) = (6, 0);
+const DENIES_BY_DEFAULT_SINCE: (u32, u32) = (6, 0);
 const ALL_QOS: [i128; 3] = [0, 1, 2];
 
 /// The clients that a rule applies to.
@@ -51,8 +51,11 @@ impl Rules {
                 );
                 false
             }
-            // The `acl.conf` that comes with EMQX ends with a rule that allows everything.
-            None => sources.is_none() || version(&archive.version) < DENIES_BY_DEFAULT,
+            // Without `sources`, EMQX uses its default `acl.conf`, whose last rule allows
+            // everything.
+            None => {
+                sources.is_none() || major_and_minor(&archive.version) < DENIES_BY_DEFAULT_SINCE
+            }
         };
         let mut translation = Translation::default();
         for source in sources.into_iter().flatten().filter(|source| is_enabled(source)) {
@@ -92,7 +95,8 @@ impl Rules {
         Ok(Self { rules, default_allow })
     }
 
-    /// The rules of one client. `None`: it may use all topics.
+    /// The rules of one client, in the order in which they are checked. `None`: it may use all
+    /// topics.
     pub(super) fn for_client(
         &self,
         username: Option<&str>,
@@ -116,13 +120,14 @@ impl Rules {
     /// because EMQX denies it by default.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
         let Some(rules) = self.for_client(None, None) else { return false };
+        // They are unrestricted if a rule allows everything before any rule denies something.
         !rules
             .iter()
             .take_while(|rule| rule.action == Action::Allow || rule.filter.starts_with("$SYS/"))
             .any(|rule| rule.operation == Operation::All && rule.filter == "#")
     }
 
-    /// User names and client IDs that have rules.
+    /// User names and client IDs that have rules, as `(username, client_id)` with one of them set.
     pub(super) fn names(&self) -> impl Iterator<Item = (Option<&str>, Option<&str>)> {
         self.rules.keys().filter_map(|who| match who {
             Principal::Everybody => None,
@@ -138,7 +143,7 @@ pub(super) fn is_enabled(config: &Value) -> bool {
     config != "marked_for_deletion" && config["enable"] != "false" && config["enabled"] != "false"
 }
 
-fn version(text: &str) -> (u32, u32) {
+fn major_and_minor(text: &str) -> (u32, u32) {
     let mut numbers = text.split('.').map(|number| number.parse().unwrap_or_default());
     (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default())
 }
@@ -181,10 +186,13 @@ impl Translation {
 
 /// Returns one rule for each topic, so that an unsupported topic does not affect the others.
 fn split_by_topic(rule: &Term) -> Vec<Term> {
-    let Some((Term::List(topics), start)) = rule.as_tuple().split_last() else {
+    let Some((Term::List(topics), fields)) = rule.as_tuple().split_last() else {
         return vec![rule.clone()];
     };
-    topics.iter().map(|topic| Term::Tuple(start.iter().chain([topic]).cloned().collect())).collect()
+    topics
+        .iter()
+        .map(|topic| Term::Tuple(fields.iter().chain([topic]).cloned().collect()))
+        .collect()
 }
 
 /// Reads `{emqx_acl, Who, Rules}`. `Who` is `0` (everybody), `{1, UserName}` or `{2, ClientId}`.
@@ -232,7 +240,7 @@ fn operation(action: &Term) -> Option<Operation> {
         [name, options] => (name, options.as_list()),
         _ => (action, &[][..]),
     };
-    let has_no_effect = |option: &Term| match option.as_tuple() {
+    let matches_every_message = |option: &Term| match option.as_tuple() {
         [name, value] if name.is_atom("qos") => {
             let levels: Vec<i128> = value.as_list().iter().filter_map(Term::as_integer).collect();
             ALL_QOS.iter().all(|qos| levels.contains(qos))
@@ -240,7 +248,7 @@ fn operation(action: &Term) -> Option<Operation> {
         [_, value] => value.is_atom("all"),
         _ => false,
     };
-    if !options.iter().all(has_no_effect) {
+    if !options.iter().all(matches_every_message) {
         return None;
     }
     let operations = [
@@ -251,6 +259,8 @@ fn operation(action: &Term) -> Option<Operation> {
     operations.into_iter().find(|(known, _)| name.is_atom(known)).map(|(_, operation)| operation)
 }
 
+/// Translates the topic of a rule into a topic filter. `None`: Sluice does not support it.
+///
 /// `{eq, Filter}` applies only to a subscription to exactly this filter. If the filter has no
 /// wildcards, that is equivalent to an ordinary rule. Otherwise it cannot be translated.
 fn filter(topic: &Term) -> Option<String> {
@@ -263,11 +273,11 @@ fn filter(topic: &Term) -> Option<String> {
     };
     let (text, is_exact) = text.strip_prefix("eq ").map_or((&*text, is_exact), |rest| (rest, true));
     let filter = text.replace("${clientid}", "${clientId}").replace("${cert_common_name}", "${cn}");
-    let plain = ["${clientId}", "${username}", "${cn}"]
+    let expanded = ["${clientId}", "${username}", "${cn}"]
         .iter()
         .fold(filter.clone(), |text, placeholder| text.replace(placeholder, "x"));
-    let is_valid = !plain.contains("${") && TopicFilter::new(&plain).is_ok();
-    let is_literal = plain == text && !plain.contains(['+', '#']);
+    let is_valid = !expanded.contains("${") && TopicFilter::new(&expanded).is_ok();
+    let is_literal = expanded == text && !expanded.contains(['+', '#']);
     (is_valid && (is_literal || !is_exact)).then_some(filter)
 }
 

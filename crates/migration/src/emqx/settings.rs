@@ -6,8 +6,8 @@ use serde_json::{Map, Value};
 use super::rules::is_enabled;
 use crate::Import;
 
-/// Settings under `mqtt` that have an equivalent in Sluice.
-const MQTT: [(&str, &str); 3] = [
+/// Settings under `mqtt`, each with its equivalent in Sluice.
+const MQTT_SETTINGS: [(&str, &str); 3] = [
     ("max_inflight", "mqtt.flow-control.mqtt3x-receive-max"),
     ("max_mqueue_len", "mqtt.persistent-session.device.persisted-messages.limit"),
     ("session_expiry_interval", "mqtt.client-session-expiry.ttl"),
@@ -21,21 +21,26 @@ const HTTP_PORT: &str = "8083";
 const SKIPPED_SECTIONS: [&str; 6] =
     ["authentication", "authorization", "log", "node", "retainer", "rpc"];
 /// Sections that exchange messages with other systems.
-const INTEGRATIONS: [&str; 5] = ["actions", "bridges", "connectors", "rule_engine", "sources"];
+const INTEGRATION_SECTIONS: [&str; 5] =
+    ["actions", "bridges", "connectors", "rule_engine", "sources"];
 
 pub(super) fn translate(config: &Value, import: &mut Import) {
     let section = |name: &str| config[name].as_object().into_iter().flatten();
-    let mut unknown = Vec::new();
+    let mut untranslated = Vec::new();
     for (key, value) in section("mqtt") {
-        let known = MQTT.iter().find(|(name, _)| name == key).map(|(_, setting)| *setting);
+        let equivalent =
+            MQTT_SETTINGS.iter().find(|(name, _)| name == key).map(|(_, setting)| *setting);
         // 0 is not translated, because it means different things in EMQX and Sluice.
-        match known.zip(value.as_str().and_then(number).filter(|value| *value > 0)) {
+        match equivalent.zip(value.as_str().and_then(number_or_seconds).filter(|value| *value > 0))
+        {
             Some((setting, value)) => import.settings.push((setting.into(), value.to_string())),
-            None => unknown.push(key.as_str()),
+            None => untranslated.push(key.as_str()),
         }
     }
-    if !unknown.is_empty() {
-        import.notes.push(format!("settings under mqtt, not translated: {}", unknown.join(", ")));
+    if !untranslated.is_empty() {
+        import
+            .notes
+            .push(format!("settings under mqtt, not translated: {}", untranslated.join(", ")));
     }
     for (transport, listeners) in section("listeners") {
         for (name, listener) in listeners.as_object().into_iter().flatten() {
@@ -51,7 +56,7 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
     }
     let not_empty = |value: &Value| value.as_object().is_some_and(|fields| !fields.is_empty());
     for (key, value) in config.as_object().into_iter().flatten().filter(|(_, v)| not_empty(v)) {
-        if INTEGRATIONS.contains(&key.as_str()) {
+        if INTEGRATION_SECTIONS.contains(&key.as_str()) {
             import.notes.push(format!(
                 "{key} ({}): Sluice can send messages to other systems (docs/integrations.md)",
                 names(value.as_object()).join(", ")
@@ -129,7 +134,7 @@ fn names(fields: Option<&Map<String, Value>>) -> Vec<&str> {
 }
 
 /// Parses a number. A duration such as `2h` is converted to seconds.
-fn number(text: &str) -> Option<u64> {
+fn number_or_seconds(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let unit = match &text[digits.len()..] {
         "" | "s" => 1,
