@@ -126,3 +126,61 @@ impl TlsLayer {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::thread;
+
+    use rustls::pki_types::PrivateKeyDer;
+    use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+
+    use super::*;
+
+    /// Returns a client and a server that have completed the handshake.
+    fn connect() -> (TlsLayer, TcpStream, StreamOwned<ServerConnection, TcpStream>) {
+        let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let key = PrivateKeyDer::try_from(identity.signing_key.serialize_der()).unwrap();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let server_config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![identity.cert.der().clone()], key)
+            .unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(identity.cert.der().clone()).unwrap();
+        let client_config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let name = ServerName::try_from("localhost").unwrap();
+        let mut client = TlsLayer::new(&(Arc::new(client_config), name)).unwrap();
+
+        let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+        let mut socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let server = thread::spawn(move || {
+            let (mut socket, _) = listener.accept().unwrap();
+            let mut conn = ServerConnection::new(Arc::new(server_config)).unwrap();
+            conn.complete_io(&mut socket).unwrap();
+            StreamOwned::new(conn, socket)
+        });
+        client.conn.complete_io(&mut socket).unwrap();
+        client.flush(&socket).unwrap();
+        (client, socket, server.join().unwrap())
+    }
+
+    /// No socket event announces these bytes, so the benchmark would count their messages as lost.
+    #[test]
+    fn decrypted_bytes_that_do_not_fit_into_the_buffer_are_reported_as_unread() {
+        let (mut client, socket, mut server) = connect();
+        server.write_all(&[7; 100]).unwrap();
+        server.flush().unwrap();
+        let (mut out, mut drained) = ([0; 60], false);
+        assert_eq!(client.read(&socket, &mut out, &mut drained).unwrap(), 60);
+        assert!(drained && client.has_unread());
+        assert_eq!(client.read(&socket, &mut out, &mut drained).unwrap(), 40);
+        assert!(!client.has_unread());
+    }
+}
