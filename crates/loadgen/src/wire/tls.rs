@@ -22,6 +22,8 @@ pub(super) struct TlsLayer {
     /// Bytes that were read from the socket, but not decrypted yet because the caller's buffer was
     /// full.
     encrypted: Vec<u8>,
+    /// The number of decrypted bytes that wait in `conn` for the same reason.
+    plaintext_bytes: usize,
     /// The broker has closed the TLS session or the socket.
     ended: bool,
 }
@@ -34,7 +36,7 @@ impl TlsLayer {
         let mut conn = conn.map_err(io::Error::other)?;
         // The caller writes only after the previous bytes have been sent, which limits the buffer.
         conn.set_buffer_limit(None);
-        Ok(TlsLayer { conn, encrypted: Vec::new(), ended: false })
+        Ok(TlsLayer { conn, encrypted: Vec::new(), plaintext_bytes: 0, ended: false })
     }
 
     pub(super) fn is_handshake_complete(&self) -> bool {
@@ -45,8 +47,9 @@ impl TlsLayer {
         self.conn.handshake_kind().map(|kind| kind == HandshakeKind::Resumed)
     }
 
+    /// Whether received bytes are buffered here. No socket event announces them.
     pub(super) fn has_unread(&self) -> bool {
-        !self.encrypted.is_empty()
+        !self.encrypted.is_empty() || self.plaintext_bytes > 0
     }
 
     pub(super) fn has_unsent(&self) -> bool {
@@ -112,7 +115,10 @@ impl TlsLayer {
         let mut filled = 0;
         loop {
             match self.conn.reader().read(&mut out[filled..]) {
-                Ok(read) => filled += read,
+                Ok(read) => {
+                    filled += read;
+                    self.plaintext_bytes = self.plaintext_bytes.saturating_sub(read);
+                }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
@@ -122,6 +128,7 @@ impl TlsLayer {
             }
             self.conn.read_tls(&mut encrypted)?;
             let state = self.conn.process_new_packets().map_err(io::Error::other)?;
+            self.plaintext_bytes = state.plaintext_bytes_to_read();
             self.ended |= state.peer_has_closed();
         }
     }
