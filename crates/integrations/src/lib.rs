@@ -47,8 +47,8 @@ pub type IsStopped<'a> = &'a (dyn Fn() -> bool + Sync);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Delivered,
-    /// The integration's settings exclude this message. An MQTT bridge also skips messages that
-    /// have expired, or that have already passed through this bridge and would otherwise loop.
+    /// The integration's settings exclude this message. An MQTT bridge also skips expired messages,
+    /// and messages that have already crossed it and would otherwise loop.
     Skipped,
     /// The target will never accept this message. The string gives the reason.
     Rejected(String),
@@ -116,7 +116,7 @@ pub trait Inbox: Send + Sync {
 }
 
 /// Restrictions from the broker's configuration. They apply to all integrations, no matter who
-/// creates them.
+/// creates the integration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TargetRestrictions {
     /// The folder for files. `None`: targets cannot write files.
@@ -125,8 +125,8 @@ pub struct TargetRestrictions {
     pub only_public_addresses: bool,
 }
 
-/// The settings that the caller of [`open`] reads itself.
-const OTHER_SETTINGS: [&str; 4] = ["topicFilters", "batch", "parallelRequests", "retention"];
+/// The caller of [`open`] reads these settings itself, so they are not reported as unknown.
+const CALLER_SETTINGS: [&str; 4] = ["topicFilters", "batch", "parallelRequests", "retention"];
 
 /// Checks the settings without accessing the network, and creates the target. `kind` is one of
 /// [`kinds`]. This function must be called in a Tokio runtime. It may block while it reads the
@@ -136,7 +136,7 @@ pub fn open(
     configuration: &Value,
     restrictions: &TargetRestrictions,
 ) -> Result<Arc<dyn Target>, Vec<FieldError>> {
-    let mut settings = ConfigReader::new(configuration, &OTHER_SETTINGS);
+    let mut settings = ConfigReader::new(configuration, &CALLER_SETTINGS);
     let target: Option<Arc<dyn Target>> = match kind {
         "HTTP" => HttpTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
         "FILE" => FileTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
@@ -153,8 +153,7 @@ pub fn open(
         }
     };
     settings.finish()?;
-    // `target` is `None` only if an error was reported, in which case `finish` has already returned
-    // it.
+    // A target that cannot be opened reports an error to `settings`, so `target` is `Some` here.
     target.ok_or_else(Vec::new)
 }
 

@@ -38,7 +38,7 @@ impl Template {
     }
 
     pub(crate) fn has_expressions(&self) -> bool {
-        self.0.len() > 1
+        self.0.iter().any(|part| matches!(part, TemplatePart::Expression(_)))
     }
 
     /// The text before the first expression.
@@ -101,6 +101,7 @@ impl Escape {
             (Escape::No, Value::Null) => {}
             (Escape::No, Value::String(value)) => text.push_str(value),
             (Escape::Json, Value::String(_)) => {
+                // The template supplies the quotes.
                 let quoted = value.to_string();
                 text.push_str(&quoted[1..quoted.len() - 1]);
             }

@@ -23,6 +23,7 @@ impl Drop for Server {
 }
 
 impl Server {
+    /// Runs `command`, and waits until `port` accepts connections.
     pub(crate) async fn start(command: &mut Command, port: u16, folder: TempDir) -> Self {
         let child =
             command.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("the server starts");

@@ -14,6 +14,9 @@ pub(crate) fn rfc3339(unix_ms: u64) -> String {
 
 /// Returns year, month and day of the Gregorian calendar, for the number of days since 1970. The
 /// calculation uses years that begin in March, so that the leap day is the last day of a year.
+///
+/// This is Howard Hinnant's `civil_from_days`. The constants are explained at
+/// <https://howardhinnant.github.io/date_algorithms.html#civil_from_days>.
 fn date(days: u64) -> (u64, u64, u64) {
     const DAYS_IN_400_YEARS: u64 = 146_097;
     // Days since 0000-03-01.

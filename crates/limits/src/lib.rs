@@ -18,7 +18,7 @@
 //! | acknowledgements, PINGRESP, DISCONNECT | 65 536 | [`CONTROL_PACKET_BYTES`] |
 //! | one page of its durable queue | 524 288 | [`QUEUE_PAGE_BYTES`] |
 //! | topic aliases, 10 topics of 65 535 bytes per direction | 1 310 700 | [`TOPIC_ALIAS_BYTES`] |
-//! | the table of outbound packet ids in flight | 1 572 864 | [`PACKET_ID_TABLE_BYTES`] |
+//! | the table of outbound packet IDs in flight | 1 572 864 | [`PACKET_ID_TABLE_BYTES`] |
 //! | **worst case** | **26 017 772** | [`CONNECTION_WORST_CASE_BYTES`] |
 //!
 //! TLS adds up to 64 KiB of outbound and 34 KiB of inbound records.
@@ -85,8 +85,8 @@ pub const DEFAULT_PRE_CONNECT_PACKETS: usize = 1000;
 pub const DEFAULT_RECEIVE_MAXIMUM: usize = 1000;
 /// How long a client may take to send its CONNECT (KAL-4). Then the connection is closed.
 pub const DEFAULT_CONNECT_TIMEOUT_MS: u64 = 10_000;
-/// How long a CONNECT waits for its session claim to be stored. Then it is refused with 0x88 (v3:
-/// 3).
+/// How long a CONNECT waits for its session claim to be stored. Then it is refused with 0x88
+/// (v3: 3).
 pub const DEFAULT_CLAIM_TIMEOUT_MS: u64 = 5_000;
 /// How long a publisher waits for the log (IN-7). Then it gets an error; if the message may have
 /// been stored, its connection is closed.
@@ -99,8 +99,7 @@ pub const DEFAULT_TOPIC_ALIASES: usize = 10;
 
 // === limits without a setting ===
 
-/// The highest value that can be configured for the size of a DEVICE queue (DEV-5). A higher value
-/// aborts startup.
+/// The largest configurable size of a DEVICE queue (DEV-5). A higher value aborts startup.
 pub const QUEUE_MESSAGES_MAX: usize = 100_000_000;
 /// Bytes in one log batch. A full batch is appended, and a new one starts.
 pub const BATCH_BYTES: usize = 256 * KB;
@@ -129,17 +128,18 @@ pub const NOTSENT_LOWAT_BYTES: usize = 128 * KB;
 pub const QUEUE_PAGE_MESSAGES: usize = 1024;
 /// Bytes in one page that is read from a queue. A larger message has a page of its own.
 pub const QUEUE_PAGE_BYTES: usize = 512 * KB;
-/// Filters in one SUBSCRIBE or UNSUBSCRIBE (PAR-5). With more, the client is disconnected (v5:
-/// 0x97).
+/// Filters in one SUBSCRIBE or UNSUBSCRIBE (PAR-5). With more, the client is disconnected
+/// (v5: 0x97).
 pub const FILTERS_PER_PACKET: usize = 4096;
-/// A connection may have one pending replay of retained messages per subscription, plus this many.
-/// Extra replays accumulate if a client repeats a SUBSCRIBE. Above the limit, the SUBACK contains
-/// 0x97 (v3: 0x80).
+/// Pending replays of retained messages on one connection, in addition to one per subscription.
+/// They accumulate if a client repeats a SUBSCRIBE. Above this, the SUBACK contains 0x97
+/// (v3: 0x80).
 pub const PENDING_REPLAYS: usize = 4096;
 /// Maximum memory for the topic aliases of one connection, both directions.
 pub const TOPIC_ALIAS_BYTES: usize = 2 * DEFAULT_TOPIC_ALIASES * 65_535;
-/// Maximum memory for the table of one connection's outbound packet ids. The table reaches this
-/// size if a client leaves one message unacknowledged while it acknowledges 32 768 later ones.
+/// Maximum memory for the table of one connection's outbound packet IDs. The table reaches this
+/// size if a client leaves one message unacknowledged while it acknowledges 32 768 later ones. It
+/// then has an entry of 24 bytes for every possible ID.
 pub const PACKET_ID_TABLE_BYTES: usize = 65_536 * 24;
 /// Memory used by a retained message, excluding its topic, properties and payload. The default of
 /// `mqtt.retain-msg.max-count` is derived from it.
@@ -147,7 +147,8 @@ pub const RETAINED_MESSAGE_BYTES: u64 = 512;
 /// The estimated memory of a session, which counts towards `mqtt.sessions-max-bytes`. It includes
 /// up to [`SESSION_TEXT_BYTES`] for the client ID and the Will.
 pub const SESSION_BYTES: u64 = 1024;
-/// See [`SESSION_BYTES`]. Every further byte counts twice, because it is stored twice.
+/// The bytes of client ID and Will that [`SESSION_BYTES`] includes. Every further byte counts
+/// twice, because it is stored twice.
 pub const SESSION_TEXT_BYTES: usize = 512;
 /// Memory used by a subscription, excluding its filter.
 pub const SUBSCRIPTION_BYTES: u64 = 256;
@@ -164,15 +165,14 @@ pub const PROXY_HEADER_BYTES: usize = 4 * KB;
 pub const UPGRADE_HEAD_BYTES: usize = 8 * KB;
 /// Header fields in a WebSocket upgrade request. With more, it gets status 431.
 pub const UPGRADE_HEADERS: usize = 64;
-/// Size of a WebSocket frame from a client. If the maximum packet size is higher, it applies
-/// instead. A longer frame gets close code 1009. Frames are not buffered, so this is not a memory
-/// limit.
+/// A WebSocket frame from a client gets close code 1009 if it exceeds both this size and the
+/// maximum packet size. Frames are not buffered, so this is not a memory limit.
 pub const WS_FRAME_BYTES: usize = 1024 * KB;
 /// Size of a WebSocket frame that the broker sends.
 pub const WS_FRAME_OUT_BYTES: usize = 64 * KB;
 /// Open files that are reserved for storage, HTTP, and connections to other services. If the
-/// process may not open more files than `listener.max_connections` plus these, that setting is
-/// lowered.
+/// process's limit on open files is too low for these and `listener.max_connections`, that setting
+/// is lowered.
 pub const RESERVED_FILES: usize = 512;
 /// Concurrent HTTP connections. At the limit, a new connection replaces one from the address with
 /// the most idle or anonymous connections. Connections with an authenticated request are replaced
@@ -299,7 +299,7 @@ pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES
 
 // === relations between the limits ===
 
-// A connection must become writable again before its buffer is empty, or it would idle.
+// A connection must become writable again before its buffer is empty, or sending would stall.
 const _: () = assert!(0 < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 const _: () = assert!(DEFAULT_WRITE_BUFFER_LOW_BYTES < DEFAULT_WRITE_BUFFER_HIGH_BYTES);
 // One read fits into the read-ahead and into one batch.
@@ -312,9 +312,10 @@ const _: () = assert!(DEFAULT_RECEIVE_MAXIMUM <= DEFAULT_READ_AHEAD_MESSAGES);
 const _: () = assert!(DEFAULT_RECEIVE_MAXIMUM <= 65_535);
 // Many connections may use their whole read-ahead before the node's budget is used up.
 const _: () = assert!(DEFAULT_INBOUND_BUDGET_BYTES >= 64 * DEFAULT_READ_AHEAD_BYTES);
-// The longest response to one packet fits: a SUBACK has one byte per filter.
+// The longest response fits into the buffer for control packets: a SUBACK has one byte per filter,
+// and 64 bytes are enough for its header.
 const _: () = assert!(FILTERS_PER_PACKET + 64 < CONTROL_PACKET_BYTES);
-// The acknowledgements of all messages that a client may have in flight fit: 4 bytes each.
+// That buffer also holds a 4-byte acknowledgement for each message that a client has in flight.
 const _: () = assert!(4 * DEFAULT_RECEIVE_MAXIMUM < CONTROL_PACKET_BYTES);
 // A page fits into the buffer of a connection.
 const _: () = assert!(QUEUE_PAGE_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);

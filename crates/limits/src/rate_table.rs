@@ -28,8 +28,13 @@ pub fn source_of(address: IpAddr) -> IpAddr {
     }
 }
 
-/// An entry takes 40 bytes. In a hash table that is at least 7/16 full, this is less than 100 bytes
-/// per client.
+/// The low bits of a key select the shard, so the shard's table must index by different bits.
+fn hash_in_shard(key: u64) -> u64 {
+    key.rotate_right(SHARDS.ilog2())
+}
+
+/// An entry takes 40 bytes. A hash table is 7/16 full just after it has grown, so a client needs
+/// less than 100 bytes.
 #[derive(Debug)]
 struct ClientUsage {
     key: u64,
@@ -71,11 +76,10 @@ impl RateTable {
     /// Counts one message of this size. Returns `false`, and counts nothing, if it exceeds the
     /// limit.
     pub fn take(&self, key: RateKey, bytes: usize) -> bool {
-        let now = self.now();
+        let now = self.now_ticks();
         let mut shard = self.shards[key.0 as usize % SHARDS].lock();
-        // The low bits have selected the shard, so the table must index by different bits.
-        let hash = key.0.rotate_right(6);
-        let entry = shard.entry(hash, |entry| entry.key == key.0, |e| e.key.rotate_right(6));
+        let hash = hash_in_shard(key.0);
+        let entry = shard.entry(hash, |entry| entry.key == key.0, |entry| hash_in_shard(entry.key));
         let mut entry =
             entry.or_insert_with(|| ClientUsage { key: key.0, usage: Usage::default() });
         self.limiter.take(&mut entry.get_mut().usage, now, bytes as u64)
@@ -89,18 +93,18 @@ impl RateTable {
             *last = (*last + SHARDS_PER_SWEEP) % SHARDS;
             *last
         };
-        let now = self.now();
+        let now = self.now_ticks();
         for shard in &self.shards[from..from + SHARDS_PER_SWEEP] {
             let mut shard = shard.lock();
             shard.retain(|entry| !self.limiter.is_unused(&entry.usage, now));
             if shard.len() < shard.capacity() / 4 {
                 let capacity = shard.len() * 2;
-                shard.shrink_to(capacity, |entry| entry.key.rotate_right(6));
+                shard.shrink_to(capacity, |entry| hash_in_shard(entry.key));
             }
         }
     }
 
-    fn now(&self) -> u64 {
+    fn now_ticks(&self) -> u64 {
         ticks(self.created.elapsed().as_nanos() as u64)
     }
 }

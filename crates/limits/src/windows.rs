@@ -36,7 +36,7 @@ pub struct RateWindows(Arc<[RateWindow]>);
 impl RateWindows {
     /// Parses `limit:seconds,bytes:limit:seconds,…`. Returns `None` if the text is invalid (LIM-3).
     pub fn parse(text: &str) -> Option<RateWindows> {
-        let windows = text.split(',').map(window).collect::<Option<Vec<RateWindow>>>()?;
+        let windows = text.split(',').map(parse_window).collect::<Option<Vec<RateWindow>>>()?;
         (windows.len() <= WINDOWS_MAX).then(|| RateWindows(windows.into()))
     }
 
@@ -66,23 +66,25 @@ impl RateWindows {
     }
 }
 
-fn window(text: &str) -> Option<RateWindow> {
+fn parse_window(text: &str) -> Option<RateWindow> {
     let text = text.trim();
     let (unit, pair) = match text.strip_prefix("bytes:") {
         Some(pair) => (Unit::Bytes, pair),
         None => (Unit::Messages, text),
     };
     let (limit, seconds) = pair.split_once(':')?;
-    let limit = number(limit)?;
-    let seconds = number(seconds)?;
+    let limit = parse_number(limit)?;
+    let seconds = parse_number(seconds)?;
     (seconds <= SECONDS_MAX).then_some(RateWindow { limit, seconds, unit })
 }
 
 /// Parses a number from 1 to 4294967295. Accepts digits only.
-fn number(text: &str) -> Option<u64> {
+fn parse_number(text: &str) -> Option<u64> {
     let text = text.trim();
-    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let value = if digits { text.parse::<u32>().ok()? } else { return None };
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let value = text.parse::<u32>().ok()?;
     (value > 0).then_some(u64::from(value))
 }
 
@@ -128,6 +130,7 @@ struct WindowTicks {
 #[derive(Clone, Debug)]
 pub(super) struct RateLimiter {
     windows: [WindowTicks; WINDOWS_MAX],
+    /// The number of `windows` that are in use.
     count: usize,
 }
 
@@ -144,7 +147,7 @@ impl RateLimiter {
     }
 
     /// Counts one message of this size. Returns `false`, and counts nothing, if it exceeds a
-    /// window.
+    /// window. `now` is in ticks.
     pub(super) fn take(&self, usage: &mut Usage, now: u64, bytes: u64) -> bool {
         let mut after = *usage;
         for (full_at, window) in after.iter_mut().zip(&self.windows[..self.count]) {

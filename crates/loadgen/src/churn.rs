@@ -8,11 +8,17 @@ use super::tally::Timeline;
 const RETRY_DELAY_NS: u64 = 10_000_000;
 
 #[derive(Debug)]
+struct FailedClient {
+    client: u32,
+    retry_at_ns: u64,
+}
+
+#[derive(Debug)]
 pub(super) struct Churn {
     /// Disconnected clients. The last one connects next.
     free: Vec<u32>,
-    /// Clients that had an error: when each can connect again, and its index.
-    failed: Vec<(u64, u32)>,
+    failed: Vec<FailedClient>,
+    /// The end of the measurement. No client connects after it.
     end_ns: u64,
     /// `None`: clients connect again immediately.
     schedule: Option<(Schedule, Pacer)>,
@@ -20,6 +26,7 @@ pub(super) struct Churn {
     due: u64,
     /// Number of scheduled connections that this thread has started.
     started: u64,
+    /// The index of this thread, and the number of threads.
     thread: u32,
     threads: u32,
 }
@@ -59,8 +66,8 @@ impl Churn {
             return None;
         }
         let free = &mut self.free;
-        self.failed.retain(|&(retry_ns, client)| {
-            let must_wait = retry_ns > now_ns;
+        self.failed.retain(|&FailedClient { client, retry_at_ns }| {
+            let must_wait = retry_at_ns > now_ns;
             if !must_wait {
                 free.push(client);
             }
@@ -97,7 +104,7 @@ impl Churn {
     }
 
     pub(super) fn failed(&mut self, client: u32, now_ns: u64) {
-        self.failed.push((now_ns + RETRY_DELAY_NS, client));
+        self.failed.push(FailedClient { client, retry_at_ns: now_ns + RETRY_DELAY_NS });
     }
 }
 

@@ -64,9 +64,9 @@ pub(super) struct LoadConnection {
     wire: Option<Wire>,
     /// The start of a packet that has not arrived completely.
     partial: Vec<u8>,
-    /// The write buffer. Its first `unsent_at` bytes have already been sent.
-    unsent: Vec<u8>,
-    unsent_at: usize,
+    /// Its first `sent_bytes` have already been written to the socket.
+    write_buffer: Vec<u8>,
+    sent_bytes: usize,
 }
 
 impl LoadConnection {
@@ -84,8 +84,8 @@ impl LoadConnection {
             ping_after_ns: 0,
             wire: None,
             partial: Vec::new(),
-            unsent: Vec::new(),
-            unsent_at: 0,
+            write_buffer: Vec::new(),
+            sent_bytes: 0,
         }
     }
 
@@ -148,16 +148,16 @@ impl LoadConnection {
         self.stage = ConnStage::Closed;
         (self.readable, self.writable, self.ended) = (false, false, false);
         self.partial.clear();
-        self.unsent.clear();
-        self.unsent_at = 0;
+        self.write_buffer.clear();
+        self.sent_bytes = 0;
     }
 
     pub(super) fn has_unsent(&self) -> bool {
-        !self.unsent.is_empty() || self.wire.as_ref().is_some_and(Wire::has_unsent)
+        !self.write_buffer.is_empty() || self.wire.as_ref().is_some_and(Wire::has_unsent)
     }
 
     fn has_too_much_unsent(&self) -> bool {
-        self.unsent.len() - self.unsent_at > UNSENT_MAX
+        self.write_buffer.len() - self.sent_bytes > UNSENT_MAX
     }
 
     /// Whether the connection can read or write without waiting for an event.
@@ -166,8 +166,8 @@ impl LoadConnection {
         self.stage != ConnStage::Closed && (readable || (self.writable && self.has_unsent()))
     }
 
-    /// Reads once, if the socket may be readable. A short read means that the socket is drained, so
-    /// no second read is needed to find that out.
+    /// Reads once, if the socket may be readable. The data in `buffer` starts with the bytes that
+    /// were passed to [`Self::keep`].
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<SocketRead> {
         if !self.readable || self.has_too_much_unsent() {
             return Ok(SocketRead::Nothing);
@@ -177,6 +177,8 @@ impl LoadConnection {
         match wire.read(&mut buffer[kept..]) {
             Ok(0) => Ok(SocketRead::End),
             Ok(count) => {
+                // A short read shows that the socket is drained, which saves a second read. After a
+                // hang-up, keep reading until the end of the stream.
                 self.readable = wire.may_have_more() || self.ended;
                 buffer[..kept].copy_from_slice(&self.partial);
                 self.partial.clear();
@@ -198,22 +200,22 @@ impl LoadConnection {
 
     /// Sends unsent bytes, and then `bytes`. Buffers whatever the socket does not accept.
     pub(super) fn write(&mut self, bytes: &[u8], now_ns: u64) -> io::Result<()> {
-        if self.unsent.is_empty() {
+        if self.write_buffer.is_empty() {
             let taken = self.try_write(bytes, now_ns)?;
-            self.unsent.extend_from_slice(&bytes[taken..]);
+            self.write_buffer.extend_from_slice(&bytes[taken..]);
             return Ok(());
         }
-        self.unsent.extend_from_slice(bytes);
-        let unsent = std::mem::take(&mut self.unsent);
-        let written = self.try_write(&unsent[self.unsent_at..], now_ns);
-        self.unsent = unsent;
-        self.unsent_at += written?;
-        if self.unsent_at == self.unsent.len() {
-            self.unsent.clear();
-            self.unsent_at = 0;
-        } else if self.unsent_at >= UNSENT_MAX {
-            self.unsent.drain(..self.unsent_at);
-            self.unsent_at = 0;
+        self.write_buffer.extend_from_slice(bytes);
+        let buffer = std::mem::take(&mut self.write_buffer);
+        let written = self.try_write(&buffer[self.sent_bytes..], now_ns);
+        self.write_buffer = buffer;
+        self.sent_bytes += written?;
+        if self.sent_bytes == self.write_buffer.len() {
+            self.write_buffer.clear();
+            self.sent_bytes = 0;
+        } else if self.sent_bytes >= UNSENT_MAX {
+            self.write_buffer.drain(..self.sent_bytes);
+            self.sent_bytes = 0;
         }
         Ok(())
     }

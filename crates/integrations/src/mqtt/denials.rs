@@ -12,32 +12,32 @@ const MAX_TOPICS: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Denials {
-    /// The number of messages that the broker has accepted.
-    accepted: u64,
-    /// The value of `accepted` when a topic was first denied, by the hash of the topic.
+    accepted_messages: u64,
+    /// Maps the hash of each denied topic to the value of `accepted_messages` at its first denial.
     topics: HashMap<u64, u64>,
     hasher: RandomState,
 }
 
 impl Denials {
-    pub(super) fn accepted(&mut self, topic: &str) {
-        self.accepted += 1;
+    pub(super) fn record_accepted(&mut self, topic: &str) {
+        self.accepted_messages += 1;
         if !self.topics.is_empty() {
             self.topics.remove(&self.hasher.hash_one(topic));
         }
     }
 
-    pub(super) fn denied(&mut self, topic: &str) {
+    pub(super) fn record_denied(&mut self, topic: &str) {
         let topic = self.hasher.hash_one(topic);
         if self.topics.len() >= MAX_TOPICS && !self.topics.contains_key(&topic) {
             self.topics.clear();
         }
-        self.topics.entry(topic).or_insert(self.accepted);
+        self.topics.entry(topic).or_insert(self.accepted_messages);
     }
 
     /// Whether the broker has accepted another message since it first denied this topic.
     pub(super) fn has_accepted_since_denying(&self, topic: &str) -> bool {
-        self.topics.get(&self.hasher.hash_one(topic)).is_some_and(|then| self.accepted > *then)
+        let at_first_denial = self.topics.get(&self.hasher.hash_one(topic));
+        at_first_denial.is_some_and(|accepted| self.accepted_messages > *accepted)
     }
 }
 
@@ -48,21 +48,21 @@ mod tests {
     #[test]
     fn one_accepted_message_makes_all_earlier_denials_final() {
         let mut denials = Denials::default();
-        denials.denied("a");
-        denials.denied("b");
-        denials.accepted("c");
-        denials.denied("a");
+        denials.record_denied("a");
+        denials.record_denied("b");
+        denials.record_accepted("c");
+        denials.record_denied("a");
         assert!(denials.has_accepted_since_denying("a") && denials.has_accepted_since_denying("b"));
     }
 
     #[test]
     fn messages_accepted_before_a_revocation_do_not_count() {
         let mut denials = Denials::default();
-        denials.denied("a");
-        denials.accepted("a");
-        denials.accepted("b");
+        denials.record_denied("a");
+        denials.record_accepted("a");
+        denials.record_accepted("b");
         for topic in ["a", "b"] {
-            denials.denied(topic);
+            denials.record_denied(topic);
             assert!(!denials.has_accepted_since_denying(topic));
         }
     }

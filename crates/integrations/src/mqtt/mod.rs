@@ -32,9 +32,6 @@ use crate::{
 const HOST: &str = "clientConfiguration.host";
 const TOPIC: &str = "clientConfiguration.topicName";
 
-/// How long the broker may take to confirm messages.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-
 pub(crate) struct MqttTarget {
     broker: RemoteBroker,
     /// If `None`, each message keeps its original topic.
@@ -98,6 +95,7 @@ impl MqttTarget {
         })
     }
 
+    /// Returns `None` if the message is skipped, and an error if it is rejected.
     fn prepare(&self, view: &View<'_>) -> Result<Option<Publication>, String> {
         let message = view.message;
         let mut properties = message.user_properties.iter();
@@ -134,6 +132,7 @@ impl MqttTarget {
         let mut put = |property| {
             put_forwarded_property(&mut properties, property).map_err(|error| error.to_string())
         };
+        // These two properties describe the original payload, so they do not apply to other bodies.
         if is_raw_payload && message.payload_is_text {
             put(ForwardedProperty::PayloadIsText(true))?;
         }
@@ -150,23 +149,24 @@ impl MqttTarget {
             put(ForwardedProperty::User(name, value))?;
         }
         if self.receiver.is_some() {
+            // Unlike the origin ID, this lets the receiver recognize the message after a restart.
             put(ForwardedProperty::User(ORIGIN, &self.broker.connect.client_id))?;
         }
         put(ForwardedProperty::User(ORIGIN, &self.broker.origin_id))?;
         Ok(properties)
     }
 
-    /// Sends messages, and returns the outcome of each, if known.
+    /// Sends messages. Returns the outcome of each, and the error if some outcomes are unknown.
     async fn send(&self, messages: &[&Publication]) -> (Vec<Option<Outcome>>, Option<BridgeError>) {
         let mut outcomes = vec![None; messages.len()];
-        let mut shared = self.session.lock().await;
-        if let Some(mut session) = shared.take() {
+        let mut slot = self.session.lock().await;
+        if let Some(mut session) = slot.take() {
             match session.publish(messages, &mut outcomes).await {
                 // The broker may have closed an unused connection. The messages are sent again on a
                 // new one.
                 Err(BridgeError::Io(_) | BridgeError::Closed(_)) => {}
                 result => {
-                    *shared = Some(session).filter(|_| is_usable(&result));
+                    *slot = Some(session).filter(|_| is_usable(&result));
                     return (outcomes, result.err());
                 }
             }
@@ -176,24 +176,24 @@ impl MqttTarget {
             Err(error) => return (outcomes, Some(error)),
         };
         let result = session.publish(messages, &mut outcomes).await;
-        self.keep_alive_started.call_once(|| self.keep_alive(session.ping_interval));
-        *shared = Some(session).filter(|_| is_usable(&result));
+        self.keep_alive_started.call_once(|| self.spawn_keep_alive(session.ping_interval));
+        *slot = Some(session).filter(|_| is_usable(&result));
         (outcomes, result.err())
     }
 
     /// Sends a PINGREQ regularly, until the target is dropped.
-    fn keep_alive(&self, mut interval: Duration) {
+    fn spawn_keep_alive(&self, mut interval: Duration) {
         let session = Arc::downgrade(&self.session);
         task::spawn("MQTT bridge keep-alive", async move {
             loop {
                 tokio::time::sleep(interval).await;
                 let Some(session) = session.upgrade() else { return };
-                let mut shared = session.lock().await;
-                if let Some(mut current) = shared.take()
+                let mut slot = session.lock().await;
+                if let Some(mut current) = slot.take()
                     && current.ping().await.is_ok()
                 {
                     interval = current.ping_interval;
-                    *shared = Some(current);
+                    *slot = Some(current);
                 }
             }
         });

@@ -29,16 +29,18 @@ use crate::{BoxFuture, Inbox, Message, ReceivedMessage};
 pub(super) const FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const TOPIC: &str = "clientConfiguration.receiveTopicName";
 
-/// The user property that prevents loops. A bridge adds it to every message, using
-/// [`RemoteBroker::origin_id`] as the value. On outgoing messages, a two-way bridge adds the
-/// property a second time, with its client ID, which does not change at a restart. A bridge never
-/// sends a message that already carries its origin ID, and ignores received messages that carry its
-/// origin ID or client ID.
+/// The name of the user property that prevents loops.
+///
+/// A bridge adds it to every message, with [`RemoteBroker::origin_id`] as the value, and neither
+/// sends nor accepts a message that already carries this value.
+///
+/// The origin ID changes at a restart. A two-way bridge therefore also adds the property with its
+/// client ID to the messages that it sends, and ignores received messages with that value too.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while Sluice is down.
 const SESSION_EXPIRY_S: u32 = 7 * 24 * 3600;
-/// How many messages the other broker sends before the first one is acknowledged.
+/// The maximum number of unacknowledged messages from the other broker.
 const RECEIVE_MAXIMUM: u16 = 1000;
 
 pub(super) struct Receiver {
@@ -101,10 +103,11 @@ impl Receiver {
         if !session.session_present {
             saved_ids.clear();
         }
-        session.write(&[subscribe(&self.filters, RetainHandling::SendIfNew)]).await?;
+        session.write(&[subscribe_packet(&self.filters, RetainHandling::SendIfNew)]).await?;
         loop {
-            // Move the IDs out until the batch is stored. Cancellation then forgets all of them,
-            // which can cause duplicates. Keeping the ID of an unstored message would lose it.
+            // Move the IDs out of `self` until the batch is stored, so that cancellation forgets
+            // them. That can cause duplicates. But if the ID of an unstored message survived, the
+            // message would be ignored as a duplicate when it is sent again, and would be lost.
             let mut unreleased = std::mem::take(&mut *saved_ids);
             let mut pending = Vec::new();
             let mut result = loop {
@@ -147,9 +150,9 @@ impl Receiver {
         if filters.is_empty() {
             return Ok(());
         }
-        session.write(&[subscribe(&filters, RetainHandling::DoNotSend)]).await?;
+        session.write(&[subscribe_packet(&filters, RetainHandling::DoNotSend)]).await?;
         let is_subscribed = |packet: Packet<'_>| match packet {
-            Packet::Suback(suback) => check_codes(&suback.codes).map(|()| true),
+            Packet::Suback(suback) => check_suback(&suback.codes).map(|()| true),
             Packet::Disconnect(disconnect) => {
                 Err(BridgeError::NotSubscribed(disconnect.reason.text()))
             }
@@ -190,7 +193,7 @@ impl Receiver {
                 (None, Some((AckKind::Pubcomp, ack.packet_id)))
             }
             Packet::Suback(suback) => {
-                check_codes(&suback.codes)?;
+                check_suback(&suback.codes)?;
                 inbox.subscribed();
                 (None, None)
             }
@@ -208,8 +211,8 @@ impl Receiver {
     /// other broker has kept from an earlier configuration.
     fn message(&self, publish: &Publish<'_>, broker: &RemoteBroker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
-        let markers =
-            [client_id, &broker.origin_id].map(|value| ForwardedProperty::User(ORIGIN, value));
+        let origin_marker = ForwardedProperty::User(ORIGIN, &broker.origin_id);
+        let markers = [origin_marker, ForwardedProperty::User(ORIGIN, client_id)];
         let has_looped_back =
             forwarded_properties(&publish.properties).any(|property| markers.contains(&property));
         let is_wanted = |filter: &TopicFilter| matches(filter.plain(), publish.topic);
@@ -224,8 +227,8 @@ impl Receiver {
             return None;
         };
         let mut properties = publish.properties.to_vec();
-        // Add the origin ID. This fails only for strings longer than 64 KiB.
-        put_forwarded_property(&mut properties, markers[1]).ok();
+        // This fails only for strings longer than 64 KiB.
+        put_forwarded_property(&mut properties, origin_marker).ok();
         Some(ReceivedMessage {
             topic,
             payload: publish.payload.to_vec(),
@@ -252,7 +255,7 @@ impl Receiver {
     }
 }
 
-fn subscribe(filters: &[TopicFilter], retain_handling: RetainHandling) -> Packet<'static> {
+fn subscribe_packet(filters: &[TopicFilter], retain_handling: RetainHandling) -> Packet<'static> {
     let options = SubscriptionOptions {
         qos: QoS::ExactlyOnce,
         no_local: false,
@@ -270,7 +273,7 @@ fn subscribe(filters: &[TopicFilter], retain_handling: RetainHandling) -> Packet
 }
 
 /// Fails if a SUBACK refuses any of the filters.
-fn check_codes(codes: &[ReasonCode]) -> Result<(), BridgeError> {
+fn check_suback(codes: &[ReasonCode]) -> Result<(), BridgeError> {
     let refusal = codes.iter().find(|code| is_error(**code));
     refusal.map_or(Ok(()), |code| Err(BridgeError::NotSubscribed(code.text())))
 }

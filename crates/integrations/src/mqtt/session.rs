@@ -12,9 +12,11 @@ use sluice_outbound::{ConnectError, Connection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::RESPONSE_TIMEOUT;
 use super::denials::Denials;
 use crate::Outcome;
+
+/// The timeout for each read from the broker and each write to it.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The largest packet that is accepted from the broker.
 pub(super) const MAX_PACKET_BYTES: u32 = 16 << 20;
@@ -74,7 +76,8 @@ pub(super) struct BridgeSession {
     last_write: Instant,
     stream: Box<dyn Connection>,
     version: ProtocolVersion,
-    received: BytesMut,
+    read_buffer: BytesMut,
+    // The next four fields are the broker's limits, from its CONNACK.
     max_in_flight: usize,
     max_packet_bytes: usize,
     max_qos: QoS,
@@ -98,7 +101,7 @@ impl BridgeSession {
             last_write: Instant::now(),
             stream,
             version,
-            received: BytesMut::new(),
+            read_buffer: BytesMut::new(),
             max_in_flight: MAX_IN_FLIGHT,
             max_packet_bytes: usize::MAX,
             max_qos: QoS::ExactlyOnce,
@@ -153,24 +156,25 @@ impl BridgeSession {
         Ok(())
     }
 
-    /// Publishes messages, and sets the outcome of each message when it is known.
+    /// Publishes the messages that have no outcome yet, and sets each outcome when it is known.
     pub(super) async fn publish(
         &mut self,
         messages: &[&Publication],
         outcomes: &mut [Option<Outcome>],
     ) -> Result<(), BridgeError> {
         let mut next = 0;
+        // Maps packet IDs to indexes in `messages`.
         let mut in_flight = HashMap::new();
         let mut packets = Vec::new();
-        let mut not_accepted = None;
-        let mut at_most_once = Vec::new();
+        let mut retry_reason = None;
+        let mut sent_at_qos_0 = Vec::new();
         let mut denied = Vec::new();
         loop {
             while next < messages.len() && in_flight.len() < self.max_in_flight {
                 if outcomes[next].is_none() {
                     match self.encode(messages[next], &mut packets) {
                         Ok(Some(id)) => drop(in_flight.insert(id, next)),
-                        Ok(None) => at_most_once.push(next),
+                        Ok(None) => sent_at_qos_0.push(next),
                         Err(reason) => outcomes[next] = Some(Outcome::Rejected(reason)),
                     }
                 }
@@ -196,23 +200,23 @@ impl BridgeSession {
             match ack.reason {
                 reason if !is_error(reason) => {
                     outcomes[index] = Some(Outcome::Delivered);
-                    self.denials.accepted(&messages[index].topic);
+                    self.denials.record_accepted(&messages[index].topic);
                 }
                 ReasonCode::NotAuthorized => {
-                    self.denials.denied(&messages[index].topic);
+                    self.denials.record_denied(&messages[index].topic);
                     denied.push(index);
                 }
                 reason if is_rejection(reason) => {
                     outcomes[index] = Some(Outcome::Rejected(reason.text().into()));
                 }
-                reason => not_accepted = not_accepted.or(Some(reason.text())),
+                reason => retry_reason = retry_reason.or(Some(reason.text())),
             }
         }
-        if !at_most_once.is_empty() {
+        if !sent_at_qos_0.is_empty() {
             // There are no acknowledgements at QoS 0. But a broker handles packets in order, so
             // when it answers a PINGREQ, it has received all earlier messages.
             self.ping().await?;
-            at_most_once.into_iter().for_each(|index| outcomes[index] = Some(Outcome::Delivered));
+            sent_at_qos_0.into_iter().for_each(|index| outcomes[index] = Some(Outcome::Delivered));
         }
         // If the broker has accepted another message since it first denied this topic, only the
         // topic is forbidden, so reject the message. Otherwise, the broker may be denying all
@@ -221,13 +225,13 @@ impl BridgeSession {
             let reason = ReasonCode::NotAuthorized.text();
             match self.denials.has_accepted_since_denying(&messages[index].topic) {
                 true => outcomes[index] = Some(Outcome::Rejected(reason.into())),
-                false => not_accepted = not_accepted.or(Some(reason)),
+                false => retry_reason = retry_reason.or(Some(reason)),
             }
         }
-        not_accepted.map_or(Ok(()), |reason| Err(BridgeError::NotAccepted(reason)))
+        retry_reason.map_or(Ok(()), |reason| Err(BridgeError::NotAccepted(reason)))
     }
 
-    /// Appends a PUBLISH to `packets`. Returns its packet identifier, or `None` at QoS 0. Fails if
+    /// Appends a PUBLISH to `packets`. Returns its packet ID, or `None` at QoS 0. Fails if
     /// the message cannot be encoded, or if the broker would close the connection because of it.
     fn encode(
         &mut self,
@@ -333,8 +337,8 @@ impl BridgeSession {
 
     /// Cancel safe: yes.
     async fn read_next(&mut self) -> Result<(), BridgeError> {
-        self.received.reserve(READ_BYTES);
-        match self.stream.read_buf(&mut self.received).await? {
+        self.read_buffer.reserve(READ_BYTES);
+        match self.stream.read_buf(&mut self.read_buffer).await? {
             0 => Err(BridgeError::Closed("no reason given".into())),
             _ => Ok(()),
         }
@@ -348,18 +352,19 @@ impl BridgeSession {
     ) -> Result<Option<T>, BridgeError> {
         let invalid = |error: codec::DecodeError| BridgeError::Invalid(error.to_string());
         let version = Some(self.version);
-        let length = frame_length(&self.received, version, Peer::Server, MAX_PACKET_BYTES);
-        let length = length.map_err(invalid)?.filter(|length| length.total <= self.received.len());
+        let length = frame_length(&self.read_buffer, version, Peer::Server, MAX_PACKET_BYTES);
+        let length =
+            length.map_err(invalid)?.filter(|length| length.total <= self.read_buffer.len());
         let Some(length) = length else { return Ok(None) };
-        let packet = codec::decode(&self.received[..length.total], version, Peer::Server);
+        let packet = codec::decode(&self.read_buffer[..length.total], version, Peer::Server);
         let handled = handle(packet.map_err(invalid)?)?;
-        self.received.advance(length.total);
+        self.read_buffer.advance(length.total);
         Ok(Some(handled))
     }
 }
 
 async fn with_timeout<T>(operation: impl Future<Output = T>) -> Result<T, BridgeError> {
-    timeout(RESPONSE_TIMEOUT, operation).await.map_err(|_| BridgeError::Timeout)
+    timeout(IO_TIMEOUT, operation).await.map_err(|_| BridgeError::Timeout)
 }
 
 pub(super) fn is_error(reason: ReasonCode) -> bool {
@@ -402,14 +407,14 @@ mod tests {
         (BridgeSession::new(Box::new(BufWriter::new(client)), ProtocolVersion::V311), broker)
     }
 
-    async fn publish(session: &mut BridgeSession, bytes: usize) -> Result<(), BridgeError> {
+    async fn publish(session: &mut BridgeSession, payload_len: usize) -> Result<(), BridgeError> {
         let message = Publication {
             topic: "t".into(),
             qos: QoS::AtLeastOnce,
             retain: false,
             expiry_s: None,
             properties: Vec::new(),
-            payload: vec![0; bytes].into(),
+            payload: vec![0; payload_len].into(),
         };
         session.publish(&[&message], &mut [None]).await
     }
@@ -421,14 +426,14 @@ mod tests {
         let acknowledge = async {
             // Read the whole packet of 100,000 bytes: 9 bytes of headers, and the payload.
             for _ in 0..100 {
-                tokio::time::sleep(RESPONSE_TIMEOUT / 20).await;
+                tokio::time::sleep(IO_TIMEOUT / 20).await;
                 broker.read_exact(&mut [0; 1000]).await.expect("the connection is open");
             }
             broker.write_all(&PUBACK).await.expect("the connection is open");
             std::future::pending().await
         };
         tokio::select! {
-            published = publish(&mut session, 100_000 - 9) => published.expect("is acknowledged"),
+            published = publish(&mut session, 100_000 - 9) => published.expect("a PUBACK"),
             () = acknowledge => {}
         }
     }
@@ -436,7 +441,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_broker_that_stops_reading_causes_a_timeout() {
         let (mut session, _broker) = session();
-        let published = timeout(2 * RESPONSE_TIMEOUT, publish(&mut session, 100_000)).await;
+        let published = timeout(2 * IO_TIMEOUT, publish(&mut session, 100_000)).await;
         assert!(matches!(published, Ok(Err(BridgeError::Timeout))), "{published:?}");
     }
 
@@ -457,8 +462,7 @@ mod tests {
         };
         let (client, mut broker) = duplex(1024);
         broker.write_all(&CONNACK).await.expect("the connection is open");
-        let mut session =
-            BridgeSession::open(Box::new(client), &connect).await.expect("is accepted");
+        let mut session = BridgeSession::open(Box::new(client), &connect).await.expect("a CONNACK");
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_secs(1)).await;
             broker.write_all(&PUBLISH).await.expect("the connection is open");

@@ -15,7 +15,11 @@ use crate::{
 };
 
 async fn mosquitto(settings: &str) -> Server {
-    let (port, folder) = (free_port(), TempDir::new().expect("a temporary folder"));
+    mosquitto_on(free_port(), settings).await
+}
+
+async fn mosquitto_on(port: u16, settings: &str) -> Server {
+    let folder = TempDir::new().expect("a temporary folder");
     let file = folder.path().join("mosquitto.conf");
     let text = format!("listener {port} 127.0.0.1\nlog_dest none\n{settings}\n");
     std::fs::write(&file, text).expect("the configuration is written");
@@ -44,6 +48,7 @@ struct Subscriber {
 impl Subscriber {
     fn new(server: &Server, qos: &'static str) -> Self {
         let subscriber = Self { port: server.port.to_string(), qos };
+        // With -E, the command exits as soon as it has subscribed.
         assert!(subscriber.command(&["-E"]).status().expect("mosquitto_sub runs").success());
         subscriber
     }
@@ -123,7 +128,8 @@ async fn many_messages_arrive_in_order_even_after_a_broker_restart() {
     if !is_installed("mosquitto") {
         return;
     }
-    let mut server = mosquitto("allow_anonymous true\nmax_queued_messages 10000").await;
+    let settings = "allow_anonymous true\nmax_queued_messages 10000";
+    let mut server = mosquitto(settings).await;
     for qos in [1, 2] {
         // Subscribe at QoS 1, because Mosquitto 2.0.11 loses queued QoS 2 messages.
         let subscriber = Subscriber::new(&server, "1");
@@ -147,12 +153,7 @@ async fn many_messages_arrive_in_order_even_after_a_broker_restart() {
         drop(server);
         let error = target.deliver(&messages[..1]).await.expect_err("there is no broker");
         assert!(error.message.contains("cannot connect"), "{error:?}");
-        let folder = TempDir::new().expect("a temporary folder");
-        let file = folder.path().join("mosquitto.conf");
-        let text =
-            format!("listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 10000");
-        std::fs::write(&file, text).expect("the configuration is written");
-        server = Server::start(Command::new("mosquitto").arg("-c").arg(file), port, folder).await;
+        server = mosquitto_on(port, settings).await;
         assert_eq!(target.deliver(&messages[..1]).await, Ok(vec![Outcome::Delivered]));
     }
 }
@@ -221,6 +222,8 @@ impl Inbox for TestInbox {
     }
 }
 
+/// Flags in the first byte of a PUBLISH.
+const NO_DUP: u8 = 0;
 const DUP: u8 = 0x08;
 
 /// A QoS 2 PUBLISH for the topic `t`.
@@ -234,7 +237,7 @@ async fn send_two_messages_twice(inbox: &TestInbox, last_packet: &[u8]) {
     let batch = |flags| {
         [publish_packet(flags, 1, 1), publish_packet(flags, 2, 2), last_packet.to_vec()].concat()
     };
-    send_batches(inbox, &[batch(0), batch(DUP)]).await;
+    send_batches(inbox, &[batch(NO_DUP), batch(DUP)]).await;
 }
 
 /// Acts as a broker that keeps the session, and sends each batch in one write on a new connection.
@@ -281,7 +284,8 @@ async fn a_qos_2_message_after_a_refused_one_is_published_once() {
 #[tokio::test]
 async fn a_qos_2_message_repeated_in_one_read_is_published_once() {
     let inbox = TestInbox::default();
-    send_batches(&inbox, &[[publish_packet(0, 1, 7), publish_packet(DUP, 1, 7)].concat()]).await;
+    send_batches(&inbox, &[[publish_packet(NO_DUP, 1, 7), publish_packet(DUP, 1, 7)].concat()])
+        .await;
     assert_eq!(*inbox.stored.lock(), [7_u8]);
 }
 
@@ -289,7 +293,7 @@ async fn a_qos_2_message_repeated_in_one_read_is_published_once() {
 async fn a_qos_2_packet_id_released_in_the_same_read_can_be_reused() {
     let inbox = TestInbox::default();
     let pubrel = vec![0x62, 2, 0, 1];
-    let batches = [[publish_packet(0, 1, 7), pubrel].concat(), publish_packet(0, 1, 8)];
+    let batches = [[publish_packet(NO_DUP, 1, 7), pubrel].concat(), publish_packet(NO_DUP, 1, 8)];
     send_batches(&inbox, &batches).await;
     assert_eq!(*inbox.stored.lock(), [7_u8, 8]);
 }

@@ -46,12 +46,14 @@ const MAX_IDLE_CONNECTIONS: usize = 16;
 
 /// The SSLRequest message, which asks the server to continue with TLS.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+/// The server's response if it agrees.
+const SSL_ACCEPTED: u8 = b'S';
 
 pub(crate) struct PostgresqlTarget {
     endpoint: Endpoint,
     config: Config,
     format: Format,
-    insert: String,
+    statement: String,
     idle: Mutex<Vec<DatabaseConnection>>,
 }
 
@@ -126,25 +128,29 @@ impl PostgresqlTarget {
         Some(Self {
             endpoint: Endpoint { host, port, tls: tls.flatten(), only_public_addresses },
             config,
-            insert: insert_statement(table, format.field_names()),
+            statement: insert_statement(table, format.field_names()),
             format,
             idle: Mutex::default(),
         })
     }
 
+    /// Returns the row as a JSON object, or `None` if the message is skipped.
     fn prepare(&self, view: &View<'_>) -> Result<Option<Vec<u8>>, String> {
         if self.format.includes(view)? { self.format.json(view).map(Some) } else { Ok(None) }
     }
 
+    /// `rows` is a JSON array of objects.
     async fn insert(&self, rows: &str) -> Result<(), PostgresError> {
         let idle = self.idle.lock().pop().filter(|connection| !connection.client.is_closed());
         let connection = match idle {
             Some(connection) => connection,
             None => self.connect().await?,
         };
-        let inserted = timeout(TRANSACTION_TIMEOUT, connection.execute(&self.insert, rows)).await;
+        let inserted =
+            timeout(TRANSACTION_TIMEOUT, connection.execute(&self.statement, rows)).await;
         let inserted = inserted.map_err(|_| PostgresError::Timeout(TRANSACTION_TIMEOUT))?;
-        if inserted.as_ref().err().is_none_or(is_rejection) {
+        let is_reusable = inserted.as_ref().err().is_none_or(is_rejection);
+        if is_reusable {
             let mut idle = self.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
                 idle.push(connection);
@@ -172,7 +178,7 @@ impl PostgresqlTarget {
         let mut stream = self.endpoint.connect_tcp().await?;
         if self.endpoint.tls.is_some() {
             stream.write_all(&SSL_REQUEST).await.map_err(ConnectError::Connect)?;
-            if stream.read_u8().await.map_err(ConnectError::Connect)? != b'S' {
+            if stream.read_u8().await.map_err(ConnectError::Connect)? != SSL_ACCEPTED {
                 return Err(PostgresError::NoTls);
             }
         }
@@ -271,7 +277,7 @@ impl Target for PostgresqlTarget {
     fn preview(&self, message: &Message) -> Value {
         match self.prepare(&View::new(message)) {
             Ok(Some(row)) => json!({
-                "statement": self.insert,
+                "statement": self.statement,
                 "row": serde_json::from_slice::<Value>(&row).unwrap_or_default(),
             }),
             Ok(None) => json!({ "skipped": true }),

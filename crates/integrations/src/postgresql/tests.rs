@@ -124,6 +124,7 @@ async fn values_are_converted_to_column_types_and_rows_are_not_duplicated() {
         message(3, r#"{"other": "zero \u0000"}"#),
         message(4, r#"{}"#),
     ];
+    // The second delivery must not add any rows.
     for _ in 0..2 {
         let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
         let rejected: Vec<_> =
@@ -193,7 +194,7 @@ async fn rows_are_sent_over_tls() {
     for (ssl, trusted, field) in [
         (false, &server_identity.cert, "clientConfiguration.credentials"),
         (true, &client_identity.cert, "clientConfiguration.credentials.caCert"),
-        // The user may not insert rows yet.
+        // The user has no INSERT privilege yet.
         (true, &server_identity.cert, "clientConfiguration.table"),
     ] {
         let errors = target(ssl, trusted).check().await.expect_err(field);

@@ -7,8 +7,7 @@ use parking_lot::Mutex;
 use sluice_telemetry::{Throttle, clock};
 use tokio::time::Instant;
 
-/// The alert ends after this time, counted from when it was first raised, if nobody acknowledges
-/// it.
+/// How long the alert lasts if nobody acknowledges it. Further refusals do not prolong it.
 const DURATION: Duration = Duration::from_secs(300);
 
 static LOG: Throttle = Throttle::per_minute();

@@ -51,7 +51,7 @@ impl Quota {
     fn should_draw(&self) -> bool {
         let mut state = self.state.lock();
         if state.back_off_until.is_some_and(|until| until > Instant::now()) {
-            // Tasks that wait for tokens will be refused.
+            // During the pause, the waiting tasks are refused as soon as they wake up.
             state.wanted_tokens = 0;
             return false;
         }
@@ -89,12 +89,11 @@ impl Quota {
         }
     }
 
-    /// Whether a draw that got all requested tokens has probably emptied the bucket, because the
-    /// previous draw found it nearly empty a moment ago. If so, drawing again immediately would
-    /// find it empty.
+    /// Whether a draw has probably emptied the bucket, although it got all requested tokens. This
+    /// is assumed if tokens were scarce a moment ago, and the draw took at most one block.
     fn is_still_scarce(&self, state: &BucketState, drawn: u64, now: Instant) -> bool {
         let is_recent = |at: Instant| now.duration_since(at) < 2 * self.settings.back_off;
-        self.settings.paced
+        self.settings.pauses_while_scarce
             && drawn <= self.settings.block
             && state.scarce_at.is_some_and(is_recent)
     }
@@ -116,7 +115,8 @@ impl Quota {
         if self.is_unavailable() {
             return;
         }
-        let unused = self.lease.take_unused(if has_drawn { self.settings.block / 2 } else { 0 });
+        let threshold = if has_drawn { self.settings.block / 2 } else { 0 };
+        let unused = self.lease.take_unused(threshold);
         if unused == 0 {
             return;
         }

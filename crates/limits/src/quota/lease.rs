@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub(super) struct Lease(AtomicU64);
 
+/// Returns the token count and the lowest count.
 fn unpack(value: u64) -> (u64, u64) {
     (value >> 32, value & u64::from(u32::MAX))
 }

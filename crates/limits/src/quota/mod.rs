@@ -1,6 +1,6 @@
 //! A rate limit for the whole cluster, based on a token bucket that all nodes share. Each node
-//! leases tokens in blocks, so that a PUBLISH usually costs an atomic operation instead of a round
-//! trip (QUO-1 to QUO-9).
+//! *draws* tokens from the bucket in blocks, and keeps them in its *lease*. A PUBLISH therefore
+//! usually costs an atomic operation instead of a round trip (QUO-1 to QUO-9).
 //!
 //! Sessions charge the quota for PUBLISHes, Wills and retained messages; routing charges it for the
 //! copies sent to subscribers. [`Quota::run`], which the broker starts, draws tokens from the
@@ -42,8 +42,9 @@ pub const GRACE: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to try an unavailable bucket.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest and the longest pause after a draw that found the bucket empty.
-const BACK_OFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The range of [`QuotaSettings::back_off`].
+const MIN_BACK_OFF: Duration = Duration::from_millis(50);
+const MAX_BACK_OFF: Duration = Duration::from_secs(1);
 
 /// What a bucket limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,12 +61,12 @@ pub struct QuotaSettings {
     /// Tokens per draw (QUO-6).
     pub block: u64,
     /// The pause after a draw that found the bucket empty: the time that the bucket needs to refill
-    /// one block, clamped to `BACK_OFF`.
+    /// one block, but at least `MIN_BACK_OFF` and at most `MAX_BACK_OFF`.
     pub back_off: Duration,
     /// Whether to pause even after a draw that got all requested tokens, if a recent draw found the
     /// bucket empty. This is off if the bucket refills more than one block during a pause, because
     /// pausing would then limit the node to less than the quota.
-    pub paced: bool,
+    pub pauses_while_scarce: bool,
     /// How often to return unused tokens; `None`: never (QUO-7).
     pub lease_return: Option<Duration>,
 }
@@ -81,9 +82,9 @@ impl QuotaSettings {
     ) -> Self {
         let per_second = windows.sustained(1.0);
         let block = block_size.unwrap_or((per_second / 10.0) as u64).clamp(1, u64::from(u32::MAX));
-        let refill = Duration::try_from_secs_f64(block as f64 / per_second).unwrap_or(BACK_OFF.1);
-        let back_off = refill.clamp(BACK_OFF.0, BACK_OFF.1);
-        Self { purpose, block, back_off, paced: refill >= back_off, lease_return }
+        let refill = Duration::try_from_secs_f64(block as f64 / per_second).unwrap_or(MAX_BACK_OFF);
+        let back_off = refill.clamp(MIN_BACK_OFF, MAX_BACK_OFF);
+        Self { purpose, block, back_off, pauses_while_scarce: refill >= back_off, lease_return }
     }
 }
 
@@ -308,15 +309,14 @@ impl Quota {
         self.draw_wanted.notify_one();
     }
 
-    /// Decides whether to admit messages for which the lease has no tokens. `messages` is their
-    /// number.
-    fn attempt_without_tokens(&self, messages: u64) -> Attempt {
+    /// Decides whether to admit messages for which the lease has no tokens.
+    fn attempt_without_tokens(&self, message_count: u64) -> Attempt {
         let now = Instant::now();
         let state = self.state.lock();
         if let Some(since) = state.unavailable_since {
             drop(state);
             if self.settings.purpose == Purpose::Throughput {
-                metrics::QUOTA_DEGRADED.add(messages);
+                metrics::QUOTA_DEGRADED.add(message_count);
             }
             // A refusal after the grace period raises no alert, because the quota may not have been
             // exceeded (QUO-8).
@@ -340,6 +340,7 @@ impl Quota {
         }
     }
 
+    /// Whether the next block should be drawn. The remaining tokens are spent during the draw.
     fn is_lease_low(&self) -> bool {
         self.lease.tokens() <= self.settings.block / 16
     }

@@ -18,8 +18,8 @@ struct FaultyBucket {
 }
 
 impl FaultyBucket {
-    fn new(capacity: u64, seconds: u64) -> Arc<Self> {
-        let window = Window { capacity, period: Duration::from_secs(seconds) };
+    fn new(capacity: u64, period_s: u64) -> Arc<Self> {
+        let window = Window { capacity, period: Duration::from_secs(period_s) };
         Arc::new(Self {
             inner: LocalBucket::new(&[window]),
             delay: Mutex::default(),
@@ -116,6 +116,7 @@ fn the_block_is_a_tenth_of_the_sustained_rate() {
         let windows = RateWindows::parse(text).expect("valid windows");
         QuotaSettings::new(Purpose::Throughput, &windows, block, None)
     };
+    // The lower rate is 50,000 per minute, or 833 per second.
     let by_default = settings("1000:1,50000:60", None);
     assert_eq!((by_default.block, by_default.back_off.as_millis()), (83, 99));
     assert_eq!(settings("1:60", None).block, 1);
@@ -326,7 +327,7 @@ async fn a_local_bucket_is_never_unavailable() {
         purpose: Purpose::Throughput,
         block: 1,
         back_off: Duration::from_secs(1),
-        paced: false,
+        pauses_while_scarce: false,
         lease_return: Some(Duration::from_secs(1)),
     };
     let quota = Quota::new(settings, Arc::new(LocalBucket::new(&[window])));
@@ -411,11 +412,13 @@ async fn random_operations_match_the_model() {
     let bucket = FaultyBucket::new(500, 1);
     let nodes = [(); 2].map(|()| Node::new(&bucket, 500, Some(BLOCK)));
     let mut model = Model { capacity: 500, tokens: 500 * Model::SCALE, at: Instant::now() };
+    // The charges that can be given back, each with its node and its number of tokens.
     let mut held: Vec<(usize, Charge, u64)> = Vec::new();
     let (mut seed, mut refused, mut admitted) = (11_u64, 0, 0);
     for _ in 0..1_000_000 {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let (operation, n, node) = (seed >> 60, (seed >> 30) % 4 + 1, (seed >> 50) as usize % 2);
+        // Occasionally, a message costs more than a block.
         let n = if seed >> 52 & 0xff == 0 { n * 60 } else { n };
         model.refill();
         match operation {
