@@ -14,7 +14,7 @@ use bytes::Bytes;
 use sluice_mqtt::{ClientId, PacketId, QoS, SubscriptionOptions, TopicFilter};
 use sluice_security::{Block, CredentialDraft, ImportedCredential};
 
-/// Everything that was found in another broker.
+/// The data and settings read from another broker.
 #[derive(Default)]
 pub struct Import {
     /// Basic credentials, which identify a client by its user name, its client ID or both.
@@ -41,7 +41,7 @@ pub struct ImportedMessage {
     pub retain: bool,
     /// In seconds since the epoch.
     pub expires_at_s: Option<u64>,
-    /// As in [`sluice_mqtt::codec::Publish::properties`].
+    /// The MQTT 5 properties, encoded as in [`sluice_mqtt::codec::Publish::properties`].
     pub properties: Vec<u8>,
 }
 
@@ -49,11 +49,11 @@ pub struct ImportedMessage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedSession {
     pub client_id: ClientId,
-    /// The only identity that may resume the session. `None`: any client may.
+    /// The user or certificate that may resume the session. If it is `None`, any client may.
     pub owner: Option<String>,
-    /// The Session Expiry Interval. `None`: the session never expires.
+    /// The Session Expiry Interval, or `None` if the session never expires.
     pub expiry_s: Option<u32>,
-    /// When the client disconnected, in seconds since the epoch. `None`: unknown.
+    /// When the client disconnected, in seconds since the epoch, if this is known.
     pub offline_since_s: Option<u64>,
     pub subscriptions: Vec<(TopicFilter, SubscriptionOptions)>,
     /// Messages of QoS 1 and 2 for the client, in order. In-flight messages come first.
@@ -62,13 +62,14 @@ pub struct ImportedSession {
     pub unreleased: Vec<(PacketId, Arc<ImportedMessage>)>,
 }
 
-/// A message for one client.
+/// A message in the queue of one session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedQueuedMessage {
     pub message: Arc<ImportedMessage>,
     pub qos: QoS,
     pub retain: bool,
     pub subscription_id: Option<u32>,
+    /// `None` if the message has not been sent yet.
     pub in_flight: Option<ImportedInFlight>,
 }
 
@@ -83,7 +84,7 @@ pub struct ImportedInFlight {
 /// Why the data of another broker cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    #[error("cannot read {}: {error}{}", path.display(), advice(error))]
+    #[error("cannot read {}: {error}{}", path.display(), sudo_hint(error))]
     Read { path: PathBuf, error: std::io::Error },
     #[error("{}:{line}: {problem}", path.display())]
     Line { path: PathBuf, line: usize, problem: String },
@@ -93,7 +94,7 @@ pub enum ImportError {
     Api(String),
 }
 
-fn advice(error: &std::io::Error) -> &'static str {
+fn sudo_hint(error: &std::io::Error) -> &'static str {
     let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
     if is_denied { "; run the command with sudo" } else { "" }
 }

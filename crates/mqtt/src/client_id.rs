@@ -1,4 +1,4 @@
-//! Client Identifiers (MQTT 5 section 3.1.3.1): up to 65 535 bytes of UTF-8.
+//! Client Identifiers (MQTT 5 section 3.1.3.1): up to 65,535 bytes of UTF-8.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -63,7 +63,7 @@ impl<T: HasClientId> Borrow<str> for ByClientId<T> {
 
 impl<T: HasClientId> Hash for ByClientId<T> {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        // Must be the same hash as that of the `str` which `borrow` returns.
+        // `Borrow<str>` requires the same hash as the borrowed `str`.
         self.0.client_id().as_str().hash(state);
     }
 }

@@ -20,6 +20,8 @@ pub(super) enum Term {
 
 /// Terms that are nested more deeply are refused.
 const MAX_DEPTH: usize = 64;
+/// Larger integers may not fit in an `i128`.
+const MAX_INTEGER_BYTES: usize = 15;
 /// The first byte of an encoded term.
 const VERSION: u8 = 131;
 
@@ -48,13 +50,15 @@ mod tag {
 
 impl Term {
     pub(super) fn is_atom(&self, name: &str) -> bool {
-        matches!(self, Term::Atom(own) if own == name)
+        matches!(self, Term::Atom(atom) if atom == name)
     }
 
+    /// Returns an empty slice if the term is not a tuple.
     pub(super) fn as_tuple(&self) -> &[Term] {
         if let Term::Tuple(terms) = self { terms } else { &[] }
     }
 
+    /// Returns an empty slice if the term is not a list.
     pub(super) fn as_list(&self) -> &[Term] {
         if let Term::List(terms) = self { terms } else { &[] }
     }
@@ -98,7 +102,8 @@ impl Term {
         pairs.iter().find(|(key, _)| key.is_atom(name)).map(|(_, value)| value)
     }
 
-    /// Decodes what `erlang:term_to_binary/1` returns.
+    /// Decodes the output of `erlang:term_to_binary/1`. An error is the end of a sentence, such as
+    /// "is truncated".
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let mut reader = BinaryTermReader(bytes);
         if reader.u8()? != VERSION {
@@ -130,16 +135,16 @@ impl<'a> BinaryTermReader<'a> {
         Ok(self.u16()? << 16 | self.u16()?)
     }
 
-    fn terms(&mut self, count: usize, depth: usize) -> Result<Vec<Term>, String> {
-        (0..count).map(|_| self.term(depth)).collect()
+    fn terms(&mut self, count: usize, depth_left: usize) -> Result<Vec<Term>, String> {
+        (0..count).map(|_| self.term(depth_left)).collect()
     }
 
     fn atom(&mut self, length: usize) -> Result<Term, String> {
         Ok(Term::Atom(String::from_utf8_lossy(self.take(length)?).into_owned()))
     }
 
-    fn term(&mut self, depth: usize) -> Result<Term, String> {
-        let depth = depth.checked_sub(1).ok_or("is nested too deeply")?;
+    fn term(&mut self, depth_left: usize) -> Result<Term, String> {
+        let depth_left = depth_left.checked_sub(1).ok_or("is nested too deeply")?;
         Ok(match self.u8()? {
             tag::SMALL_INTEGER => Term::Integer(self.u8()?.into()),
             tag::INTEGER => Term::Integer((self.u32()? as u32 as i32).into()),
@@ -158,11 +163,11 @@ impl<'a> BinaryTermReader<'a> {
             }
             tag::SMALL_TUPLE => {
                 let length = self.u8()?.into();
-                Term::Tuple(self.terms(length, depth)?)
+                Term::Tuple(self.terms(length, depth_left)?)
             }
             tag::LARGE_TUPLE => {
                 let length = self.u32()?;
-                Term::Tuple(self.terms(length, depth)?)
+                Term::Tuple(self.terms(length, depth_left)?)
             }
             tag::NIL => Term::List(Vec::new()),
             tag::STRING => {
@@ -172,8 +177,8 @@ impl<'a> BinaryTermReader<'a> {
             }
             tag::LIST => {
                 let length = self.u32()?;
-                let terms = self.terms(length, depth)?;
-                if self.term(depth)? != Term::List(Vec::new()) {
+                let terms = self.terms(length, depth_left)?;
+                if self.term(depth_left)? != Term::List(Vec::new()) {
                     return Err("contains an improper list".into());
                 }
                 Term::List(terms)
@@ -184,31 +189,36 @@ impl<'a> BinaryTermReader<'a> {
             }
             tag::MAP => {
                 let length = self.u32()?;
-                let pair = |_| Ok((self.term(depth)?, self.term(depth)?));
+                let pair = |_| Ok((self.term(depth_left)?, self.term(depth_left)?));
                 Term::Map((0..length).map(pair).collect::<Result<_, String>>()?)
             }
             tag::NEW_FUN => {
                 // The size includes its own four bytes.
                 let size = self.u32()?;
-                self.opaque(0, size.saturating_sub(4), depth)?
+                self.opaque(0, size.saturating_sub(4), depth_left)?
             }
             // Module, function and arity.
-            tag::EXPORT => self.opaque(3, 0, depth)?,
-            // The node, and three numbers.
-            tag::NEW_PID => self.opaque(1, 12, depth)?,
+            tag::EXPORT => self.opaque(3, 0, depth_left)?,
+            // The node, then the ID, serial and creation number, with four bytes each.
+            tag::NEW_PID => self.opaque(1, 12, depth_left)?,
             tag::NEWER_REFERENCE => {
                 // The node, its creation number, and the words of the ID.
                 let words = self.u16()?;
-                self.opaque(1, 4 + 4 * words, depth)?
+                self.opaque(1, 4 + 4 * words, depth_left)?
             }
             other => return Err(format!("contains a term of unknown type {other}")),
         })
     }
 
-    /// Skips a number of terms, and then a number of bytes.
-    fn opaque(&mut self, terms: usize, bytes: usize, depth: usize) -> Result<Term, String> {
-        self.terms(terms, depth)?;
-        self.take(bytes)?;
+    /// Skips `term_count` terms, and then `byte_count` bytes.
+    fn opaque(
+        &mut self,
+        term_count: usize,
+        byte_count: usize,
+        depth_left: usize,
+    ) -> Result<Term, String> {
+        self.terms(term_count, depth_left)?;
+        self.take(byte_count)?;
         Ok(Term::Opaque)
     }
 
@@ -216,7 +226,7 @@ impl<'a> BinaryTermReader<'a> {
         let length = self.u8()?.into();
         let is_negative = self.u8()? != 0;
         let digits = self.take(length)?;
-        if digits.len() > 15 {
+        if digits.len() > MAX_INTEGER_BYTES {
             return Ok(Term::Opaque);
         }
         let number = digits.iter().rev().fold(0, |number, digit| number << 8 | i128::from(*digit));
@@ -249,6 +259,7 @@ impl TextTermParser<'_> {
         }
     }
 
+    /// Consumes `text` if it comes next, after any spaces and comments. Returns whether it did.
     fn skip(&mut self, text: &str) -> bool {
         self.peek();
         let rest = self.0.strip_prefix(text);
@@ -264,31 +275,31 @@ impl TextTermParser<'_> {
         Err(format!("expected {expected:?}, but found {found:?}"))
     }
 
-    fn term(&mut self, depth: usize) -> Result<Term, String> {
-        let depth = depth.checked_sub(1).ok_or("the term is nested too deeply")?;
+    fn term(&mut self, depth_left: usize) -> Result<Term, String> {
+        let depth_left = depth_left.checked_sub(1).ok_or("the term is nested too deeply")?;
         if self.skip("<<") {
-            let text = self.term(depth)?;
+            let text = self.term(depth_left)?;
             self.skip("/utf8");
             self.skip(">>");
             return Ok(Term::Binary(text.as_bytes().unwrap_or_default()));
         }
         match self.peek() {
-            Some('{') => Ok(Term::Tuple(self.terms('{', '}', depth)?)),
-            Some('[') => Ok(Term::List(self.terms('[', ']', depth)?)),
+            Some('{') => Ok(Term::Tuple(self.terms('{', '}', depth_left)?)),
+            Some('[') => Ok(Term::List(self.terms('[', ']', depth_left)?)),
             Some('"') => Ok(Term::Binary(self.quoted('"')?.into_bytes())),
             Some('\'') => Ok(Term::Atom(self.quoted('\'')?)),
             _ => self.word(),
         }
     }
 
-    fn terms(&mut self, open: char, close: char, depth: usize) -> Result<Vec<Term>, String> {
+    fn terms(&mut self, open: char, close: char, depth_left: usize) -> Result<Vec<Term>, String> {
         self.expect(open)?;
         let mut terms = Vec::new();
         while self.peek() != Some(close) {
             if !terms.is_empty() {
                 self.expect(',')?;
             }
-            terms.push(self.term(depth)?);
+            terms.push(self.term(depth_left)?);
         }
         self.expect(close)?;
         Ok(terms)

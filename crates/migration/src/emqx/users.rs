@@ -12,8 +12,10 @@ use super::rules::{Rules, is_enabled};
 use super::term::Term;
 use crate::Import;
 
+/// The table that contains the users of the built-in database.
+const USERS_TABLE: &str = "emqx_authn_mnesia";
 /// The name of the user group that all listeners share.
-const SHARED_USERS: &str = "mqtt:global";
+const GLOBAL_GROUP: &str = "mqtt:global";
 
 /// How EMQX checks the passwords of its built-in database.
 struct PasswordSettings<'a> {
@@ -24,10 +26,10 @@ struct PasswordSettings<'a> {
 /// Whether clients can connect without credentials. The export omits authenticators defined in
 /// `emqx.conf`, so if the database has users, assume that authentication is enabled.
 pub(super) fn allows_anonymous(archive: &Archive) -> bool {
-    authenticators(archive).next().is_none() && archive.rows("emqx_authn_mnesia").is_empty()
+    enabled_authenticators(archive).next().is_none() && archive.rows(USERS_TABLE).is_empty()
 }
 
-fn authenticators(archive: &Archive) -> impl Iterator<Item = &Value> {
+fn enabled_authenticators(archive: &Archive) -> impl Iterator<Item = &Value> {
     let config = &archive.config["authentication"];
     let list = match config {
         Value::Array(list) => list.as_slice(),
@@ -43,15 +45,15 @@ fn is_built_in(config: &Value) -> bool {
 
 /// Adds a credential for each user to `import`.
 pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
-    for other in authenticators(archive).filter(|config| !is_built_in(config)) {
+    for other in enabled_authenticators(archive).filter(|config| !is_built_in(config)) {
         let names = ["mechanism", "backend"].iter().filter_map(|key| other[key].as_str());
         import.notes.push(format!(
             "authentication with {}: configure it in Sluice (docs/security-credentials.md)",
             names.collect::<Vec<_>>().join(", ")
         ));
     }
-    let rows = archive.rows("emqx_authn_mnesia");
-    let authenticator = authenticators(archive).find(|config| is_built_in(config));
+    let rows = archive.rows(USERS_TABLE);
+    let authenticator = enabled_authenticators(archive).find(|config| is_built_in(config));
     let Some(authenticator) = authenticator else {
         if !rows.is_empty() {
             import.notes.push(format!(
@@ -70,7 +72,7 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     let mut skipped = Vec::new();
     for row in rows {
         match passwords.credential(row, rules) {
-            Ok(credential) => add(credential, import),
+            Ok(credential) => add_if_valid(credential, import),
             Err(name) => skipped.push(name),
         }
     }
@@ -83,8 +85,9 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     }
 }
 
-fn add(credential: ImportedCredential, import: &mut Import) {
-    match (AuthRules { rules: credential.rules.clone(), ..AuthRules::default() }).invalid_reason() {
+fn add_if_valid(credential: ImportedCredential, import: &mut Import) {
+    let rules = AuthRules { rules: credential.rules.clone(), ..AuthRules::default() };
+    match rules.invalid_reason() {
         None => import.credentials.push(credential),
         Some(problem) => {
             let name = credential.username.or(credential.client_id).unwrap_or_default();
@@ -101,9 +104,9 @@ impl PasswordSettings<'_> {
         let user = row.as_tuple().get(1).map(Term::as_tuple).unwrap_or_default();
         let [group, name] = user else { return Err(row.to_string()) };
         let name = name.as_text().unwrap_or_default();
-        let is_shared =
-            group.is_atom(SHARED_USERS) || group.as_text().as_deref() == Some(SHARED_USERS);
-        let password = self.password(text(2), &text(3)).filter(|_| is_shared);
+        let is_global =
+            group.is_atom(GLOBAL_GROUP) || group.as_text().as_deref() == Some(GLOBAL_GROUP);
+        let password = self.password(text(2), &text(3)).filter(|_| is_global);
         let password = password.ok_or_else(|| name.clone())?;
         let (username, client_id) =
             if self.users_are_client_ids { (None, Some(name)) } else { (Some(name), None) };
@@ -118,7 +121,8 @@ impl PasswordSettings<'_> {
         })
     }
 
-    /// The hash in the form that Sluice stores.
+    /// Converts a hash to the format that Sluice stores. Returns `None` if Sluice does not support
+    /// the algorithm.
     fn password(&self, hash: String, salt: &str) -> Option<ImportedPassword> {
         let option = |key: &str, default| self.algorithm[key].as_str().unwrap_or(default);
         let text = match option("name", "sha256") {
@@ -131,8 +135,8 @@ impl PasswordSettings<'_> {
                 let function = option("mac_fun", "");
                 let iterations = option("iterations", "");
                 // Sluice computes one block of PBKDF2. A longer hash begins with this block.
-                let digits = if function == "sha256" { 64 } else { 128 };
-                let hash = hash.get(..digits).unwrap_or(&hash);
+                let hex_digits = if function == "sha256" { 64 } else { 128 };
+                let hash = hash.get(..hex_digits).unwrap_or(&hash);
                 format!("$emqx-pbkdf2-{function}${iterations}${salt}${hash}")
             }
             _ => return None,
@@ -145,6 +149,7 @@ impl PasswordSettings<'_> {
 pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
     let rows = ["emqx_banned", "emqx_banned_rules"].into_iter().flat_map(|name| archive.rows(name));
     for row in rows {
+        // `Until` is the last field of the row; see `block`.
         let until = row.as_tuple().get(5).and_then(Term::as_integer);
         if until.is_some_and(|until_s| until_s <= now_s.into()) {
             continue;
@@ -174,18 +179,19 @@ fn block(row: &Term, until_s: Option<i128>) -> Option<Block> {
         "username_re" => (BlockType::Regex, Some(MatchTarget::ByUsername), regex(value)?),
         _ => return None,
     };
-    let ms = |seconds: i128| u64::try_from(seconds.saturating_mul(1000)).unwrap_or_default();
+    let to_ms = |seconds: i128| u64::try_from(seconds.saturating_mul(1000)).unwrap_or_default();
     let block = Block {
         kind,
         value,
         target,
         description: reason.as_text().filter(|reason| !reason.is_empty()),
-        expires_at_ms: until_s.map(ms),
-        created_ms: at.as_integer().map(ms).unwrap_or_default(),
+        expires_at_ms: until_s.map(to_ms),
+        created_ms: at.as_integer().map(to_ms).unwrap_or_default(),
     };
     block.invalid_reason().is_none().then_some(block)
 }
 
+/// Converts an Erlang IP address: four bytes for IPv4, or eight 16-bit segments for IPv6.
 fn address(parts: &[Term]) -> Option<IpAddr> {
     let parts = parts.iter().map(|part| u16::try_from(part.as_integer()?).ok());
     let parts: Vec<u16> = parts.collect::<Option<_>>()?;

@@ -30,7 +30,7 @@ struct AclEntry {
 pub(super) struct Acl {
     /// For clients without a user name.
     anonymous: Vec<AclEntry>,
-    /// In order of first appearance.
+    /// Each user name with its entries, in order of first appearance.
     users: Vec<(String, Vec<AclEntry>)>,
     /// The `pattern` lines, which apply to all clients. They can contain the placeholders `%u` and
     /// `%c`.
@@ -91,7 +91,7 @@ impl Acl {
         self.users.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Whether clients without a user name may use only some topics.
+    /// Whether any topic is denied to clients without a user name.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
         let allows_all = |entry: &AclEntry| {
             entry.filter == "#" && entry.permission == Permission::Allow(Operation::All)
@@ -106,10 +106,11 @@ impl Acl {
     }
 
     /// The rules of one user. In both brokers, the first matching rule wins, and everything else is
-    /// denied. Mosquitto checks `deny` first, and patterns last.
+    /// denied. Mosquitto checks the user's entries before the patterns, and within each of these
+    /// groups, it checks `deny` first.
     pub(super) fn rules_of(&self, username: &str) -> AuthRules {
-        let own = self.users.iter().find(|(name, _)| name == username);
-        self.rules(own.map(|(_, entries)| &entries[..]).unwrap_or_default(), username)
+        let user_entries = self.users.iter().find(|(name, _)| name == username);
+        self.rules(user_entries.map(|(_, entries)| &entries[..]).unwrap_or_default(), username)
     }
 
     /// The rules of a user who has no section in the file. `username` can be a placeholder.
@@ -117,18 +118,19 @@ impl Acl {
         self.rules(&[], username)
     }
 
-    fn rules(&self, own: &[AclEntry], username: &str) -> AuthRules {
+    fn rules(&self, user_entries: &[AclEntry], username: &str) -> AuthRules {
         // Mosquitto ignores patterns if the user name contains `+` or `#`, which would act as
         // wildcards.
         let patterns = if username.contains(['+', '#']) { &[] } else { &self.patterns[..] };
         // Replace `%c` before `%u`, so that a `%c` in the user name is left unchanged.
         let fill = |filter: &str| filter.replace("%c", "${clientId}").replace("%u", username);
-        let own = denials_first(own).map(|entry| entry.rule(entry.filter.clone()));
+        let user_entries =
+            denials_first(user_entries).map(|entry| entry.rule(entry.filter.clone()));
         let patterns = denials_first(patterns).map(|entry| entry.rule(fill(&entry.filter)));
         AuthRules {
             publish: None,
             subscribe: Some(vec![FILTERS_WITH_WILDCARDS.to_owned()]),
-            rules: Some(own.chain(patterns).collect()),
+            rules: Some(user_entries.chain(patterns).collect()),
         }
     }
 }

@@ -16,10 +16,11 @@ const ANY_NAME: &str = "(?s).+";
 /// keyword that occurs in the common name. The empty keyword occurs in every name.
 const ANY_KEYWORD: &str = "";
 
-/// Returns why Sluice cannot give the clients of `listener` the same permissions as Mosquitto.
+/// Returns why Sluice cannot give the certificate users of `listener` the permissions that they had
+/// in Mosquitto, or `None` if it can.
 pub(super) fn unsupported_reason(
     listener: &MosquittoListener,
-    all: &[MosquittoListener],
+    listeners: &[MosquittoListener],
 ) -> Option<&'static str> {
     let acl_file = &listener.access.acl_file;
     let differs = |other: &MosquittoListener| {
@@ -27,14 +28,16 @@ pub(super) fn unsupported_reason(
             && other.requires_certificate()
             && (other.login() != listener.login() || other.access.acl_file != *acl_file)
     };
-    if all.iter().any(|one| one.is_imported && one.requires_certificate() && one.access.has_plugin)
-    {
+    let has_plugin = |other: &MosquittoListener| {
+        other.is_imported && other.requires_certificate() && other.access.has_plugin
+    };
+    if listeners.iter().any(has_plugin) {
         Some("a plugin may have restricted them")
     } else if listener.login() == Login::Subject && acl_file.is_some() {
         Some(
             "Sluice selects rules by the common name, not by the subject (use_subject_as_username)",
         )
-    } else if all.iter().any(differs) {
+    } else if listeners.iter().any(differs) {
         Some("their credentials would also apply to a listener with other rules or with passwords")
     } else {
         None
@@ -53,8 +56,9 @@ pub(super) fn credentials(acl: Option<&Acl>) -> Vec<CredentialDraft> {
     };
     // As in Mosquitto, the `pattern` rules must not apply to a common name with `+` or `#`. These
     // two keywords take precedence over the empty one, and `patterns_for` omits the rules for them.
-    let keywords = [(ANY_KEYWORD, "${cn}"), ("+", "+"), ("#", "#")];
-    let rules = keywords.map(|(keyword, name)| (keyword.to_owned(), acl.patterns_for(name)));
+    let keywords_and_usernames = [(ANY_KEYWORD, "${cn}"), ("+", "+"), ("#", "#")];
+    let rules =
+        keywords_and_usernames.map(|(keyword, name)| (keyword.to_owned(), acl.patterns_for(name)));
     let others = credential("other certificates".into(), any_name(rules.into()));
     acl.users().map(of_user).chain([others]).collect()
 }

@@ -16,7 +16,7 @@ const BOOLEANS: [&str; 8] = [
     "use_subject_as_username",
     "use_username_as_clientid",
 ];
-/// Other settings whose value is only the first word, in addition to all limits (`max_…`).
+/// Mosquitto also reads only the first word of these settings, and of all limits (`max_…`).
 const SINGLE_WORDS: [&str; 7] = [
     "message_size_limit",
     "persistent_client_expiration",
@@ -50,10 +50,10 @@ impl MosquittoConfig {
                 settings.push(setting);
                 continue;
             }
-            for file in included(Path::new(&setting.value))? {
+            for file in included_files(Path::new(&setting.value))? {
                 // Mosquitto ignores `include_dir` in an included file.
                 let found = parse(&file, &read_text(&file)?)?;
-                settings.extend(found.into_iter().filter(|one| one.key != "include_dir"));
+                settings.extend(found.into_iter().filter(|line| line.key != "include_dir"));
             }
         }
         Ok(Self { settings })
@@ -66,7 +66,7 @@ impl MosquittoConfig {
 
     /// Returns a single-valued setting. If it is repeated, the last occurrence wins.
     pub(super) fn last(&self, key: &str) -> Option<&str> {
-        self.settings.iter().rev().find(|one| one.key == key).map(|one| one.value.as_str())
+        self.settings.iter().rev().find(|line| line.key == key).map(|line| line.value.as_str())
     }
 }
 
@@ -88,6 +88,7 @@ fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
             (false, _) if SINGLE_WORDS.contains(&key) || key.starts_with("max_") => word,
             (false, _) => rest.trim(),
         };
+        // `retained_persistence` is an old name for `persistence`.
         let key = if key == "retained_persistence" { "persistence" } else { key };
         settings.push(ConfigLine { path: path.into(), line, key: key.into(), value: value.into() });
     }
@@ -95,7 +96,7 @@ fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
 }
 
 /// The files that end with `.conf`, in Mosquitto's order: `A`, `a`, `B`, `b`.
-fn included(folder: &Path) -> Result<Vec<PathBuf>, ImportError> {
+fn included_files(folder: &Path) -> Result<Vec<PathBuf>, ImportError> {
     let error = |error| ImportError::Read { path: folder.into(), error };
     let mut files = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(error)? {

@@ -42,6 +42,14 @@ mod state {
 /// The direction of a message from a client to the broker.
 const FROM_CLIENT: u8 = 0;
 
+/// Mosquitto stores the retain flag of a client's message in the high four bits of one byte, and
+/// the DUP flag in the low four bits.
+const RETAIN_MASK: u8 = 0xF0;
+const DUP_MASK: u8 = 0x0F;
+
+/// The first byte of a PUBLISH packet with QoS 0 and no flags.
+const PUBLISH_FIRST_BYTE: u8 = 0x30;
+
 /// Adds everything that has not expired at `now_s` to `import`.
 pub(super) fn read(
     path: &Path,
@@ -113,9 +121,11 @@ impl<'a> ChunkReader<'a> {
 struct MosquittoDatabase {
     /// Unexpired messages, by their Mosquitto store ID, which other chunks refer to.
     messages: HashMap<u64, Arc<ImportedMessage>>,
+    /// The store IDs of the retained messages.
     retained: Vec<u64>,
     /// In the order of the file.
     sessions: Vec<ImportedSession>,
+    /// Maps a client ID to an index into `sessions`.
     session_by_client: HashMap<String, usize>,
     /// Mosquitto also writes the file periodically while it runs.
     written_at_shutdown: bool,
@@ -130,7 +140,7 @@ impl MosquittoDatabase {
         if file.take(MAGIC.len()).ok() != Some(MAGIC) {
             return Err("this is not a Mosquitto database".into());
         }
-        file.u32()?; // a checksum, which Mosquitto does not use
+        let _unused_checksum = file.u32()?;
         let version = file.u32()?;
         if !(5..=6).contains(&version) {
             return Err(format!(
@@ -170,14 +180,14 @@ impl MosquittoDatabase {
         let expires_at_s = fields.u64()?;
         let payload_len = fields.u32()?;
         let _packet_id = fields.u16()?;
-        let id_len = fields.u16()?;
+        let client_id_len = fields.u16()?;
         let username_len = fields.u16()?;
         let topic_len = fields.u16()?;
         let _port = fields.u16()?;
         let qos = qos(fields.u8()?)?;
         let retain = fields.u8()? != 0;
-        let publisher = ClientId::new(fields.text(id_len)?);
-        fields.text(username_len)?;
+        let publisher = ClientId::new(fields.text(client_id_len)?);
+        let _username = fields.text(username_len)?;
         let topic = fields.text(topic_len)?;
         let payload = fields.take(payload_len as usize)?;
         let expires_at_s = Some(expires_at_s).filter(|at_s| *at_s != 0);
@@ -208,7 +218,7 @@ impl MosquittoDatabase {
         let expires_at_s = fields.u64()?;
         let expiry_s = fields.u32()?;
         let _last_packet_id = fields.u16()?;
-        let id_len = fields.u16()?;
+        let client_id_len = fields.u16()?;
         let mut port = 0;
         let mut username_len = 0;
         if version >= 6 {
@@ -217,7 +227,7 @@ impl MosquittoDatabase {
             // Padding of the structure.
             fields.take(4)?;
         }
-        let client_id = fields.text(id_len)?;
+        let client_id = fields.text(client_id_len)?;
         let username = fields.text(username_len)?;
         let expires = expiry_s != NEVER;
         // The expiry time is 0 if the client was still connected when Mosquitto wrote the file.
@@ -239,7 +249,7 @@ impl MosquittoDatabase {
         Ok(())
     }
 
-    /// `None`: the session has expired.
+    /// Returns `None` if `add_client` skipped the session because it had expired.
     fn session(&mut self, client_id: &str) -> Option<&mut ImportedSession> {
         self.session_by_client.get(client_id).map(|index| &mut self.sessions[*index])
     }
@@ -247,15 +257,15 @@ impl MosquittoDatabase {
     fn add_client_message(&mut self, mut fields: ChunkReader<'_>) -> Result<()> {
         let store_id = fields.u64()?;
         let packet_id = fields.u16()?;
-        let id_len = fields.u16()?;
+        let client_id_len = fields.u16()?;
         let qos = qos(fields.u8()?)?;
         let state = fields.u8()?;
         let retain_and_dup = fields.u8()?;
         let direction = fields.u8()?;
-        let client_id = fields.text(id_len)?;
+        let client_id = fields.text(client_id_len)?;
         // A message is missing if `add_message` skipped it because it had expired.
         let Some(message) = self.messages.get(&store_id).cloned() else { return Ok(()) };
-        let identifiers =
+        let subscription_ids =
             with_properties(&message.topic, fields.0, |publish| publish.subscription_ids.clone())?;
         let Some(session) = self.session(client_id) else { return Ok(()) };
         let packet_id = PacketId::new(packet_id);
@@ -270,12 +280,12 @@ impl MosquittoDatabase {
         let received = matches!(state, state::RESEND_PUBREL | state::WAIT_FOR_PUBCOMP);
         let is_sent = received
             || matches!(state, state::WAIT_FOR_PUBACK | state::WAIT_FOR_PUBREC)
-            || retain_and_dup & 0x0F != 0;
+            || retain_and_dup & DUP_MASK != 0;
         session.queue.push(ImportedQueuedMessage {
             message,
             qos,
-            retain: retain_and_dup & 0xF0 != 0,
-            subscription_id: identifiers.first().copied(),
+            retain: retain_and_dup & RETAIN_MASK != 0,
+            subscription_id: subscription_ids.first().copied(),
             in_flight: packet_id
                 .filter(|_| is_sent)
                 .map(|packet_id| ImportedInFlight { packet_id, received }),
@@ -285,12 +295,14 @@ impl MosquittoDatabase {
 
     fn add_subscription(&mut self, mut fields: ChunkReader<'_>) -> Result<()> {
         let identifier = fields.u32()?;
-        let id_len = fields.u16()?;
+        let client_id_len = fields.u16()?;
         let filter_len = fields.u16()?;
-        let options = fields.u8()? | fields.u8()?;
+        // Mosquitto stores the QoS separately from the other bits of the options byte.
+        let qos_bits = fields.u8()?;
+        let options = qos_bits | fields.u8()?;
         // Padding of the structure.
         fields.take(2)?;
-        let client_id = fields.text(id_len)?;
+        let client_id = fields.text(client_id_len)?;
         let filter = fields.text(filter_len)?;
         let identifier = Some(identifier).filter(|identifier| *identifier != 0);
         let options = SubscriptionOptions::from_byte(options, identifier)
@@ -334,8 +346,8 @@ fn qos(bits: u8) -> Result<QoS> {
     QoS::from_bits(bits).ok_or_else(|| format!("invalid QoS {bits}"))
 }
 
-/// Reads the properties that follow a record. They are wrapped in a PUBLISH packet, so that the
-/// codec can decode and validate them.
+/// Decodes and validates the properties at the end of a chunk. The codec only decodes whole
+/// packets, so this builds a PUBLISH around them, and passes the decoded packet to `read`.
 fn with_properties<T: Default>(
     topic: &str,
     properties: &[u8],
@@ -347,7 +359,8 @@ fn with_properties<T: Default>(
     let mut body = (topic.len() as u16).to_be_bytes().to_vec();
     body.extend_from_slice(topic.as_bytes());
     body.extend_from_slice(properties);
-    let mut frame = vec![0x30];
+    let mut frame = vec![PUBLISH_FIRST_BYTE];
+    // The Remaining Length, as a Variable Byte Integer.
     let mut rest = body.len();
     while rest >= 0x80 {
         frame.push(rest as u8 | 0x80);
@@ -424,14 +437,15 @@ mod tests {
     #[test]
     fn damaged_files_are_refused() {
         for len in 0..FILE.len() {
-            // A file may end after any record.
+            // A file may end after any chunk.
             let Err(error) = MosquittoDatabase::parse(&FILE[..len], 0, &Users::default()) else {
                 continue;
             };
             assert!(error.contains("truncated") || error.contains("not a Mosquitto"), "{error}");
         }
         let mut old = FILE.to_vec();
-        old[22] = 4;
+        // The last byte of the format version, which follows the checksum.
+        old[MAGIC.len() + 7] = 4;
         let error = MosquittoDatabase::parse(&old, 0, &Users::default())
             .err()
             .expect("the format is too old");

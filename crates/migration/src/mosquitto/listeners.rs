@@ -21,6 +21,8 @@ const RESTRICTIONS: [&str; 6] = [
     "use_username_as_clientid",
     "websockets_origin",
 ];
+
+/// Keys in the section of a TLS listener in Sluice's configuration.
 const CERT_FILE: &str = "config.credentials.pem.cert_file";
 const CA_FILE: &str = "config.credentials.pem.ca_file";
 
@@ -45,7 +47,8 @@ pub(super) struct Access {
 }
 
 impl Access {
-    /// Whether Mosquitto gave the users of `other` at least the same permissions on this listener.
+    /// Whether the users of `other` could also connect to this listener in Mosquitto, with at least
+    /// the same permissions.
     fn accepts_users_of(&self, other: &Self) -> bool {
         let accepts_all = self.password_file.is_none() && self.allows_anonymous;
         !self.has_plugin
@@ -77,6 +80,7 @@ pub(super) struct MosquittoListener {
     flags: BTreeSet<String>,
     uses_websockets: bool,
     uses_pre_shared_keys: bool,
+    /// `ipv4`, `ipv6`, or empty for both.
     socket_domain: String,
     /// Whether this IPv4 listener was merged with an equivalent IPv6 listener on the same port.
     is_dual_stack: bool,
@@ -126,7 +130,7 @@ impl MosquittoListener {
         Self::at(format!("{} {value}", setting.location()), address)
     }
 
-    /// Returns `false` if the setting has no counterpart.
+    /// Applies a setting to this listener. Returns `false` if Sluice has no counterpart for it.
     pub(super) fn set(&mut self, setting: &ConfigLine) -> bool {
         let value = setting.value.clone();
         let translated = match (setting.key.as_str(), &mut self.address) {
@@ -163,6 +167,7 @@ impl MosquittoListener {
                 }
                 return true;
             }
+            // -1 means unlimited.
             ("max_connections", _) if value == "-1" => return true,
             ("max_connections", _) => ("max_connections", value),
             ("certfile", _) => (CERT_FILE, absolute(value)),
@@ -189,11 +194,11 @@ impl MosquittoListener {
         host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
     }
 
-    /// Whether it listens on all addresses of one IP version: either its host is `wildcard`, or it
-    /// has no host and is restricted to `socket_domain` (`ipv4` or `ipv6`).
-    fn listens_on_all(&self, socket_domain: &str, wildcard: &str) -> bool {
+    /// Whether it listens on all addresses of one IP version: either its host is `any_address`, or
+    /// it has no host and is restricted to `socket_domain` (`ipv4` or `ipv6`).
+    fn listens_on_all(&self, socket_domain: &str, any_address: &str) -> bool {
         matches!(&self.address, Address::Tcp { host, .. }
-            if host == wildcard || (host.is_empty() && self.socket_domain == socket_domain))
+            if host == any_address || (host.is_empty() && self.socket_domain == socket_domain))
     }
 
     /// Whether both listeners have the same port, and treat their clients alike.
@@ -209,7 +214,7 @@ impl MosquittoListener {
     }
 
     fn setting(&self, key: &str) -> Option<&str> {
-        self.settings.iter().rev().find(|(one, _)| *one == key).map(|(_, value)| value.as_str())
+        self.settings.iter().rev().find(|(name, _)| *name == key).map(|(_, value)| value.as_str())
     }
 
     fn uses_tls(&self) -> bool {
@@ -320,7 +325,7 @@ fn has_ipv6() -> bool {
     UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
 }
 
-/// Sluice must find the file from any working directory.
+/// Makes a path absolute, because Sluice may run in another working directory.
 fn absolute(path: String) -> String {
     std::path::absolute(&path).map_or(path, |path| path.display().to_string())
 }
@@ -328,34 +333,44 @@ fn absolute(path: String) -> String {
 /// Returns the listener whose password file and ACL file are imported: the first imported listener
 /// that has both files, else the first with a password file, else the first with an ACL file.
 pub(super) fn source_of_users(listeners: &[MosquittoListener]) -> Option<&MosquittoListener> {
-    let lacks = |one: &MosquittoListener| {
-        (one.access.password_file.is_none(), one.access.acl_file.is_none())
-    };
     listeners
         .iter()
-        .filter(|one| one.is_imported && one.login() == Login::Password && !one.access.has_plugin)
-        .filter(|one| lacks(one) != (true, true))
-        .min_by_key(|one| lacks(one))
+        .filter(|listener| {
+            listener.is_imported
+                && listener.login() == Login::Password
+                && !listener.access.has_plugin
+        })
+        .filter(|listener| {
+            listener.access.password_file.is_some() || listener.access.acl_file.is_some()
+        })
+        .min_by_key(|listener| {
+            (listener.access.password_file.is_none(), listener.access.acl_file.is_none())
+        })
 }
 
 /// Replaces equivalent listeners for IPv4 and IPv6 by one. In Sluice, `::` accepts both.
 fn merge_ip_versions(listeners: &mut Vec<MosquittoListener>) {
     let mut merged = Vec::new();
-    for (index, ipv6) in listeners.iter().enumerate() {
-        let is_counterpart = |one: &MosquittoListener| {
-            one.listens_on_all("ipv4", "0.0.0.0") && one.is_equivalent(ipv6)
+    for (ipv6_index, ipv6) in listeners.iter().enumerate() {
+        let is_counterpart = |listener: &MosquittoListener| {
+            listener.listens_on_all("ipv4", "0.0.0.0") && listener.is_equivalent(ipv6)
         };
         if ipv6.listens_on_all("ipv6", "::")
-            && let Some(ipv4) = listeners.iter().position(is_counterpart)
+            && let Some(ipv4_index) = listeners.iter().position(is_counterpart)
         {
-            merged.push((ipv4, index));
+            merged.push((ipv4_index, ipv6_index));
         }
     }
-    merged.iter().for_each(|(ipv4, _)| listeners[*ipv4].is_dual_stack = true);
-    merged.iter().rev().for_each(|(_, ipv6)| drop(listeners.remove(*ipv6)));
+    for (ipv4_index, _) in &merged {
+        listeners[*ipv4_index].is_dual_stack = true;
+    }
+    // Start at the end, so that the remaining indexes stay valid.
+    for (_, ipv6_index) in merged.iter().rev() {
+        listeners.remove(*ipv6_index);
+    }
 }
 
-/// Selects at most one listener of each kind, and adds notes for the others.
+/// Sets `is_imported` on at most one listener of each kind, and adds notes for the others.
 fn select(listeners: &mut [MosquittoListener], notes: &mut Vec<String>) {
     let mut skip = |listener: &MosquittoListener, reason: &str| {
         notes.push(format!("{}: not imported, because {reason}", listener.location));
@@ -374,8 +389,11 @@ fn select(listeners: &mut [MosquittoListener], notes: &mut Vec<String>) {
             skip(listener, &reason);
         }
     }
-    let Some(users) = source_of_users(listeners).map(|one| one.access.clone()) else { return };
-    for listener in listeners.iter_mut().filter(|one| one.is_imported) {
+    // Imported users can connect to every listener, so skip listeners that were stricter.
+    let Some(users) = source_of_users(listeners).map(|listener| listener.access.clone()) else {
+        return;
+    };
+    for listener in listeners.iter_mut().filter(|listener| listener.is_imported) {
         let has_own_users = listener.login() == Login::Password || listener.access.has_plugin;
         if has_own_users && !listener.access.accepts_users_of(&users) {
             listener.is_imported = false;
@@ -393,9 +411,9 @@ pub(super) fn translate(
 ) {
     merge_ip_versions(listeners);
     select(listeners, &mut import.notes);
-    let mut unused: BTreeSet<_> =
+    let mut to_disable: BTreeSet<_> =
         listeners.iter().map(MosquittoListener::section).chain(ENABLED_BY_DEFAULT).collect();
-    for listener in listeners.iter_mut().filter(|one| one.is_imported) {
+    for listener in listeners.iter_mut().filter(|listener| listener.is_imported) {
         if listener.requires_certificate() {
             import.notes.push(format!(
                 "{}: Sluice refuses X.509 version 1 client certificates; check yours with \
@@ -405,7 +423,7 @@ pub(super) fn translate(
         }
         listener.complete_chain(&mut import.notes);
         let section = listener.section();
-        unused.remove(section);
+        to_disable.remove(section);
         let mut settings = listener.translated();
         if let Some(bytes) = max_packet {
             let key = if section == "unix" { "max_payload_size" } else { "netty.max_payload_size" };
@@ -415,5 +433,5 @@ pub(super) fn translate(
         import.settings.extend(settings.into_iter().map(in_section));
     }
     let disable = |section| (format!("listener.{section}.enabled"), "false".to_owned());
-    import.settings.extend(unused.into_iter().map(disable));
+    import.settings.extend(to_disable.into_iter().map(disable));
 }

@@ -8,7 +8,7 @@ use super::listeners::{self, Access, MosquittoListener};
 use crate::Import;
 
 /// Settings that are not configurable in Sluice, each with the value that matches its behaviour.
-const FIXED: [(&str, &str); 3] = [
+const FIXED_BEHAVIOUR: [(&str, &str); 3] = [
     ("allow_zero_length_clientid", "true"),
     ("queue_qos0_messages", "false"),
     ("upgrade_outgoing_qos", "false"),
@@ -80,6 +80,7 @@ pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<Mo
             listeners.iter_mut().for_each(|listener| set_on_listener(listener, setting, import));
         }
     }
+    // A plugin may have refused or restricted anonymous clients.
     for MosquittoListener { access, .. } in &mut listeners {
         access.allows_anonymous &= !access.has_plugin;
     }
@@ -91,18 +92,18 @@ pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<Mo
 /// Returns the listeners with their settings, and adds all other settings to `import`.
 fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<MosquittoListener> {
     let has = |key| config.last(key).is_some();
-    let has_default = has("port") || has("bind_address");
+    let configures_default_listener = has("port") || has("bind_address");
     // Without any listener, Mosquitto accepts local clients, by default also anonymous ones.
-    let is_local = !has_default && !has("listener");
+    let is_local_only = !configures_default_listener && !has("listener");
     let mut listeners =
-        vec![MosquittoListener::default_on(if is_local { "127.0.0.1" } else { "" })];
-    listeners[0].access.allows_anonymous = is_local;
+        vec![MosquittoListener::default_on(if is_local_only { "127.0.0.1" } else { "" })];
+    listeners[0].access.allows_anonymous = is_local_only;
     let per_listener = config.last("per_listener_settings") == Some("true");
     // In each file, settings before the first `listener` line belong to the default listener, which
     // has the index 0.
-    let mut current: HashMap<&Path, usize> = HashMap::new();
+    let mut listener_by_file: HashMap<&Path, usize> = HashMap::new();
     for setting in &config.settings {
-        let index = current.get(setting.path.as_path()).copied().unwrap_or(0);
+        let index = listener_by_file.get(setting.path.as_path()).copied().unwrap_or(0);
         let access = &mut listeners[if per_listener { index } else { 0 }].access;
         match setting.key.as_str() {
             "connection" => {
@@ -114,7 +115,7 @@ fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<Mosquitt
                 ));
             }
             "listener" => {
-                current.insert(&setting.path, listeners.len());
+                listener_by_file.insert(&setting.path, listeners.len());
                 listeners.push(MosquittoListener::new(setting));
             }
             key if PLUGINS.contains(&key) || GLOBAL_PLUGINS.contains(&key) => {
@@ -127,7 +128,7 @@ fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<Mosquitt
             }
             key if PLUGIN_OPTION_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => {}
             key if is_bridge_key(key) || NOT_NEEDED.contains(&key) => {}
-            key if FIXED.contains(&(key, setting.value.as_str())) => {}
+            key if FIXED_BEHAVIOUR.contains(&(key, setting.value.as_str())) => {}
             "allow_anonymous" => access.allows_anonymous = setting.value == "true",
             "password_file" => access.password_file = Some(PathBuf::from(&setting.value)),
             "acl_file" => access.acl_file = Some(PathBuf::from(&setting.value)),
@@ -147,14 +148,18 @@ fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<Mosquitt
         let shared: Access = listeners[0].access.clone();
         listeners.iter_mut().for_each(|listener| listener.access = shared.clone());
     }
-    if is_local && listeners[0].has_settings() {
+    if is_local_only && listeners[0].has_settings() {
         let note = "there is no `listener`, so Sluice listens only on 127.0.0.1; for remote \
                     clients, change listener.tcp.bind_address";
         import.notes.push(note.into());
-    } else if !is_local && !has_default && listeners.remove(0).has_settings() {
-        let note = "port 1883: not imported; Mosquitto may listen on it, because some listener \
-                    settings precede the first `listener` line; if clients use it, add `port 1883`";
-        import.notes.push(note.into());
+    } else if !is_local_only && !configures_default_listener {
+        let default_listener = listeners.remove(0);
+        if default_listener.has_settings() {
+            let note = "port 1883: not imported; Mosquitto may listen on it, because some listener \
+                        settings precede the first `listener` line; if clients use it, add \
+                        `port 1883`";
+            import.notes.push(note.into());
+        }
     }
     listeners
 }
@@ -167,6 +172,7 @@ fn is_bridge_key(key: &str) -> bool {
 fn translate_global(setting: &ConfigLine) -> Option<(String, String)> {
     const IN_FLIGHT: &str = "mqtt.flow-control.mqtt3x-receive-max";
     let (key, value) = match (setting.key.as_str(), setting.value.as_str()) {
+        // 0 means unlimited, so use the highest Receive Maximum.
         ("max_inflight_messages", "0") => (IN_FLIGHT, "65535"),
         ("max_inflight_messages", value) => (IN_FLIGHT, value),
         ("max_keepalive", value) => ("mqtt.keep-alive.max-keep-alive", value),
@@ -190,9 +196,10 @@ fn max_packet(config: &MosquittoConfig) -> Option<&str> {
     limits.min_by_key(|bytes| bytes.parse::<u64>().ok())
 }
 
-/// Without `persistent_client_expiration`, Mosquitto keeps sessions forever.
+/// Translates `persistent_client_expiration`. Without it, Mosquitto keeps sessions forever, which
+/// Sluice does if both settings are 0.
 fn set_expiry(config: &MosquittoConfig, import: &mut Import) {
-    let seconds = config.last("persistent_client_expiration").map_or(0, seconds).to_string();
+    let seconds = config.last("persistent_client_expiration").map_or(0, parse_seconds).to_string();
     for key in ["max-expiry-interval", "ttl"] {
         import.settings.push((format!("mqtt.client-session-expiry.{key}"), seconds.clone()));
     }
@@ -203,6 +210,7 @@ fn set_expiry(config: &MosquittoConfig, import: &mut Import) {
 pub(super) fn set_queue_limit(config: &MosquittoConfig, import: &mut Import) {
     let number = |key| config.last(key).and_then(|value| value.parse::<usize>().ok());
     let longest = import.sessions.iter().map(|session| session.queue.len()).max().unwrap_or(0);
+    // In both settings, 0 means unlimited.
     let in_flight = match number("max_inflight_messages") {
         Some(0) => usize::from(u16::MAX),
         configured => configured.unwrap_or(DEFAULT_IN_FLIGHT),
@@ -221,7 +229,7 @@ pub(super) fn set_queue_limit(config: &MosquittoConfig, import: &mut Import) {
 
 /// Parses a duration such as `14d`. A number with an unknown unit, or without one, is read as
 /// seconds.
-fn seconds(text: &str) -> u64 {
+fn parse_seconds(text: &str) -> u64 {
     const HOUR: u64 = 3600;
     const DAY: u64 = 24 * HOUR;
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
@@ -233,6 +241,7 @@ fn seconds(text: &str) -> u64 {
         "y" => 365 * DAY,
         _ => 1,
     };
+    // In MQTT, an expiry interval of `u32::MAX` would mean that the session never expires.
     digits.parse().unwrap_or(0_u64).saturating_mul(unit).min(u64::from(u32::MAX) - 1)
 }
 
@@ -340,7 +349,7 @@ mod tests {
     #[test]
     fn durations_are_translated() {
         assert_eq!(
-            ["2h", "14d", "1w", "1m", "1y"].map(seconds),
+            ["2h", "14d", "1w", "1m", "1y"].map(parse_seconds),
             [7200, 1_209_600, 604_800, 2_592_000, 31_536_000]
         );
         let (settings, ..) = translated("persistent_client_expiration 2h");

@@ -1,4 +1,5 @@
-//! The import must never allow more than Mosquitto did.
+//! Tests that import whole configurations. Most check that Sluice allows no more than Mosquitto
+//! did.
 
 use std::fs;
 
@@ -26,7 +27,7 @@ fn read(config: &str, files: &[(&str, &str)]) -> Import {
 }
 
 fn value<'a>(import: &'a Import, key: &str) -> &'a str {
-    import.settings.iter().rfind(|(one, _)| one == key).map_or("", |(_, value)| value)
+    import.settings.iter().rfind(|(name, _)| name == key).map_or("", |(_, value)| value)
 }
 
 fn allows_anonymous(import: &Import) -> bool {
@@ -77,7 +78,7 @@ fn nobody_gets_access_that_a_plugin_may_have_denied() {
 }
 
 #[test]
-fn the_right_listener_is_imported() {
+fn the_first_supported_listener_is_imported_and_remote_ones_are_preferred() {
     for (config, port) in [
         ("protocol mqtt\nlistener 1 127.0.0.1", "1"),
         ("listener 1 localhost\nlistener 2", "2"),

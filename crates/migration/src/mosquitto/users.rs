@@ -28,7 +28,8 @@ impl Users {
         listeners: &[MosquittoListener],
         import: &mut Import,
     ) -> Result<Self, ImportError> {
-        let logins = listeners.iter().filter_map(|one| Some((one.port()?, one.login())));
+        let logins =
+            listeners.iter().filter_map(|listener| Some((listener.port()?, listener.login())));
         let mut users = Self { logins: logins.collect(), ..Self::default() };
         users.add_certificate_users(listeners, import)?;
         users.add_password_users(listeners, import)?;
@@ -54,7 +55,8 @@ impl Users {
         listeners: &[MosquittoListener],
         import: &mut Import,
     ) -> Result<(), ImportError> {
-        let Some(listener) = listeners.iter().find(|one| has_certificate_users(one)) else {
+        let Some(listener) = listeners.iter().find(|listener| has_certificate_users(listener))
+        else {
             return Ok(());
         };
         if let Some(reason) = certificates::unsupported_reason(listener, listeners) {
@@ -76,35 +78,36 @@ impl Users {
 
     fn add_password_users(
         &mut self,
-        all: &[MosquittoListener],
+        listeners: &[MosquittoListener],
         import: &mut Import,
     ) -> Result<(), ImportError> {
-        let Some(listener) = listeners::source_of_users(all) else { return Ok(()) };
+        let Some(listener) = listeners::source_of_users(listeners) else { return Ok(()) };
         let acl = read_acl(listener)?;
         let names_in_acl = || acl.iter().flat_map(Acl::users);
         // Without a password file, Mosquitto accepts any user name. In Sluice, a credential without
         // a password applies to all listeners, so it is safe only if all of them allowed clients
         // without a password.
-        let is_open =
-            |one: &MosquittoListener| one.login() == Login::Password && one.access.allows_anonymous;
-        let users: Vec<(String, Option<String>)> = match &listener.access.password_file {
+        let is_open = |listener: &MosquittoListener| {
+            listener.login() == Login::Password && listener.access.allows_anonymous
+        };
+        let names_and_hashes: Vec<(String, Option<String>)> = match &listener.access.password_file {
             Some(file) => {
                 passwords::read(file)?.into_iter().map(|(name, hash)| (name, Some(hash))).collect()
             }
-            None if all.iter().filter(|one| one.is_imported).all(is_open) => {
+            None if listeners.iter().filter(|listener| listener.is_imported).all(is_open) => {
                 names_in_acl().map(|name| (name.to_owned(), None)).collect()
             }
             None => Vec::new(),
         };
-        for (name, hash) in users {
+        for (name, hash) in names_and_hashes {
             self.names.insert(name.clone());
             import.credentials.push(credential(name, hash, acl.as_ref()));
         }
         if !self.names.is_empty() {
             self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::has_client_id_rules);
         }
-        // This is needed even without users. Otherwise, Sluice would treat a client with any user
-        // name as anonymous, whereas Mosquitto's files give it no access.
+        // Enable passwords even if there are no users. Otherwise, Sluice would treat a client with
+        // any user name as anonymous, whereas Mosquitto's files give it no access.
         import.settings.push(("security.mqtt.basic.enabled".into(), "true".into()));
         // If clients log in with certificates, the other names in the ACL file are theirs.
         let unknown: Vec<_> = names_in_acl().filter(|name| !self.names.contains(*name)).collect();
@@ -147,8 +150,8 @@ fn set_anonymous_access(
     import: &mut Import,
 ) -> Result<(), ImportError> {
     let imported: Vec<&MosquittoListener> =
-        listeners.iter().filter(|one| one.is_imported).collect();
-    let mut open = Vec::new();
+        listeners.iter().filter(|listener| listener.is_imported).collect();
+    let mut open_sections = Vec::new();
     for listener in &imported {
         if !listener.access.allows_anonymous || has_certificate_users(listener) {
             continue;
@@ -176,13 +179,13 @@ fn set_anonymous_access(
                 listener.location
             ));
         }
-        open.push(listener.section());
+        open_sections.push(listener.section());
     }
-    let all_are_open = !open.is_empty() && open.len() == imported.len();
+    let all_are_open = !open_sections.is_empty() && open_sections.len() == imported.len();
     import.settings.push(("security.allow-anonymous".into(), all_are_open.to_string()));
     if !all_are_open {
         let allow = |section| (format!("listener.{section}.allow_anonymous"), "true".to_owned());
-        import.settings.extend(open.into_iter().map(allow));
+        import.settings.extend(open_sections.into_iter().map(allow));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use super::{RestApi, pages};
 use crate::{Import, ImportError, read_text};
 
 const CREDENTIALS: &str = "/api/mqtt/client/credentials";
-/// TBMQ creates this credential for its web console.
+/// TBMQ creates this credential for its own web console, so it is not imported.
 const CONSOLE_CREDENTIAL: &str = "TBMQ WebSockets MQTT Credentials";
 /// TBMQ derives all SCRAM keys with this iteration count.
 const SCRAM_ITERATIONS: u32 = 4096;
@@ -69,11 +69,11 @@ struct TbmqCertificateValue {
 /// Adds the credentials from the REST API.
 pub(super) fn read(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
     #[derive(Deserialize)]
-    struct Listed {
+    struct ListEntry {
         id: String,
     }
     let mut skipped = Skipped::default();
-    for Listed { id } in pages(api, CREDENTIALS)? {
+    for ListEntry { id } in pages(api, CREDENTIALS)? {
         // An administrator may have deleted it since the list was read.
         let Some(body) = api.get(&format!("{CREDENTIALS}/{id}"))? else { continue };
         let credential =
@@ -216,7 +216,7 @@ impl TbmqCredential {
 }
 
 /// TBMQ combines the rules of all regular expressions that match a part of the common name. Sluice
-/// looks for keywords (plain substrings) instead, and uses only the rules of the longest one, so
+/// looks for keywords (plain substrings) instead, and uses only the rules of the longest one. So
 /// each keyword also gets the rules of the keywords that it contains.
 fn rules_by_keyword(
     mapping: BTreeMap<String, AuthRules>,
@@ -250,8 +250,8 @@ fn keyword(expression: &str) -> Result<String, String> {
     Ok(text)
 }
 
-/// Validates the rules, because TBMQ accepts a few regular expressions that Sluice does not
-/// support.
+/// Rewrites the rules so that they mean the same in Sluice. Fails if a rule uses one of the few
+/// regular expression features that TBMQ supports, but Sluice does not.
 fn translate_rules(rules: Option<AuthRules>) -> Result<AuthRules, String> {
     let mut rules = prevent_filter_matching(rules.unwrap_or_default());
     // A missing list denies all topics in TBMQ, but allows them in Sluice.
@@ -282,6 +282,7 @@ fn prevent_filter_matching(mut rules: AuthRules) -> AuthRules {
 /// that it matches. TBMQ checks only the filter, while Sluice also checks the topic of each
 /// message.
 pub(super) fn note_wildcard_rules(import: &mut Import) {
+    // Pairs of a credential's name and its subscribe rules.
     let mut lists = Vec::new();
     for credential in &import.credentials {
         lists.push((credential.name.as_deref().unwrap_or_default(), &credential.subscribe));

@@ -28,7 +28,8 @@ pub trait RestApi {
     fn get(&mut self, path: &str) -> Result<Option<Value>, String>;
 }
 
-/// Reads everything. Blocks that have expired at `now_s`, in seconds since the epoch, are left out.
+/// Reads the data and settings of TBMQ. Blocks that have expired at `now_s`, in seconds since the
+/// epoch, are left out.
 ///
 /// `credentials` is a dump of TBMQ's credentials table, with one JSON object per line. It is needed
 /// for TBMQ 2.2 and later, whose REST API does not return password hashes.
@@ -42,7 +43,7 @@ pub fn read(
         Some(path) => credentials::read_file(path, &mut import)?,
         None => credentials::read(api, &mut import).map_err(ImportError::Api)?,
     }
-    read_rest_api(api, now_s, &mut import).map_err(ImportError::Api)?;
+    read_all_but_credentials(api, now_s, &mut import).map_err(ImportError::Api)?;
     credentials::note_wildcard_rules(&mut import);
     import.notes.push(
         "administrators and registered shared subscriptions: not imported; create the admin \
@@ -57,7 +58,11 @@ pub fn read(
     Ok(import)
 }
 
-fn read_rest_api(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Result<(), String> {
+fn read_all_but_credentials(
+    api: &mut dyn RestApi,
+    now_s: u64,
+    import: &mut Import,
+) -> Result<(), String> {
     for block in pages::<BlockedClient>(api, "/api/blockedClient")? {
         let Some(block) = block.translate(now_s) else { continue };
         match block.invalid_reason() {
@@ -65,17 +70,17 @@ fn read_rest_api(api: &mut dyn RestApi, now_s: u64, import: &mut Import) -> Resu
             Some(problem) => import.notes.push(format!("blocked client: {problem}; not imported")),
         }
     }
-    let mut binary = Vec::new();
+    let mut binary_topics = Vec::new();
     for message in pages::<RetainedMessage>(api, "/api/retained-msg")? {
         match message.translate() {
             Ok(message) => import.retained.push(Arc::new(message)),
-            Err(topic) => binary.push(topic),
+            Err(topic) => binary_topics.push(topic),
         }
     }
-    if !binary.is_empty() {
+    if !binary_topics.is_empty() {
         import.notes.push(format!(
             "retained messages with binary payloads, which TBMQ cannot export, not imported: {}",
-            binary.join(", ")
+            binary_topics.join(", ")
         ));
     }
     note_integrations(api, import)?;
@@ -89,7 +94,7 @@ fn note_integrations(api: &mut dyn RestApi, import: &mut Import) -> Result<(), S
         name: String,
     }
     let integrations = pages::<TbmqIntegration>(api, "/api/integrations")?;
-    let names: Vec<String> = integrations.into_iter().map(|one| one.name).collect();
+    let names: Vec<String> = integrations.into_iter().map(|integration| integration.name).collect();
     if !names.is_empty() {
         import.notes.push(format!(
             "integrations, not imported: {}; create them in Sluice (docs/integrations.md)",
@@ -131,11 +136,12 @@ struct BlockedClient {
     value: String,
     regex_match_target: Option<MatchTarget>,
     description: Option<String>,
-    /// In milliseconds. 0: never.
+    /// In milliseconds since the epoch, or 0 if the block never expires.
     expiration_time: u64,
 }
 
 impl BlockedClient {
+    /// Returns `None` if the block has expired.
     fn translate(self, now_s: u64) -> Option<Block> {
         let expires_at_ms = Some(self.expiration_time).filter(|at_ms| *at_ms > 0);
         let block = Block {
@@ -180,7 +186,8 @@ impl RetainedMessage {
         for TbmqUserProperty { k, v } in self.user_properties.into_iter().flat_map(|all| all.props)
         {
             // TBMQ has received these values in MQTT packets, so they are not too long.
-            let _put = put_forwarded_property(&mut properties, ForwardedProperty::User(&k, &v));
+            let _never_fails =
+                put_forwarded_property(&mut properties, ForwardedProperty::User(&k, &v));
         }
         Ok(ImportedMessage {
             publisher: ClientId::new(""),
@@ -246,7 +253,8 @@ fn enabled_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<Vec<S
 fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
     let providers = enabled_providers(api, import)?;
     let mut set = |key: &str, value: String| import.settings.push((key.to_owned(), value));
-    // SCRAM only applies to clients that request it.
+    // TBMQ accepts anonymous clients if no provider is enabled. SCRAM does not count, because it
+    // applies only to clients that request it.
     let allows_anonymous = providers.iter().all(|kind| kind == "SCRAM");
     set("security.allow-anonymous", allows_anonymous.to_string());
     if allows_anonymous {
@@ -274,7 +282,8 @@ fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Stri
     }
     let settings = api.get("/api/admin/settings/mqttAuthorization")?.unwrap_or_default();
     let order = settings["jsonValue"]["priorities"].as_array().into_iter().flatten();
-    let name = |kind: &Value| PROVIDERS.iter().find(|(own, _)| kind == own).map(|(_, name)| *name);
+    let name =
+        |kind: &Value| PROVIDERS.iter().find(|(in_tbmq, _)| kind == in_tbmq).map(|(_, name)| *name);
     let order: Vec<&str> = order.filter_map(name).collect();
     if !order.is_empty() {
         import.settings.push(("security.mqtt.auth-order".into(), order.join(",")));

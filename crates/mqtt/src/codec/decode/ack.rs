@@ -48,7 +48,7 @@ fn is_allowed(kind: AckKind, code: ReasonCode) -> bool {
     }
 }
 
-/// Reads Reason String and User Properties. `None` if there are no properties.
+/// Reads the Reason String and the User Properties. Returns `None` if there are no properties.
 pub(super) fn properties(reader: &mut PacketReader<'_>) -> Result<Option<Box<AckProperties>>> {
     let mut block = PropertyReader::open(reader)?;
     let mut found: Option<Box<AckProperties>> = None;

@@ -14,7 +14,7 @@ pub(super) fn decode(reader: &mut PacketReader<'_>) -> Result<Auth> {
         reason_string: None,
         user_properties: Vec::new(),
     };
-    // The reason code and the properties may be omitted, but only both at once.
+    // The reason code and the properties can only be omitted together.
     if reader.is_empty() {
         return Ok(auth);
     }

@@ -10,21 +10,21 @@ use crate::{ProtocolVersion, QoS, ReasonCode};
 const RESERVED: u8 = 0b0000_0001;
 const CLEAN_START: u8 = 0b0000_0010;
 const WILL: u8 = 0b0000_0100;
+const WILL_QOS: u8 = 0b0001_1000;
 const WILL_RETAIN: u8 = 0b0010_0000;
 const PASSWORD: u8 = 0b0100_0000;
 const USERNAME: u8 = 0b1000_0000;
-/// The flags for Will QoS and Will Retain.
-const WILL_DETAILS: u8 = 0b0011_1000;
+const WILL_QOS_AND_RETAIN: u8 = WILL_QOS | WILL_RETAIN;
 
 /// CONNACK return codes of v3.x.
 const UNACCEPTABLE_VERSION: u8 = 0x01;
 const IDENTIFIER_REJECTED: u8 = 0x02;
 
-pub(super) fn decode(first: u8, body: &[u8]) -> Result<Connect> {
+pub(super) fn decode(first_byte: u8, body: &[u8]) -> Result<Connect> {
     let mut reader = PacketReader::new(body);
     let reader = &mut reader;
     let version = version(reader)?;
-    check_connect_flags(first, version)?;
+    check_connect_flags(first_byte, version)?;
     let flags = reader.u8()?;
     check_flags(flags, version)?;
     let keep_alive_s = reader.u16()?;
@@ -83,7 +83,7 @@ fn check_flags(flags: u8, version: ProtocolVersion) -> Result<()> {
         return Err(DecodeError::malformed("reserved CONNECT flag is set (MQTT-3.1.2-3)"));
     }
     // v3.1 ignores Will QoS and Will Retain if there is no Will.
-    if flags & WILL == 0 && flags & WILL_DETAILS != 0 && !v31 {
+    if flags & WILL == 0 && flags & WILL_QOS_AND_RETAIN != 0 && !v31 {
         return Err(DecodeError::malformed(
             "Will QoS or Will Retain without a Will (MQTT-3.1.2-11, -13)",
         ));
@@ -94,8 +94,8 @@ fn check_flags(flags: u8, version: ProtocolVersion) -> Result<()> {
     Ok(())
 }
 
-/// Accepts long client ids in all versions (CON-3). An empty one is accepted only if the version
-/// allows it, and the server then assigns an id (CON-1).
+/// Accepts long client IDs in all versions (CON-3). An empty one is accepted only if the version
+/// allows it, and the server then assigns an ID (CON-1).
 fn check_client_id(client_id: &str, clean_start: bool, version: ProtocolVersion) -> Result<()> {
     let may_be_empty = match version {
         ProtocolVersion::V31 => false,
@@ -142,7 +142,7 @@ fn properties(reader: &mut PacketReader<'_>) -> Result<ConnectProperties> {
 }
 
 fn will(reader: &mut PacketReader<'_>, flags: u8, version: ProtocolVersion) -> Result<Will> {
-    let qos = QoS::from_bits(flags >> 3 & 3)
+    let qos = QoS::from_bits((flags & WILL_QOS) >> WILL_QOS.trailing_zeros())
         .ok_or(DecodeError::malformed("Will QoS is 3 (MQTT-3.1.2-12)"))?;
     let mut delay_s = 0;
     let mut expiry_s = None;

@@ -28,23 +28,24 @@ pub fn decode(frame: &[u8], version: Option<ProtocolVersion>, from: Peer) -> Res
         Some(length) if length.total == frame.len() => &frame[length.header..],
         Some(_) | None => return Err(DecodeError::malformed("not exactly one packet")),
     };
-    let first = frame[0];
+    let first_byte = frame[0];
     let Some(version) = version else {
-        return connect::decode(first, body).map(|connect| Packet::Connect(Box::new(connect)));
+        return connect::decode(first_byte, body).map(|connect| Packet::Connect(Box::new(connect)));
     };
-    if PacketType::of(first) == Some(PacketType::Publish) {
-        return publish::decode(first, body, version, from).map(Packet::Publish);
+    if PacketType::of(first_byte) == Some(PacketType::Publish) {
+        return publish::decode(first_byte, body, version, from).map(Packet::Publish);
     }
-    decode_other(first, body, version, from)
+    decode_other(first_byte, body, version, from)
 }
 
+/// Separate from [`decode`], so that the inlined path for PUBLISH stays small.
 fn decode_other<'a>(
-    first: u8,
+    first_byte: u8,
     body: &'a [u8],
     version: ProtocolVersion,
     from: Peer,
 ) -> Result<Packet<'a>> {
-    let Some(kind) = PacketType::of(first) else {
+    let Some(kind) = PacketType::of(first_byte) else {
         return Err(DecodeError::malformed("packet type 0 is reserved (section 2.1.2)"));
     };
     let mut reader = PacketReader::new(body);
@@ -52,9 +53,11 @@ fn decode_other<'a>(
     let ack = |kind, reader| ack::decode(kind, reader, version).map(|ack| Packet::Ack(kind, ack));
     let packet = match kind {
         PacketType::Connect => {
-            connect::decode(first, body).map(|c| Packet::Connect(Box::new(c)))?
+            connect::decode(first_byte, body).map(|connect| Packet::Connect(Box::new(connect)))?
         }
-        PacketType::Publish => publish::decode(first, body, version, from).map(Packet::Publish)?,
+        PacketType::Publish => {
+            publish::decode(first_byte, body, version, from).map(Packet::Publish)?
+        }
         PacketType::Puback => ack(AckKind::Puback, reader)?,
         PacketType::Pubrec => ack(AckKind::Pubrec, reader)?,
         PacketType::Pubrel => ack(AckKind::Pubrel, reader)?,
@@ -81,6 +84,7 @@ fn decode_other<'a>(
     Ok(packet)
 }
 
+/// Returns `packet` if its body is empty.
 fn empty<'a>(reader: &PacketReader<'a>, packet: Packet<'a>) -> Result<Packet<'a>> {
     reader.end()?;
     Ok(packet)

@@ -8,22 +8,26 @@ use crate::codec::reader::PacketReader;
 use crate::codec::{DecodeError, Peer, Publish};
 use crate::{ProtocolVersion, QoS, ReasonCode};
 
+/// The flags in the first byte. The two bits between them are the QoS.
+const DUP: u8 = 0b1000;
+const RETAIN: u8 = 0b0001;
+
 #[inline]
 pub(super) fn decode(
-    first: u8,
+    first_byte: u8,
     body: &[u8],
     version: ProtocolVersion,
     from: Peer,
 ) -> Result<Publish<'_>> {
-    let qos = QoS::from_bits(first >> 1 & 3)
+    let qos = QoS::from_bits(first_byte >> 1 & 0b11)
         .ok_or(DecodeError::malformed("PUBLISH with QoS 3 (MQTT-3.3.1-4)"))?;
     let mut reader = PacketReader::new(body);
     let topic = reader.topic()?;
     let packet_id = if qos.is_acknowledged() { Some(reader.packet_id()?) } else { None };
     let mut publish = Publish {
-        dup: first & 0b1000 != 0,
+        dup: first_byte & DUP != 0,
         qos,
-        retain: first & 1 != 0,
+        retain: first_byte & RETAIN != 0,
         topic,
         packet_id,
         topic_alias: None,

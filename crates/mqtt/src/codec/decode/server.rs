@@ -9,6 +9,7 @@ use crate::codec::reader::PacketReader;
 use crate::codec::{Connack, ConnackProperties, DecodeError, Packet, Suback, Unsuback};
 use crate::{ProtocolVersion, QoS, ReasonCode};
 
+/// `kind` must be CONNACK, SUBACK or UNSUBACK.
 pub(super) fn decode<'a>(
     kind: PacketType,
     reader: &mut PacketReader<'_>,
@@ -23,17 +24,18 @@ pub(super) fn decode<'a>(
 
 fn connack(reader: &mut PacketReader<'_>, version: ProtocolVersion) -> Result<Connack> {
     let flags = reader.u8()?;
-    // v3.1 has no Session Present flag.
+    // Only bit 0, Session Present, is defined, and v3.1 does not have it.
     if flags > 1 || (flags == 1 && version == ProtocolVersion::V31) {
         return Err(DecodeError::malformed("reserved CONNACK flags are set (MQTT-3.2.2-1)"));
     }
     let session_present = flags == 1;
     let code = reader.u8()?;
-    let known = match version {
+    let is_allowed = match version {
         ProtocolVersion::V5 => ReasonCode::from_byte(code).is_some_and(connack_allows),
+        // The return codes of v3.1.1 section 3.2.2.3.
         ProtocolVersion::V31 | ProtocolVersion::V311 => code <= 5,
     };
-    if !known {
+    if !is_allowed {
         return Err(DecodeError::malformed("code is not allowed in CONNACK (MQTT-3.2.2-8)"));
     }
     if session_present && code != 0 {
@@ -120,6 +122,7 @@ fn suback(reader: &mut PacketReader<'_>, version: ProtocolVersion) -> Result<Sub
     let properties = if version.is_v5() { properties(reader)? } else { None };
     let allowed = |code: ReasonCode| match version {
         ProtocolVersion::V5 => suback_allows(code),
+        // The granted QoS, or 0x80 for a failure.
         ProtocolVersion::V31 | ProtocolVersion::V311 => matches!(code.byte(), 0 | 1 | 2 | 0x80),
     };
     Ok(Suback { packet_id, codes: codes(reader, allowed)?, properties })

@@ -84,8 +84,8 @@ pub(super) fn unsubscribe(
     Ok(Unsubscribe { packet_id, user_properties, filters })
 }
 
-/// The outer error closes the connection. The inner one only rejects this filter with 0x8F
-/// (SUB-7).
+/// Validates a filter. The outer error closes the connection. The inner one only rejects this
+/// filter, with the reason code Topic Filter Invalid (SUB-7).
 fn topic_filter(
     text: &str,
     version: ProtocolVersion,

@@ -17,11 +17,12 @@ pub fn encode_ack(
     out: &mut Vec<u8>,
 ) {
     let [high, low] = packet_id.get().to_be_bytes();
-    let first = kind.packet_type().first_byte();
+    let first_byte = kind.packet_type().first_byte();
+    // The second byte is the Remaining Length. In v5, an omitted reason code means success.
     if version.is_v5() && reason != ReasonCode::Success {
-        out.extend_from_slice(&[first, 3, high, low, reason.byte()]);
+        out.extend_from_slice(&[first_byte, 3, high, low, reason.byte()]);
     } else {
-        out.extend_from_slice(&[first, 2, high, low]);
+        out.extend_from_slice(&[first_byte, 2, high, low]);
     }
 }
 
@@ -43,11 +44,10 @@ pub(super) fn encode(
     diagnostics: Diagnostics,
     out: &mut Vec<u8>,
 ) -> Result<()> {
-    let properties = ack.properties.as_deref().filter(|properties| {
-        version.is_v5()
-            && diagnostics != Diagnostics::None
-            && !properties.is_empty_with(diagnostics)
-    });
+    let properties = ack
+        .properties
+        .as_deref()
+        .filter(|properties| version.is_v5() && properties.has_any(diagnostics));
     let Some(properties) = properties else {
         encode_ack(kind, ack.packet_id, ack.reason, version, out);
         return Ok(());
@@ -60,11 +60,13 @@ pub(super) fn encode(
 }
 
 impl AckProperties {
-    /// Whether none of the properties that `diagnostics` selects is set. `diagnostics` must not be
-    /// `Diagnostics::None`.
-    fn is_empty_with(&self, diagnostics: Diagnostics) -> bool {
-        let no_user_properties = self.user_properties.is_empty() || diagnostics != Diagnostics::All;
-        self.reason_string.is_none() && no_user_properties
+    /// Whether any of the properties that `diagnostics` selects is set.
+    fn has_any(&self, diagnostics: Diagnostics) -> bool {
+        match diagnostics {
+            Diagnostics::All => self.reason_string.is_some() || !self.user_properties.is_empty(),
+            Diagnostics::ReasonString => self.reason_string.is_some(),
+            Diagnostics::None => false,
+        }
     }
 }
 
@@ -95,8 +97,8 @@ pub(super) fn suback(
             // v3.x has only one code for errors.
             ProtocolVersion::V31 | ProtocolVersion::V311 => {
                 let failure = ReasonCode::UnspecifiedError;
-                let code = |code: &ReasonCode| if code.is_error() { failure } else { *code };
-                out.extend(suback.codes.iter().map(|it| code(it).byte()));
+                let to_v3 = |code: &ReasonCode| if code.is_error() { failure } else { *code };
+                out.extend(suback.codes.iter().map(|code| to_v3(code).byte()));
             }
         }
         Ok(())

@@ -51,6 +51,7 @@ fn connect(connect: &Connect, out: &mut Vec<u8>) -> Result<()> {
     })
 }
 
+/// Returns the Connect Flags byte (section 3.1.2.3).
 fn flags(connect: &Connect) -> u8 {
     let will = connect
         .will
@@ -114,6 +115,7 @@ fn subscribe(subscribe: &Subscribe, version: ProtocolVersion, out: &mut Vec<u8>)
     })
 }
 
+/// A SUBSCRIBE has only one Subscription Identifier, so all its filters must have the same one.
 fn subscription_id(subscribe: &Subscribe) -> Result<Option<u32>> {
     let mut ids = subscribe.filters.iter().map(|filter| filter.options.subscription_id);
     let first = ids.next().flatten();

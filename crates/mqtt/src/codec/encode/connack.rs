@@ -10,6 +10,17 @@ use crate::codec::writer::{
 use crate::codec::{Connack, ConnackProperties};
 use crate::{ProtocolVersion, QoS, ReasonCode};
 
+/// The CONNACK return codes of v3.x (v3.1.1 section 3.2.2.3).
+mod v3 {
+    pub(super) const ACCEPTED: u8 = 0;
+    pub(super) const UNACCEPTABLE_VERSION: u8 = 1;
+    pub(super) const IDENTIFIER_REJECTED: u8 = 2;
+    pub(super) const SERVER_UNAVAILABLE: u8 = 3;
+    pub(super) const BAD_USER_NAME_OR_PASSWORD: u8 = 4;
+    pub(super) const NOT_AUTHORIZED: u8 = 5;
+    pub(super) const HIGHEST_CODE: u8 = NOT_AUTHORIZED;
+}
+
 pub(super) fn encode(
     connack: &Connack,
     version: ProtocolVersion,
@@ -28,7 +39,7 @@ pub(super) fn encode(
         }
         // Convert v5 reason codes, so that the client never gets a code that v3.x does not have.
         let code = match ReasonCode::from_byte(connack.code) {
-            Some(reason) if connack.code > 5 => connack_v3_code(reason),
+            Some(reason) if connack.code > v3::HIGHEST_CODE => connack_v3_code(reason),
             Some(_) | None => connack.code,
         };
         out.push(code);
@@ -69,21 +80,20 @@ fn put_properties(
 /// unavailable).
 pub fn connack_v3_code(reason: ReasonCode) -> u8 {
     if !reason.is_error() {
-        return 0;
+        return v3::ACCEPTED;
     }
-    // The codes of v3.1.1 section 3.2.2.3.
     if reason == ReasonCode::UnsupportedProtocolVersion {
-        1
+        v3::UNACCEPTABLE_VERSION
     } else if reason == ReasonCode::ClientIdentifierNotValid {
-        2
+        v3::IDENTIFIER_REJECTED
     } else if matches!(
         reason,
         ReasonCode::BadUserNameOrPassword | ReasonCode::BadAuthenticationMethod
     ) {
-        4
+        v3::BAD_USER_NAME_OR_PASSWORD
     } else if matches!(reason, ReasonCode::NotAuthorized | ReasonCode::Banned) {
-        5
+        v3::NOT_AUTHORIZED
     } else {
-        3
+        v3::SERVER_UNAVAILABLE
     }
 }

@@ -65,11 +65,14 @@ pub fn encode(packet: &Packet<'_>, version: ProtocolVersion, out: &mut Vec<u8>) 
     encode_with(packet, version, Diagnostics::All, out)
 }
 
-/// Like [`encode`], but respects the receiver's limits. If a response is too large, User Properties
-/// and then the Reason String are left out (PRP-3). If the client has set Request Problem
-/// Information to 0, only CONNACK and DISCONNECT include them (PRP-10). Fails if the packet is
-/// still too large. The caller must then close the connection (MQTT-3.1.2-24), or drop a PUBLISH
-/// (MQTT-3.1.2-25).
+/// Like [`encode`], but respects the receiver's limits.
+///
+/// If a response is too large, its User Properties and then its Reason String are left out (PRP-3).
+/// If the client has set Request Problem Information to 0, they are left out of all responses
+/// except CONNACK and DISCONNECT (PRP-10).
+///
+/// Fails if the packet is still too large. The caller must then drop it if it is a PUBLISH
+/// (MQTT-3.1.2-25), and otherwise close the connection (MQTT-3.1.2-24).
 pub fn encode_within(
     packet: &Packet<'_>,
     version: ProtocolVersion,
