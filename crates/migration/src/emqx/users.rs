@@ -209,3 +209,19 @@ fn regex(value: &Term) -> Option<String> {
     let text = value.as_tuple().last().unwrap_or(value).as_text()?;
     Some(format!(".*(?:{text}).*"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_break_does_not_evade_a_ban() {
+        let wrapped = regex(&Term::Binary(b"bad".to_vec())).expect("the term is text");
+        // Sluice matches the expression of a block against the whole value.
+        let block = regex::Regex::new(&format!("^(?:{wrapped})$")).expect("it is valid");
+        for client_id in ["bad", "a-bad-one", "a\nbad", "bad\n"] {
+            assert!(block.is_match(client_id), "{client_id:?}");
+        }
+        assert!(!block.is_match("good"));
+    }
+}
