@@ -207,7 +207,8 @@ fn address(parts: &[Term]) -> Option<IpAddr> {
 /// Older releases store a tuple of the compiled expression and its source.
 fn regex(value: &Term) -> Option<String> {
     let text = value.as_tuple().last().unwrap_or(value).as_text()?;
-    Some(format!(".*(?:{text}).*"))
+    // Without `s`, a dot does not match a line break, which a client could use to evade the ban.
+    Some(format!("(?s:.*)(?:{text})(?s:.*)"))
 }
 
 #[cfg(test)]
