@@ -11,8 +11,8 @@ pub enum RetainHandling {
     DoNotSend = 2,
 }
 
-/// The options of one topic filter, and its Subscription Identifier. For v3.x clients, only `qos`
-/// differs from the default.
+/// The options of one topic filter, and its Subscription Identifier. A v3.x client can choose only
+/// `qos`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SubscriptionOptions {
     pub qos: QoS,
@@ -53,9 +53,9 @@ impl SubscriptionOptions {
             _ => return None,
         };
         Some(Self {
-            qos: QoS::from_bits(byte & 3)?,
-            no_local: byte & 4 != 0,
-            retain_as_published: byte & 8 != 0,
+            qos: QoS::from_bits(byte & 0b0011)?,
+            no_local: byte & 0b0100 != 0,
+            retain_as_published: byte & 0b1000 != 0,
             retain_handling,
             subscription_id,
         })

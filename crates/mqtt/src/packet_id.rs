@@ -19,7 +19,7 @@ impl PacketId {
         self.0.get()
     }
 
-    /// The next identifier. After 65 535, it is 1.
+    /// The next identifier. Wraps around from 65 535 to 1.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.checked_add(1).unwrap_or(NonZeroU16::MIN))

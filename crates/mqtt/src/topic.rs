@@ -69,18 +69,18 @@ fn is_bridge_state(topic: &str) -> bool {
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TopicFilter(Arc<str>);
 
-const SHARE: &str = "$share/";
+const SHARE_PREFIX: &str = "$share/";
 
 impl TopicFilter {
     pub fn new(text: &str) -> Result<Self, TopicError> {
         check_text(text)?;
-        let plain = match text.strip_prefix(SHARE) {
+        let plain = match text.strip_prefix(SHARE_PREFIX) {
             None if text == "$share" => return Err(TopicError::Share),
             None => text,
             Some(rest) => {
                 let (group, filter) = rest.split_once('/').ok_or(TopicError::Share)?;
-                let bad = group.bytes().any(|b| b == b'+' || b == b'#');
-                if group.is_empty() || bad || filter.is_empty() {
+                let has_wildcard = group.bytes().any(|b| b == b'+' || b == b'#');
+                if group.is_empty() || has_wildcard || filter.is_empty() {
                     return Err(TopicError::Share);
                 }
                 filter
@@ -101,16 +101,16 @@ impl TopicFilter {
 
     /// The name of the group, if this is a shared subscription (MQTT 5 section 4.8.2).
     pub fn share_name(&self) -> Option<&str> {
-        Some(self.0.strip_prefix(SHARE)?.split_once('/')?.0)
+        Some(self.0.strip_prefix(SHARE_PREFIX)?.split_once('/')?.0)
     }
 
     pub fn is_shared(&self) -> bool {
-        self.0.starts_with(SHARE)
+        self.0.starts_with(SHARE_PREFIX)
     }
 
     /// The part that is matched against topics: the filter without `$share/<group>/`.
     pub fn plain(&self) -> &str {
-        let rest = self.0.strip_prefix(SHARE).and_then(|rest| rest.split_once('/'));
+        let rest = self.0.strip_prefix(SHARE_PREFIX).and_then(|rest| rest.split_once('/'));
         rest.map_or(&*self.0, |(_, filter)| filter)
     }
 }
@@ -198,7 +198,7 @@ mod tests {
     /// TOP-1, TOP-2, TOP-3.
     #[test]
     fn wildcards_match_as_section_4_7_specifies() {
-        let yes = [
+        let matching = [
             ("a/b/#", "a/b"),
             ("+/#", "a"),
             ("/#", "/"),
@@ -215,7 +215,7 @@ mod tests {
             ("+/+/+", "//"),
             ("a//b", "a//b"),
         ];
-        let no = [
+        let not_matching = [
             ("+", "/a"),
             ("#", "$SYS/x"),
             ("+/x", "$SYS/x"),
@@ -227,10 +227,10 @@ mod tests {
             ("a/#", "ab"),
             ("/#", "a"),
         ];
-        for (filter, topic) in yes {
+        for (filter, topic) in matching {
             assert!(matches(filter, topic), "{filter} does not match {topic}");
         }
-        for (filter, topic) in no {
+        for (filter, topic) in not_matching {
             assert!(!matches(filter, topic), "{filter} matches {topic}");
         }
     }

@@ -40,7 +40,8 @@ pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 impl Endpoint {
-    /// Cancel safe: yes. There is no timeout.
+    /// Connects, and completes the TLS handshake if TLS is configured. There is no timeout.
+    /// Cancel safe: yes.
     pub async fn connect(&self) -> Result<Box<dyn Connection>, ConnectError> {
         self.start_tls(self.connect_tcp().await?).await
     }
@@ -54,7 +55,7 @@ impl Endpoint {
         Ok(stream)
     }
 
-    /// Encrypts a connection, if the server uses TLS.
+    /// Performs the TLS handshake. Returns `stream` unchanged if TLS is not configured.
     pub async fn start_tls(&self, stream: TcpStream) -> Result<Box<dyn Connection>, ConnectError> {
         let Some(config) = &self.tls else { return Ok(Box::new(stream)) };
         let name = ServerName::try_from(self.host.clone()).map_err(|_| ConnectError::ServerName)?;
@@ -101,15 +102,16 @@ fn is_public(address: IpAddr) -> bool {
 
 fn is_public_v4(address: Ipv4Addr) -> bool {
     let [first, second, ..] = address.octets();
+    let is_this_network = first == 0;
     let is_carrier_grade_nat = first == 100 && (64..128).contains(&second);
-    // Some private networks and VPNs use these two ranges, because the internet does not.
+    // Some private networks and VPNs use the next two ranges, because the internet does not.
     let is_for_benchmarks = first == 198 && (18..20).contains(&second);
     let is_reserved = first >= 240;
     !(address.is_loopback()
         || address.is_private()
         || address.is_link_local()
         || address.is_multicast()
-        || first == 0
+        || is_this_network
         || is_carrier_grade_nat
         || is_for_benchmarks
         || is_reserved)
@@ -118,15 +120,15 @@ fn is_public_v4(address: Ipv4Addr) -> bool {
 /// The IPv4 address that an IPv6 packet to this address reaches: `::ffff:a.b.c.d`, NAT64
 /// (RFC 6052) and 6to4 (RFC 3056).
 fn embedded_v4(address: Ipv6Addr) -> Option<Ipv4Addr> {
-    let from = |high: u16, low: u16| {
+    let to_v4 = |high: u16, low: u16| {
         let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
         Some(Ipv4Addr::new(a, b, c, d))
     };
     match address.segments() {
         [0, 0, 0, 0, 0, 0xffff, high, low] | [0x64, 0xff9b, 0, 0, 0, 0, high, low] => {
-            from(high, low)
+            to_v4(high, low)
         }
-        [0x2002, high, low, ..] => from(high, low),
+        [0x2002, high, low, ..] => to_v4(high, low),
         _ => None,
     }
 }

@@ -84,7 +84,7 @@ impl HttpClient {
         endpoint.tls = is_encrypted.then(|| config.tls.load()).transpose()?;
         Ok(Self {
             endpoint,
-            headers: headers(config, &authority)
+            headers: default_headers(config, &authority)
                 .map_err(|text| InvalidSetting::Header(text.into()))?,
             timeout: config.timeout,
             max_response_bytes: config.max_response_bytes,
@@ -94,7 +94,8 @@ impl HttpClient {
         })
     }
 
-    /// Sends a request for `path`, with headers in addition to the configured ones.
+    /// Sends a request for `path`. `headers` are added to the configured headers, and replace those
+    /// with the same name.
     /// Cancel safe: yes.
     pub async fn request(
         &self,
@@ -141,7 +142,7 @@ impl HttpClient {
         let (head, body) = response.into_parts();
         let body = match Limited::new(body, self.max_response_bytes).collect().await {
             Ok(body) => {
-                self.keep(sender);
+                self.return_to_pool(sender);
                 body.to_bytes()
             }
             // The connection still contains the rest of the body, so it cannot be used again.
@@ -161,7 +162,7 @@ impl HttpClient {
         None
     }
 
-    fn keep(&self, sender: RequestSender) {
+    fn return_to_pool(&self, sender: RequestSender) {
         let mut idle = self.idle.lock();
         if idle.len() < self.max_idle && !sender.is_closed() {
             idle.push(sender);
@@ -191,7 +192,7 @@ fn parse_url(url: &str) -> Result<(Endpoint, bool, String), &'static str> {
     Ok((endpoint, is_encrypted, authority.to_owned()))
 }
 
-fn headers(config: &HttpClientConfig, authority: &str) -> Result<HeaderMap, &'static str> {
+fn default_headers(config: &HttpClientConfig, authority: &str) -> Result<HeaderMap, &'static str> {
     let value = |text: &str| HeaderValue::from_str(text).map_err(|_| "invalid header value");
     let mut headers = HeaderMap::new();
     headers.insert(HOST, value(authority)?);
@@ -210,14 +211,16 @@ fn headers(config: &HttpClientConfig, authority: &str) -> Result<HeaderMap, &'st
     Ok(headers)
 }
 
-/// Splits a URL into the server (scheme, host and port) and the path with the query.
+/// Splits a URL into the server (scheme, host and port) and the path with the query. Discards the
+/// fragment.
 pub fn split_url(url: &str) -> (&str, String) {
     let scheme_end = url.find("://").filter(|at| !url[..*at].contains(['/', '?', '#']));
-    let host = scheme_end.map_or(0, |at| at + 3);
-    let at = url[host..].find(['/', '?', '#']).map_or(url.len(), |at| host + at);
-    let path = url[at..].split('#').next().unwrap_or_default();
+    let host_start = scheme_end.map_or(0, |at| at + "://".len());
+    let server_end =
+        url[host_start..].find(['/', '?', '#']).map_or(url.len(), |at| host_start + at);
+    let path = url[server_end..].split('#').next().unwrap_or_default();
     let slash = if path.starts_with('/') { "" } else { "/" };
-    (&url[..at], format!("{slash}{path}"))
+    (&url[..server_end], format!("{slash}{path}"))
 }
 
 /// Escapes a value for the path or the query of a URL.

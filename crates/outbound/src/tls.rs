@@ -19,7 +19,7 @@ pub enum Pem {
 /// Which servers to trust, and how to authenticate to them.
 #[derive(Clone, Default)]
 pub struct OutboundTlsConfig {
-    /// The CA certificates to trust. `None`: the CA certificates of the system.
+    /// The CA certificates to trust. If `None`, the system's CA certificates are used.
     pub ca: Option<Pem>,
     /// The client certificate with its chain, and its key.
     pub client_certificate: Option<(Pem, Pem)>,
@@ -34,7 +34,11 @@ impl Pem {
             Pem::Text(text) => CertificateDer::pem_slice_iter(text.as_bytes()).collect(),
         };
         let found = found.map_err(|error| self.read_error(error))?;
-        if found.is_empty() { Err(self.error(&"found no PEM certificate")) } else { Ok(found) }
+        if found.is_empty() {
+            Err(self.error_message(&"found no PEM certificate"))
+        } else {
+            Ok(found)
+        }
     }
 
     fn private_key(&self) -> Result<PrivateKeyDer<'static>, String> {
@@ -49,15 +53,15 @@ impl Pem {
     /// quotes the invalid line, which would reveal a key that has no line breaks.
     fn read_error(&self, error: pem::Error) -> String {
         match error {
-            pem::Error::Io(error) => self.error(&error),
-            pem::Error::NoItemsFound => self.error(&"found no PEM private key"),
-            _ => self.error(&"invalid PEM: check the line breaks and the END line"),
+            pem::Error::Io(error) => self.error_message(&error),
+            pem::Error::NoItemsFound => self.error_message(&"found no PEM private key"),
+            _ => self.error_message(&"invalid PEM: check the line breaks and the END line"),
         }
     }
 
     /// Formats an error message, prefixed with the path if this is a file. Errors never contain the
     /// PEM text, which may be a secret.
-    fn error(&self, error: &dyn std::fmt::Display) -> String {
+    fn error_message(&self, error: &dyn std::fmt::Display) -> String {
         match self {
             Pem::File(path) => format!("{}: {error}", path.display()),
             Pem::Text(_) => error.to_string(),
@@ -80,7 +84,7 @@ impl OutboundTlsConfig {
         let chain = certificate.certificates().map_err(InvalidSetting::ClientCertificate)?;
         let private_key = key.private_key().map_err(InvalidSetting::ClientCertificate)?;
         let config = builder.with_client_auth_cert(chain, private_key);
-        let invalid = |error| InvalidSetting::ClientCertificate(certificate.error(&error));
+        let invalid = |error| InvalidSetting::ClientCertificate(certificate.error_message(&error));
         Ok(Arc::new(config.map_err(invalid)?))
     }
 }
@@ -90,7 +94,7 @@ fn roots(ca: Option<&Pem>) -> Result<RootCertStore, String> {
     match ca {
         Some(pem) => {
             for certificate in pem.certificates()? {
-                roots.add(certificate).map_err(|error| pem.error(&error))?;
+                roots.add(certificate).map_err(|error| pem.error_message(&error))?;
             }
         }
         None => {

@@ -1,6 +1,8 @@
-//! Appends addressed copies to the log: messages for one specific queue, which skip matching.
-//! Shared subscriptions use them to store which member gets a message, and to move messages between
-//! queues. The rate limit of DEVICE queues uses them to store which copies were refused.
+//! Appends addressed copies to the log. An addressed copy is a message for one specific queue, so
+//! the dispatcher does not match it against subscriptions.
+//!
+//! Shared subscriptions use such copies to record which member gets a message, and to move messages
+//! between queues. The rate limit of DEVICE queues uses them to record which copies it refused.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +17,13 @@ use super::decisions::{Decisions, refusals_key};
 use super::queue_fences::Fence;
 
 /// Delay before a failed append is retried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The queue that the copies are addressed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Destination {
     pub(super) queue: QueueKey,
+    /// Distinguishes the queue from earlier and later queues with the same key.
     pub(super) incarnation: u64,
 }
 
@@ -100,12 +103,14 @@ impl AddressedAppend {
         let batch = Arc::clone(&self.batch);
         let copies = Arc::clone(&self.copies);
         let Destination { queue, incarnation } = self.to.clone();
-        log.append_addressed(queue, incarnation, batch, copies, callback, 0);
+        // The callback serves only this append, so any ID will do.
+        let append_id = 0;
+        log.append_addressed(queue, incarnation, batch, copies, callback, append_id);
         pending
     }
 }
 
-/// An append that may have been started several times.
+/// The latest attempt to append a record.
 struct AppendAttempt<'a> {
     append: &'a AddressedAppend,
     pending: PendingAppend,
@@ -147,7 +152,7 @@ pub(super) async fn append_all(
         }
         if !failed.is_empty() {
             tracing::warn!(appends = failed.len(), "cannot append to the publish log; will retry");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         attempts = failed.into_iter().map(|(append, in_doubt)| start(append, in_doubt)).collect();
     }

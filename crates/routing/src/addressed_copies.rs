@@ -53,7 +53,7 @@ impl Dispatcher {
         range: Range<usize>,
         decisions: &mut Decisions,
     ) -> AddressedWork {
-        let mut result = AddressedWork::default();
+        let mut work = AddressedWork::default();
         for (position, log_item) in &batch.items[range] {
             let LogItem::Addressed { to, incarnation, batch: messages, copies } = log_item else {
                 continue;
@@ -74,7 +74,7 @@ impl Dispatcher {
                 continue;
             }
             let mut entries = Vec::with_capacity(messages.len());
-            // `false` if all copies are retained messages for a new subscription.
+            // Stays `false` if all copies are retained messages for a new subscription.
             let mut live = false;
             let mut removals = Removals::new();
             for (index, copy) in copies.iter().enumerate() {
@@ -113,7 +113,7 @@ impl Dispatcher {
             }
             // If the record is from before the restart and the member had no durable queue, its
             // session no longer exists.
-            let has_ended = *incarnation & NO_QUEUE != 0 && self.is_replay(*position);
+            let session_has_ended = *incarnation & NO_QUEUE != 0 && self.is_replay(*position);
             let (queue, incarnation) = match to.group_filter() {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
@@ -124,24 +124,24 @@ impl Dispatcher {
             let session = handle.as_ref().map(|handle| handle.snapshot()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no
             // owner any more. Only the return that reaches the log first takes effect.
-            if has_ended
+            if session_has_ended
                 || live && (self.is_closed(&queue, incarnation) || self.is_replaced(incarnation))
             {
                 let returned = self.build_returns(&queue, incarnation, &entries, NOT_DELIVERED);
-                result.returned.extend(returned);
+                work.returned.extend(returned);
                 let append = QueueAppend { queue, incarnation, entries: Vec::new() };
-                result.writes.push(QueueWrite { append, handle: None, live, removals });
+                work.writes.push(QueueWrite { append, handle: None, live, removals });
                 continue;
             }
             let append = QueueAppend { queue, incarnation, entries };
             match handle {
                 Some(handle) if live || self.cluster.is_some() => {
-                    self.deliver_addressed(append, handle, session, live, removals, &mut result);
+                    self.deliver_addressed(append, handle, session, live, removals, &mut work);
                 }
-                handle => result.writes.push(QueueWrite { append, handle, live, removals }),
+                handle => work.writes.push(QueueWrite { append, handle, live, removals }),
             }
         }
-        result
+        work
     }
 
     /// Processes copies that the rate limit of DEVICE queues has refused.
@@ -201,7 +201,7 @@ impl Dispatcher {
         session: SessionSnapshot,
         live: bool,
         removals: Removals,
-        result: &mut AddressedWork,
+        work: &mut AddressedWork,
     ) {
         let is_remote = self.is_remote(&handle);
         let QueueAppend { queue, incarnation, entries } = append;
@@ -218,7 +218,9 @@ impl Dispatcher {
             true => entries.into_iter().partition(is_denied),
             false => (Vec::new(), entries),
         };
-        result.returned.extend(self.build_returns(&queue, incarnation, &denied, NOT_AUTHORIZED));
+        work.returned.extend(self.build_returns(&queue, incarnation, &denied, NOT_AUTHORIZED));
+        // Only persistent sessions queue copies, and only at QoS 1 and 2. The snapshot says nothing
+        // about another incarnation, so assume that it has a queue.
         let (queued, unqueued): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| {
             (session.persistent || !is_current) && entry.delivery.qos.is_acknowledged()
         });
@@ -240,30 +242,20 @@ impl Dispatcher {
                 SendLimits { subscriber: self.subscriber_limit(&handle), tokens: &mut tokens };
             let refused = outbox.offer(outgoing, &mut limits);
             let refused: Vec<_> = refused.into_iter().map(|at| unqueued[at].clone()).collect();
-            result.returned.extend(self.build_returns(
-                &queue,
-                incarnation,
-                &refused,
-                NOT_DELIVERED,
-            ));
+            work.returned.extend(self.build_returns(&queue, incarnation, &refused, NOT_DELIVERED));
         } else if !is_remote && !self.are_replayed(&unqueued) {
-            result.returned.extend(self.build_returns(
-                &queue,
-                incarnation,
-                &unqueued,
-                NOT_DELIVERED,
-            ));
+            work.returned.extend(self.build_returns(&queue, incarnation, &unqueued, NOT_DELIVERED));
         }
         let append = QueueAppend { queue, incarnation, entries: queued };
         if is_remote {
             // This node may have to remove the entries from their old queues, but stores no copies.
             let empty = QueueAppend { entries: Vec::new(), ..append.clone() };
-            result.writes.extend(self.keep_for_other_node(append));
+            work.writes.extend(self.keep_for_other_node(append));
             if !removals.is_empty() {
-                result.writes.push(QueueWrite { append: empty, handle: None, live, removals });
+                work.writes.push(QueueWrite { append: empty, handle: None, live, removals });
             }
         } else if !append.entries.is_empty() || !removals.is_empty() {
-            result.writes.push(QueueWrite { append, handle: Some(handle), live, removals });
+            work.writes.push(QueueWrite { append, handle: Some(handle), live, removals });
         }
     }
 
@@ -296,6 +288,8 @@ impl Dispatcher {
                 continue;
             };
             let SourceId { position, index, .. } = entry.source;
+            // The copy has no sequence number, because it was never queued. Its place in the log
+            // identifies it instead, so that a repeated return is recognized.
             let seq = reason | position.offset << 16 | u64::from(index);
             let moved_from = MovedFrom { from: Arc::clone(&from), seq, group };
             let copy = self.backlog_copy(&entry.message, CopyOrigin::Moved(moved_from));
@@ -318,7 +312,7 @@ impl Dispatcher {
         }
     }
 
-    /// The copy of a message that waits in the backlog of a group.
+    /// Creates the copy of a message for the backlog of a group.
     pub(super) fn backlog_copy(&self, message: &MessageRef, origin: CopyOrigin) -> AddressedCopy {
         let view = message.view();
         AddressedCopy {
@@ -402,6 +396,7 @@ impl Dispatcher {
         self.session_handles.by_client(queue.client()?.as_str())
     }
 
+    /// Whether `copy` is still the retained message of its topic.
     fn is_newest_retained(&self, copy: &MessageRef) -> bool {
         let view = copy.view();
         self.retained.get(view.topic).is_some_and(|newest| {

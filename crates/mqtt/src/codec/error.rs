@@ -2,7 +2,7 @@
 
 use crate::ReasonCode;
 
-/// The two kinds of errors in MQTT 5 section 4.13.
+/// The two kinds of error in MQTT 5 section 4.13.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeErrorKind {
     /// The bytes cannot be parsed.
@@ -18,8 +18,8 @@ pub struct DecodeError {
     pub kind: DecodeErrorKind,
     /// The reason code to send in an MQTT 5 CONNACK or DISCONNECT.
     pub reason: ReasonCode,
-    /// The return code for a CONNACK of v3.x. `None`: there is no matching code, and the connection
-    /// is closed without a response.
+    /// The return code for a v3.x CONNACK. If it is `None`, v3.x has no matching code, and the
+    /// connection is closed without a response.
     pub connack_v3: Option<u8>,
     /// For log output: the violated rule, and its number in the specification.
     pub detail: &'static str,
@@ -58,6 +58,7 @@ pub enum EncodeError {
     TooLarge { limit: u32 },
     #[error("a string or binary field is longer than 65 535 bytes")]
     FieldTooLong,
+    /// AUTH in v3.x, or CONNECT, SUBSCRIBE or UNSUBSCRIBE without the `client` feature.
     #[error("a server does not send this packet in this MQTT version")]
     NotInVersion,
     /// The packet contains a `TopicError` instead of a filter, so there is no text to encode.

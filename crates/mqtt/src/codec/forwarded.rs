@@ -14,16 +14,19 @@ pub enum ForwardedProperty<'a> {
     ContentType(&'a str),
     ResponseTopic(&'a str),
     CorrelationData(&'a [u8]),
+    /// A User Property: name and value.
     User(&'a str, &'a str),
 }
 
 /// Iterates over properties that a decoder has checked. Stops at invalid bytes.
 pub fn forwarded_properties(encoded: &[u8]) -> impl Iterator<Item = ForwardedProperty<'_>> {
     let mut reader = PacketReader::new(encoded);
-    std::iter::from_fn(move || next(&mut reader).ok().flatten())
+    std::iter::from_fn(move || read_property(&mut reader).ok().flatten())
 }
 
-fn next<'a>(reader: &mut PacketReader<'a>) -> Result<Option<ForwardedProperty<'a>>, DecodeError> {
+fn read_property<'a>(
+    reader: &mut PacketReader<'a>,
+) -> Result<Option<ForwardedProperty<'a>>, DecodeError> {
     if reader.is_empty() {
         return Ok(None);
     }

@@ -52,11 +52,14 @@ pub(super) enum PacketType {
 /// the whole fixed header yet.
 ///
 /// Reads at most five bytes, so that calling it after each small read is cheap. `version` is `None`
-/// before CONNECT. Invalid packets are rejected as early as possible. The first byte is enough to
-/// reject a first packet that is not a CONNECT (CON-7), a repeated CONNECT (CON-8), a packet that
-/// this peer must not send (PAR-3), and reserved flags (except in a CONNECT, whose version is still
-/// unknown). The next bytes are enough to reject a length that is malformed (PAR-1) or larger than
-/// `max_packet_size` (0x95).
+/// before CONNECT.
+///
+/// Invalid packets are rejected as early as possible:
+///
+/// * After the first byte: a first packet that is not a CONNECT (CON-7), a repeated CONNECT
+///   (CON-8), a packet that this peer must not send (PAR-3), and invalid flags (except in a
+///   CONNECT, whose version is still unknown).
+/// * After the next bytes: a length that is malformed (PAR-1) or larger than `max_packet_size`.
 #[inline]
 pub fn frame_length(
     buf: &[u8],
@@ -64,11 +67,11 @@ pub fn frame_length(
     from: Peer,
     max_packet_size: u32,
 ) -> Result<Option<FrameLength>, DecodeError> {
-    let Some((&first, length)) = buf.split_first() else { return Ok(None) };
+    let Some((&first, rest)) = buf.split_first() else { return Ok(None) };
     check_first_byte(first, version, from)?;
     let mut remaining = 0u32;
     let mut min_remaining = 0u32;
-    for (index, &byte) in length.iter().take(4).enumerate() {
+    for (index, &byte) in rest.iter().take(4).enumerate() {
         remaining |= u32::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
             if byte == 0 && index > 0 {
@@ -112,11 +115,12 @@ fn check_first_byte(
 
 #[inline]
 fn check_publish_flags(flags: u8) -> Result<(), DecodeError> {
-    let qos = flags >> 1 & 3;
+    let dup = flags & 0b1000 != 0;
+    let qos = flags >> 1 & 0b11;
     if qos == 3 {
         return Err(DecodeError::malformed("PUBLISH with QoS 3 (MQTT-3.3.1-4)"));
     }
-    if flags & 0b1000 != 0 && qos == 0 {
+    if dup && qos == 0 {
         return Err(DecodeError::malformed("DUP on a QoS 0 PUBLISH (MQTT-3.3.1-2)"));
     }
     Ok(())
@@ -183,11 +187,11 @@ fn check_sender(
         }
         return Err(DecodeError::protocol("the first packet is not a CONNECT (MQTT-3.1.0-1)"));
     };
-    let by_client = || match from {
+    let client_only = || match from {
         Peer::Client => Ok(()),
         Peer::Server => Err(DecodeError::protocol("a server must not send this packet")),
     };
-    let by_server = || match from {
+    let server_only = || match from {
         Peer::Server => Ok(()),
         Peer::Client => Err(DecodeError::protocol("a client must not send this packet")),
     };
@@ -198,15 +202,15 @@ fn check_sender(
         | PacketType::Pubrel
         | PacketType::Pubcomp => Ok(()),
         PacketType::Connect => {
-            by_client()?;
+            client_only()?;
             Err(DecodeError::protocol("repeated CONNECT (MQTT-3.1.0-2)"))
         }
-        PacketType::Subscribe | PacketType::Unsubscribe | PacketType::Pingreq => by_client(),
+        PacketType::Subscribe | PacketType::Unsubscribe | PacketType::Pingreq => client_only(),
         PacketType::Connack | PacketType::Suback | PacketType::Unsuback | PacketType::Pingresp => {
-            by_server()
+            server_only()
         }
         PacketType::Disconnect if version.is_v5() => Ok(()),
-        PacketType::Disconnect => by_client(),
+        PacketType::Disconnect => client_only(),
         PacketType::Auth if version.is_v5() => Ok(()),
         PacketType::Auth => {
             Err(DecodeError::malformed("packet type 15 is reserved (v3.1.1 section 2.2.1)"))
@@ -217,7 +221,7 @@ fn check_sender(
 /// Mosquitto bridges set this bit in the protocol level (option `try_private`). Sluice rejects such
 /// a CONNECT. The bridge then retries without the bit, provided that the CONNACK has the format of
 /// its MQTT version.
-const BRIDGE: u8 = 0x80;
+const BRIDGE_BIT: u8 = 0x80;
 
 /// Returns the protocol level of a rejected CONNECT, without the bridge bit. If it is 5 or
 /// more, the CONNACK must use the MQTT 5 format, and otherwise the v3.x format. `None` if `buf`
@@ -227,14 +231,14 @@ pub fn peek_protocol_level(buf: &[u8]) -> Option<u8> {
     if PacketType::of(first) != Some(PacketType::Connect) {
         return None;
     }
-    let length = rest.iter().take(4).position(|byte| byte & 0x80 == 0)? + 1;
-    let name_len = rest.get(length..length + 2)?;
+    let body_start = rest.iter().take(4).position(|byte| byte & 0x80 == 0)? + 1;
+    let name_len = rest.get(body_start..body_start + 2)?;
     let name_len = usize::from(u16::from_be_bytes([name_len[0], name_len[1]]));
-    rest.get(length + 2 + name_len).map(|level| level & !BRIDGE)
+    rest.get(body_start + 2 + name_len).map(|level| level & !BRIDGE_BIT)
 }
 
-/// Returns the size of a packet, and the topic if it is a PUBLISH, as far as `buf` contains them.
-/// Used for log messages about packets that are too large.
+/// Returns the size of a packet, and the topic if it is a PUBLISH. Each is `None` if `buf` does not
+/// contain all of it. Used to log packets that are too large.
 pub fn peek_size_and_topic(buf: &[u8]) -> (Option<usize>, Option<&str>) {
     let Some((&first, rest)) = buf.split_first() else { return (None, None) };
     let Some(last) = rest.iter().take(4).position(|byte| byte & 0x80 == 0) else {

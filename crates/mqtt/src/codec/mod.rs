@@ -2,8 +2,8 @@
 //!
 //! [`frame_length`] returns the length of the next packet. A decoded packet borrows from its bytes.
 //! An invalid packet results in a [`DecodeError`], which contains the reason code for the response.
-//! Encoded packets are appended to the caller's buffer. Lengths from the network are never used to
-//! allocate memory.
+//! Encoded packets are appended to the caller's buffer. The codec never allocates memory for a
+//! length that a packet merely announces.
 //!
 //! Tags in comments, such as CON-7, refer to docs/requirements.md. Tags such as MQTT-3.1.2-8 refer
 //! to the MQTT specification.

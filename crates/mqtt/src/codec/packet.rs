@@ -1,5 +1,5 @@
-//! The packets. A PUBLISH borrows from the read buffer, because it is on the hot path. All other
-//! packets own their fields.
+//! MQTT control packets. A PUBLISH borrows from the read buffer, because it is on the hot path. All
+//! other packets own their fields.
 
 use std::borrow::Cow;
 
@@ -54,9 +54,9 @@ pub type UserProperty = (String, String);
 pub struct Connect {
     pub version: ProtocolVersion,
     pub clean_start: bool,
-    /// In seconds; 0 disables it.
+    /// 0 disables Keep Alive.
     pub keep_alive_s: u16,
-    /// Can be empty if the version allows it.
+    /// Can be empty in v5, and in v3.1.1 with Clean Session.
     pub client_id: String,
     pub will: Option<Will>,
     /// An empty user name is not the same as none (CON-12).
@@ -134,9 +134,9 @@ pub struct Publish<'a> {
     pub expiry_s: Option<u32>,
     /// Only from server to client.
     pub subscription_ids: Vec<u32>,
-    /// The properties that a server forwards unaltered and in order, as encoded in section 2.2.2.2:
-    /// payload format 0x01, content type 0x03, response topic 0x08, correlation data 0x09 and user
-    /// property 0x26. They have been checked. Borrowed if they are contiguous in the packet.
+    /// The properties that a server forwards unaltered and in order, validated but still encoded.
+    /// Use [`super::forwarded_properties`] to read them. They are borrowed if they are contiguous
+    /// in the packet.
     pub properties: Cow<'a, [u8]>,
     pub payload: &'a [u8],
 }
@@ -168,7 +168,7 @@ pub struct AckProperties {
 pub struct Subscribe {
     pub packet_id: PacketId,
     pub user_properties: Vec<UserProperty>,
-    /// At least one. The options of each filter contain the Subscription Identifier.
+    /// Never empty. The options of each filter contain the Subscription Identifier.
     pub filters: Vec<SubscribeFilter>,
 }
 

@@ -70,7 +70,8 @@ impl<'a> PropertyReader<'a> {
             return Ok(None);
         }
         let id = self.reader.u8()?;
-        if id >= 64 {
+        // MQTT defines no identifier that is too large for `seen`.
+        if u32::from(id) >= u64::BITS {
             return Err(Self::misplaced());
         }
         let bit = 1u64 << id;
@@ -83,7 +84,7 @@ impl<'a> PropertyReader<'a> {
 
     /// The number of bytes that have been read.
     #[inline]
-    fn at(&self) -> usize {
+    fn position(&self) -> usize {
         self.block.len() - self.reader.len()
     }
 
@@ -153,7 +154,8 @@ impl<'a> PropertyReader<'a> {
         id: u8,
         forwarded: &mut ForwardedProperties<'a>,
     ) -> Result<bool> {
-        let start = self.at() - 1;
+        // Include the identifier, which `next_id` has already read.
+        let start = self.position() - 1;
         match id {
             id::PAYLOAD_FORMAT => {
                 self.flag()?;
@@ -169,7 +171,7 @@ impl<'a> PropertyReader<'a> {
             }
             _ => return Ok(false),
         }
-        forwarded.add(self.block, start..self.at());
+        forwarded.add(self.block, start..self.position());
         Ok(true)
     }
 
@@ -192,6 +194,7 @@ pub(super) struct ForwardedProperties<'a> {
     contiguous: &'a [u8],
     /// Where `contiguous` ends in the list of properties.
     end: usize,
+    /// Replaces `contiguous` after the first gap between two forwarded properties.
     copied: Option<Vec<u8>>,
 }
 

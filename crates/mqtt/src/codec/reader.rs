@@ -158,8 +158,8 @@ fn is_ascii_without_nul(bytes: &[u8]) -> bool {
     const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
     const ONES: u64 = 0x0101_0101_0101_0101;
     let is_valid = |word: u64| {
-        // The high bit of each byte is set before the subtraction, and cleared by it only if the
-        // byte was 0.
+        // Set the high bit of each byte, and subtract 1 from each byte. For ASCII, this clears the
+        // high bit only if the byte was 0.
         let has_no_zero = ((word | HIGH_BITS) - ONES) & HIGH_BITS == HIGH_BITS;
         word & HIGH_BITS == 0 && has_no_zero
     };

@@ -52,11 +52,11 @@ pub(super) fn put_packet(
     let start = out.len();
     let written = body(out).and_then(|()| {
         let body_end = out.len();
-        let remaining = length(body_end - start)?;
+        let remaining = checked_length(body_end - start)?;
         out.push(first);
         put_varint(out, remaining);
-        let header = out.len() - body_end;
-        out[start..].rotate_right(header);
+        let header_len = out.len() - body_end;
+        out[start..].rotate_right(header_len);
         Ok(())
     });
     if written.is_err() {
@@ -73,13 +73,13 @@ pub(super) fn put_property_list(
     let start = out.len();
     block(out)?;
     let block_end = out.len();
-    put_varint(out, length(block_end - start)?);
-    let prefix = out.len() - block_end;
-    out[start..].rotate_right(prefix);
+    put_varint(out, checked_length(block_end - start)?);
+    let prefix_len = out.len() - block_end;
+    out[start..].rotate_right(prefix_len);
     Ok(())
 }
 
-fn length(len: usize) -> std::result::Result<u32, EncodeError> {
+fn checked_length(len: usize) -> std::result::Result<u32, EncodeError> {
     let len = u32::try_from(len).ok().filter(|len| *len <= MAX_VARINT);
     len.ok_or(EncodeError::TooLarge { limit: MAX_PACKET_SIZE })
 }

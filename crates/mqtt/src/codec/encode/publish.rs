@@ -1,14 +1,13 @@
 //! Encodes PUBLISH for delivery. The header is encoded separately from the payload, so that
 //! subscribers can share a large payload instead of copying it.
 
-use crate::codec::frame::{MAX_PACKET_SIZE, MAX_VARINT};
+use crate::codec::frame::{MAX_PACKET_SIZE, MAX_VARINT, PacketType};
 use crate::codec::properties::id;
 use crate::codec::writer::{put_u16, put_u16_property, put_u32_property, put_varint, varint_len};
 use crate::codec::{EncodeError, Publish};
 use crate::{PacketId, ProtocolVersion, QoS};
 
 const DUP: u8 = 0b1000;
-const FIRST_BYTE: u8 = 0b0011_0000;
 
 /// All fields of a PUBLISH before the payload. v3.x has no alias, expiry, subscription identifiers
 /// or properties, so they are left out.
@@ -28,7 +27,7 @@ pub struct PublishHeader<'a> {
     pub expiry_s: Option<u32>,
     /// Each identifier must be between 1 and 268,435,455.
     pub subscription_ids: &'a [u32],
-    /// The remaining properties, already encoded and validated, like [`Publish::properties`].
+    /// All other properties, already encoded and validated, like [`Publish::properties`].
     pub properties: &'a [u8],
     pub payload_len: usize,
 }
@@ -107,31 +106,33 @@ impl<'a> PublishHeader<'a> {
 
     fn first_byte(&self) -> u8 {
         let dup = if self.dup && self.qos.is_acknowledged() { DUP } else { 0 };
-        FIRST_BYTE | dup | self.qos.bits() << 1 | u8::from(self.retain)
+        PacketType::Publish.first_byte() | dup | self.qos.bits() << 1 | u8::from(self.retain)
     }
 
     #[inline]
     fn lengths(&self) -> Lengths {
+        // The topic has a two-byte length prefix.
         let mut remaining = 2 + self.topic.len() + self.payload_len;
         if self.qos.is_acknowledged() {
-            remaining += 2;
+            remaining += size_of::<u16>(); // the Packet Identifier
         }
         let mut properties = 0;
         if self.version.is_v5() {
             properties = self.properties.len();
-            properties += if self.expiry_s.is_some() { 5 } else { 0 };
-            properties += if self.alias.is_some() { 3 } else { 0 };
+            // Each property has a one-byte identifier before its value.
+            properties += if self.expiry_s.is_some() { 1 + size_of::<u32>() } else { 0 };
+            properties += if self.alias.is_some() { 1 + size_of::<u16>() } else { 0 };
             for subscription_id in self.subscription_ids {
                 properties += 1 + varint_len(*subscription_id);
             }
-            remaining += length_of_length(properties) + properties;
+            remaining += length_prefix_size(properties) + properties;
         }
-        Lengths { properties, remaining, fixed_header: 1 + length_of_length(remaining) }
+        Lengths { properties, remaining, fixed_header: 1 + length_prefix_size(remaining) }
     }
 }
 
 /// The size of `len` as a Variable Byte Integer. Returns 4 for lengths that MQTT cannot encode,
 /// which [`PublishHeader::encode`] rejects.
-fn length_of_length(len: usize) -> usize {
+fn length_prefix_size(len: usize) -> usize {
     u32::try_from(len).map_or(4, varint_len)
 }

@@ -1,4 +1,4 @@
-//! Proptest strategies that generate every valid packet for a given sender and MQTT version.
+//! Proptest strategies that generate all kinds of valid packets for a sender and an MQTT version.
 
 use std::borrow::Cow;
 
@@ -8,6 +8,7 @@ use proptest::prelude::{Just, Strategy, any};
 use proptest::sample::select;
 use proptest::strategy::{BoxedStrategy, Union};
 
+use crate::codec::frame::MAX_VARINT;
 use crate::codec::{
     Ack, AckKind, AckProperties, Auth, Connack, ConnackProperties, Connect, ConnectProperties,
     Disconnect, ForwardedProperty, Packet, Peer, Publish, Suback, Subscribe, SubscribeFilter,
@@ -17,7 +18,7 @@ use crate::{
     PacketId, ProtocolVersion, QoS, ReasonCode, RetainHandling, SubscriptionOptions, TopicFilter,
 };
 
-/// A packet that owns the fields which a PUBLISH borrows.
+/// A generated packet. Unlike [`Packet`], it owns the topic and the payload of a PUBLISH.
 #[derive(Clone, Debug)]
 pub(super) enum Sample {
     Publish {
@@ -124,7 +125,7 @@ fn binary() -> BoxedStrategy<Vec<u8>> {
     vec(any::<u8>(), 0..24).boxed()
 }
 
-/// Mostly small payloads, and sizes around those where Remaining Length needs another byte.
+/// Small payloads, and payloads near the sizes at which Remaining Length needs another byte.
 fn payload() -> BoxedStrategy<Vec<u8>> {
     let around = |size: usize| {
         (size - 40..size + 8, any::<u8>()).prop_map(|(len, byte)| vec![byte; len]).boxed()
@@ -147,9 +148,9 @@ fn user_properties() -> BoxedStrategy<Vec<UserProperty>> {
 /// Forwarded properties in encoded form, in any order.
 fn forwarded() -> BoxedStrategy<Vec<u8>> {
     let encoded = |property: ForwardedProperty<'_>| {
-        let mut blob = Vec::new();
-        put_forwarded_property(&mut blob, property).expect("short");
-        blob
+        let mut properties = Vec::new();
+        put_forwarded_property(&mut properties, property).expect("short");
+        properties
     };
     let user = (text(), text())
         .prop_map(move |(name, value)| encoded(ForwardedProperty::User(&name, &value)));
@@ -169,7 +170,7 @@ fn forwarded() -> BoxedStrategy<Vec<u8>> {
         .boxed()
 }
 
-fn codes(bytes: &'static [u8]) -> BoxedStrategy<ReasonCode> {
+fn reason_code(bytes: &'static [u8]) -> BoxedStrategy<ReasonCode> {
     select(bytes).prop_map(|byte| ReasonCode::from_byte(byte).expect("known")).boxed()
 }
 
@@ -177,21 +178,21 @@ fn codes(bytes: &'static [u8]) -> BoxedStrategy<ReasonCode> {
 
 pub(super) fn publish(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sample> {
     let v5 = version.is_v5();
-    let id_count = if v5 && from == Peer::Server { 0..4 } else { 0..1 };
+    let subscription_id_count = if v5 && from == Peer::Server { 0..4 } else { 0..1 };
     let flags = (any::<bool>(), qos(), any::<bool>(), packet_id());
     let properties = (
         option::of(1..=u16::MAX),
         option::of(any::<u32>()),
-        vec(1..=268_435_455u32, id_count),
+        vec(1..=MAX_VARINT, subscription_id_count),
         forwarded(),
         any::<bool>(),
     );
     (flags, properties, topic(), payload())
         .prop_map(move |(flags, properties, topic, payload)| {
             let (dup, qos, retain, packet_id) = flags;
-            let (topic_alias, expiry_s, subscription_ids, blob, by_alias) = properties;
+            let (topic_alias, expiry_s, subscription_ids, properties, omit_topic) = properties;
             let topic_alias = topic_alias.filter(|_| v5);
-            let topic = if by_alias && topic_alias.is_some() { String::new() } else { topic };
+            let topic = if omit_topic && topic_alias.is_some() { String::new() } else { topic };
             let rest = Publish {
                 dup: dup && qos.is_acknowledged(),
                 qos,
@@ -201,7 +202,7 @@ pub(super) fn publish(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sam
                 topic_alias,
                 expiry_s: expiry_s.filter(|_| v5),
                 subscription_ids,
-                properties: Cow::Owned(if v5 { blob } else { Vec::new() }),
+                properties: Cow::Owned(if v5 { properties } else { Vec::new() }),
                 payload: &[],
             };
             Sample::Publish { rest, topic, payload }
@@ -227,15 +228,15 @@ fn ack(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>> {
         (AckKind::Pubrel, &[0, 0x92]),
         (AckKind::Pubcomp, &[0, 0x92]),
     ];
-    let one = |(kind, bytes): (AckKind, &'static [u8])| {
+    let ack_of_kind = |(kind, bytes): (AckKind, &'static [u8])| {
         let reasons = if version.is_v5() { bytes } else { &[0] };
-        (packet_id(), codes(reasons), ack_properties(version)).prop_map(
+        (packet_id(), reason_code(reasons), ack_properties(version)).prop_map(
             move |(packet_id, reason, properties)| {
                 Packet::Ack(kind, Ack { packet_id, reason, properties })
             },
         )
     };
-    Union::new(kinds.map(one)).boxed()
+    Union::new(kinds.map(ack_of_kind)).boxed()
 }
 
 fn suback(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>> {
@@ -243,7 +244,7 @@ fn suback(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>> {
         ProtocolVersion::V5 => &[0, 1, 2, 0x80, 0x83, 0x87, 0x8F, 0x91, 0x97, 0x9E, 0xA1, 0xA2],
         ProtocolVersion::V31 | ProtocolVersion::V311 => &[0, 1, 2, 0x80],
     };
-    (packet_id(), vec(codes(bytes), 1..8), ack_properties(version))
+    (packet_id(), vec(reason_code(bytes), 1..8), ack_properties(version))
         .prop_map(|(packet_id, codes, properties)| {
             Packet::Suback(Suback { packet_id, codes, properties })
         })
@@ -252,7 +253,7 @@ fn suback(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>> {
 
 fn unsuback(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>> {
     let lengths = if version.is_v5() { 1..8 } else { 0..1 };
-    let reasons = codes(&[0, 0x11, 0x80, 0x83, 0x87, 0x8F, 0x91]);
+    let reasons = reason_code(&[0, 0x11, 0x80, 0x83, 0x87, 0x8F, 0x91]);
     (packet_id(), vec(reasons, lengths), ack_properties(version))
         .prop_map(|(packet_id, codes, properties)| {
             Packet::Unsuback(Unsuback { packet_id, codes, properties })
@@ -267,9 +268,9 @@ fn subscribe(version: ProtocolVersion) -> BoxedStrategy<Packet<'static>> {
         RetainHandling::SendIfNew,
         RetainHandling::DoNotSend,
     ]);
-    let one = (filter(), qos(), any::<bool>(), any::<bool>(), handling);
-    let ids = option::of(1..=268_435_455u32);
-    (packet_id(), user_properties(), vec(one, 1..5), ids)
+    let requested = (filter(), qos(), any::<bool>(), any::<bool>(), handling);
+    let subscription_id = option::of(1..=MAX_VARINT);
+    (packet_id(), user_properties(), vec(requested, 1..5), subscription_id)
         .prop_map(move |(packet_id, user_properties, filters, subscription_id)| {
             let filters = filters.into_iter().map(|requested| {
                 let (filter, qos, no_local, retain_as_published, retain_handling) = requested;
@@ -314,7 +315,7 @@ fn disconnect(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Packet<'sta
         ],
     };
     let strings = (option::of(text()), option::of(text()), user_properties());
-    (codes(reasons), option::of(any::<u32>()), strings)
+    (reason_code(reasons), option::of(any::<u32>()), strings)
         .prop_map(move |(reason, expiry, (reason_string, server, user_properties))| {
             Packet::Disconnect(Disconnect {
                 reason,
@@ -329,7 +330,7 @@ fn disconnect(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Packet<'sta
 
 fn auth() -> BoxedStrategy<Packet<'static>> {
     let strings = (text(), option::of(binary()), option::of(text()), user_properties());
-    (codes(&[0, 0x18, 0x19]), any::<bool>(), strings)
+    (reason_code(&[0, 0x18, 0x19]), any::<bool>(), strings)
         .prop_map(|(reason, has_method, (method, data, reason_string, user_properties))| {
             let has_method = has_method || reason != ReasonCode::Success;
             Packet::Auth(Auth {
@@ -372,14 +373,14 @@ fn will(version: ProtocolVersion) -> BoxedStrategy<Will> {
     let v5 = version.is_v5();
     let times = (any::<u32>(), option::of(any::<u32>()));
     (topic(), binary(), qos(), any::<bool>(), times, forwarded())
-        .prop_map(move |(topic, payload, qos, retain, (delay_s, expiry_s), blob)| Will {
+        .prop_map(move |(topic, payload, qos, retain, (delay_s, expiry_s), properties)| Will {
             topic,
             payload,
             qos,
             retain,
             delay_s: if v5 { delay_s } else { 0 },
             expiry_s: expiry_s.filter(|_| v5),
-            properties: if v5 { blob } else { Vec::new() },
+            properties: if v5 { properties } else { Vec::new() },
         })
         .boxed()
 }

@@ -1,5 +1,5 @@
-//! Compares the codec with others: another codec must read our packets and write them again, and
-//! the result must be the same packet.
+//! Differential tests: another codec decodes our packets and encodes them again, and the result
+//! must be the same packet.
 //!
 //! The other codecs are `mqttbytes`, for the packets that it handles correctly, and `rmqtt-codec`,
 //! which the RMQTT broker uses. Each test skips the valid packets that the other codec does not

@@ -34,10 +34,10 @@ fn user_properties_size(properties: &Vec<UserProperty>) -> usize {
 }
 
 fn ack_properties_size(properties: &Option<Box<AckProperties>>) -> usize {
-    properties.as_ref().map_or(0, |found| {
-        size_of_val(&**found)
-            + text_size(&found.reason_string)
-            + user_properties_size(&found.user_properties)
+    properties.as_ref().map_or(0, |properties| {
+        size_of_val(&**properties)
+            + text_size(&properties.reason_string)
+            + user_properties_size(&properties.user_properties)
     })
 }
 
@@ -79,7 +79,7 @@ fn heap_size(packet: &Packet<'_>) -> usize {
                 Cow::Borrowed(_) => 0,
                 Cow::Owned(owned) => owned.capacity(),
             };
-            properties + publish.subscription_ids.capacity() * 4
+            properties + publish.subscription_ids.capacity() * size_of::<u32>()
         }
         Packet::Ack(_, ack) => ack_properties_size(&ack.properties),
         Packet::Subscribe(subscribe) => {
@@ -115,17 +115,17 @@ fn heap_size(packet: &Packet<'_>) -> usize {
     }
 }
 
-/// PAR-5: the memory of a packet is limited by its length. The worst cases are many one-byte
-/// filters in a SUBSCRIBE and many empty User Properties, just after their `Vec` has doubled its
-/// capacity.
+/// PAR-5: a decoded packet needs memory at most in proportion to its length. The worst cases are
+/// many one-byte filters in a SUBSCRIBE and many empty User Properties, just after their `Vec` has
+/// doubled its capacity.
 const MAX_HEAP_PER_BYTE: usize = 32;
-const MIN_HEAP_LIMIT: usize = 1024;
+const MAX_FIXED_HEAP: usize = 1024;
 
 /// Decodes `frame`. If it is valid, checks the size of the packet, and that it can be encoded and
 /// decoded again.
 fn check_frame(frame: &[u8], version: Option<ProtocolVersion>, from: Peer) {
     let Ok(packet) = decode(frame, version, from) else { return };
-    let (size, limit) = (heap_size(&packet), MIN_HEAP_LIMIT + MAX_HEAP_PER_BYTE * frame.len());
+    let (size, limit) = (heap_size(&packet), MAX_FIXED_HEAP + MAX_HEAP_PER_BYTE * frame.len());
     assert!(size <= limit, "a packet with {} bytes needs {size} bytes of memory", frame.len());
     let packet_version = if let Packet::Connect(connect) = &packet {
         connect.version
@@ -288,7 +288,7 @@ fn v31_fields_can_be_missing_although_their_flag_is_set() {
     assert_eq!(connect(0x03, &[]), Ok((None, None)));
 }
 
-fn publish(topic: &[u8]) -> Vec<u8> {
+fn v3_publish(topic: &[u8]) -> Vec<u8> {
     let len = u8::try_from(topic.len()).expect("short");
     [&[0x30, len + 2, 0, len], topic].concat()
 }
@@ -324,11 +324,11 @@ fn the_same_rules_apply_to_all_strings() {
         [&[0x30, block_len + 4, 0, 1, b't', block_len], &block[..]].concat()
     };
     for text in good {
-        assert!(decode(&publish(text), V311, Peer::Client).is_ok(), "{text:02x?}");
+        assert!(decode(&v3_publish(text), V311, Peer::Client).is_ok(), "{text:02x?}");
         assert!(decode(&user_property(text), V5, Peer::Client).is_ok(), "{text:02x?}");
     }
     for text in bad {
-        for (frame, version) in [(publish(text), V311), (user_property(text), V5)] {
+        for (frame, version) in [(v3_publish(text), V311), (user_property(text), V5)] {
             let error = decode(&frame, version, Peer::Client).unwrap_err();
             assert_eq!(error.kind, DecodeErrorKind::Malformed, "{text:02x?}");
         }
@@ -337,7 +337,7 @@ fn the_same_rules_apply_to_all_strings() {
 
 /// Errors that the test vectors do not contain.
 #[test]
-fn other_v5_errors() {
+fn invalid_v5_packets_are_rejected_with_the_expected_reason() {
     use DecodeErrorKind::{Malformed, ProtocolError};
     let rows: [(&str, Peer, &[u8], DecodeErrorKind, u8); 16] = [
         ("reserved option bits", Peer::Client, b"\x82\x07\0\x0a\0\0\x01a\x40", Malformed, 0x81),
@@ -359,15 +359,21 @@ fn other_v5_errors() {
         ),
         ("unknown property", Peer::Client, b"\x30\x05\0\x01a\x01\x7f", Malformed, 0x81),
         ("property id of two bytes", Peer::Client, b"\x30\x06\0\x01a\x02\x81\0", Malformed, 0x81),
-        ("server's reason", Peer::Client, b"\xe0\x01\x8e", ProtocolError, 0x82),
-        ("client's reason", Peer::Server, b"\xe0\x01\x04", ProtocolError, 0x82),
-        ("session expiry", Peer::Server, b"\xe0\x07\0\x05\x11\0\0\0\0", ProtocolError, 0x82),
+        ("server-only reason", Peer::Client, b"\xe0\x01\x8e", ProtocolError, 0x82),
+        ("client-only reason", Peer::Server, b"\xe0\x01\x04", ProtocolError, 0x82),
+        (
+            "session expiry from a server",
+            Peer::Server,
+            b"\xe0\x07\0\x05\x11\0\0\0\0",
+            ProtocolError,
+            0x82,
+        ),
         ("auth without method", Peer::Client, b"\xf0\x02\x18\0", ProtocolError, 0x82),
         ("auth data without method", Peer::Client, b"\xf0\x05\0\x03\x16\0\0", ProtocolError, 0x82),
         ("auth without properties", Peer::Client, b"\xf0\x01\0", Malformed, 0x81),
-        ("pubrel reason", Peer::Client, b"\x62\x03\0\x01\x10", Malformed, 0x81),
+        ("invalid pubrel reason", Peer::Client, b"\x62\x03\0\x01\x10", Malformed, 0x81),
         ("suback without code", Peer::Server, b"\x90\x03\0\x01\0", Malformed, 0x81),
-        ("session present", Peer::Server, b"\x20\x03\x01\x87\0", ProtocolError, 0x82),
+        ("session present with an error", Peer::Server, b"\x20\x03\x01\x87\0", ProtocolError, 0x82),
     ];
     for (name, from, frame, kind, reason) in rows {
         let error = decode(frame, V5, from).expect_err(name);
@@ -404,6 +410,7 @@ fn large_packets_with_many_small_fields_need_limited_memory() {
     let publish = frame(0x30, b"\0\x01t", b"payload", 9_000);
     let packet = decode(&publish, V311, Peer::Client).unwrap();
     assert_eq!(heap_size(&packet), 0);
+    // The large counts are one more than a power of two, so the `Vec` has just doubled.
     for count in [1, 4_097, 16_385] {
         check_frame(&frame(0x82, b"\0\x01", b"\0\x01a\0", count), V311, Peer::Client);
         check_frame(&frame(0xa2, b"\0\x01", b"\0\x01a", count), V311, Peer::Client);

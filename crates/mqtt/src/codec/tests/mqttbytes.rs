@@ -68,10 +68,10 @@ fn reencode_v5(frame: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 /// `mqttbytes` stores user name and password as text, and treats empty ones as absent.
-fn has_text_login(connect: &Connect) -> bool {
-    let name = connect.username.as_ref().is_none_or(|name| !name.is_empty());
+fn has_supported_login(connect: &Connect) -> bool {
+    let is_name_supported = connect.username.as_ref().is_none_or(|name| !name.is_empty());
     let password = connect.password.as_ref();
-    name && password.is_none_or(|it| !it.is_empty() && std::str::from_utf8(it).is_ok())
+    is_name_supported && password.is_none_or(|it| !it.is_empty() && std::str::from_utf8(it).is_ok())
 }
 
 fn is_supported_in_v5(packet: &Packet<'_>) -> bool {
@@ -80,7 +80,7 @@ fn is_supported_in_v5(packet: &Packet<'_>) -> bool {
             let plain_will = connect.will.as_ref().is_none_or(|will| {
                 will.properties.is_empty() && will.delay_s == 0 && will.expiry_s.is_none()
             });
-            plain_will && has_text_login(connect)
+            plain_will && has_supported_login(connect)
         }
         Packet::Publish(publish) => publish.subscription_ids.len() <= 1,
         Packet::Ack(..)
@@ -104,7 +104,7 @@ proptest! {
             (Just(from), packet(ProtocolVersion::V311, from))
         }),
     ) {
-        if let Packet::Connect(connect) = sample.packet() && !has_text_login(&connect) {
+        if let Packet::Connect(connect) = sample.packet() && !has_supported_login(&connect) {
             return Ok(());
         }
         check(&sample, ProtocolVersion::V311, from, reencode_v4, |_| {});
@@ -127,7 +127,7 @@ proptest! {
         packet in super::arbitrary::connect(ProtocolVersion::V5),
     ) {
         let Packet::Connect(connect) = &packet else { return Ok(()) };
-        if !has_text_login(connect) {
+        if !has_supported_login(connect) {
             return Ok(());
         }
         let mut out = BytesMut::new();
@@ -258,7 +258,7 @@ fn connack_code(code: u8) -> v5::ConnectReturnCode {
         Code::ServerMoved,
         Code::ConnectionRateExceeded,
     ];
-    all.into_iter().find(|it| *it as u8 == code).expect("a code of CONNACK")
+    all.into_iter().find(|it| *it as u8 == code).expect("a CONNACK reason code")
 }
 
 fn mqttbytes_publish(publish: &Publish<'_>) -> v5::Publish {

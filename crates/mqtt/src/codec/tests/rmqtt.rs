@@ -16,8 +16,8 @@ fn reencode_v3(frame: &[u8]) -> Result<Vec<u8>, String> {
     let mut out = BytesMut::new();
     codec.encode(packet, &mut out).map_err(|error| format!("{error:?}"))?;
     // `rmqtt-codec` decodes level 3, but encodes level 4 after the protocol name of v3.1.
-    let v31 = out.windows(7).position(|window| window == b"MQIsdp\x04");
-    if let (0x10, Some(at)) = (frame[0], v31) {
+    let v31_name = out.windows(7).position(|window| window == b"MQIsdp\x04");
+    if let (0x10, Some(at)) = (frame[0], v31_name) {
         out[at + 6] = 3;
     }
     Ok(out.to_vec())
@@ -45,7 +45,7 @@ where
     packet.ok_or_else(|| "incomplete packet".to_owned())
 }
 
-/// Whether a valid packet is not supported by `rmqtt-codec` 0.3.
+/// Whether `rmqtt-codec` 0.3 rejects this valid packet.
 fn is_unsupported(packet: &Packet<'_>) -> bool {
     match packet {
         // It rejects an expiry of 0 seconds, and an empty client id without Clean Start.

@@ -23,7 +23,7 @@ fn decode_stream(
     stream: &[u8],
     mut version: Option<ProtocolVersion>,
     from: Peer,
-    mut chunk: impl FnMut() -> usize,
+    mut next_chunk_size: impl FnMut() -> usize,
 ) -> (Vec<String>, Option<DecodeError>) {
     let (mut packets, mut at, mut end) = (Vec::new(), 0, 0);
     loop {
@@ -45,7 +45,7 @@ fn decode_stream(
                 at += length.total;
             }
             Some(_) | None if end == stream.len() => return (packets, None),
-            Some(_) | None => end = stream.len().min(end + chunk().max(1)),
+            Some(_) | None => end = stream.len().min(end + next_chunk_size().max(1)),
         }
     }
 }
@@ -79,7 +79,7 @@ proptest! {
         (version, samples) in version().prop_flat_map(|version| {
             (Just(version), prop::collection::vec(packet(version, Peer::Client), 1..6))
         }),
-        flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..2),
+        changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..2),
         sizes in prop::collection::vec(1..40usize, 1..8),
     ) {
         let mut stream = Vec::new();
@@ -87,7 +87,7 @@ proptest! {
         for sample in samples.iter().filter(|sample| sample.known_version(version).is_some()) {
             stream.extend(encoded(&sample.packet(), version));
         }
-        for (index, byte) in flips {
+        for (index, byte) in changes {
             if !stream.is_empty() {
                 let at = index.index(stream.len());
                 stream[at] = byte;
@@ -162,6 +162,7 @@ proptest! {
     ) {
         let packet = sample.packet();
         let limits = EncodeLimits { maximum_packet_size, problem_information };
+        // The encoder must leave existing contents of the buffer alone.
         let mut out = vec![7];
         match encode_within(&packet, version, limits, &mut out) {
             Err(error) => {
@@ -340,6 +341,7 @@ fn a_failed_encoding_does_not_change_the_buffer() {
     };
     assert_eq!(header.encode(&mut out), Err(EncodeError::SubscriptionId));
     header.subscription_ids = &[];
+    // The topic takes three bytes, and the property length one.
     header.payload_len = 268_435_455 - 4;
     header.encode(&mut out).unwrap();
     assert_eq!(out.len() - 3 + header.payload_len, MAX_PACKET_SIZE as usize);

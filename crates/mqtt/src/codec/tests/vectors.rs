@@ -1,6 +1,7 @@
 //! Decodes all test vectors in `vectors.csv`, and compares the errors and reason codes.
 
 use crate::ProtocolVersion;
+use crate::codec::frame::PacketType;
 use crate::codec::{
     DecodeError, DecodeErrorKind, MAX_PACKET_SIZE, Packet, Peer, SubscribeFilter, decode, encode,
     frame_length,
@@ -13,6 +14,7 @@ pub(super) struct Vector {
     pub(super) version: ProtocolVersion,
     pub(super) from: Peer,
     pub(super) frame: Vec<u8>,
+    /// `ok`, `malformed` or `protocol-error`.
     pub(super) expected: &'static str,
     /// A reason code, `close`, or empty.
     code: &'static str,
@@ -21,7 +23,7 @@ pub(super) struct Vector {
 impl Vector {
     /// The version that the decoder must know. `None` for CONNECT.
     pub(super) fn known_version(&self) -> Option<ProtocolVersion> {
-        (self.frame[0] >> 4 != 1).then_some(self.version)
+        (PacketType::of(self.frame[0]) != Some(PacketType::Connect)).then_some(self.version)
     }
 
     /// Decodes the fixed header, and then the whole packet, as a session task does.
@@ -40,7 +42,7 @@ pub(super) fn all() -> Vec<Vector> {
 fn parse(line: &'static str) -> Vector {
     let fields: Vec<&str> = line.split(',').collect();
     let [name, level, direction, hex, expected, code] = fields[..] else {
-        panic!("six fields: {line}");
+        panic!("expected six fields: {line}");
     };
     let level = level.parse().expect("a level");
     Vector {
@@ -51,13 +53,13 @@ fn parse(line: &'static str) -> Vector {
             "s2c" => Peer::Server,
             other => panic!("{name}: direction {other}"),
         },
-        frame: bytes(hex),
+        frame: from_hex(hex),
         expected,
         code,
     }
 }
 
-fn bytes(hex: &str) -> Vec<u8> {
+fn from_hex(hex: &str) -> Vec<u8> {
     let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
     (0..hex.len()).step_by(2).map(byte).collect()
 }
