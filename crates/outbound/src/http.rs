@@ -241,6 +241,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_invalid_port_is_rejected_instead_of_replaced_by_the_default() {
+        let port = |url: &str| parse_url(url).ok().map(|(endpoint, ..)| endpoint.port);
+        for url in ["http://a:99999", "http://a:80a/b", "https://[::1]:65536"] {
+            assert_eq!(port(url), None, "{url}");
+        }
+        assert_eq!(port("http://a"), Some(80));
+        assert_eq!(port("http://a:/b"), Some(80));
+        assert_eq!(port("https://[::1]"), Some(443));
+        assert_eq!(port("https://[::1]:8443"), Some(8443));
+    }
+
+    #[test]
     fn a_url_is_split_into_server_and_path() {
         for (url, server, path) in [
             ("https://a", "https://a", "/"),
