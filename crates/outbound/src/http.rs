@@ -183,9 +183,14 @@ fn parse_url(url: &str) -> Result<(Endpoint, bool, String), &'static str> {
         Some("https") => (true, 443),
         _ => return Err("the URL must begin with http:// or https://"),
     };
+    // `Uri` accepts an invalid port, and then reports that the URL has none.
+    let port = match authority.strip_prefix(host) {
+        Some("" | ":") => default_port,
+        _ => url.port_u16().ok_or("the URL has an invalid port")?,
+    };
     let endpoint = Endpoint {
         host: host.trim_start_matches('[').trim_end_matches(']').to_owned(),
-        port: url.port_u16().unwrap_or(default_port),
+        port,
         tls: None,
         only_public_addresses: false,
     };
