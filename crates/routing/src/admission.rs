@@ -62,6 +62,7 @@ impl QueueAdmission {
         if self.admits_all(decisions) {
             return Cow::Borrowed(copies);
         }
+        // Identifies the decision about a copy that belongs to no group.
         let client = client_hash(handle.client_id());
         let mut admitted = Vec::with_capacity(copies.len());
         for copy in copies {
@@ -72,7 +73,7 @@ impl QueueAdmission {
                 admitted.push(copy.clone());
             } else if decisions.is_decided(&decision) {
                 // Refused before a restart.
-            } else if self.admit(copy) {
+            } else if self.take_token(copy) {
                 admitted.push(copy.clone());
             } else {
                 if !decisions.clustered {
@@ -87,7 +88,8 @@ impl QueueAdmission {
         Cow::Owned(admitted)
     }
 
-    fn admit(&mut self, copy: &MessageCopy) -> bool {
+    /// Uses up one of the tokens for the copy's message. Returns `false` if none is left.
+    fn take_token(&mut self, copy: &MessageCopy) -> bool {
         let Some(remaining) = &mut self.remaining else { return true };
         match remaining.get_mut(&(copy.item, copy.index)) {
             Some(count) if *count > 0 => {
@@ -118,17 +120,18 @@ impl QueueAdmission {
         dispatcher: &Dispatcher,
     ) -> Vec<AddressedAppend> {
         let mut refused: Vec<&RefusedCopy> = self.refused.iter().collect();
-        refused.sort_by_key(|one| one.decision);
+        refused.sort_by_key(|refusal| refusal.decision);
         let by_item = refused.chunk_by(|a, b| a.copy.item == b.copy.item);
         by_item
             .flat_map(|refused| refused.chunks(REFUSALS_PER_RECORD))
             .map(|refused| {
                 let (_, publishes) = source_of(batch, &refused[0].copy);
-                let clients = refused.iter().map(|one| (one.copy.index as usize, &one.client_id));
-                let copies = refused.iter().map(|one| AddressedCopy {
-                    delivery: one.copy.delivery,
+                let clients =
+                    refused.iter().map(|refusal| (refusal.copy.index as usize, &refusal.client_id));
+                let copies = refused.iter().map(|refusal| AddressedCopy {
+                    delivery: refusal.copy.delivery,
                     subscription_ids: Arc::clone(&dispatcher.no_subscription_ids),
-                    origin: CopyOrigin::Decided(one.decision),
+                    origin: CopyOrigin::Decided(refusal.decision),
                 });
                 AddressedAppend::refused(publishes, clients, copies.collect())
             })
@@ -147,10 +150,11 @@ impl Dispatcher {
         matches: &MatchedCopies,
     ) -> QueueAdmission {
         let Some(quota) = &self.limits.device_queues else { return QueueAdmission::default() };
-        let first = batch.items[range.clone()].first().map(|(position, _)| position.offset);
-        if first.is_none_or(|offset| offset < self.limits.replayed_below) {
+        let first_offset = batch.items[range.clone()].first().map(|(position, _)| position.offset);
+        if first_offset.is_none_or(|offset| offset < self.limits.replayed_below) {
             return QueueAdmission::default();
         }
+        // The `item` and `index` of the message, once for each of its copies.
         let mut wanted: Vec<(u32, u32)> = Vec::new();
         for recipient in matches.iter() {
             let Some(handle) = self.session_handles.by_id(recipient.handle_id) else { continue };

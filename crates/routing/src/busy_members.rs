@@ -23,30 +23,30 @@ const MAX_ENTRIES: usize = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct BusyMembers {
     /// When a member last returned a message, by the incarnation of its session.
-    returned: Mutex<HashMap<u64, Instant, ahash::RandomState>>,
+    returned_at: Mutex<HashMap<u64, Instant, ahash::RandomState>>,
 }
 
 impl BusyMembers {
     /// Records that this member has just returned a message.
     pub(super) fn insert(&self, incarnation: u64) {
-        let mut returned = self.returned.lock();
-        if returned.len() >= MAX_ENTRIES {
-            returned.retain(|_, at| at.elapsed() < SINGLE_MESSAGES_UNTIL);
+        let mut returned_at = self.returned_at.lock();
+        if returned_at.len() >= MAX_ENTRIES {
+            returned_at.retain(|_, at| at.elapsed() < SINGLE_MESSAGES_UNTIL);
         }
-        if returned.len() >= MAX_ENTRIES {
-            returned.clear();
+        if returned_at.len() >= MAX_ENTRIES {
+            returned_at.clear();
         }
-        returned.insert(incarnation, Instant::now());
+        returned_at.insert(incarnation, Instant::now());
     }
 
     /// How many messages to send to this member.
     pub(super) fn capacity(&self, incarnation: u64) -> usize {
-        let mut returned = self.returned.lock();
-        match returned.get(&incarnation).map(Instant::elapsed) {
+        let mut returned_at = self.returned_at.lock();
+        match returned_at.get(&incarnation).map(Instant::elapsed) {
             Some(elapsed) if elapsed < PAUSE => 0,
             Some(elapsed) if elapsed < SINGLE_MESSAGES_UNTIL => 1,
             Some(_) => {
-                returned.remove(&incarnation);
+                returned_at.remove(&incarnation);
                 NORMAL_CAPACITY
             }
             None => NORMAL_CAPACITY,
@@ -69,6 +69,6 @@ mod tests {
         tokio::time::advance(SINGLE_MESSAGES_UNTIL).await;
         assert_eq!(busy.capacity(1), NORMAL_CAPACITY);
         (0..2 * MAX_ENTRIES as u64).for_each(|member| busy.insert(member));
-        assert!(busy.returned.lock().len() <= MAX_ENTRIES);
+        assert!(busy.returned_at.lock().len() <= MAX_ENTRIES);
     }
 }

@@ -62,12 +62,12 @@ struct RemoteCopies {
 pub(super) struct PendingPick {
     pub(super) decision: GroupDecision,
     pub(super) batch: Arc<Batch>,
-    /// The name of the node that picks the member. Empty if no node was alive.
+    /// The name of the node that picks the member. Empty if no node was alive to do so.
     coordinator: Arc<str>,
     /// The run of the coordinator: a restart begins a new one.
     run: u64,
     /// The log offset at which this coordinator took over from a failed one, or 0.
-    since: u64,
+    took_over_at: u64,
 }
 
 /// Work that this node has taken over from others.
@@ -124,7 +124,7 @@ impl ClusterRouting {
                 batch,
                 coordinator,
                 run,
-                since: 0,
+                took_over_at: 0,
             });
             if state.pending_picks.len() > MAX_PENDING_PICKS {
                 state.pending_picks.pop_front();
@@ -254,7 +254,7 @@ impl ClusterRouting {
         let ClusterState { members, pending_picks, joined, .. } = state;
         for mut pick in std::mem::take(pending_picks) {
             // A successor picks the member only when it reaches the position of its take-over.
-            let due_at = pick.decision.position.offset.max(pick.since);
+            let due_at = pick.decision.position.offset.max(pick.took_over_at);
             let coordinator =
                 members.get(&pick.coordinator).filter(|member| member.run == pick.run);
             // An earlier run of this node may have picked the member without having reported it.
@@ -271,12 +271,14 @@ impl ClusterRouting {
                 }
                 pick.run = members.get(successor).map_or(0, |member| member.run);
                 pick.coordinator = Arc::from(successor);
-                pick.since = members.last_change();
+                pick.took_over_at = members.last_change();
             }
             pending_picks.push_back(pick);
         }
     }
 
+    /// Records the session's new owner. If that is this node, returns the copies that it has kept
+    /// for the session.
     fn session_claimed(
         &self,
         state: &mut ClusterState,
@@ -295,7 +297,8 @@ impl ClusterRouting {
 
 impl RemoteCopies {
     fn take_client(&mut self, client_id: &ClientId) -> Vec<QueueAppend> {
-        let queues = [false, true].map(|application| QueueKey::of(client_id, application));
+        let queues =
+            [QueueKey::Device(client_id.clone()), QueueKey::Application(client_id.clone())];
         queues.into_iter().flat_map(|queue| self.take(queue)).collect()
     }
 
@@ -328,6 +331,7 @@ impl RemoteCopies {
             };
             let owner = members.owner(hash_name(client_id), &node, claimed_at);
             let stored_below = owner.map_or(0, |owner| members.completed_below(owner));
+            // Until the owner has read the claim, it does not store copies for this session.
             if stored_below > claimed_at {
                 // Entries are sorted by log position.
                 let count = entries

@@ -27,7 +27,7 @@ pub(super) struct PendingCommits {
 struct PendingCommit {
     position: Position,
     state: Vec<u8>,
-    /// When all messages below the position were stored.
+    /// When all messages below the position were first known to be stored. `None` until then.
     stored_at: Option<Instant>,
 }
 
@@ -54,11 +54,15 @@ impl PendingCommits {
         durable_before: Option<Instant>,
     ) -> Option<(Position, Vec<u8>)> {
         let now = Instant::now();
-        let stored = self.pending.iter_mut().take_while(|one| one.position.offset <= stored_below);
-        stored.for_each(|one| _ = one.stored_at.get_or_insert(now));
+        let stored =
+            self.pending.iter_mut().take_while(|commit| commit.position.offset <= stored_below);
+        for commit in stored {
+            commit.stored_at.get_or_insert(now);
+        }
         let durable_before = durable_before?;
-        let is_safe = |one: &PendingCommit| one.stored_at.is_some_and(|at| at <= durable_before);
-        let count = self.pending.iter().take_while(|one| is_safe(one)).count();
+        let is_safe =
+            |commit: &PendingCommit| commit.stored_at.is_some_and(|at| at <= durable_before);
+        let count = self.pending.iter().take_while(|commit| is_safe(commit)).count();
         let newest = self.pending.drain(..count).next_back()?;
         Some((newest.position, newest.state))
     }

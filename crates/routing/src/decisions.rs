@@ -31,8 +31,8 @@ pub(super) fn is_refusals_key(queue: &QueueKey) -> bool {
     matches!(queue, QueueKey::DeviceGroup(name) if name.is_empty())
 }
 
-/// Identifies a client in a [`GroupDecision`]. The seed makes it different from the hashes of
-/// groups.
+/// Identifies a client in a [`GroupDecision`]. Groups are hashed with seed 0, so seed 1 keeps a
+/// client apart from a group with the same name.
 pub(super) fn client_hash(client_id: &ClientId) -> u64 {
     xxh3_64_with_seed(client_id.as_str().as_bytes(), 1)
 }
@@ -42,8 +42,8 @@ pub(super) fn client_hash(client_id: &ClientId) -> u64 {
 struct PossibleDuplicate {
     /// The position of the last append, which was successful.
     last: Position,
-    /// The dispatcher has read an earlier record with this decision.
-    found: bool,
+    /// The dispatcher has read a record with this decision before `last`.
+    earlier_was_read: bool,
 }
 
 /// Decisions and moves that precede a commit. They are stored because duplicates of them may follow
@@ -91,7 +91,7 @@ impl Decisions {
 
     pub(super) fn to_stored(&self) -> StoredDecisions {
         let newest = self.seen.iter().rev().take(MAX_STORED);
-        let seen = newest.map(|one| (one.position.offset, one.index, one.group)).collect();
+        let seen = newest.map(|seen| (seen.position.offset, seen.index, seen.group)).collect();
         StoredDecisions { seen, moves: self.moves.last(MAX_STORED) }
     }
 
@@ -101,15 +101,15 @@ impl Decisions {
             self.seen.insert(GroupDecision { position, index, group });
         }
         for (queue, seq) in stored.moves {
-            // This call records the move.
+            // Called only for its side effect: it records the move.
             self.moves.is_first(queue, seq);
         }
     }
 
     /// Whether the log already contains this decision.
     pub(super) fn is_decided(&self, decision: &GroupDecision) -> bool {
-        !self.recovered.is_empty() && self.recovered.contains(decision)
-            || !self.seen.is_empty() && self.seen.contains(decision)
+        (!self.recovered.is_empty() && self.recovered.contains(decision))
+            || (!self.seen.is_empty() && self.seen.contains(decision))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -138,7 +138,8 @@ impl Decisions {
     /// append was unknown.
     pub(super) fn record_reappend(&mut self, decision: GroupDecision, last: Position) {
         if !self.clustered {
-            self.possible_duplicates.insert(decision, PossibleDuplicate { last, found: false });
+            self.possible_duplicates
+                .insert(decision, PossibleDuplicate { last, earlier_was_read: false });
         }
     }
 
@@ -154,6 +155,8 @@ impl Decisions {
     /// tells old and new entries apart.
     pub(super) fn is_first_move(&mut self, moved_from: &MovedFrom, received_at_ms: u64) -> bool {
         let SourceQueue { queue, incarnation, .. } = &*moved_from.from;
+        // Queues of different kinds can have the same name. The hash is stored with commits, so
+        // its formula must not change.
         let kind = match queue {
             QueueKey::Device(_) => 1,
             QueueKey::DeviceGroup(_) => 2,
@@ -173,11 +176,11 @@ impl Decisions {
         let Some(duplicate) = self.possible_duplicates.get_mut(decision) else { return true };
         if position < duplicate.last {
             // There may be several earlier records with this decision.
-            return !std::mem::replace(&mut duplicate.found, true);
+            return !std::mem::replace(&mut duplicate.earlier_was_read, true);
         }
-        let found = duplicate.found;
+        let is_first = !duplicate.earlier_was_read;
         self.possible_duplicates.remove(decision);
-        !found
+        is_first
     }
 }
 

@@ -30,7 +30,7 @@ struct Inner {
     known_wills: HashSet<(ClientId, u64), ahash::RandomState>,
 }
 
-/// The QoS 2 exchanges of one publisher that have no PUBREL yet.
+/// The open QoS 2 exchanges of one publisher: its PUBLISH is in the log, but its PUBREL is not.
 #[derive(Debug)]
 struct PublisherExchanges {
     incarnation: u64,
@@ -111,8 +111,8 @@ impl Deduplicator {
         true
     }
 
-    /// The packet ids of all open exchanges, with client id and incarnation. Sessions need them
-    /// after a restart.
+    /// The client id, incarnation and packet ids of each session with open exchanges. Sessions
+    /// need them after a restart.
     pub fn open_exchanges(&self) -> Vec<(ClientId, u64, Vec<PacketId>)> {
         let inner = self.inner.lock();
         let entry = |(client_id, open): (&ClientId, &PublisherExchanges)| {

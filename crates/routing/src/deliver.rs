@@ -17,7 +17,9 @@ use tokio::time::Instant;
 use super::addressed_append::{AddressedAppend, Destination, append_all};
 use super::addressed_copies::{AddressedWork, NOT_DELIVERED, Removals};
 use super::decisions::Decisions;
-use super::dispatcher::{Dispatcher, RETRY, count_dropped, outgoing, publishes_at, source_of};
+use super::dispatcher::{
+    Dispatcher, RETRY_DELAY, count_dropped, outgoing, publishes_at, source_of,
+};
 use super::matched_copies::{BackloggedMessage, MatchedCopies, MessageCopy};
 use super::parallel;
 
@@ -37,7 +39,7 @@ pub(super) struct QueueWrite {
 }
 
 impl QueueWrite {
-    /// Whether the next write for the same queue can be merged into this one.
+    /// Whether `next`, a later write for the same queue, can be merged into this one.
     pub(super) fn can_merge(&self, next: &Self) -> bool {
         let key = |write: &Self| (write.append.incarnation, write.live, write.handle.is_some());
         key(self) == key(next)
@@ -92,8 +94,8 @@ impl Dispatcher {
             };
             let mut copies = Cow::Borrowed(recipient.copies.as_slice());
             let session = handle.snapshot_as_of(matches.last_session_number);
-            if recipient.has_group_copies && session.incarnation == 0 && self.cluster.is_some() {
-                // The session has ended since it was picked.
+            let has_ended = session.incarnation == 0;
+            if recipient.has_group_copies && has_ended && self.cluster.is_some() {
                 undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));
                 continue;
             }
@@ -186,8 +188,8 @@ impl Dispatcher {
         vec![QueueWrite { append, handle, live: true, removals: Removals::new() }]
     }
 
-    /// Stores the copies for an integration that lags behind, and returns whether it has done so.
-    /// No connection needs these messages, so their positions in the log are enough.
+    /// If the recipient is an integration that lags behind, queues pointers into the log instead of
+    /// the messages, and returns `true`. This saves memory: no connection needs the messages now.
     fn try_append_pointers(
         &self,
         batch: &LogBatch,
@@ -227,6 +229,7 @@ impl Dispatcher {
         }
         let in_cluster = self.cluster.is_some();
         let unqueued = copies.iter().filter(|copy| {
+            // In a cluster, group copies go through the log, even for a member without a queue.
             let is_stored = session.persistent || in_cluster && copy.group.is_some();
             !copy.is_queued() || !is_stored
         });
@@ -245,9 +248,9 @@ impl Dispatcher {
             return undelivered;
         };
         let mut limits = SendLimits { subscriber: self.subscriber_limit(handle), tokens };
-        let returned =
+        let returned_indices =
             outbox.offer(unqueued.clone().map(|copy| outgoing(batch, copy)), &mut limits);
-        returned.into_iter().filter_map(|at| unqueued.clone().nth(at)).collect()
+        returned_indices.into_iter().filter_map(|at| unqueued.clone().nth(at)).collect()
     }
 
     /// Delivers the copies of many recipients, on all free worker threads. None of the copies
@@ -280,7 +283,8 @@ impl Dispatcher {
                 }
             }
         };
-        let copies = |one: &ParallelRecipient| matches.recipient(one.index).copies.len();
+        let copies =
+            |recipient: &ParallelRecipient| matches.recipient(recipient.index).copies.len();
         let jobs = parallel::split_recipients(recipients, copies).into_iter().map(job).collect();
         parallel::run_all(jobs).await;
     }
@@ -372,13 +376,16 @@ impl Dispatcher {
         Ok(appended)
     }
 
-    /// Recreates queues that the store has lost. Every existing persistent session must have a
-    /// queue.
+    /// Recreates the DEVICE queues that Redis has lost although their sessions still exist. Repeats
+    /// the appends to these queues, and updates `results`.
     async fn recreate_lost_queues(
         &self,
         writes: &[QueueWrite],
         results: &mut [Appended],
     ) -> Result<(), StorageError> {
+        if self.cluster.is_none() {
+            return Ok(());
+        }
         let session_exists = |append: &QueueAppend| {
             let session = self.handle_of(&append.queue).map(|handle| handle.snapshot());
             session.is_some_and(|session| {
@@ -391,9 +398,6 @@ impl Dispatcher {
                 && !append.queue.is_application()
                 && session_exists(append)
         };
-        if self.cluster.is_none() {
-            return Ok(());
-        }
         let lost: Vec<usize> = (0..writes.len()).filter(is_lost).collect();
         if lost.is_empty() {
             return Ok(());
@@ -486,11 +490,11 @@ impl Dispatcher {
                 returned.extend(self.session_ended_before_append(append));
                 continue;
             };
-            let stored = (append.entries.len() - skipped) as u64;
-            tracing::trace!(step = 9, queue = %append.queue, first_seq, copies = stored, "queued");
+            let added = (append.entries.len() - skipped) as u64;
+            tracing::trace!(step = 9, queue = %append.queue, first_seq, copies = added, "queued");
             if !append.queue.is_application() {
-                metrics::DEVICE_TOTAL.add(stored);
-                metrics::DEVICE_SUCCESSFUL.add(stored);
+                metrics::DEVICE_TOTAL.add(added);
+                metrics::DEVICE_SUCCESSFUL.add(added);
             }
             // Look up the outbox only after the append. A connection that is not attached yet will
             // then find these copies in the queue.
@@ -648,5 +652,5 @@ async fn wait_for_retry(error: &StorageError) {
     if let Some(suppressed) = QUEUES_UNAVAILABLE.ready() {
         tracing::warn!(%error, suppressed, "queues are unavailable; will retry");
     }
-    tokio::time::sleep(RETRY).await;
+    tokio::time::sleep(RETRY_DELAY).await;
 }

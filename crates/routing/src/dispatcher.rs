@@ -30,7 +30,7 @@ use super::retained_table::RetainedTable;
 use super::subscriptions::Subscriptions;
 
 /// Delay before a failed operation is retried.
-pub(super) const RETRY: Duration = Duration::from_millis(500);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An idle dispatcher commits at this interval while shared group members without a queue have
 /// unacknowledged messages, because these messages are part of the committed state. A commit
 /// becomes durable with the next checkpoint; after a crash, messages acknowledged since the last
@@ -92,12 +92,14 @@ impl Dispatcher {
         let mut decisions = Decisions::recovered(decided, self.cluster.is_some());
         decisions.restore(std::mem::take(&mut *self.backlogs.stored_decisions.lock()));
         let mut commits = self.cluster.as_ref().map(|_| PendingCommits::default());
-        let mut end = None;
+        // The end of the last batch that was routed.
+        let mut routed_end = None;
         loop {
             let next = consumer.next();
-            let is_idle = end.is_some_and(|end: Position| end >= self.log.end(end.partition));
+            let is_idle =
+                routed_end.is_some_and(|end: Position| end >= self.log.end(end.partition));
             let needs_commit = is_idle && self.backlogs.unacknowledged_without_queue.needs_commit();
-            let next = match end.filter(|_| needs_commit) {
+            let next = match routed_end.filter(|_| needs_commit) {
                 None => next.await,
                 Some(end) => match timeout(IDLE_COMMIT_INTERVAL, next).await {
                     Ok(next) => next,
@@ -111,7 +113,7 @@ impl Dispatcher {
                 Ok(batch) => Arc::new(batch),
                 Err(error) => {
                     tracing::error!(%error, "cannot read the publish log; will retry");
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
@@ -126,10 +128,10 @@ impl Dispatcher {
                 if !taken_over.picks.is_empty() {
                     let incarnation = batch.incarnation;
                     let found = Arc::make_mut(&mut matches);
-                    let batch =
+                    let picked =
                         self.take_over_picks(taken_over.picks, incarnation, found, &decisions);
-                    let all = 0..batch.items.len();
-                    self.deliver(&Arc::new(batch), all, &matches, &mut decisions).await;
+                    let all = 0..picked.items.len();
+                    self.deliver(&Arc::new(picked), all, &matches, &mut decisions).await;
                 }
             }
             for range in ranges_by_kind(&batch) {
@@ -141,14 +143,14 @@ impl Dispatcher {
                 self.deliver(&batch, range, &matches, &mut decisions).await;
             }
             fail_point::hit("batch.dispatched");
-            end = Some(batch.end);
+            routed_end = Some(batch.end);
             consumer.routed(batch.end);
             decisions.routed_below(batch.end);
             self.subscriptions.advance(batch.end.offset);
             self.queue_writer.mark_routed(&self.progress, batch.end.offset);
-            let mut state = || self.backlogs.encode(&self.dedup, &decisions);
+            let mut encode_state = || self.backlogs.encode(&self.dedup, &decisions);
             if let Some(commits) = &mut commits {
-                commits.routed(batch.end, state);
+                commits.routed(batch.end, encode_state);
                 let durable_before = self.queues.durable_before();
                 if let Some((position, state)) =
                     commits.take_safe(self.progress.stored_offset(), durable_before)
@@ -156,7 +158,7 @@ impl Dispatcher {
                     consumer.commit(position, &mut || state.clone());
                 }
             } else if !decisions.expects_duplicate() {
-                consumer.commit(batch.end, &mut state);
+                consumer.commit(batch.end, &mut encode_state);
             }
             metrics::CONSUMED_TOTAL.add(messages);
             metrics::CONSUMED_SUCCESSFUL.add(messages);
@@ -210,7 +212,8 @@ impl Dispatcher {
         messages
     }
 
-    /// Whether this record is a message to deliver: neither a PUBREL nor a duplicate.
+    /// Whether this record is a message to deliver: neither a PUBREL nor a duplicate. This also
+    /// updates the deduplicator, so call it at most once per record, in log order.
     pub(super) fn is_new_message(&self, batch: &Batch, index: usize) -> bool {
         let view = batch.view(index);
         let publisher = batch.publisher();
@@ -304,6 +307,7 @@ pub(super) fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoi
         index: copy.index as usize,
         delivery: copy.delivery,
         subscription_ids: copy.subscription_ids(),
+        // Copies for shared groups were charged when the message was published (`fan_out`).
         charged: copy.group.is_some(),
         group: copy.group.map(|group| GroupCopy { group, from_backlog: false }),
     }

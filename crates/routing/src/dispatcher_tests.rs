@@ -82,7 +82,7 @@ pub(super) fn subscribe(
     subscriptions.apply(Position::default(), &row);
 }
 
-fn settings(client_id: &ClientId) -> delivery::OutboxSettings {
+fn outbox_settings(client_id: &ClientId) -> delivery::OutboxSettings {
     delivery::OutboxSettings {
         client_id: client_id.clone(),
         version: ProtocolVersion::V311,
@@ -176,7 +176,7 @@ impl Owner for CountingSocket {
 /// Connects a client without a persistent session.
 fn connect(dispatcher: &Dispatcher, client_id: &ClientId, socket: &Arc<CountingSocket>) {
     let (config, queues) = (Arc::new(delivery_config()), Arc::clone(&dispatcher.queues));
-    let outbox = Outbox::new(settings(client_id), config, queues);
+    let outbox = Outbox::new(outbox_settings(client_id), config, queues);
     outbox.attach_socket(Arc::clone(socket) as _, Weak::<CountingSocket>::new());
     let session = SessionSnapshot {
         incarnation: 1,
@@ -256,10 +256,11 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(HandleId, Vec<Mes
     let log = Arc::new(LogBatch { items: (1..).zip(topics).map(item).collect(), ..log_batch("") });
     let (mut matches, decisions, all) =
         (MatchedCopies::default(), Decisions::default(), 0..topics.len());
+    // The dispatcher matches in parallel if the previous batch took long.
     let last_duration = if in_parallel { Duration::MAX } else { Duration::ZERO };
     let mut state = MatchingState { last_duration, buffers: Vec::new() };
     let messages = dispatcher.match_batch(&log, all, &mut matches, &decisions, &mut state).await;
-    assert_eq!(state.buffers.is_empty(), !in_parallel, "other threads have matched some parts");
+    assert_eq!(state.buffers.is_empty(), !in_parallel, "only parallel matching uses buffers");
     assert_eq!(messages, topics.len() as u64);
     assert_eq!(matches.iter().len(), 2);
     matches.iter().map(|recipient| (recipient.handle_id, recipient.copies.clone())).collect()
@@ -298,8 +299,9 @@ async fn steady_qos0_delivery_allocates_nothing() {
     };
     route(10).await;
     assert_eq!(allocated(route(100)).await, 0, "bytes for {} copies", 100 * SUBSCRIBERS);
-    let frame = 2 + 2 + 1 + "payload".len() as u64;
-    assert_eq!(socket.0.load(Ordering::Relaxed), 110 * SUBSCRIBERS * frame);
+    // The fixed header, the length of the topic, the topic and the payload.
+    let packet_bytes = (2 + 2 + "t".len() + "payload".len()) as u64;
+    assert_eq!(socket.0.load(Ordering::Relaxed), 110 * SUBSCRIBERS * packet_bytes);
 }
 
 /// QOS-1, CLU-1: a QoS 2 PUBLISH from an old connection may reach the log after a newer connection

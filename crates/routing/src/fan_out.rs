@@ -13,8 +13,8 @@ impl Subscriptions {
         self.version.load(std::sync::atomic::Ordering::Acquire)
     }
 
-    /// Returns up to `limit` sessions with a subscription that matches the topic, and the number of
-    /// all matching subscriptions.
+    /// Returns up to `limit` sessions with a subscription that matches the topic, and the total
+    /// number of matching subscriptions.
     pub fn matching(&self, topic: &str, limit: usize) -> (Vec<HandleId>, usize) {
         let mut handle_ids = Vec::new();
         let mut members = Vec::new();

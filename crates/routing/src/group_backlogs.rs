@@ -27,11 +27,10 @@ use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
 
 /// The value of [`BacklogState::end`] while an append is in progress.
 const APPENDING: u64 = u64::MAX;
-/// The first byte of the stored state. Versions without backlogs stored only the state of the
+/// The first byte of a [`StoredDispatcherState`]. Earlier releases stored only the state of the
 /// deduplicator, which begins with a different byte.
 const STATE: u8 = 0x80;
-/// The first byte if the state also contains the unacknowledged messages of members that have no
-/// durable queue.
+/// The first byte of a [`StateWithMessages`].
 const STATE_WITH_MESSAGES: u8 = 0x81;
 
 /// The backlogs of all shared groups. There is at most one per group, and the backlog of a group
@@ -68,7 +67,8 @@ struct BacklogState {
     /// The backlog is stored like the queue of an APPLICATION client. The first log record for the
     /// backlog determines this.
     application: bool,
-    /// The incarnation of the queue, or `None` if no record for this backlog has been read yet.
+    /// The incarnation of the queue: the log offset of the backlog's first record, plus 1. `None`
+    /// until the dispatcher has read that record.
     incarnation: Option<u64>,
     /// This process has opened the queue.
     is_open: bool,
@@ -91,16 +91,17 @@ pub(super) struct BacklogSnapshot {
     pub(super) last_denied_seq: u64,
 }
 
-/// The stored form: the state of the deduplicator, and the filter, incarnation and kind of each
-/// backlog.
+/// The state that the dispatcher stores with each commit.
 #[derive(Serialize, Deserialize)]
 struct StoredDispatcherState<'a> {
     #[serde(borrow)]
     dedup: &'a [u8],
+    /// The filter and incarnation of each backlog, and [`BacklogState::application`].
     #[serde(borrow)]
     backlogs: Vec<(&'a str, u64, bool)>,
 }
 
+/// The stored state, if members without a durable queue have unacknowledged messages.
 #[derive(Serialize, Deserialize)]
 struct StateWithMessages<'a> {
     #[serde(borrow)]
@@ -145,8 +146,8 @@ impl GroupBacklogs {
             && self.backlogs.lock().get(filter).is_some_and(|backlog| backlog.may_have_messages)
     }
 
-    /// Returns the key of a group's backlog. If there is no backlog yet, `application` decides its
-    /// kind.
+    /// Returns the key of a group's backlog. If there is no backlog yet, `application` tells
+    /// whether it will be an APPLICATION queue.
     pub(super) fn queue(&self, filter: &Arc<str>, application: impl FnOnce() -> bool) -> QueueKey {
         let backlogs = self.backlogs.lock();
         let existing = backlogs.get(filter).filter(|backlog| backlog.incarnation.is_some());
@@ -242,9 +243,8 @@ impl GroupBacklogs {
         backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter)).collect()
     }
 
-    /// Records that a read found no messages after `last_denied_seq`. No connected member is
-    /// allowed to receive the messages up to that one. Returns `false` if the backlog has changed
-    /// since `seen` was taken.
+    /// Records that the backlog is empty, except for denied messages up to `last_denied_seq`. Does
+    /// nothing and returns `false` if the backlog has changed since the snapshot `seen`.
     pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, last_denied_seq: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return true };

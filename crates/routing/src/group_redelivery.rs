@@ -28,18 +28,20 @@ use super::subscriptions::{GroupMember, SubscriptionEntry};
 use super::{Eligible, Group, MemberState, Pick, Policy};
 
 /// How many messages and bytes are read and moved at a time.
-const PAGE: usize = 256;
+const PAGE_MESSAGES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
-const COMMIT_POLL: Duration = Duration::from_millis(10);
+/// How often, and for how long, [`GroupRedelivery::wait_for_commit`] checks for the commit.
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_COMMIT_WAIT: Duration = Duration::from_secs(3);
 /// Higher than all sequence numbers of a queue.
-const BEYOND_END: u64 = 1 << 47;
+const SEQ_BEYOND_END: u64 = 1 << 47;
 
 /// The queue of a member that returns its messages to the groups.
 #[derive(Clone, Debug)]
 pub struct MemberQueue {
     pub queue: QueueKey,
     pub incarnation: u64,
+    /// The epoch of the connection that claimed the session.
     pub epoch: u64,
     /// The member's session has ended. In that case, the member also returns messages that were
     /// already sent at QoS 1 (SHR-5). If no other member can take a message now, it goes to the
@@ -56,6 +58,14 @@ pub struct GroupRedelivery {
 /// Copies that return to their groups.
 #[derive(Debug)]
 pub struct ReturnedCopies(Vec<AddressedAppend>);
+
+/// A member whose messages are being returned to their groups.
+#[derive(Clone, Copy)]
+struct ReturningMember<'a> {
+    member: &'a MemberQueue,
+    /// Messages with lower sequence numbers may have been sent to the client.
+    sent_below: u64,
+}
 
 /// What to do with a page of messages.
 #[derive(Default)]
@@ -111,6 +121,7 @@ impl GroupRedelivery {
         if messages.is_empty() {
             return;
         }
+        // The members are gone, so an empty client id and the offset identify these moves instead.
         // If the node crashes again before its next commit, this appends the same copies again.
         // They get the same sequence numbers, so the dispatcher ignores the duplicates.
         let returned = self.prepare_return(&ClientId::new(""), committed.offset, &messages);
@@ -125,7 +136,7 @@ impl GroupRedelivery {
         let unacknowledged = &self.dispatcher.backlogs.unacknowledged_without_queue;
         let committed = async {
             while unacknowledged.needs_commit() {
-                tokio::time::sleep(COMMIT_POLL).await;
+                tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
             }
         };
         drop(tokio::time::timeout(MAX_COMMIT_WAIT, committed).await);
@@ -213,8 +224,11 @@ impl GroupRedelivery {
         progress.wait_routed(position.offset + 1).await;
     }
 
-    /// Delivers one page of each backlog that this node is responsible for. Returns whether any
-    /// message was moved, or `None` if no message waits for a connected member.
+    /// Delivers one page of each backlog that this node coordinates. Returns:
+    ///
+    /// * `Some(true)` if any message has left a backlog,
+    /// * `Some(false)` if messages are waiting, but none could be delivered yet,
+    /// * `None` if no message waits for a connected member.
     pub async fn deliver_backlogs(&self) -> Result<Option<bool>, StorageError> {
         let mut moved = None;
         for backlog in self.dispatcher.backlogs.nonempty() {
@@ -292,8 +306,8 @@ impl GroupRedelivery {
             let handle = self.dispatcher.handle_of(&member.queue);
             if !member.queue.is_application() && handle.is_none_or(|handle| !handle.is_persistent())
             {
-                let size = self.dispatcher.queues.summary(&member.queue, member.incarnation);
-                if size.await?.messages == 0 {
+                let summary = self.dispatcher.queues.summary(&member.queue, member.incarnation);
+                if summary.await?.messages == 0 {
                     return Ok(true);
                 }
             }
@@ -320,12 +334,13 @@ impl GroupRedelivery {
         let queues = &self.dispatcher.queues;
         let mut after = 0;
         let mut all_returned = true;
+        let returning = ReturningMember { member, sent_below };
         loop {
-            let page = queues.read(queue, *incarnation, after, PAGE, PAGE_BYTES).await?;
+            let page = queues.read(queue, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
             let Some(last) = page.messages.last() else { return Ok(all_returned) };
             after = last.seq;
             let _planned = self.dispatcher.backlogs.planned_moves.read().await;
-            let plan = self.dispatcher.plan(&from, &page.messages, Some((member, sent_below)));
+            let plan = self.dispatcher.plan(&from, &page.messages, Some(returning));
             all_returned &= !plan.has_waiting;
             if !plan.moves.is_empty() {
                 self.fence_as_owner(member).await?;
@@ -359,7 +374,7 @@ impl Dispatcher {
         pending.outcome().await;
     }
 
-    /// Returns whether any message was moved, or `None` if no message waits for a connected member.
+    /// Delivers one page. See [`GroupRedelivery::deliver_backlogs`] for the result.
     async fn deliver_backlog(
         &self,
         backlog: &BacklogSnapshot,
@@ -379,7 +394,8 @@ impl Dispatcher {
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
         let mut after = backlog.last_denied_seq;
         loop {
-            let page = self.queues.read(&from.queue, incarnation, after, PAGE, PAGE_BYTES).await;
+            let page =
+                self.queues.read(&from.queue, incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await;
             let page = match page {
                 Ok(page) => page,
                 Err(StorageError::Fenced) => return Ok(None),
@@ -389,7 +405,8 @@ impl Dispatcher {
                 let is_empty = is_all_stored && self.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
             };
-            if after == backlog.last_denied_seq {
+            let is_first_page = after == backlog.last_denied_seq;
+            if is_first_page {
                 self.update_remote_depths(&backlog.filter).await;
             }
             let _planned = self.backlogs.planned_moves.read().await;
@@ -420,21 +437,21 @@ impl Dispatcher {
                 let queue = QueueKey::of(handle.client_id(), application);
                 // Reading beyond the end returns no messages, but updates the cached depth of the
                 // queue.
-                drop(self.queues.read(&queue, incarnation, BEYOND_END, 1, 1).await);
+                drop(self.queues.read(&queue, incarnation, SEQ_BEYOND_END, 1, 1).await);
             }
         }
     }
 
-    /// Decides where the messages of a page go. They come from a backlog, or from a member's queue.
-    /// In the latter case, `member` also holds the sequence number below which messages were
-    /// already sent. If no member can take a message, it has to wait, and so do the later ones of
-    /// its group. But a message that no connected member is allowed to receive does not delay
-    /// others.
+    /// Decides where the messages of a page go. They come from the queue of `returning`, or from a
+    /// backlog if that is `None`.
+    ///
+    /// If no member can take a message, it has to wait, and so do the later ones of its group. But
+    /// a message that no connected member is allowed to receive does not delay others.
     fn plan(
         &self,
         from: &Arc<SourceQueue>,
         messages: &[QueuedMessage],
-        member: Option<(&MemberQueue, u64)>,
+        returning: Option<ReturningMember<'_>>,
     ) -> MovePlan {
         let mut plan = MovePlan::default();
         let mut waiting_groups = HashSet::new();
@@ -442,12 +459,12 @@ impl Dispatcher {
         let now_ms = clock::expiry_ms();
         let subscriptions = self.subscriptions.read();
         let groups = subscriptions.index.groups();
-        let handle = member.and_then(|(member, _)| self.handle_of(&member.queue));
+        let handle = returning.and_then(|returning| self.handle_of(&returning.member.queue));
         for message in messages {
             let Some(filter_hash) = message.group else { continue };
             let Some(group) = groups.by_filter_hash(filter_hash) else { continue };
             let has_left = handle.as_ref().is_none_or(|handle| !group.has(handle.id()));
-            if let Some((member, sent_below)) = member {
+            if let Some(ReturningMember { member, sent_below }) = returning {
                 if !must_return(message, sent_below, member.session_ended || has_left) {
                     continue;
                 }
@@ -468,8 +485,8 @@ impl Dispatcher {
                 let SessionSnapshot { incarnation, application, persistent, .. } =
                     handle.snapshot();
                 let queue = QueueKey::of(handle.client_id(), application);
-                let has_queue = persistent || self.cluster.is_some();
-                let incarnation = if has_queue { incarnation } else { incarnation | NO_QUEUE };
+                let needs_flag = !persistent && self.cluster.is_none();
+                let incarnation = if needs_flag { incarnation | NO_QUEUE } else { incarnation };
                 let copy = self.member_copy(recipient, message, moved_from);
                 plan.add(Destination { queue, incarnation }, &message.message, copy);
                 if let Some(capacity) = capacities.borrow_mut().get_mut(&recipient.key) {
@@ -478,13 +495,14 @@ impl Dispatcher {
                 continue;
             }
             let is_denied = self.is_denied(group, message);
-            if let Some((member, _)) = member
-                && (member.session_ended && group.len() > 1 || has_left || is_denied)
+            if let Some(ReturningMember { member, .. }) = returning
+                && ((member.session_ended && group.len() > 1) || has_left || is_denied)
             {
                 let to = Destination::backlog(self.backlog(group));
                 let copy = self.backlog_copy(&message.message, CopyOrigin::Moved(moved_from));
                 plan.add(to, &message.message, copy);
             } else if is_denied {
+                // Keep the message if an offline member might be allowed to receive it.
                 if !self.has_offline_session(group) {
                     plan.dropped.push(message.seq);
                     count_dropped(DropReason::NotAuthorized, group, message);

@@ -40,8 +40,8 @@ async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
     queues.ack(queue, 1, &[], first_seq);
 }
 
-/// SHR-5: after a cancelled return, an unsent QoS 2 message must not count as sent, or it would end
-/// with the session.
+/// SHR-5: after a cancelled return, an unsent QoS 2 message must not count as sent. Otherwise, it
+/// would be lost when the session ends.
 #[tokio::test(start_paused = true)]
 async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     let (memory, cluster) = (Memory::new(MemoryConfig::default()), Cluster::new(1));

@@ -1,7 +1,7 @@
-//! A hash table of slab ids. The keys are in the slab; an entry of the table has only eight bytes:
-//! the id and 32 bits of the key's hash. Storing the hash lets the table grow without reading the
-//! keys. The table consists of shards that grow separately, so that no insert has to move all
-//! entries of a large table.
+//! A hash table of slab ids. The keys stay in the slab, so an entry needs only eight bytes: the id
+//! and 32 bits of the key's hash. Storing the hash lets the table grow without reading the keys.
+//! The table consists of shards that grow separately, so that no insert has to move all entries of
+//! a large table.
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
@@ -17,20 +17,23 @@ pub(super) struct IdTable {
     shards: [HashTable<IdEntry>; SHARDS],
 }
 
+/// Must be a power of two.
 const SHARDS: usize = 32;
 
 /// The highest bits select the shard.
 fn shard(hash: u32) -> usize {
-    hash as usize / (1 << 27) % SHARDS
+    (hash >> (u32::BITS - SHARDS.ilog2())) as usize
 }
 
 /// Expands a hash to 64 bits. Hashbrown selects the bucket by the lowest bits, and uses the highest
 /// ones as a tag to skip entries that cannot match.
 fn spread(hash: u32) -> u64 {
+    // Fibonacci hashing: the factor is 2^64 divided by the golden ratio.
     u64::from(hash).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
 impl IdTable {
+    /// `matches` is given an id, and must check whether its key is the wanted one.
     pub(super) fn find(&self, hash: u32, mut matches: impl FnMut(u32) -> bool) -> Option<u32> {
         let shard = &self.shards[shard(hash)];
         let entry = shard.find(spread(hash), |entry| entry.hash == hash && matches(entry.id))?;

@@ -16,25 +16,25 @@ pub struct SubscriptionIndex<K, E> {
     plain: Trie<K, E>,
     shared: Trie<GroupId, ()>,
     groups: Groups<K, E>,
-    /// See [`Self::shared_len`].
-    members: usize,
+    /// The number of members of all groups.
+    member_count: usize,
 }
 
 impl<K: Copy + Eq + Hash, E> Default for SubscriptionIndex<K, E> {
     fn default() -> Self {
-        Self { plain: Trie::new(), shared: Trie::new(), groups: Groups::new(), members: 0 }
+        Self { plain: Trie::new(), shared: Trie::new(), groups: Groups::new(), member_count: 0 }
     }
 }
 
 impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
     /// The number of subscriptions. A shared one counts once for each member.
     pub fn len(&self) -> usize {
-        self.plain.len() + self.members
+        self.plain.len() + self.member_count
     }
 
     /// The number of shared subscriptions: one for each member of each group.
     pub fn shared_len(&self) -> usize {
-        self.members
+        self.member_count
     }
 
     /// A measure of memory: the number of trie nodes, exact filters and groups. 0 if there are no
@@ -56,7 +56,7 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         if joined.created {
             self.shared.insert(filter.plain(), joined.group, ());
         }
-        self.members += usize::from(joined.replaced.is_none());
+        self.member_count += usize::from(joined.replaced.is_none());
         joined.replaced
     }
 
@@ -69,7 +69,7 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         if left.removed {
             self.shared.remove(filter.plain(), &left.group);
         }
-        self.members -= 1;
+        self.member_count -= 1;
         Some(left.entry)
     }
 
@@ -86,7 +86,7 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
 
     /// Visits each matching group once.
     pub fn matches_groups(&self, topic: &str, shared: &mut impl FnMut(&Group<K, E>)) {
-        if self.members > 0 {
+        if self.member_count > 0 {
             self.shared.matches(topic, &mut |subscriber| {
                 let group = self.groups.get(subscriber.key);
                 shared(group.expect("the trie contains only existing groups"));

@@ -8,18 +8,19 @@ use std::ops::Deref;
 /// a cache miss.
 #[derive(Debug)]
 pub(super) enum Label {
-    Short { length: u8, bytes: [u8; Self::SHORT] },
+    Short { length: u8, bytes: [u8; Self::MAX_SHORT_LEN] },
     Long(Box<[u8]>),
 }
 
 impl Label {
-    const SHORT: usize = 22;
+    /// With the length and the enum tag, this makes a label 24 bytes, which `Long` needs anyway.
+    const MAX_SHORT_LEN: usize = 22;
 
     pub(super) fn new(text: &[u8]) -> Self {
-        if text.len() > Self::SHORT {
+        if text.len() > Self::MAX_SHORT_LEN {
             return Label::Long(text.into());
         }
-        let mut bytes = [0; Self::SHORT];
+        let mut bytes = [0; Self::MAX_SHORT_LEN];
         bytes[..text.len()].copy_from_slice(text);
         Label::Short { length: text.len() as u8, bytes }
     }
@@ -50,8 +51,8 @@ pub(super) fn level_at(text: &[u8], at: usize) -> &[u8] {
 /// strings must have at least their first level in common.
 pub(super) fn common_levels(a: &[u8], b: &[u8]) -> usize {
     let same = a.iter().zip(b).take_while(|(x, y)| x == y).count();
-    let ends = |text: &[u8]| text.len() == same || text[same] == b'/';
-    if ends(a) && ends(b) {
+    let level_ends_here = |text: &[u8]| text.len() == same || text[same] == b'/';
+    if level_ends_here(a) && level_ends_here(b) {
         return same;
     }
     a[..same].iter().rposition(|&byte| byte == b'/').unwrap_or(0)

@@ -14,8 +14,10 @@
 //! * A *move* is an addressed copy that transfers a message between a backlog and a member.
 //! * A *decision* records in the log which member gets a message, or that a rate limit refused a
 //!   copy, so that a replay has the same result.
-//! * A shared group is identified by the hash of its filter. In a cluster, one node is the group's
-//!   *coordinator*: it picks the members and delivers the backlog.
+//! * A `group: u64` is the hash of a shared group's filter, and identifies the group.
+//! * A group's *coordinator* is the cluster node that picks its members and delivers its backlog.
+//!
+//! Labels such as DEV-7 and SHR-1 refer to `docs/requirements.md`.
 
 mod addressed_append;
 mod addressed_copies;

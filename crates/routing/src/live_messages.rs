@@ -86,7 +86,7 @@ impl LiveSubscription {
         self.messages.recv().await
     }
 
-    /// Returns how many messages were skipped since the last call, because they came too fast.
+    /// Returns how many messages were skipped since the last call, because the buffer was full.
     pub fn take_skipped(&self) -> u64 {
         self.observer.skipped.swap(0, Ordering::Relaxed)
     }

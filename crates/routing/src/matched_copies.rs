@@ -48,7 +48,7 @@ pub(super) struct MatchedCopies {
     recipients: Vec<RecipientCopies>,
     /// The number of entries in `recipients` that belong to this batch.
     used: usize,
-    copies: usize,
+    copy_count: usize,
     /// The value of [`last_session_number`] before matching began. A session that began later may
     /// have reused a handle ID, and must not get these copies.
     pub(super) last_session_number: u64,
@@ -74,7 +74,7 @@ pub(super) struct BackloggedMessage {
 /// duplicates immediately.
 const FEW_IDS: usize = 32;
 /// The largest capacity that a list of copies keeps for the next batch.
-const KEEP_COPIES: usize = 4096;
+const MAX_KEPT_CAPACITY: usize = 4096;
 
 impl MessageCopy {
     pub(super) fn new(
@@ -83,7 +83,7 @@ impl MessageCopy {
         options: &SubscriptionOptions,
     ) -> Self {
         let qos = message.qos.min(options.qos);
-        // MQTT-3.3.1-12, -13.
+        // RETAIN is cleared unless the subscription has Retain As Published (MQTT-3.3.1-12, -13).
         let retain = message.retain && options.retain_as_published;
         let subscription_ids =
             options.subscription_id.map_or(SubscriptionIds::None, |id| SubscriptionIds::One([id]));
@@ -97,7 +97,8 @@ impl MessageCopy {
         self
     }
 
-    /// Raises QoS 0 to 1, so that the copy is stored in the recipient's queue.
+    /// Raises QoS 0 to 1, so that the copy is stored in the recipient's queue. Integrations need
+    /// this.
     #[must_use]
     pub(super) fn queued(mut self) -> Self {
         self.delivery.qos = self.delivery.qos.max(QoS::AtLeastOnce);
@@ -170,10 +171,10 @@ impl MatchedCopies {
         for recipient in &mut self.recipients[..self.used] {
             self.by_handle[recipient.handle_id.0 as usize] = 0;
             recipient.copies.clear();
-            recipient.copies.shrink_to(KEEP_COPIES);
+            recipient.copies.shrink_to(MAX_KEPT_CAPACITY);
         }
         self.used = 0;
-        self.copies = 0;
+        self.copy_count = 0;
         self.backlogged.clear();
         self.last_session_number = last_session_number();
         if self.by_handle.len() < id_end {
@@ -183,7 +184,7 @@ impl MatchedCopies {
 
     /// The number of copies for all recipients, counted before duplicates are merged.
     pub(super) fn copies(&self) -> usize {
-        self.copies
+        self.copy_count
     }
 
     /// The number of copies for one recipient.
@@ -204,7 +205,7 @@ impl MatchedCopies {
     /// Moves all copies from `later`, which covers a later part of the batch, into `self`. None of
     /// them may belong to a shared group.
     pub(super) fn append(&mut self, later: &mut MatchedCopies) {
-        self.copies += std::mem::take(&mut later.copies);
+        self.copy_count += std::mem::take(&mut later.copy_count);
         for recipient in &mut later.recipients[..later.used] {
             self.entry(recipient.handle_id).copies.append(&mut recipient.copies);
         }
@@ -234,9 +235,10 @@ impl MatchedCopies {
         &mut self.recipients[self.by_handle[number] as usize - 1]
     }
 
-    /// Copies of the same message must be added one after another, those for groups last.
+    /// Merges the copy into the previous one if both are for the same message and for no group. So
+    /// the copies of a message must be added one after another, those for groups last.
     pub(super) fn add(&mut self, handle_id: HandleId, copy: MessageCopy) {
-        self.copies += 1;
+        self.copy_count += 1;
         let recipient = self.entry(handle_id);
         recipient.has_group_copies |= copy.group.is_some();
         if let Some(last) = recipient.copies.last_mut()

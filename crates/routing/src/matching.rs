@@ -46,6 +46,7 @@ impl Dispatcher {
         let view = batch.view(index);
         let copies_before = matches.copies();
         let mut has_group = false;
+        // Taken out so that the closures can fill them while `pick_recipient` reads `matches`.
         let mut plain = std::mem::take(&mut matches.plain);
         let mut picked = std::mem::take(&mut matches.picked);
         let mut backlogged = std::mem::take(&mut matches.backlogged);
@@ -132,6 +133,7 @@ impl Dispatcher {
         match self.pick_member(group, publisher, view.topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
             Pick::Backlog(_) => to_backlog(),
+            // Members that joined after the message will get it from the backlog.
             Pick::Nobody
                 if view.qos.is_acknowledged()
                     && !denied.get()
@@ -153,7 +155,7 @@ impl Dispatcher {
         }
     }
 
-    /// Picks a member with the group's policy.
+    /// Picks a member according to the group's policy.
     pub(super) fn pick_member<'a>(
         &self,
         group: &'a Group<HandleId, SubscriptionEntry>,
@@ -271,7 +273,7 @@ impl Dispatcher {
         }
         let unsent = || {
             let handle = self.session_handles.by_id(member)?;
-            let queue = QueueKey::of(handle.client_id(), true);
+            let queue = QueueKey::Application(handle.client_id().clone());
             Some(self.queues.depth(&queue).saturating_sub(u64::from(outbox.in_flight())))
         };
         !outbox.is_writable() || unsent().unwrap_or(0) > MAX_APPLICATION_UNSENT
@@ -322,8 +324,8 @@ impl Dispatcher {
     }
 }
 
-/// Whether some members of the group joined before this message, and others after it.
-/// If the earlier members have since left, the later ones must receive the message.
+/// Whether the group had members when this message was stored, and has gained new ones since. If
+/// the earlier members have left, the new ones must receive the message.
 fn gained_members_since(group: &Group<HandleId, SubscriptionEntry>, position: Position) -> bool {
     let joined_before = |member: &GroupMember| member.entry.since < position.offset;
     let had_members =
