@@ -257,3 +257,28 @@ fn a_denied_subscription_is_reported() {
     let error = status("error").to_string();
     assert!(error.contains("cannot receive messages"), "{error}");
 }
+
+/// INT-6: the other broker repeats a message until it is acknowledged, so a retained message that
+/// exceeds the limit must not be refused.
+#[test]
+fn the_limit_for_retained_messages_does_not_block_a_bridge() {
+    let other = Broker::start();
+    let mut remote = Client::connect(&other, &Connect::v5("remote"));
+    remote.retain("first", "1");
+    let broker = operator::start().env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
+    let mut local = Client::connect(&broker, &Connect::v5("local"));
+    local.subscribe("#", 1);
+    let client = json!({
+        "host": "127.0.0.1", "port": other.address().port(), "clientId": "bridge",
+        "receiveTopicFilters": ["#"],
+    });
+    let configuration = json!({ "topicFilters": [], "clientConfiguration": client });
+    let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    Operator::login(&broker).post("/api/integration", &integration).ok();
+    assert_eq!(local.take().topic(), "first");
+    remote.retain("second", "2");
+    remote.publish("third", "3", 1);
+    assert_eq!(local.take().topic(), "second");
+    assert_eq!(local.take().topic(), "third");
+    broker.await_dropped("Quota exceeded", 1);
+}
