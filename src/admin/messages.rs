@@ -118,7 +118,9 @@ async fn publish(
     let has_subscribers = api.sessions.publish(message).await.map_err(|error| {
         let status = match error {
             PublishError::InvalidTopic => StatusCode::BAD_REQUEST,
-            PublishError::QuotaExceeded => StatusCode::TOO_MANY_REQUESTS,
+            PublishError::RetainedLimit | PublishError::QuotaExceeded => {
+                StatusCode::TOO_MANY_REQUESTS
+            }
             PublishError::NotConfirmed => StatusCode::SERVICE_UNAVAILABLE,
         };
         ApiError::new(status, error.to_string())

@@ -48,8 +48,17 @@ impl Inbox for SessionInbox {
 
     fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>> {
         let ReceivedMessage { topic, payload, qos, retain, expiry_s, properties } = message;
-        let message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
-        let appended = self.sessions.append(Arc::clone(&self.publisher), &message);
+        let mut message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
+        let mut appended = self.sessions.append(Arc::clone(&self.publisher), &message);
+        if matches!(appended, Err(PublishError::RetainedLimit)) {
+            // Like a Will, the message is sent but not retained. If it were refused, the other
+            // broker would repeat it forever, together with the messages behind it.
+            message.retain = false;
+            appended = self.sessions.append(Arc::clone(&self.publisher), &message);
+            let reason = DropReason::QuotaExceeded;
+            let client_id = self.publisher.client_id.as_str();
+            record_dropped(reason, Direction::Inbound, client_id, &message.topic, 1);
+        }
         let sessions = self.sessions.clone();
         let publisher = Arc::clone(&self.publisher);
         Box::pin(async move {

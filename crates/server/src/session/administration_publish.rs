@@ -38,7 +38,9 @@ pub enum PublishError {
          have too many levels"
     )]
     InvalidTopic,
-    #[error("the limit for retained messages or the throughput quota is reached")]
+    #[error("the limit for retained messages is reached")]
+    RetainedLimit,
+    #[error("the throughput quota is reached")]
     QuotaExceeded,
     #[error("storage did not confirm the message; it may or may not be delivered")]
     NotConfirmed,
@@ -106,7 +108,7 @@ impl Sessions {
         let bytes = payload.len() + properties.len();
         let is_retained = *retain && !payload.is_empty();
         if is_retained && !context.retained.admit(&client_id, topic, bytes) {
-            return Err(PublishError::QuotaExceeded);
+            return Err(PublishError::RetainedLimit);
         }
         // The message is charged to the quota and appended in the same way as a Will.
         if !wills::try_charge_quota(context, &batch) {

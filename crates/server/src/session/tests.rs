@@ -600,5 +600,5 @@ async fn server_messages_that_were_not_stored_do_not_count_towards_the_retained_
     for number in MAX_RETAINED..2 * MAX_RETAINED {
         assert_eq!(publish(number).await, Ok(false), "stored, and has no subscribers");
     }
-    assert_eq!(publish(0).await, Err(PublishError::QuotaExceeded));
+    assert_eq!(publish(0).await, Err(PublishError::RetainedLimit));
 }
