@@ -206,13 +206,15 @@ struct TestInbox {
     /// The payloads of the stored messages, concatenated.
     stored: Mutex<Vec<u8>>,
     refuses_next: AtomicBool,
+    refused_payload: Option<u8>,
 }
 
 impl Inbox for TestInbox {
     fn subscribed(&self) {}
 
     fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>> {
-        let result = if self.refuses_next.swap(false, Ordering::Relaxed) {
+        let is_refused = self.refused_payload.is_some_and(|byte| message.payload == [byte]);
+        let result = if is_refused || self.refuses_next.swap(false, Ordering::Relaxed) {
             Err("the quota is reached".to_owned())
         } else {
             self.stored.lock().extend(message.payload);
@@ -241,7 +243,8 @@ async fn send_two_messages_twice(inbox: &TestInbox, last_packet: &[u8]) {
 }
 
 /// Acts as a broker that keeps the session, and sends each batch in one write on a new connection.
-async fn send_batches(inbox: &TestInbox, batches: &[Vec<u8>]) {
+/// Returns the bytes that the bridge has sent.
+async fn send_batches(inbox: &TestInbox, batches: &[Vec<u8>]) -> Vec<u8> {
     const CONNACK_WITH_SESSION: [u8; 5] = [0x20, 3, 1, 0, 0];
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let configuration = json!({ "clientConfiguration": {
@@ -252,6 +255,7 @@ async fn send_batches(inbox: &TestInbox, batches: &[Vec<u8>]) {
     }});
     let target = open("MQTT", &configuration, &TargetRestrictions::default());
     let target = target.expect("the settings are valid");
+    let mut sent = Vec::new();
     for batch in batches {
         let mut packets = CONNACK_WITH_SESSION.to_vec();
         packets.extend_from_slice(batch);
@@ -259,11 +263,12 @@ async fn send_batches(inbox: &TestInbox, batches: &[Vec<u8>]) {
             let (mut stream, _) = listener.accept().await.expect("the bridge connects");
             stream.write_all(&packets).await.expect("the connection is open");
             stream.shutdown().await.expect("the connection is open");
-            stream.read_to_end(&mut Vec::new()).await.ok();
+            stream.read_to_end(&mut sent).await.ok();
         };
         let receive = target.receive(inbox).expect("the bridge receives messages");
         tokio::join!(receive, serve);
     }
+    sent
 }
 
 #[tokio::test]
@@ -296,4 +301,15 @@ async fn a_qos_2_packet_id_released_in_the_same_read_can_be_reused() {
     let batches = [[publish_packet(NO_DUP, 1, 7), pubrel].concat(), publish_packet(NO_DUP, 1, 8)];
     send_batches(&inbox, &batches).await;
     assert_eq!(*inbox.stored.lock(), [7_u8, 8]);
+}
+
+/// Otherwise, a backlog that exceeds the throughput quota would never shrink: the other broker
+/// would send the same messages on every connection, and the first ones would use up the quota.
+#[tokio::test]
+async fn the_messages_before_a_refused_one_are_acknowledged() {
+    const FIRST_PUBACK: [u8; 4] = [0x40, 2, 0, 1];
+    let inbox = TestInbox { refused_payload: Some(2), ..TestInbox::default() };
+    let at_qos_1 = |number: u8| vec![0x32, 7, 0, 1, b't', 0, number, 0, number];
+    let sent = send_batches(&inbox, &[[1, 2, 3].map(at_qos_1).concat()]).await;
+    assert!(sent.ends_with(&FIRST_PUBACK), "{sent:?}");
 }
