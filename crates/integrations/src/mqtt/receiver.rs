@@ -122,22 +122,27 @@ impl Receiver {
             // Wait for every message even after an error. The other broker sends them again on the
             // next connection, and those that were not stored must not count as duplicates then.
             let mut acks = Vec::new();
+            let mut has_refused = false;
             for PendingAck { storing, ack } in pending {
                 if let Some(storing) = storing
                     && let Err(reason) = storing.await
                 {
                     result = result.and(Err(BridgeError::NotStored(reason)));
+                    has_refused = true;
                     if let Some((AckKind::Pubrec, id)) = ack {
                         unreleased.remove(&id);
                     }
                     continue;
                 }
-                let Some((kind, id)) = ack else { continue };
+                // Acknowledgements must be in the order of the messages (MQTT-4.6.0-2).
+                let Some((kind, id)) = ack.filter(|_| !has_refused) else { continue };
                 acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
             }
             *saved_ids = unreleased;
-            result?;
-            session.write(&acks).await?;
+            // Acknowledge even after an error. Otherwise, the same messages would use up the
+            // throughput quota on every connection, and the later ones would never be stored.
+            let written = session.write(&acks).await;
+            result.and(written)?;
             session.read_or_ping().await?;
         }
     }
