@@ -309,7 +309,7 @@ impl TableObserver for IntegrationsObserver {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{BatchBuilder, Kind, MessageView, Publisher};
+    use sluice_storage::{AppendCallback, BatchBuilder, Kind, MessageView, Publisher};
     use sluice_storage_testing::{Memory, MemoryConfig};
 
     use super::*;
@@ -358,5 +358,51 @@ mod tests {
             assert_eq!(store.dead_letter_count("known"), 2);
             assert_eq!(store.dead_letter_count("deleted"), 0);
         }
+    }
+
+    /// Refuses a `put` that exceeds one record, as Kafka does with a packet limit of 64 KiB.
+    struct SmallRecords(Arc<dyn TableStore>);
+
+    impl TableStore for SmallRecords {
+        fn put(
+            &self,
+            rows: Vec<Row>,
+            durability: Durability,
+            callback: Arc<dyn AppendCallback>,
+            append_id: u64,
+        ) {
+            let size = |row: &Row| row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
+            if rows.iter().map(size).sum::<usize>() > 384 << 10 {
+                callback.on_complete(append_id, AppendOutcome::NotStored);
+            } else {
+                self.0.put(rows, durability, callback, append_id);
+            }
+        }
+
+        fn load(
+            &self,
+            table: Table,
+            visit: &mut dyn FnMut(Position, &[u8], &[u8]),
+        ) -> Result<(), StorageError> {
+            self.0.load(table, visit)
+        }
+
+        fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
+            self.0.observe(table, observer);
+        }
+    }
+
+    /// INT-3: an integration cannot continue until its dead letters are stored.
+    #[tokio::test]
+    async fn dead_letters_are_stored_even_if_they_exceed_one_record() {
+        let storage = Memory::new(MemoryConfig::default());
+        let tables = Arc::new(SmallRecords(storage.stores().tables));
+        let store = Store::load(tables).expect("an empty table");
+        let letter = |seq, chars| DeadLetter { reason: "ä".repeat(chars), ..dead_letter(seq) };
+        let many: Vec<DeadLetter> = (1..=500).map(|seq| letter(seq, 500)).collect();
+        store.add_dead_letters("id", &many).await.expect("they are stored");
+        // A reason can quote the payload.
+        store.add_dead_letters("id", &[letter(501, 1 << 20)]).await.expect("it is stored");
+        assert_eq!(store.dead_letter_count("id"), 501);
     }
 }
