@@ -12,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use sluice_limits::BATCH_BYTES;
 use sluice_routing::{decode_row, encode_row};
 use sluice_storage::{
     AppendOutcome, Batch, Durability, MessageRef, Position, Row, StorageError, Table,
@@ -24,6 +25,8 @@ use tokio::sync::watch;
 /// oldest are deleted.
 const MAX_DEAD_LETTERS: usize = 1000;
 const MAX_DEAD_LETTER_BYTES: usize = 16 << 20;
+/// A longer reason is cut off. It can quote the payload, and must fit into one record with it.
+const MAX_REASON_CHARS: usize = 1000;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -201,6 +204,22 @@ impl Store {
         }
     }
 
+    /// Stores the rows in several steps, because in a cluster, each `put` must fit into one Kafka
+    /// record. Like a batch of messages, a part exceeds [`BATCH_BYTES`] by at most one row.
+    async fn put_in_parts(&self, rows: Vec<Row>) -> Result<(), StorageError> {
+        let mut part = Vec::new();
+        let mut bytes = 0;
+        for row in rows {
+            bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
+            part.push(row);
+            if bytes >= BATCH_BYTES {
+                self.put(std::mem::take(&mut part)).await?;
+                bytes = 0;
+            }
+        }
+        if part.is_empty() { Ok(()) } else { self.put(part).await }
+    }
+
     pub(super) fn all(&self) -> Vec<Arc<StoredIntegration>> {
         self.state.lock().integrations.values().cloned().collect()
     }
@@ -230,7 +249,7 @@ impl Store {
                 .flat_map(|(id, letters)| letters.keys().map(|seq| dead_letter_key(id, *seq)));
             keys.map(|key| row(key, None)).collect()
         };
-        if rows.is_empty() { Ok(()) } else { self.put(rows).await }
+        self.put_in_parts(rows).await
     }
 
     /// The dead letters of an integration, oldest first.
@@ -263,18 +282,18 @@ impl Store {
         let removed = all.len() - kept.count();
         let (removed, kept) = all.split_at(removed);
         let is_new = |letter: &DeadLetter| new.iter().any(|new| std::ptr::eq(new, letter));
-        let deletions = removed.iter().filter(|letter| !is_new(letter));
-        let mut rows: Vec<Row> =
-            deletions.map(|letter| row(dead_letter_key(id, letter.seq), None)).collect();
-        rows.extend(kept.iter().filter(|letter| is_new(letter)).map(|letter| {
+        let additions = kept.iter().filter(|letter| is_new(letter)).map(|letter| {
             let stored = DeadLetterRow {
-                reason: letter.reason.clone(),
+                reason: letter.reason.chars().take(MAX_REASON_CHARS).collect(),
                 failed_ms: letter.failed_ms,
                 batch: letter.message.detached().batch().body().to_vec(),
             };
             row(dead_letter_key(id, letter.seq), Some(encode_row(&stored)))
-        }));
-        self.put(rows).await?;
+        });
+        let mut rows: Vec<Row> = additions.collect();
+        let deletions = removed.iter().filter(|letter| !is_new(letter));
+        rows.extend(deletions.map(|letter| row(dead_letter_key(id, letter.seq), None)));
+        self.put_in_parts(rows).await?;
         for letter in removed {
             let reason = DropReason::DeliveryFailed;
             let direction = Direction::Outbound;
