@@ -170,8 +170,11 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use serde_json::{Value, json};
     use sluice_storage_testing::Faults;
+    use tokio_util::sync::CancellationToken;
 
     use super::super::tests::Node;
     use super::*;
@@ -211,5 +214,30 @@ mod tests {
             let filters: Vec<&str> = filters.iter().map(TopicFilter::as_str).collect();
             assert_eq!(json!(filters), saved["topicFilters"], "after {result:?}");
         }
+    }
+
+    /// In a cluster, opening the queue can take seconds.
+    #[tokio::test(start_paused = true)]
+    async fn a_starting_integration_does_not_restore_its_old_filters() {
+        let node = Node::new(1 << 20);
+        let context = &node.sessions.context;
+        let (sessions, tables) = (node.sessions.clone(), Arc::clone(&context.tables));
+        let integrations = Integrations::load(sessions, Default::default(), tables);
+        let integrations = integrations.expect("the table is empty");
+        let id = integrations.save(draft(None, "old"), false).await.expect("it is stored").id;
+        let client_id = integration_client(&id);
+        let locked = context.registry.lock(&client_id).await;
+        let stop = CancellationToken::new();
+        let edit = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            // Keep the new revision from starting, because it would repair the filters.
+            stop.cancel();
+            integrations.save(draft(Some(id.clone()), "new"), false).await.expect("it is stored");
+            drop(locked);
+        };
+        tokio::join!(Arc::clone(&integrations).run(stop.clone()), edit);
+        let handle = context.session_handles.by_client(client_id.as_str()).expect("a session");
+        let filters = context.subscriptions.filters(handle.id());
+        assert_eq!(filters.iter().map(TopicFilter::as_str).collect::<Vec<_>>(), ["new"]);
     }
 }
