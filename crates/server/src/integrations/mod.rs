@@ -245,7 +245,15 @@ impl Integrations {
         let settings = IntegrationSettings::read(&integration.configuration)
             .map_err(IntegrationError::Invalid)?;
         let queue = self.sessions.open_integration(id).await?;
-        self.sessions.set_integration_filters(id, &settings.filters, None).await?;
+        {
+            // The integration may have been changed or deleted while its queue was opened. Its old
+            // filters would then replace the new ones, and the queue would miss messages.
+            let _guard = self.change_lock.lock().await;
+            if !self.is_current(stored) {
+                return Ok(());
+            }
+            self.sessions.set_integration_filters(id, &settings.filters, None).await?;
+        }
         if let Some(since_ms) = integration.rewind_to_ms {
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
@@ -276,6 +284,11 @@ impl Integrations {
             ended = worker.run() => Ok(ended?),
             never = inbox.run(&*target) => match never {},
         }
+    }
+
+    fn is_current(&self, stored: &StoredIntegration) -> bool {
+        let latest = self.store.get(&stored.integration.id);
+        latest.is_some_and(|latest| latest.revision == stored.revision)
     }
 
     /// Returns the target if it is already open, and opens it otherwise. Two instances of a target
@@ -320,8 +333,7 @@ impl Integrations {
         // rewind.
         queues.flush_position(key, incarnation).await?;
         let _guard = self.change_lock.lock().await;
-        let is_current = |latest: &Arc<StoredIntegration>| latest.revision == stored.revision;
-        if self.store.get(&stored.integration.id).as_ref().is_some_and(is_current) {
+        if self.is_current(stored) {
             let integration = Integration { rewind_to_ms: None, ..stored.integration.clone() };
             self.store.save(&integration).await?;
         }
