@@ -474,4 +474,29 @@ mod tests {
         broker.read_to_end(&mut sent).await.expect("the connection is closed");
         assert!(sent.ends_with(&[b'c', 0xc0, 0]), "expected CONNECT and one PINGREQ: {sent:?}");
     }
+
+    /// The broker revokes all permissions between two QoS 2 messages. The PUBCOMP of the first one
+    /// does not show that it still accepts messages.
+    #[tokio::test(start_paused = true)]
+    async fn a_pubcomp_does_not_make_a_denial_final() {
+        const PUBREC: &[u8] = &[0x50, 2, 0, 1];
+        const NOT_AUTHORIZED: &[u8] = &[0x50, 3, 0, 2, 0x87];
+        const PUBCOMP: &[u8] = &[0x70, 2, 0, 1];
+        let (client, mut broker) = duplex(1024);
+        let mut session = BridgeSession::new(Box::new(client), ProtocolVersion::V5);
+        let responses = [PUBREC, NOT_AUTHORIZED, PUBCOMP].concat();
+        broker.write_all(&responses).await.expect("the connection is open");
+        let [first, second] = ["a", "b"].map(|topic| Publication {
+            topic: topic.into(),
+            qos: QoS::ExactlyOnce,
+            retain: false,
+            expiry_s: None,
+            properties: Vec::new(),
+            payload: Bytes::new(),
+        });
+        let mut outcomes = [None, None];
+        let published = session.publish(&[&first, &second], &mut outcomes).await;
+        assert_eq!(outcomes, [Some(Outcome::Delivered), None]);
+        assert!(matches!(published, Err(BridgeError::NotAccepted(_))), "{published:?}");
+    }
 }
