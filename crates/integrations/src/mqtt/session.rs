@@ -191,6 +191,10 @@ impl BridgeSession {
             };
             let Response::Ack(kind, ack) = response else { continue };
             let Some(index) = in_flight.get(&ack.packet_id).copied() else { continue };
+            // A PUBCOMP does not count, because the broker has authorized its message earlier.
+            if kind != AckKind::Pubcomp && !is_error(ack.reason) {
+                self.denials.record_accepted(&messages[index].topic);
+            }
             if kind == AckKind::Pubrec && !is_error(ack.reason) {
                 let release = Ack::new(ack.packet_id, ReasonCode::Success);
                 self.append(&Packet::Ack(AckKind::Pubrel, release), &mut packets)?;
@@ -198,10 +202,7 @@ impl BridgeSession {
             }
             in_flight.remove(&ack.packet_id);
             match ack.reason {
-                reason if !is_error(reason) => {
-                    outcomes[index] = Some(Outcome::Delivered);
-                    self.denials.record_accepted(&messages[index].topic);
-                }
+                reason if !is_error(reason) => outcomes[index] = Some(Outcome::Delivered),
                 ReasonCode::NotAuthorized => {
                     self.denials.record_denied(&messages[index].topic);
                     denied.push(index);
