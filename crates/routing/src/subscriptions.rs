@@ -515,6 +515,20 @@ mod tests {
         assert_eq!(subscriptions.state.read().index.len(), 0);
     }
 
+    /// A starting node resolves rows before it has loaded the subscriptions.
+    #[test]
+    fn a_late_deletion_does_not_remove_a_subscription_that_is_not_loaded_yet() {
+        let (_session_handles, subscriptions, client_id) = fixture("c");
+        let resolver = Subscriptions::resolver(&Arc::new(subscriptions));
+        let stored = row(&client_id, None).value;
+        let takes_effect = |incarnation| {
+            let deletion = SubscriptionRow::deletion(&client_id, &filter(), incarnation);
+            (resolver.resolve)(at(10), stored.as_deref(), deletion).is_some()
+        };
+        assert!(!takes_effect(0), "the deletion belongs to an earlier session");
+        assert!(takes_effect(1));
+    }
+
     /// SUB-2.
     #[test]
     fn changes_are_applied_in_order() {

@@ -433,6 +433,26 @@ mod tests {
         assert_eq!(Vec::from_iter(observers.current), [(key, (20, "new".into()))]);
     }
 
+    /// The resolver of subscriptions usually looks at the observer's state, which is still empty
+    /// during a load.
+    #[test]
+    fn every_resolver_gets_the_previous_value_until_its_table_is_observed() {
+        let table = Table::Subscriptions;
+        let row = |key: &'static str| Row { table, key: key.into(), value: Some("new".into()) };
+        let only_inserts = |_, before: Option<&[u8]>, row| {
+            before.is_none().then_some(ResolvedRow { row, claimed: None })
+        };
+        let (mut observers, mut unwritten) = (Observers::default(), UnwrittenRows::default());
+        let resolver = Resolver { resolve: Arc::new(only_inserts), needs_previous: false };
+        observers.set_resolver(table, resolver);
+        unwritten.push(20, vec![row("loaded"), row("recovered")]);
+        unwritten.push(21, vec![row("recovered")]);
+        let loaded = NewestRows::from([(Bytes::from("loaded"), (10, Some("old".into())))]);
+        observers.activate_resolver(table, &loaded, &mut unwritten);
+        assert_eq!(unwritten.after_commit, [(20, row("recovered"))]);
+        assert!(observers.resolve(30, row("loaded")).is_none(), "it arrives during the load");
+    }
+
     #[test]
     fn unobserved_rows_are_kept_without_a_limit() {
         let row = Row { table: Table::Subscriptions, key: Bytes::new(), value: None };
