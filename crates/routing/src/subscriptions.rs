@@ -224,13 +224,13 @@ impl Subscriptions {
     /// ended. It must not take effect, nor replace the row of the current session.
     pub fn resolver(this: &Arc<Self>) -> Resolver {
         let this = Arc::clone(this);
-        let resolve = move |_: Position, _: Option<&[u8]>, row: Row| {
-            this.resolve(row).map(|row| ResolvedRow { row, claimed: None })
+        let resolve = move |_: Position, before: Option<&[u8]>, row: Row| {
+            this.resolve(before, row).map(|row| ResolvedRow { row, claimed: None })
         };
         Resolver { resolve: Arc::new(resolve), needs_previous: false }
     }
 
-    fn resolve(&self, row: Row) -> Option<Row> {
+    fn resolve(&self, before: Option<&[u8]>, row: Row) -> Option<Row> {
         let Some(value) = &row.value else { return Some(row) };
         let (client_id, filter) = SubscriptionRow::parse_key(&row.key).ok()?;
         let handle = self.session_handles.by_client(client_id.as_str());
@@ -240,10 +240,13 @@ impl Subscriptions {
             return (current == Some(added.incarnation)).then_some(row);
         };
         // The row deletes a subscription. Ignore it if it comes from another incarnation, and the
-        // current session has a subscription with the same filter.
+        // current session has a subscription with the same filter. At startup, that subscription
+        // may not be loaded yet, and `before` contains it instead.
         let other_session = handle.filter(|_| current != Some(deleted));
-        let is_in_use =
-            other_session.is_some_and(|handle| self.get(handle.id(), &filter).is_some());
+        let stored = before.and_then(|value| SubscriptionRow::decode(value).ok());
+        let is_stored = stored.is_some_and(|stored| current == Some(stored.incarnation));
+        let is_in_use = other_session
+            .is_some_and(|handle| is_stored || self.get(handle.id(), &filter).is_some());
         (!is_in_use).then_some(Row { value: None, ..row })
     }
 

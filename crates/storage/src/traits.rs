@@ -343,7 +343,8 @@ pub type Resolve = dyn Fn(Position, Option<&[u8]>, Row) -> Option<ResolvedRow> +
 #[derive(Clone)]
 pub struct Resolver {
     pub resolve: Arc<Resolve>,
-    /// Whether the function needs the previous value.
+    /// Whether the function always needs the previous value. If not, it gets this value only until
+    /// the table has an observer, and must use the observer's state from then on.
     pub needs_previous: bool,
 }
 

@@ -46,9 +46,8 @@ struct Observers {
     /// valid rows, so the rows that arrive meanwhile are kept as they are, and resolved after the
     /// load.
     waiting_resolvers: BTreeMap<Table, Resolver>,
-    /// The position and current value of each key, for the table whose resolver needs previous
-    /// values (there can be only one). Once this table has an observer, the observer supplies them
-    /// instead.
+    /// The position and current value of each key, for the table that has an active resolver but no
+    /// observer yet (there can be only one at a time).
     current: HashMap<Bytes, (u64, Bytes), ahash::RandomState>,
 }
 
@@ -62,15 +61,16 @@ impl Observers {
         let Some(resolver) = self.resolvers.get(&row.table) else {
             return Some(ResolvedRow { row, claimed: None });
         };
-        if !resolver.needs_previous {
+        let observer = self.by_table.get(&row.table);
+        if !resolver.needs_previous && observer.is_some() {
             return (resolver.resolve)(at(position), None, row);
         }
-        let observer = self.by_table.get(&row.table);
         let current = match observer {
             Some(observer) => observer.current_value(&row.key),
             None => self.current.get(&row.key).cloned(),
         };
-        if current.as_ref().is_some_and(|(newest, _)| *newest >= position) {
+        let is_loaded = current.as_ref().is_some_and(|(newest, _)| *newest >= position);
+        if is_loaded && resolver.needs_previous {
             // This row, or a newer one, was already loaded from the table's topic.
             return None;
         }
@@ -96,11 +96,11 @@ impl Observers {
     ) {
         let Some(resolver) = self.waiting_resolvers.remove(&table) else { return };
         self.resolvers.insert(table, resolver.clone());
+        let live = newest.iter().filter_map(|(key, (position, value))| {
+            Some((key.clone(), (*position, value.clone()?)))
+        });
+        self.current = live.collect();
         if resolver.needs_previous {
-            let live = newest.iter().filter_map(|(key, (position, value))| {
-                Some((key.clone(), (*position, value.clone()?)))
-            });
-            self.current = live.collect();
             self.unobserved.remove(&table);
         }
         let rows = unwritten.queue_for(table);
@@ -391,6 +391,10 @@ impl TableStore for KafkaTableStore {
         let mut observers = self.observers.lock();
         let needs_previous =
             observers.resolvers.get(&table).is_some_and(|resolver| resolver.needs_previous);
+        if observers.resolvers.contains_key(&table) {
+            observers.current = HashMap::default();
+        }
+        observers.by_table.insert(table, Arc::clone(&observer));
         for (position, row) in observers.unobserved.remove(&table).unwrap_or_default() {
             // If the resolver needs previous values, the rows were already resolved on arrival.
             let row = if needs_previous {
@@ -402,10 +406,6 @@ impl TableStore for KafkaTableStore {
                 observer.apply(position, &row);
             }
         }
-        if needs_previous {
-            observers.current = HashMap::default();
-        }
-        observers.by_table.insert(table, observer);
     }
 }
 
