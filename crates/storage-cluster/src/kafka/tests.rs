@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
+use rdkafka::topic_partition_list::Offset;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
@@ -18,12 +19,16 @@ use sluice_storage_testing::contract::{AppendOutcomes, batch_of, text};
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::checkpointer::commit_key_prefix;
 use super::format::{
-    Commit, RecordHeader, RecordKind, encode_publishes_with_retained, encode_rows, encode_state,
+    Commit, RecordHeader, RecordKind, decode_state, encode_publishes_with_retained, encode_rows,
+    encode_state,
 };
+use super::scan::{StoredRecord, scan_topic};
 use super::{Kafka, KafkaSettings};
 use crate::KafkaConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// An earlier run of the node that the fixture starts.
+const EARLIER_RUN: u64 = 99;
 
 struct Fixture {
     mock: MockCluster<'static, DefaultProducerContext>,
@@ -39,7 +44,7 @@ impl Fixture {
     }
 
     /// Starts a node whose log already contains these records. A `State` record goes to the state
-    /// topic instead, as the commit of node `a`.
+    /// topic instead, as the commit of node `a`, or of this node if [`EARLIER_RUN`] wrote it.
     async fn with_log(records: Vec<(RecordHeader, Vec<u8>)>) -> Self {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         let mut config =
@@ -56,7 +61,9 @@ impl Fixture {
             for (header, payload) in records {
                 let topics = &settings.config.topics;
                 let (topic, key) = if header.kind == RecordKind::State {
-                    (&topics.state, Bytes::from(format!("{}a", commit_key_prefix(&settings))))
+                    let node =
+                        if header.writer == EARLIER_RUN { settings.node.as_str() } else { "a" };
+                    (&topics.state, Bytes::from(format!("{}{node}", commit_key_prefix(&settings))))
                 } else {
                     (&topics.log, Bytes::new())
                 };
@@ -256,5 +263,39 @@ async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
     let rows = fixture.kafka.log.tables.unwritten.lock().after_commit.clone();
     let positions: Vec<u64> = rows.iter().map(|(position, _)| *position).collect();
     assert_eq!(positions, [3, 7, 8], "the Will at 5 and the row at 6 have no effect");
+    fixture.stop().await;
+}
+
+/// The commit of a former member is not always deleted. When that node joins again, other nodes
+/// must not start from this commit, because the log may no longer contain its position.
+#[tokio::test]
+async fn a_returning_node_replaces_its_outdated_commit() {
+    const OTHER_RUN: u64 = 6;
+    let header = |kind, writer| RecordHeader { kind, writer, number: 0 };
+    let joined = MembershipRecord::Joined { node: "a".into(), commit: 1 };
+    let mut members = Members::default();
+    members.apply(1, OTHER_RUN, &joined);
+    let outdated = Commit { position: 1, tables_written_below: 1, ..Commit::default() };
+    let newest = Commit { position: 2, tables_written_below: 2, members, state: Vec::new() };
+    let records = vec![
+        (header(RecordKind::Membership, OTHER_RUN), encode_state(&joined)),
+        (header(RecordKind::State, EARLIER_RUN), encode_state(&outdated)),
+        (header(RecordKind::State, OTHER_RUN), encode_state(&newest)),
+    ];
+    let fixture = Fixture::with_log(records).await;
+    let settings = &fixture.kafka.settings;
+    let own_key = format!("{}{}", commit_key_prefix(settings), settings.node);
+    let mut own_commit: Option<Commit> = None;
+    let mut visit = |record: StoredRecord<'_>| {
+        if record.key == own_key.as_bytes() {
+            own_commit = record.payload.map(decode_state).transpose()?;
+        }
+        Ok(())
+    };
+    let state = &settings.config.topics.state;
+    let (config, topic) = (settings.consumer(state), settings.topic_name(state));
+    scan_topic(&config, &Arc::default(), &topic, 1, Offset::Beginning, TIMEOUT, &mut visit)
+        .expect("reads the state topic");
+    assert_eq!(own_commit, Some(newest));
     fixture.stop().await;
 }
