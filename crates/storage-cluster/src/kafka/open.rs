@@ -193,10 +193,10 @@ impl KafkaStartup {
         let members = committed.members.clone();
         let peers = Arc::new(Peers::new(node, self.run, members, own_position, timeout_ms));
         peers.record_commit(committed.position, committed.tables_written_below);
-        self.join(&committed)?;
-        if !stored.commits.contains_key(&self.settings.node) {
+        if own_position < committed.position {
             self.write_first_commit(&committed)?;
         }
+        self.join(&committed)?;
         // Send heartbeats from here on: the rest of startup may take longer than the failure
         // timeout.
         let heartbeat = Arc::new(Heartbeat {
@@ -401,6 +401,9 @@ impl KafkaStartup {
     /// Stores a new node's starting commit under its own name. Otherwise, another node that starts
     /// before this node's next commit could skip messages that this node has not stored in their
     /// queues yet.
+    ///
+    /// This also replaces a commit that is left over from an earlier membership. Once this node has
+    /// joined, other nodes would start from that commit, although its records may be deleted.
     fn write_first_commit(&self, committed: &Commit) -> Result<(), StorageError> {
         let key = format!("{}{}", commit_key_prefix(&self.settings), self.settings.node);
         self.write_state(key, encode_state(committed))
