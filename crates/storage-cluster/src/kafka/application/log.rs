@@ -458,12 +458,17 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use rdkafka::config::ClientConfig;
     use rdkafka::mocking::MockCluster;
-    use sluice_mqtt::ClientId;
+    use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+    use sluice_mqtt::{ClientId, Delivery, QoS};
+    use sluice_storage::{MessageRef, SourceId};
+    use sluice_storage_testing::contract::batch_of;
 
     use super::*;
     use crate::KafkaConfig;
     use crate::kafka::KafkaSettings;
+    use crate::kafka::application::record;
 
     #[tokio::test]
     async fn a_stream_can_be_reopened_whichever_consumer_the_pool_picks_next() {
@@ -487,5 +492,51 @@ mod tests {
             log.set_stream(None);
             assert!(reopened.is_ok(), "after {others} other streams: {reopened:?}");
         }
+    }
+
+    fn append_messages(servers: &str, topic: &str, count: u64) {
+        let producer: BaseProducer =
+            ClientConfig::new().set("bootstrap.servers", servers).create().expect("a producer");
+        for offset in 0..count {
+            let position = Position { partition: 0, offset };
+            let payload = record::encode(&QueueEntry {
+                source: SourceId { incarnation: 1, position, index: 0 },
+                message: MessageRef::new(batch_of("publisher", &["text"], None), 0),
+                delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+                subscription_ids: Arc::from([]),
+                expires_at_ms: None,
+                group: None,
+            });
+            let message = BaseRecord::<(), [u8]>::to(topic).partition(0).payload(&payload);
+            assert!(producer.send(message).is_ok());
+        }
+        producer.flush(PAGE_TIMEOUT).expect("the messages are stored");
+    }
+
+    /// ACL-1: the first message of a backlog stays, because no connected member may receive it.
+    /// Each read therefore starts at the beginning, and must still reach the later messages.
+    #[tokio::test]
+    async fn a_page_does_not_contain_messages_that_were_removed_after_an_earlier_read() {
+        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        mock.create_topic("log", 1, 1).expect("creates a topic");
+        let servers = mock.bootstrap_servers();
+        append_messages(&servers, "log", 5);
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
+        let pool = Arc::new(pool);
+        let queue = QueueKey::ApplicationGroup(Arc::from("$share/g/t"));
+        let log = Arc::new(ApplicationLog::new(queue, 1, "log".into()));
+        let stream = pool.open_stream("log", 1).expect("opens a stream");
+        let deadline = Instant::now() + PAGE_TIMEOUT;
+        let mut moved: Vec<u64> = Vec::new();
+        while moved.len() < 4 && Instant::now() < deadline {
+            let page = log.read_page(&pool, Arc::clone(&stream), 0, 3, usize::MAX).await;
+            let messages = page.expect("can be read").messages;
+            moved.extend(messages.iter().map(|message| message.seq).filter(|seq| *seq > 1));
+            log.state.lock().remove_entries(&moved);
+            stream.wait(STREAM_POLL_INTERVAL).await;
+        }
+        stream.close();
+        assert_eq!(moved, [2, 3, 4, 5]);
     }
 }
