@@ -69,6 +69,10 @@ impl DeliveryState {
         self.sent_below_exact
     }
 
+    pub(super) fn is_acked(&self, seq: u64) -> bool {
+        seq < self.acked_below || self.acked.contains(&seq)
+    }
+
     /// The number of records below `end` that are not acknowledged. Duplicates are included until
     /// they have been read.
     pub(super) fn depth(&self, end: u64) -> u64 {

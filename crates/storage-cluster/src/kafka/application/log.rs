@@ -56,6 +56,15 @@ struct ReadAhead {
     next: u64,
 }
 
+impl ReadAhead {
+    /// Discards the messages up to `sent_to`, and later ones that have left the queue. Messages of
+    /// a backlog can leave it while an earlier one still waits for a member with permission.
+    fn discard_finished(&mut self, sent_to: u64, state: &DeliveryState) {
+        self.messages.retain(|message| message.seq > sent_to && !state.is_acked(message.seq));
+        self.sent_to = self.sent_to.max(sent_to);
+    }
+}
+
 pub(super) struct ApplicationLog {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
@@ -180,8 +189,7 @@ impl ApplicationLog {
             stream = self.reopen_stream(consumers, &stream, after + 1).await?;
             *read_ahead = ReadAhead { messages: VecDeque::new(), sent_to: after, next: after + 1 };
         }
-        while read_ahead.messages.pop_front_if(|message| message.seq <= after).is_some() {}
-        read_ahead.sent_to = read_ahead.sent_to.max(after);
+        read_ahead.discard_finished(after, &self.state.lock());
         loop {
             match self.fill(&stream, &mut read_ahead, max_messages, max_bytes)? {
                 ReadResult::Ok => {}
