@@ -15,9 +15,15 @@ use crate::support::{AckKind, Broker, Client, Connect, Publish, Start, prop, wir
 
 /// Starts two nodes, with credentials for a DEVICE and an APPLICATION client.
 fn nodes(prefix: &str) -> Option<Vec<Broker>> {
+    nodes_with(prefix, &[])
+}
+
+fn nodes_with(prefix: &str, settings: &[(&str, &str)]) -> Option<Vec<Broker>> {
     services()?;
     let start = |node: &str| {
-        Start::new()
+        settings
+            .iter()
+            .fold(Start::new(), |start, &(name, value)| start.env(name, value))
             .env("TB_SERVICE_ID", node)
             .env("TB_KAFKA_PREFIX", prefix)
             .env("CACHE_PREFIX", prefix)
@@ -123,6 +129,31 @@ fn a_backlog_survives_the_node_that_appended_it() {
     let first = got[0];
     assert!(first <= 5, "{got:?}");
     assert_eq!(got, (first..200).collect::<Vec<_>>());
+}
+
+/// SHR-4: a member leaves a node with a long queue, and empties the queue on another node. It must
+/// then receive the group's backlog, even if its previous node coordinates the group.
+#[test]
+fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
+    // A member receives messages of the backlog while it has less than half as many in its queue.
+    let limit = ("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "10");
+    let Some(nodes) = nodes_with("al.", &[limit]) else { return };
+    let mut publisher = Client::connect(&nodes[0], &Connect::v5("p").user("dev"));
+    // Either node may be the coordinator.
+    for (from, to) in [(0, 1), (1, 0)] {
+        let mut member = Client::connect(&nodes[from], &app());
+        member.subscribe("t", 1);
+        member.subscribe("$share/g/shared", 1);
+        member.disconnect();
+        publish(&mut publisher, 0..30, 1);
+        publisher.publish("shared", "30", 1);
+        let mut member = Client::connect(&nodes[to], &app());
+        for number in 0..=30 {
+            assert_eq!(member.take().payload(), number.to_string(), "on node {to}");
+        }
+        member.ping();
+        member.disconnect();
+    }
 }
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
