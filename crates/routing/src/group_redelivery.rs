@@ -618,6 +618,11 @@ impl Dispatcher {
         if !is_writable {
             return 0;
         }
+        if persistent && application && outbox.is_none() {
+            // Only the member's node knows the depth of its log. This node's value is no longer
+            // updated, so a high one would hold back the backlog forever.
+            return self.refill_limit as usize;
+        }
         if persistent {
             let depth = self.queues.depth(&QueueKey::of(handle.client_id(), application));
             return self.refill_limit.saturating_sub(depth) as usize;
