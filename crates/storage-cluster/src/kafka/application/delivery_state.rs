@@ -342,6 +342,22 @@ mod tests {
         assert_eq!((state.acked_below(), state.discard_below(11)), (11, 0));
     }
 
+    /// APP-3: retention can remove any number of records while a client does not read. Neither
+    /// memory nor time may depend on that number.
+    #[test]
+    fn a_long_gap_in_the_log_needs_no_memory() {
+        const FAR: u64 = 1 << 60;
+        let mut state = DeliveryState::new();
+        assert_eq!(state.register_record(1, source(1)), Some(false));
+        state.remove_entries(&[2]);
+        assert_eq!(state.register_record(FAR, source(FAR)), Some(false));
+        state.remove_entries(&[1]);
+        assert_eq!((state.acked_below(), state.depth(FAR + 1)), (FAR, 1));
+        state.remove_entries(&[FAR + 1]);
+        assert_eq!(state.discard_below(2 * FAR), FAR - 1);
+        assert_eq!((state.acked_below(), state.depth(2 * FAR + 1)), (2 * FAR, 1));
+    }
+
     /// Messages with a reserved id may have been sent, unless the connection has reported
     /// otherwise.
     #[test]
