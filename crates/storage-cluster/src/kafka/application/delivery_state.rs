@@ -22,9 +22,11 @@ pub(super) struct DeliveryState {
     acked_below: u64,
     /// The source of the last record below `acked_below` that was not a duplicate.
     last_source: Option<SourceId>,
-    /// The sources of the records that were read, from `acked_below` on. `None`: a duplicate, or no
-    /// record at this offset.
-    window: VecDeque<Option<SourceId>>,
+    /// The sequence number after the last record that was read. At least `acked_below`.
+    read_below: u64,
+    /// The records from `acked_below` to `read_below`, in order. Duplicates and offsets without a
+    /// record have no entry, because there can be millions of them in a row.
+    window: VecDeque<ReadRecord>,
     /// Acknowledged sequence numbers from `acked_below` on.
     acked: BTreeSet<u64>,
     /// Sequence numbers whose PUBREC has arrived.
@@ -37,6 +39,12 @@ pub(super) struct DeliveryState {
     /// The send position is final: the connection reported it when it ended, so no later message
     /// was sent.
     sent_below_exact: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ReadRecord {
+    seq: u64,
+    source: SourceId,
 }
 
 /// The stored form.
@@ -58,7 +66,7 @@ fn end_of(range: &PacketIdRange) -> u64 {
 
 impl DeliveryState {
     pub(super) fn new() -> Self {
-        Self { acked_below: 1, ..Self::default() }
+        Self { acked_below: 1, read_below: 1, ..Self::default() }
     }
 
     pub(super) fn acked_below(&self) -> u64 {
@@ -76,22 +84,25 @@ impl DeliveryState {
     /// The number of records below `end` that are not acknowledged. Duplicates are included until
     /// they have been read.
     pub(super) fn depth(&self, end: u64) -> u64 {
-        let skipped = self.window.iter().filter(|source| source.is_none()).count() as u64;
+        let skipped = self.read_below - self.acked_below - self.window.len() as u64;
         end.saturating_sub(self.acked_below).saturating_sub(self.acked.len() as u64 + skipped)
     }
 
     /// Registers a record that was read. Returns `None` if it must not be delivered. Otherwise,
     /// returns whether its PUBREC has arrived.
     pub(super) fn register_record(&mut self, seq: u64, source: SourceId) -> Option<bool> {
-        let index = seq.checked_sub(self.acked_below)? as usize;
-        if index >= self.window.len() {
-            // There are no records at the offsets in between.
-            self.window.resize(index, None);
-            let last = self.window.iter().rev().find_map(|source| *source).or(self.last_source);
-            let is_new = is_new_record(source, last);
-            self.window.push_back(is_new.then_some(source));
+        if seq < self.acked_below {
+            return None;
         }
-        let is_duplicate = self.window.get(index).is_none_or(Option::is_none);
+        if seq >= self.read_below {
+            // There are no records at the offsets in between.
+            self.read_below = seq + 1;
+            let last = self.window.back().map(|record| record.source).or(self.last_source);
+            if is_new_record(source, last) {
+                self.window.push_back(ReadRecord { seq, source });
+            }
+        }
+        let is_duplicate = self.window.binary_search_by_key(&seq, |record| record.seq).is_err();
         let must_deliver = !is_duplicate && !self.acked.contains(&seq);
         let has_pubrec = self.received.contains(&seq);
         self.advance();
@@ -102,14 +113,16 @@ impl DeliveryState {
     /// except for known duplicates.
     pub(super) fn discard_below(&mut self, seq: u64) -> u64 {
         let mut discarded = 0;
-        while self.acked_below < seq {
-            let record = self.window.pop_front();
-            let is_duplicate = record == Some(None);
-            let is_acked = self.acked.remove(&self.acked_below);
-            discarded += u64::from(!is_duplicate && !is_acked);
-            self.last_source = record.flatten().or(self.last_source);
-            self.acked_below += 1;
+        while let Some(record) = self.window.pop_front_if(|record| record.seq < seq) {
+            discarded += u64::from(!self.acked.contains(&record.seq));
+            self.last_source = Some(record.source);
         }
+        if seq > self.read_below {
+            let acked = self.acked.range(self.read_below..seq).count() as u64;
+            discarded += seq - self.read_below - acked;
+            self.read_below = seq;
+        }
+        self.acked_below = self.acked_below.max(seq);
         self.remove_old_marks();
         discarded
     }
@@ -121,7 +134,7 @@ impl DeliveryState {
         // `sent_below` holds the previous position. Setting the same position again is not a
         // rewind, even if `acked_below` has since moved past duplicates.
         if seq < self.acked_below && seq != self.sent_below {
-            *self = Self { acked_below: seq, ..Self::new() };
+            *self = Self { acked_below: seq, read_below: seq, ..Self::new() };
         }
         self.discard_below(seq);
         self.sent_below = seq;
@@ -158,22 +171,19 @@ impl DeliveryState {
 
     /// Moves `acked_below` past acknowledged records and duplicates.
     fn advance(&mut self) {
-        while let Some(front) = self.window.front() {
-            if let Some(source) = *front {
-                if !self.acked.remove(&self.acked_below) {
-                    break;
-                }
-                self.last_source = Some(source);
-            }
-            self.window.pop_front();
-            self.acked_below += 1;
+        while let Some(record) = self.window.pop_front_if(|first| self.acked.contains(&first.seq)) {
+            self.last_source = Some(record.source);
         }
+        self.acked_below = self.window.front().map_or(self.read_below, |record| record.seq);
         self.remove_old_marks();
     }
 
-    /// Removes the packet id ranges and PUBREC marks below `acked_below`.
+    /// Removes the acknowledgements, packet id ranges and PUBREC marks below `acked_below`.
     fn remove_old_marks(&mut self) {
         let acked_below = self.acked_below;
+        while self.acked.first().is_some_and(|seq| *seq < acked_below) {
+            self.acked.pop_first();
+        }
         while self.id_ranges.pop_front_if(|range| end_of(range) <= acked_below).is_some() {}
         self.received = self.received.split_off(&acked_below);
     }
@@ -221,6 +231,7 @@ impl DeliveryState {
         Ok(Self {
             acked_below: stored.acked_below,
             last_source: stored.last_source,
+            read_below: stored.acked_below,
             window: VecDeque::new(),
             acked: stored.acked.into_iter().flat_map(|(first, end)| first..end).collect(),
             received: stored.received.into_iter().collect(),
