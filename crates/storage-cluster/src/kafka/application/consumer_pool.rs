@@ -312,4 +312,26 @@ mod tests {
         let expected = LogBounds { low: 1, end: 1, committed: 1 };
         assert_eq!(bounds.expect("can be read"), expected);
     }
+
+    /// APP-3: the reader needs Kafka to find the first remaining record. If that fails, its next
+    /// read must try again.
+    #[test]
+    fn a_stream_reports_removed_records_until_it_is_closed() {
+        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        mock.create_topic("log", 1, 1).expect("creates a topic");
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
+        // Kafka answers in the same way for all offsets that are outside the log.
+        let stream = pool.open_stream("log", 100).expect("opens a stream");
+        let is_removed = || matches!(stream.next(), Ok(NextRecord::Removed));
+        let first = (0..300).any(|_| {
+            std::thread::sleep(POLL_TIMEOUT);
+            is_removed()
+        });
+        let second = is_removed();
+        stream.close();
+        assert_eq!((first, second), (true, true));
+        assert!(matches!(stream.next(), Ok(NextRecord::Closed)));
+    }
 }
