@@ -5,7 +5,7 @@
 //! for a client that does not read.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -201,6 +201,7 @@ impl ConsumerPool {
             topic,
             queue: Mutex::new(Some(queue)),
             has_records,
+            is_out_of_range: AtomicBool::new(false),
         }))
     }
 }
@@ -223,6 +224,8 @@ pub(super) struct LogStream {
     /// `None`: closed.
     queue: Mutex<Option<PartitionQueue<HealthCallbacks>>>,
     has_records: Arc<Notify>,
+    /// librdkafka reports a missing offset only once, and then stops fetching.
+    is_out_of_range: AtomicBool,
 }
 
 pub(super) enum NextRecord {
@@ -243,6 +246,9 @@ impl LogStream {
     pub(super) fn next(&self) -> Result<NextRecord, StorageError> {
         let queue = self.queue.lock();
         let Some(queue) = &*queue else { return Ok(NextRecord::Closed) };
+        if self.is_out_of_range.load(Ordering::Relaxed) {
+            return Ok(NextRecord::Removed);
+        }
         loop {
             let error = match queue.poll(Duration::ZERO) {
                 None => return Ok(NextRecord::None),
@@ -259,6 +265,7 @@ impl LogStream {
             };
             return match error.rdkafka_error_code() {
                 Some(RDKafkaErrorCode::AutoOffsetReset | RDKafkaErrorCode::OffsetOutOfRange) => {
+                    self.is_out_of_range.store(true, Ordering::Relaxed);
                     Ok(NextRecord::Removed)
                 }
                 // librdkafka retries by itself, for example if the topic is new or its leader
