@@ -10,9 +10,9 @@ use sluice_telemetry::task;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// A socket write takes about as long as encoding this many copies.
+/// A socket write takes about as long as encoding this many messages.
 const WRITE_COST: usize = 40;
-/// The amount of work per job, measured in encoded copies. A job takes roughly 0.1 ms.
+/// The amount of work per job, measured in encoded messages. A job takes roughly 0.1 ms.
 const JOB_COST: usize = 32 * WRITE_COST;
 /// With fewer jobs than this, waking another thread is not worth the cost.
 const JOBS_MIN: usize = 4;
@@ -21,7 +21,7 @@ pub(super) fn worker_threads() -> usize {
     Handle::current().metrics().num_workers()
 }
 
-/// Whether several threads should send these copies.
+/// Whether several threads should send these copies. A *copy* is one message for one recipient.
 pub(super) fn is_large_fan_out(recipients: usize, copies: usize) -> bool {
     recipients > 1
         && recipients * WRITE_COST + copies >= JOBS_MIN * JOB_COST
@@ -41,7 +41,9 @@ pub(super) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usi
             cost = 0;
         }
     }
-    lists.extend((!list.is_empty()).then_some(list));
+    if !list.is_empty() {
+        lists.push(list);
+    }
     lists
 }
 
@@ -53,8 +55,8 @@ pub(super) async fn run_all<J>(jobs: Vec<J>) -> Vec<J::Output>
 where
     J: Future<Output: Send> + Send + 'static,
 {
-    // Spawn one helper more than there are other threads to use, because the last one spawned stays
-    // in the LIFO slot of this thread, where Tokio's other threads cannot steal it.
+    // This is one helper more than needed: the last one stays in the LIFO slot of this thread,
+    // where Tokio's other threads cannot steal it.
     let helpers = if jobs.len() > 1 { worker_threads().min(jobs.len()) } else { 0 };
     let (senders, receivers): (Vec<_>, Vec<_>) = jobs.iter().map(|_| oneshot::channel()).unzip();
     let waiting: Arc<WaitingJobs<J>> =
@@ -81,8 +83,8 @@ type WaitingJobs<J> = Mutex<VecDeque<(J, oneshot::Sender<<J as Future>::Output>)
 
 /// Runs a job. Returns `false` if none is waiting, or if [`run_all`] was cancelled.
 async fn run_next<J: Future>(waiting: &WaitingJobs<J>) -> bool {
-    let Some((job, result)) = waiting.lock().pop_front() else { return false };
-    result.send(job.await).is_ok()
+    let Some((job, sender)) = waiting.lock().pop_front() else { return false };
+    sender.send(job.await).is_ok()
 }
 
 #[cfg(test)]

@@ -24,11 +24,12 @@ pub(super) struct MatchingState {
     /// The total time that all threads spent on the last batch. Time spent waiting for a thread is
     /// excluded. Otherwise, even cheap batches would look slow on a busy machine.
     pub(super) last_duration: Duration,
+    /// One result buffer for each part, kept to reuse its memory.
     pub(super) buffers: Vec<MatchedCopies>,
 }
 
 impl Dispatcher {
-    /// Like [`Self::match_messages`], but uses several threads if the last batch was expensive.
+    /// Like [`Self::match_messages`], but uses several threads if the last batch was slow.
     pub(super) async fn match_batch(
         &self,
         batch: &Arc<LogBatch>,
@@ -65,21 +66,21 @@ impl Dispatcher {
         let mut total = 0;
         state.last_duration = Duration::ZERO;
         for (part, job) in parts.zip(jobs) {
-            // At shutdown, Tokio cancels jobs that have not started.
             if let Ok(Some((messages, mut buffer, elapsed))) = job.await {
                 matches.append(&mut buffer);
                 state.buffers.push(buffer);
                 state.last_duration += elapsed;
                 total += messages;
             } else {
+                // The part depends on earlier ones, or Tokio has cancelled its job at shutdown.
                 total += self.add_matches(batch, part, matches, decisions);
             }
         }
         total
     }
 
-    /// Returns the number of messages. Returns `None` and matches nothing if the result depends on
-    /// earlier parts of the batch.
+    /// Matches one part, and returns the number of its messages. Returns `None` and matches nothing
+    /// if the result depends on earlier parts of the batch.
     fn match_part(
         &self,
         batch: &LogBatch,

@@ -48,7 +48,7 @@ impl TestGroup {
         }
     }
 
-    fn member(&self, policy: Policy, key: &str) -> usize {
+    fn pick_member(&self, policy: Policy, key: &str) -> usize {
         self.pick(policy, Eligible::Connected, key).expect("a member is available").0
     }
 }
@@ -56,27 +56,27 @@ impl TestGroup {
 #[test]
 fn policies_are_parsed_by_name() {
     for (name, policy) in Policy::NAMES {
-        let dashes = name.to_lowercase().replace('_', "-");
+        let with_dashes = name.to_lowercase().replace('_', "-");
         assert_eq!((Policy::parse(name), policy.name()), (Some(policy), name));
-        assert_eq!(Policy::parse(&dashes), Some(policy));
+        assert_eq!(Policy::parse(&with_dashes), Some(policy));
     }
     assert_eq!(Policy::parse("RANDOM"), None);
 }
 
-/// SHR-1: the sticky member changes only if it is not available any more.
+/// SHR-1: the sticky member changes only when it becomes unavailable.
 #[test]
 fn the_sticky_member_stays_while_it_is_available() {
     let mut group = TestGroup::new(&[MemberState::Available; 3]);
-    assert_eq!([(); 5].map(|()| group.member(Policy::Sticky, "")), [0; 5]);
+    assert_eq!([(); 5].map(|()| group.pick_member(Policy::Sticky, "")), [0; 5]);
     group.states[0] = MemberState::Congested { can_queue: true };
     group.states[1] = MemberState::Offline { can_queue: true };
-    assert_eq!([(); 5].map(|()| group.member(Policy::Sticky, "")), [2; 5]);
+    assert_eq!([(); 5].map(|()| group.pick_member(Policy::Sticky, "")), [2; 5]);
     group.states = vec![MemberState::Available; 3];
-    assert_eq!([(); 5].map(|()| group.member(Policy::Sticky, "")), [2; 5]);
+    assert_eq!([(); 5].map(|()| group.pick_member(Policy::Sticky, "")), [2; 5]);
     group.groups.leave(NAME, &2).expect("a member");
-    assert_eq!([(); 5].map(|()| group.member(Policy::Sticky, "")), [0; 5]);
+    assert_eq!([(); 5].map(|()| group.pick_member(Policy::Sticky, "")), [0; 5]);
     group.groups.leave(NAME, &0).expect("a member");
-    assert_eq!([(); 5].map(|()| group.member(Policy::Sticky, "")), [1; 5]);
+    assert_eq!([(); 5].map(|()| group.pick_member(Policy::Sticky, "")), [1; 5]);
 }
 
 /// All messages with the same key go to the same member. When a member leaves, only its keys are
@@ -86,7 +86,7 @@ fn a_member_that_leaves_changes_only_its_own_keys() {
     let mut group = TestGroup::new(&[MemberState::Available; 10]);
     let keys: Vec<String> = (0..200).map(|number| format!("client-{number}")).collect();
     let owners = |group: &TestGroup| -> Vec<usize> {
-        keys.iter().map(|key| group.member(Policy::HashClient, key)).collect()
+        keys.iter().map(|key| group.pick_member(Policy::HashClient, key)).collect()
     };
     let before = owners(&group);
     assert_eq!(owners(&group), before);
@@ -98,9 +98,9 @@ fn a_member_that_leaves_changes_only_its_own_keys() {
     );
     group.groups.leave(NAME, &3).expect("a member");
     let after = owners(&group);
-    for (was, is) in before.iter().zip(&after) {
-        assert!(is == was || *was == 3, "only the keys of 3 move");
-        assert_ne!(*is, 3);
+    for (old, new) in before.iter().zip(&after) {
+        assert!(new == old || *old == 3, "only the keys of member 3 move");
+        assert_ne!(*new, 3);
     }
     let filter = TopicFilter::new(NAME).expect("a valid filter");
     group.groups.join(&filter, 3, ());
@@ -112,15 +112,15 @@ fn a_member_that_leaves_changes_only_its_own_keys() {
 fn the_least_loaded_member_is_next() {
     let mut group = TestGroup::new(&[MemberState::Available; 3]);
     group.loads = vec![Some(5), Some(2), Some(9)];
-    assert_eq!([(); 3].map(|()| group.member(Policy::LeastInflight, "")), [1; 3]);
+    assert_eq!([(); 3].map(|()| group.pick_member(Policy::LeastInflight, "")), [1; 3]);
     group.loads = vec![Some(2), Some(9), Some(2)];
-    let picked = [(); 4].map(|()| group.member(Policy::LeastInflight, ""));
+    let picked = [(); 4].map(|()| group.pick_member(Policy::LeastInflight, ""));
     assert_eq!(picked, [2, 0, 2, 0]);
     group.loads = vec![Some(2), Some(9), None];
-    let picked = [(); 4].map(|()| group.member(Policy::LeastInflight, ""));
+    let picked = [(); 4].map(|()| group.pick_member(Policy::LeastInflight, ""));
     assert_eq!(picked, [2, 0, 2, 0]);
     group.loads = vec![None; 3];
-    let mut picked = [(); 3].map(|()| group.member(Policy::LeastInflight, ""));
+    let mut picked = [(); 3].map(|()| group.pick_member(Policy::LeastInflight, ""));
     picked.sort_unstable();
     assert_eq!(picked, [0, 1, 2]);
 }
@@ -141,7 +141,7 @@ proptest! {
     #[test]
     fn all_policies_prefer_available_members(
         members in proptest::collection::vec((state(), proptest::option::of(0_u64..4)), 1..25),
-        left in proptest::collection::vec(0_usize..25, 0..20),
+        leaving in proptest::collection::vec(0_usize..25, 0..20),
         rounds in 1_usize..6,
         skip_congested in any::<bool>(),
         policy in 0..Policy::NAMES.len(),
@@ -155,7 +155,7 @@ proptest! {
         let states: Vec<MemberState> = members.iter().map(|(state, _)| *state).collect();
         let mut group = TestGroup::new(&states);
         group.loads = members.iter().map(|(_, load)| *load).collect();
-        for member in left.iter().filter(|left| **left < members.len()) {
+        for member in leaving.iter().filter(|member| **member < members.len()) {
             group.groups.leave(NAME, member);
         }
         let current: Vec<usize> = match group.groups.by_filter(NAME) {

@@ -7,12 +7,15 @@ use parking_lot::Mutex;
 use sluice_storage::Position;
 use tokio::sync::oneshot;
 
-/// Two positions in the log: everything below the first is routed; everything below the second is
-/// also stored in its queues.
+/// Cancelled waits are removed each time this many new ones have begun.
+const WAITS_PER_CLEANUP: u64 = 1024;
+
+/// How far the dispatcher has processed the log.
 #[derive(Debug, Default)]
 pub struct Progress {
+    /// Everything below this offset is routed.
     routed: WaitableOffset,
-    /// Never above `routed`.
+    /// Everything below this offset is also stored in its queues. Never above `routed`.
     stored: WaitableOffset,
 }
 
@@ -52,7 +55,7 @@ impl Progress {
     }
 }
 
-/// A position that only increases. Each task is woken only when its own offset is reached, because
+/// An offset that only increases. Each task is woken only when its own offset is reached, because
 /// thousands may be waiting.
 #[derive(Debug, Default)]
 struct WaitableOffset {
@@ -60,13 +63,13 @@ struct WaitableOffset {
     waiting: Mutex<OffsetWaiters>,
 }
 
-/// The waiting tasks. A cancelled wait is removed when its offset is reached, or by a periodic
+/// The waiting tasks. A cancelled wait is removed when its offset is reached, or by the next
 /// cleanup.
 #[derive(Debug, Default)]
 struct OffsetWaiters {
     /// Keyed by the awaited offset, plus a number that makes the key unique.
-    at: BTreeMap<(u64, u64), oneshot::Sender<()>>,
-    number: u64,
+    by_offset: BTreeMap<(u64, u64), oneshot::Sender<()>>,
+    last_number: u64,
 }
 
 impl WaitableOffset {
@@ -85,12 +88,12 @@ impl WaitableOffset {
                 return;
             }
             let (sender, reached) = oneshot::channel();
-            waiting.number += 1;
-            if waiting.number.is_multiple_of(1024) {
-                waiting.at.retain(|_, sender| !sender.is_closed());
+            waiting.last_number += 1;
+            if waiting.last_number.is_multiple_of(WAITS_PER_CLEANUP) {
+                waiting.by_offset.retain(|_, sender| !sender.is_closed());
             }
-            let number = waiting.number;
-            waiting.at.insert((offset, number), sender);
+            let number = waiting.last_number;
+            waiting.by_offset.insert((offset, number), sender);
             reached
         };
         if reached.await.is_err() {
@@ -102,7 +105,9 @@ impl WaitableOffset {
     fn set(&self, offset: u64) {
         self.offset.fetch_max(offset, Ordering::AcqRel);
         let mut waiting = self.waiting.lock();
-        while let Some(first) = waiting.at.first_entry().filter(|first| first.key().0 <= offset) {
+        while let Some(first) =
+            waiting.by_offset.first_entry().filter(|first| first.key().0 <= offset)
+        {
             // The waiting task may have been cancelled.
             first.remove().send(()).ok();
         }
@@ -124,12 +129,12 @@ mod tests {
             sluice_telemetry::task::spawn("waiting task", async move { offset.wait(wanted).await })
         };
         let (near, far) = (wait(7), wait(9));
-        while offset.waiting.lock().at.len() < 2 {
+        while offset.waiting.lock().by_offset.len() < 2 {
             tokio::task::yield_now().await;
         }
         offset.set(8);
         near.await.unwrap();
-        assert!(!far.is_finished() && offset.waiting.lock().at.len() == 1);
+        assert!(!far.is_finished() && offset.waiting.lock().by_offset.len() == 1);
         offset.set(9);
         far.await.unwrap();
         offset.set(3);

@@ -20,8 +20,8 @@ use sluice_telemetry::clock;
 /// The maximum number of queues with a fence. Above it, the least recently used fence is forgotten.
 const MAX_QUEUES: usize = 4096;
 
-/// If a queue has several fences, the one with the highest epoch applies. For equal epochs, a
-/// closed one applies.
+/// If a queue has several fences, the greatest applies: the one with the highest epoch, and for
+/// equal epochs, a closed one. `Ord` depends on the order of the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Fence {
     /// Moves with an earlier epoch have no effect.
@@ -31,8 +31,8 @@ pub(super) struct Fence {
 }
 
 impl Fence {
-    /// In the log, a fence is a batch without messages. The batch's `Publisher` holds the epoch,
-    /// and its `incarnation` field holds `is_closed`.
+    /// In the log, a fence is a batch without messages. Its `Publisher` holds the epoch, and
+    /// reuses the `incarnation` field for `is_closed`.
     pub(super) fn encode(self) -> Arc<Batch> {
         let incarnation = u64::from(self.is_closed);
         let epoch = self.epoch;

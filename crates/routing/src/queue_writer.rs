@@ -3,9 +3,9 @@
 //!
 //! The dispatcher hands its messages to the writer and continues. Each shard of the store (a Redis
 //! master, or Kafka as a whole) has one task. While a request is in progress, new messages collect
-//! for the next one, so requests grow with the round-trip time, and no shard waits for another. The
-//! exception is a message that moves between queues: its write also waits until the removal from
-//! the old queue is saved.
+//! for the next one, so requests grow with the round-trip time. No shard waits for another, except
+//! when a message moves between queues: its write also waits until the message has been removed
+//! from the old queue.
 //!
 //! Messages of one queue are written in log order. A client that resumes its session waits only for
 //! the pending writes to its own queue. The dispatcher's committed log position never passes a
@@ -28,13 +28,13 @@ use super::dispatcher::Dispatcher;
 use super::progress::Progress;
 
 /// A request is full once it reaches either of these two limits. They keep the duration of a
-/// request to a few milliseconds.
+/// request to a few milliseconds. A *copy* is one message for one queue.
 const MAX_QUEUES_PER_REQUEST: usize = 512;
 const MAX_COPIES_PER_REQUEST: usize = 4096;
 /// Writes to one queue are merged up to this many copies, because Redis runs nothing else during an
 /// append. A single larger write is not split.
 const MAX_COPIES_PER_QUEUE: usize = 512;
-/// A request to Kafka takes several times as long, so more copies are merged for its queues.
+/// A request to Kafka takes several times as long as one to Redis, so more copies are merged.
 const MAX_COPIES_PER_APPLICATION_QUEUE: usize = 2048;
 /// The buffer limit while the store is available. It is enough to keep the store busy, and more
 /// would only add latency.
@@ -65,7 +65,8 @@ struct WriterState {
     /// Batches that are not completely stored, oldest first.
     batches: VecDeque<PendingBatch>,
     /// Batches are numbered consecutively. This is the number of the oldest one in `batches`.
-    first: u64,
+    first_number: u64,
+    /// Estimated memory of `batches`.
     bytes: usize,
 }
 
@@ -88,15 +89,14 @@ struct PendingWrites {
 struct PendingBatch {
     /// Everything below this log offset had been routed before this batch.
     log_offset: u64,
-    since: Instant,
-    /// Number of writes that are not stored.
+    accepted_at: Instant,
     unstored_writes: usize,
     bytes: usize,
 }
 
-/// The contents of one request to a shard: at most one write for each of its queues.
+/// A request contains at most one write for each queue of the shard.
 #[derive(Default)]
-struct ShardWrites {
+struct ShardRequest {
     writes: Vec<QueueWrite>,
     /// For each write, the numbers of the batches that it contains.
     batches: Vec<Vec<u64>>,
@@ -104,11 +104,11 @@ struct ShardWrites {
 }
 
 impl QueueWriter {
-    /// Records that everything below `to` has been routed.
-    pub(super) fn mark_routed(&self, progress: &Progress, to: u64) {
+    /// Records that everything below `offset` has been routed.
+    pub(super) fn mark_routed(&self, progress: &Progress, offset: u64) {
         let state = self.state.lock();
-        progress.set_routed(to);
-        progress.set_stored(state.stored_below(to));
+        progress.set_routed(offset);
+        progress.set_stored(state.stored_below(offset));
     }
 
     /// Accepts messages, waiting while the buffer is full.
@@ -118,39 +118,39 @@ impl QueueWriter {
         }
         loop {
             let space_available = self.space_available.notified();
-            if self.state.lock().bytes < self.limit() {
+            if self.state.lock().bytes < self.buffer_limit() {
                 break;
             }
             space_available.await;
         }
         let bytes = memory_used(writes.iter().flat_map(|write| &write.append.entries));
         let mut state = self.state.lock();
-        let number = state.first + state.batches.len() as u64;
+        let number = state.first_number + state.batches.len() as u64;
         let log_offset = dispatcher.progress.routed_offset();
-        let since = Instant::now();
+        let accepted_at = Instant::now();
         let unstored_writes = writes.len();
-        state.batches.push_back(PendingBatch { log_offset, since, unstored_writes, bytes });
+        state.batches.push_back(PendingBatch { log_offset, accepted_at, unstored_writes, bytes });
         state.add_bytes(bytes as isize);
         for write in writes {
             let queue = write.append.queue.clone();
             let pending = state.queues.entry(queue.clone()).or_default();
-            let is_first = pending.writes.is_empty() && !pending.write_in_progress;
+            let was_idle = pending.writes.is_empty() && !pending.write_in_progress;
             pending.writes.push_back((number, write));
             pending.accepted += 1;
-            if is_first {
+            if was_idle {
                 let shard = dispatcher.queues.shard(&queue);
                 if state.schedule(shard, queue) {
                     let writer = Arc::clone(self);
                     let dispatcher = dispatcher.clone();
                     task::spawn("queue writer", async move {
-                        writer.write(&dispatcher, shard).await;
+                        writer.write_shard(&dispatcher, shard).await;
                     });
                 }
             }
         }
     }
 
-    fn limit(&self) -> usize {
+    fn buffer_limit(&self) -> usize {
         match self.unavailable_shards.load(Ordering::Relaxed) {
             0 => NORMAL_BUFFER_BYTES,
             _ => QUEUE_WRITER_BYTES,
@@ -167,8 +167,8 @@ impl QueueWriter {
             pending.waiting.push((pending.accepted, sender));
             stored
         };
-        // The sender was dropped: the node is shutting down.
         if stored.await.is_err() {
+            // The node is shutting down, and the messages will not be stored.
             std::future::pending::<()>().await;
         }
     }
@@ -176,7 +176,7 @@ impl QueueWriter {
     /// How long the oldest message has been waiting to be stored.
     pub fn age(&self) -> Duration {
         let state = self.state.lock();
-        state.batches.front().map_or(Duration::ZERO, |oldest| oldest.since.elapsed())
+        state.batches.front().map_or(Duration::ZERO, |oldest| oldest.accepted_at.elapsed())
     }
 
     /// Like [`Self::age`], but zero while a shard is unavailable. A high lag pauses publishers,
@@ -187,14 +187,14 @@ impl QueueWriter {
     }
 
     /// Writes the pending messages of one shard, then returns.
-    async fn write(&self, dispatcher: &Dispatcher, shard: usize) {
+    async fn write_shard(&self, dispatcher: &Dispatcher, shard: usize) {
         loop {
             let Some(request) = self.state.lock().next_request(shard) else { return };
             // Retry the steps separately: repeating the append after a failed removal would store
             // the messages in Kafka twice.
             let stored = self.retry(|| dispatcher.append(&request.writes)).await;
             self.retry(|| dispatcher.remove_moved(&request.writes)).await;
-            let ShardWrites { writes, batches, .. } = request;
+            let ShardRequest { writes, batches, .. } = request;
             let queues = writes.iter().map(|write| write.append.queue.clone());
             let written: Vec<_> = queues.zip(batches).collect();
             let returned = dispatcher.offer_stored(writes, stored).await;
@@ -216,7 +216,7 @@ impl QueueWriter {
         F: Future<Output = Result<T, StorageError>>,
     {
         let mut unavailable_since: Option<Instant> = None;
-        let mut pause = RETRY_MIN;
+        let mut delay = RETRY_MIN;
         let result = loop {
             let error = match request().await {
                 Ok(result) => break result,
@@ -235,8 +235,8 @@ impl QueueWriter {
                     "queues are unavailable; holding messages until they recover"
                 );
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX);
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(RETRY_MAX);
         };
         if let Some(since) = unavailable_since {
             self.unavailable_shards.fetch_sub(1, Ordering::Relaxed);
@@ -268,15 +268,15 @@ impl WriterState {
 
     /// Returns the next request to a shard, or `None` if nothing is pending. In that case, the
     /// shard's task must end.
-    fn next_request(&mut self, shard: usize) -> Option<ShardWrites> {
-        let mut request = ShardWrites::default();
+    fn next_request(&mut self, shard: usize) -> Option<ShardRequest> {
+        let mut request = ShardRequest::default();
         let queues = self.shards.get_mut(&shard)?;
         while request.writes.len() < MAX_QUEUES_PER_REQUEST
             && request.copies < MAX_COPIES_PER_REQUEST
         {
             let Some(queue) = queues.pop_front() else { break };
             let Some(pending) = self.queues.get_mut(&queue) else { continue };
-            if let Some((write, batches)) = pending.take() {
+            if let Some((write, batches)) = pending.take_merged() {
                 request.copies += write.append.entries.len();
                 request.writes.push(write);
                 request.batches.push(batches);
@@ -306,7 +306,7 @@ impl WriterState {
             }
         }
         for number in batches {
-            let at = (number - self.first) as usize;
+            let at = (number - self.first_number) as usize;
             let Some(batch) = self.batches.get_mut(at) else { continue };
             batch.unstored_writes -= 1;
             if batch.unstored_writes == 0 {
@@ -317,14 +317,14 @@ impl WriterState {
             }
         }
         while self.batches.pop_front_if(|oldest| oldest.unstored_writes == 0).is_some() {
-            self.first += 1;
+            self.first_number += 1;
         }
     }
 }
 
 impl PendingWrites {
-    /// Merges the next messages into one write. Also returns the numbers of their batches.
-    fn take(&mut self) -> Option<(QueueWrite, Vec<u64>)> {
+    /// Takes the next writes, merged into one. Also returns the numbers of their batches.
+    fn take_merged(&mut self) -> Option<(QueueWrite, Vec<u64>)> {
         let (number, mut write) = self.writes.pop_front()?;
         let mut batches = vec![number];
         let max_copies = match write.append.queue.is_application() {

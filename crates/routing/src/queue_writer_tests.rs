@@ -118,7 +118,7 @@ fn client(name: &str) -> QueueKey {
     QueueKey::Device(ClientId::new(name))
 }
 
-/// A message at this log offset.
+/// A write of the message at this log offset to a client's queue.
 fn copy(queue: &str, offset: u64) -> QueueWrite {
     copy_for(client(queue), offset, 1)
 }
@@ -165,7 +165,7 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
     for offset in 1..=9 {
         writer.push(&dispatcher, vec![copy("b", offset), copy("c", offset)]).await;
         writer.mark_routed(&dispatcher.progress, offset + 1);
-        // The first write is in progress.
+        // The first write starts, and then waits for a permit.
         let_tasks_run().await;
     }
     assert_eq!((dispatcher.progress.routed_offset(), dispatcher.progress.stored_offset()), (10, 0));
@@ -182,7 +182,7 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_shard_holds_up_only_its_own_queues() {
+async fn a_slow_shard_delays_only_its_own_queues() {
     let memory = Memory::new(MemoryConfig::default());
     let (writer, dispatcher, slow) = writer(&memory).await;
     writer.push(&dispatcher, vec![copy("a", 1), copy("b", 1)]).await;
@@ -199,7 +199,8 @@ async fn a_slow_shard_holds_up_only_its_own_queues() {
     dispatcher.progress.wait_stored(2).await;
 }
 
-/// Kafka would store the messages a second time, and the duplicates count towards its retention.
+/// Otherwise, Kafka would store the messages twice, and the duplicates would count towards its
+/// retention limit.
 #[tokio::test(start_paused = true)]
 async fn a_failed_removal_does_not_repeat_the_append() {
     let memory = Memory::new(MemoryConfig::default());

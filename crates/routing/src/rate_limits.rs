@@ -8,7 +8,7 @@ use sluice_limits::quota::Quota;
 /// The configured rate limits. A field is `None` if its limit is disabled.
 #[derive(Default)]
 pub struct RateLimits {
-    /// PUBLISHes from each client (LIM-1).
+    /// PUBLISH packets from each client (LIM-1).
     pub incoming: Option<RateTable>,
     /// QoS 0 messages to each client (OUT-5).
     pub outgoing: Option<RateTable>,
@@ -29,7 +29,7 @@ impl RateLimits {
         tables.into_iter().flatten().for_each(RateTable::sweep);
     }
 
-    /// The quotas whose [`Quota::run`] must be started.
+    /// The enabled quotas. Each needs a task that calls [`Quota::run`].
     pub fn quotas(&self) -> impl Iterator<Item = &Arc<Quota>> {
         [&self.throughput, &self.device_queues].into_iter().flatten()
     }

@@ -16,19 +16,19 @@ const MAX_ENTRIES: usize = 32_768;
 
 #[derive(Debug, Default)]
 pub(super) struct RecentMoves {
-    /// For each moved entry: the hash of its source queue, and its sequence number.
+    /// For each moved entry: the hash of its source, and its sequence number.
     moved: HashSet<(u64, u64), ahash::RandomState>,
     /// The entries of `moved`, oldest first.
     order: VecDeque<(u64, u64)>,
 }
 
 impl RecentMoves {
-    /// Whether this is the first move of the entry. `queue` is the hash of its queue and
-    /// incarnation.
-    pub(super) fn is_first(&mut self, queue: u64, seq: u64) -> bool {
-        let is_first = self.moved.insert((queue, seq));
+    /// Whether this is the first move of the entry. Also records the move. `source_hash` covers the
+    /// source queue, its incarnation, and the time at which the message was received.
+    pub(super) fn is_first(&mut self, source_hash: u64, seq: u64) -> bool {
+        let is_first = self.moved.insert((source_hash, seq));
         if is_first {
-            self.order.push_back((queue, seq));
+            self.order.push_back((source_hash, seq));
             if self.order.len() > MAX_ENTRIES
                 && let Some(oldest) = self.order.pop_front()
             {
@@ -44,7 +44,7 @@ impl RecentMoves {
     }
 }
 
-/// Tracks the appends with which this node moves messages. In single-node mode, a commit includes
+/// Tracks the appends with which this node moves messages. On a single node, a commit includes
 /// [`RecentMoves`] only if a duplicate move may still follow in the log.
 #[derive(Debug, Default)]
 pub(super) struct MoveAppends {
@@ -61,7 +61,7 @@ impl MoveAppends {
     /// Appends the moves to the log, and returns the position of the last one.
     ///
     /// Cancel safe: no. The moves may still reach the log at any offset, so a cancelled append
-    /// stays in progress. A single node cancels it only at shutdown.
+    /// counts as in progress forever. A single node cancels it only at shutdown.
     pub(super) async fn append(&self, log: &dyn PublishLog, moves: &[AddressedAppend]) -> Position {
         self.in_progress.fetch_add(1, Ordering::AcqRel);
         let last = append_all(log, moves, None).await;

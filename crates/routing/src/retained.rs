@@ -3,8 +3,8 @@
 //! The sort key is the topic, with U+0000 in place of `/`. A topic cannot contain this character
 //! (MQTT-4.7.3-2), and it sorts before all others. So a topic is directly followed by all topics
 //! below it: `a`, `a/b`, `a/c`, then `a!`. When a key does not match a wildcard filter, the search
-//! continues at the next key that could match. So `+/status` needs a few seeks for each first
-//! level, and does not read the topics in between.
+//! continues at the next key that could match. For example, `+/status` needs a few seeks for each
+//! distinct first level, and does not read the topics in between.
 //!
 //! Values are read page by page. A page reads a limited number of keys, even if none matches, so
 //! that the store is never locked for long. Between two pages, the reader has only a
@@ -36,8 +36,9 @@ impl From<String> for RetainedCursor {
 }
 
 #[derive(Debug)]
-struct Value<V> {
+struct Entry<V> {
     value: V,
+    /// The size of the value and its topic.
     bytes: u64,
     expires_at_ms: Option<u64>,
 }
@@ -46,16 +47,18 @@ struct Value<V> {
 /// on the number of updates (RET-14).
 #[derive(Debug)]
 pub struct Retained<V> {
-    by_key: BTreeMap<Arc<str>, Value<V>>,
+    by_key: BTreeMap<Arc<str>, Entry<V>>,
     /// Expiry and key of the values that expire, earliest first.
     expiries: BTreeSet<(u64, Arc<str>)>,
     bytes: u64,
 }
 
 /// Reading a page stops when its budget is used up, so that it never takes long. The budget is the
-/// number of requested values plus this constant. Each key that is examined costs 1, plus 1 for
-/// each 64 bytes that are compared with the filter.
-const EXTRA_COST: usize = 256;
+/// number of requested values plus this constant. Each key that is examined costs 1, and long keys
+/// cost more.
+const EXTRA_BUDGET: usize = 256;
+/// Comparing this many bytes of a key with the filter costs 1.
+const BYTES_PER_COST: usize = 64;
 
 fn key_of(topic: &str) -> String {
     topic.replace('/', "\0")
@@ -99,7 +102,7 @@ impl<V> Retained<V> {
             self.remove_expiry(old_expiry, &key);
             self.expiries.extend(expires_at_ms.map(|expires_ms| (expires_ms, Arc::clone(&key))));
         }
-        let old = self.by_key.insert(key, Value { value, bytes, expires_at_ms });
+        let old = self.by_key.insert(key, Entry { value, bytes, expires_at_ms });
         old.map(|stored| stored.value)
     }
 
@@ -127,8 +130,8 @@ impl<V> Retained<V> {
         self.by_key.get(key_of(topic).as_str()).map(|stored| stored.bytes)
     }
 
-    /// Removes and returns up to `max` expired values, earliest first. Keeps those for which `keep`
-    /// returns `true`.
+    /// Removes and returns up to `max` expired values, earliest first. Skips the topics for which
+    /// `keep` returns `true`.
     pub fn expire(
         &mut self,
         now_ms: u64,
@@ -153,17 +156,18 @@ impl<V> Retained<V> {
         now_ms: u64,
         mut visit: impl FnMut(&str, &V),
     ) -> Option<RetainedCursor> {
-        let scan = Scan::new(filter);
-        if scan.first_wildcard.is_none() {
+        let key_filter = KeyFilter::new(filter);
+        if key_filter.first_wildcard.is_none() {
             if let Some(value) = self.get(filter, now_ms) {
                 visit(filter, value);
             }
             return None;
         }
-        let mut target = from.map_or_else(|| scan.start(), |cursor| cursor.0.clone());
+        // No key before `target` can match.
+        let mut target = from.map_or_else(|| key_filter.start(), |cursor| cursor.0.clone());
         let mut keys = self.entries_from(&target);
-        let mut left = max.max(1);
-        let mut budget = max.saturating_add(EXTRA_COST);
+        let mut values_left = max.max(1);
+        let mut budget = max.saturating_add(EXTRA_BUDGET);
         while budget > 0 {
             // The next key is often the right one, and reading it is cheaper than a seek.
             let mut next = keys.next();
@@ -172,13 +176,15 @@ impl<V> Retained<V> {
                 next = keys.next();
             }
             let (key, stored) = next?;
-            budget = budget.saturating_sub(1 + key.len().min(filter.len()) / 64);
-            match scan.compare(key) {
-                KeyMatch::Match if left == 0 => return Some(RetainedCursor(String::from(&**key))),
+            budget = budget.saturating_sub(1 + key.len().min(filter.len()) / BYTES_PER_COST);
+            match key_filter.compare(key) {
+                KeyMatch::Match if values_left == 0 => {
+                    return Some(RetainedCursor(String::from(&**key)));
+                }
                 KeyMatch::Match => {
                     target.clear();
                     if stored.is_valid(now_ms) {
-                        left -= 1;
+                        values_left -= 1;
                         visit(&topic_of(key), &stored.value);
                     }
                 }
@@ -212,12 +218,12 @@ impl<V> Retained<V> {
     fn entries_from(
         &self,
         key: &str,
-    ) -> std::collections::btree_map::Range<'_, Arc<str>, Value<V>> {
+    ) -> std::collections::btree_map::Range<'_, Arc<str>, Entry<V>> {
         self.by_key.range::<str, _>((Bound::Included(key), Bound::Unbounded))
     }
 }
 
-impl<V> Value<V> {
+impl<V> Entry<V> {
     fn is_valid(&self, now_ms: u64) -> bool {
         self.expires_at_ms.is_none_or(|expires_ms| now_ms < expires_ms)
     }
@@ -234,7 +240,7 @@ enum KeyMatch {
 }
 
 /// A filter, prepared for comparing it with keys.
-struct Scan {
+struct KeyFilter {
     /// With U+0000 between the levels.
     filter: String,
     /// The position of the first wildcard.
@@ -244,7 +250,7 @@ struct Scan {
 /// Appended to a level, this sorts after the level and everything below it.
 const AFTER_LEVEL: char = '\u{1}';
 
-impl Scan {
+impl KeyFilter {
     fn new(filter: &str) -> Self {
         let first_wildcard = filter.bytes().position(|byte| byte == b'+' || byte == b'#');
         Self { filter: key_of(filter), first_wildcard }
@@ -266,6 +272,7 @@ impl Scan {
         // The end of the last level that was compared with `+`. When the following levels have no
         // more matches, the search continues after this level.
         let mut last_plus = None;
+        // The start of the key's next level. It is beyond the end when no level is left.
         let mut at = 0;
         let mut filter = Some(&*self.filter);
         while let Some(rest) = filter {
@@ -279,15 +286,15 @@ impl Scan {
                 push_literals(&mut to, rest);
                 return KeyMatch::Seek(to);
             }
-            let (found, _) = split_level(&key[at..]);
-            let end = at + found.len();
+            let (key_level, _) = split_level(&key[at..]);
+            let end = at + key_level.len();
             if level == "+" {
                 last_plus = Some(end);
-            } else if found < level {
+            } else if key_level < level {
                 let mut to = String::from(&key[..at]);
                 push_literals(&mut to, rest);
                 return KeyMatch::Seek(to);
-            } else if found > level {
+            } else if key_level > level {
                 return after_last_plus(key, last_plus);
             }
             at = end + 1;
@@ -315,8 +322,8 @@ fn split_level(text: &str) -> (&str, Option<&str>) {
 
 /// Appends the levels of a filter before its first wildcard. The result is at or before the first
 /// key that can match.
-fn push_literals(to: &mut String, rest: &str) {
-    let mut levels = Some(rest);
+fn push_literals(to: &mut String, filter: &str) {
+    let mut levels = Some(filter);
     let mut first = true;
     while let Some(rest) = levels {
         let (level, below) = split_level(rest);

@@ -25,11 +25,10 @@ const EXPIRE_PAGE: usize = 1024;
 /// code 0x97 (Quota exceeded).
 #[derive(Debug)]
 pub struct RetainedTable {
-    inner: RwLock<Retained<Encoded>>,
-    pending: Mutex<AdmittedMessages>,
+    messages: RwLock<Retained<Encoded>>,
+    pending: Mutex<PendingMessages>,
     publishers: Mutex<Publishers>,
-    /// Keeps subscriptions, copies of retained messages and deletions from coming between a
-    /// retained PUBLISH and its row in the log. See [`Self::with_shared_order_lock`] and
+    /// Orders appends to the log. See [`Self::with_shared_order_lock`] and
     /// [`Self::with_exclusive_order_lock`].
     log_order: RwLock<()>,
     max_count: Option<DataLimit>,
@@ -43,7 +42,7 @@ fn decode(value: &Encoded) -> Result<MessageRef, StorageError> {
     retained_message(&Bytes::from_owner(Arc::clone(value)))
 }
 
-/// The number and size of each publisher's retained messages, keyed by a hash of its client id.
+/// The number and size of each publisher's retained messages, keyed by a hash of its client ID.
 #[derive(Debug, Default)]
 struct Publishers(HashMap<u64, RetainedUsage, ahash::RandomState>);
 
@@ -99,10 +98,10 @@ impl Publishers {
     }
 }
 
-/// The *pending* messages: they were admitted, but are not in the table yet. They already count
-/// towards the limits. Bounded by the messages that publishers may have in flight.
+/// The messages that were admitted, but are not in the table yet. They already count towards the
+/// limits. Bounded by the messages that publishers may have in flight.
 #[derive(Debug, Default)]
-struct AdmittedMessages {
+struct PendingMessages {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
     /// How much the table will grow when these messages are stored, in total and by publisher.
     growth: RetainedUsage,
@@ -111,7 +110,7 @@ struct AdmittedMessages {
 
 #[derive(Debug, Default)]
 struct PendingTopic {
-    messages: u32,
+    count: u32,
     /// The size of the largest pending message. Sizes are not added up, because each message
     /// replaces the previous one.
     max_bytes: u64,
@@ -121,37 +120,37 @@ struct PendingTopic {
     publisher: u64,
 }
 
-impl AdmittedMessages {
-    /// `stored` is the size of the topic's message in the table.
-    fn add(&mut self, publisher: &ClientId, topic: &str, bytes: u64, stored: Option<u64>) {
+impl PendingMessages {
+    /// `stored_bytes` is the size of the topic's message in the table.
+    fn add(&mut self, publisher: &ClientId, topic: &str, bytes: u64, stored_bytes: Option<u64>) {
         if !self.topics.contains_key(topic) {
             let publisher = self.publishers.hash(publisher);
             self.topics.insert(topic.into(), PendingTopic { publisher, ..PendingTopic::default() });
         }
         let Some(pending) = self.topics.get_mut(topic) else { return };
-        pending.messages += 1;
+        pending.count += 1;
         pending.max_bytes = pending.max_bytes.max(bytes);
-        self.table_changed(topic, stored);
+        self.update_growth(topic, stored_bytes);
     }
 
     /// Removes a pending message once it is stored, or known not to be stored.
-    fn remove(&mut self, topic: &str, stored: Option<u64>) {
+    fn remove(&mut self, topic: &str, stored_bytes: Option<u64>) {
         let Some(pending) = self.topics.get_mut(topic) else { return };
-        pending.messages -= 1;
-        if pending.messages > 0 {
-            return self.table_changed(topic, stored);
+        pending.count -= 1;
+        if pending.count > 0 {
+            return self.update_growth(topic, stored_bytes);
         }
         self.growth = self.growth.minus(pending.growth);
         self.publishers.replace(pending.publisher, pending.growth, RetainedUsage::default());
         self.topics.remove(topic);
     }
 
-    /// Recalculates a topic's `growth`. `stored` is the size of its message in the table.
-    fn table_changed(&mut self, topic: &str, stored: Option<u64>) {
+    /// `stored_bytes` is the size of the topic's message in the table.
+    fn update_growth(&mut self, topic: &str, stored_bytes: Option<u64>) {
         let Some(pending) = self.topics.get_mut(topic) else { return };
         let growth = RetainedUsage {
-            count: stored.is_none().into(),
-            bytes: pending.max_bytes.saturating_sub(stored.unwrap_or(0)),
+            count: stored_bytes.is_none().into(),
+            bytes: pending.max_bytes.saturating_sub(stored_bytes.unwrap_or(0)),
         };
         self.growth = self.growth.plus(growth).minus(pending.growth);
         self.publishers.replace(pending.publisher, pending.growth, growth);
@@ -166,7 +165,7 @@ impl AdmittedMessages {
 impl RetainedTable {
     pub fn new(max_count: Option<DataLimit>, max_bytes: Option<DataLimit>) -> Self {
         Self {
-            inner: RwLock::new(Retained::new()),
+            messages: RwLock::new(Retained::new()),
             pending: Mutex::default(),
             publishers: Mutex::default(),
             log_order: RwLock::default(),
@@ -175,35 +174,35 @@ impl RetainedTable {
         }
     }
 
-    /// Whether the limits allow a message of this size. If so, this reserves room for it, and the
-    /// caller must either store the message or call [`Self::abandon`].
+    /// Whether the limits allow a message whose payload and properties have this size. If so, this
+    /// reserves room for it, and the caller must either store it or call [`Self::abandon`].
     pub fn admit(&self, publisher: &ClientId, topic: &str, bytes: usize) -> bool {
-        let inner = self.inner.read();
+        let messages = self.messages.read();
         let mut pending = self.pending.lock();
-        let stored = inner.bytes_of(topic);
+        let stored_bytes = messages.bytes_of(topic);
         // The size already counted for this topic. A message that is not larger is always accepted.
-        let counted = stored.max(pending.max_bytes(topic));
+        let counted = stored_bytes.max(pending.max_bytes(topic));
         let own = self.publishers.lock().usage(publisher).plus(pending.publishers.usage(publisher));
-        let count = inner.len() as u64 + pending.growth.count;
+        let count = messages.len() as u64 + pending.growth.count;
         let is_full = |max: DataLimit| count >= max.total || own.count >= max.per_client;
         if counted.is_none() && self.max_count.is_some_and(is_full) {
             return false;
         }
         let bytes = (topic.len() + bytes) as u64;
         let added = bytes.saturating_sub(counted.unwrap_or(0));
-        let total = inner.bytes() + pending.growth.bytes + added;
+        let total = messages.bytes() + pending.growth.bytes + added;
         let exceeds = |max: DataLimit| total > max.total || own.bytes + added > max.per_client;
         if added > 0 && self.max_bytes.is_some_and(exceeds) {
             return false;
         }
-        pending.add(publisher, topic, bytes, stored);
+        pending.add(publisher, topic, bytes, stored_bytes);
         true
     }
 
     /// Releases the reservation for an admitted message that was not stored.
     pub fn abandon(&self, topic: &str) {
-        let inner = self.inner.read();
-        self.pending.lock().remove(topic, inner.bytes_of(topic));
+        let messages = self.messages.read();
+        self.pending.lock().remove(topic, messages.bytes_of(topic));
     }
 
     /// Runs `append`, which writes a retained PUBLISH and then its row in the table. Nothing that
@@ -227,21 +226,21 @@ impl RetainedTable {
         let message = decode(&value)?;
         let view = message.view();
         let bytes = (view.payload.len() + view.properties.len()) as u64;
-        let mut inner = self.inner.write();
-        let old = inner.set(view.topic, value, bytes, message.expires_at_ms());
-        self.pending.lock().remove(view.topic, inner.bytes_of(view.topic));
+        let mut messages = self.messages.write();
+        let old = messages.set(view.topic, value, bytes, message.expires_at_ms());
+        self.pending.lock().remove(view.topic, messages.bytes_of(view.topic));
         let mut publishers = self.publishers.lock();
         publishers.add(&message);
         if let Some(old) = old {
             publishers.remove(&old);
         }
-        update_metrics(&inner);
+        update_metrics(&messages);
         Ok(())
     }
 
     /// Returns the retained message of a topic.
     pub fn get(&self, topic: &str) -> Option<MessageRef> {
-        let value = self.inner.read().get(topic, clock::wall_ms()).cloned()?;
+        let value = self.messages.read().get(topic, clock::wall_ms()).cloned()?;
         decode(&value).ok()
     }
 
@@ -254,13 +253,13 @@ impl RetainedTable {
     ) -> (Vec<MessageRef>, Option<RetainedCursor>) {
         let started = Instant::now();
         let mut values = Vec::new();
-        let inner = self.inner.read();
+        let messages = self.messages.read();
         let visit = |_: &str, value: &Encoded| values.push(Arc::clone(value));
         let next = match filter {
-            Some(filter) => inner.page(filter, from, PAGE, clock::wall_ms(), visit),
-            None => inner.page_of_all(from, PAGE, clock::wall_ms(), visit),
+            Some(filter) => messages.page(filter, from, PAGE, clock::wall_ms(), visit),
+            None => messages.page_of_all(from, PAGE, clock::wall_ms(), visit),
         };
-        drop(inner);
+        drop(messages);
         // This cannot fail, because `load` has decoded each message before.
         let page = values.iter().filter_map(|value| decode(value).ok()).collect();
         metrics::RETAINED_LOOKUP.observe(started.elapsed());
@@ -272,16 +271,16 @@ impl RetainedTable {
     /// message is kept while a new message for its topic is pending. Otherwise, the deletion would
     /// follow the new message in the log, and delete it as well.
     pub fn expire(&self) -> Vec<Row> {
-        let mut inner = self.inner.write();
+        let mut messages = self.messages.write();
         let pending = self.pending.lock();
         let keep = |topic: &str| pending.topics.contains_key(topic);
-        let expired = inner.expire(clock::wall_ms(), EXPIRE_PAGE, keep);
+        let expired = messages.expire(clock::wall_ms(), EXPIRE_PAGE, keep);
         drop(pending);
         let mut publishers = self.publishers.lock();
         expired.iter().for_each(|(_, value)| publishers.remove(value));
         drop(publishers);
-        update_metrics(&inner);
-        drop(inner);
+        update_metrics(&messages);
+        drop(messages);
         let row = |(topic, _): (String, Encoded)| Row {
             table: Table::Retained,
             key: Bytes::from(topic.into_bytes()),
@@ -291,23 +290,23 @@ impl RetainedTable {
     }
 }
 
-fn update_metrics(inner: &Retained<Encoded>) {
-    metrics::RETAINED_MESSAGES.set(inner.len() as i64);
-    metrics::RETAINED_BYTES.set(inner.bytes() as i64);
-    metrics::RETAIN_TRIE_SIZE.set(inner.len() as i64);
+fn update_metrics(messages: &Retained<Encoded>) {
+    metrics::RETAINED_MESSAGES.set(messages.len() as i64);
+    metrics::RETAINED_BYTES.set(messages.bytes() as i64);
+    metrics::RETAIN_TRIE_SIZE.set(messages.len() as i64);
 }
 
 impl TableObserver for RetainedTable {
     fn apply(&self, _position: Position, row: &Row) {
         let Some(value) = &row.value else {
-            let mut inner = self.inner.write();
+            let mut messages = self.messages.write();
             if let Ok(topic) = std::str::from_utf8(&row.key)
-                && let Some(old) = inner.remove(topic)
+                && let Some(old) = messages.remove(topic)
             {
                 self.publishers.lock().remove(&old);
-                self.pending.lock().table_changed(topic, None);
+                self.pending.lock().update_growth(topic, None);
             }
-            return update_metrics(&inner);
+            return update_metrics(&messages);
         };
         if let Err(error) = self.load(value) {
             tracing::error!(%error, "skipping a retained message that cannot be decoded");
@@ -328,7 +327,7 @@ impl TableObserver for RetainedTable {
         };
         // Time 0 makes the lookup include expired messages, which a late message must not replace
         // either.
-        let is_late = self.inner.read().get(topic, 0).is_some_and(is_later);
+        let is_late = self.messages.read().get(topic, 0).is_some_and(is_later);
         match is_late {
             true => self.abandon(topic),
             false => self.apply(position, row),

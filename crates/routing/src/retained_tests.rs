@@ -1,4 +1,4 @@
-//! Tests of the store of retained values.
+//! Tests of the in-memory store for retained messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,8 +35,8 @@ fn filled<'a>(topics: impl IntoIterator<Item = &'a str>) -> Retained<u32> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
 
-    /// RET-15, TOP-1, TOP-2, TOP-3: retained and live messages match the same filters as in the
-    /// reference implementation.
+    /// RET-15, TOP-1, TOP-2, TOP-3: the retained store and the subscription trie both agree with
+    /// `sluice_mqtt::matches`.
     #[test]
     fn pages_agree_with_the_reference_matcher(
         topics in proptest::collection::btree_set(topic(), 0..80),
@@ -46,16 +46,16 @@ proptest! {
         let store = filled(topics.iter().map(String::as_str));
         for filter in &filters {
             let (got, _) = read(&store, filter, max, 0);
-            let once: BTreeSet<&str> = got.iter().map(String::as_str).collect();
-            prop_assert_eq!(once.len(), got.len(), "a topic was returned twice for {}", filter);
+            let distinct: BTreeSet<&str> = got.iter().map(String::as_str).collect();
+            prop_assert_eq!(distinct.len(), got.len(), "a topic was returned twice for {}", filter);
             let matching = topics.iter().filter(|topic| sluice_mqtt::matches(filter, topic));
             let expected: BTreeSet<&str> = matching.map(String::as_str).collect();
-            prop_assert_eq!(&once, &expected, "{}", filter);
-            let mut live = Trie::new();
-            live.insert(filter.as_str(), (), ());
+            prop_assert_eq!(&distinct, &expected, "{}", filter);
+            let mut trie = Trie::new();
+            trie.insert(filter.as_str(), (), ());
             for topic in &topics {
                 let mut found = false;
-                live.matches(topic, &mut |_| found = true);
+                trie.matches(topic, &mut |_| found = true);
                 prop_assert_eq!(found, expected.contains(topic.as_str()));
             }
         }
@@ -67,6 +67,7 @@ proptest! {
         operations in proptest::collection::vec((topic(), 0_u8..10, 0_u64..50), 1..200),
     ) {
         let mut store = Retained::new();
+        // The value, size and expiry of each topic.
         let mut model: BTreeMap<String, (u32, u64, Option<u64>)> = BTreeMap::new();
         for (round, (topic, kind, number)) in operations.into_iter().enumerate() {
             let round = round as u32;
@@ -76,13 +77,14 @@ proptest! {
                     prop_assert_eq!(store.remove(&topic), old);
                 }
                 2 => {
-                    let gone = store.expire(number, 3, |_| false);
-                    for (topic, _) in &gone {
+                    let expired = store.expire(number, 3, |_| false);
+                    for (topic, _) in &expired {
                         let expiry = model.remove(topic).and_then(|(_, _, expiry)| expiry);
                         prop_assert!(expiry.is_some_and(|expiry| expiry <= number));
                     }
                     let next_expiry = model.values().filter_map(|(_, _, expiry)| *expiry).min();
-                    prop_assert!(gone.len() == 3 || next_expiry.is_none_or(|next| next > number));
+                    let is_done = next_expiry.is_none_or(|next| next > number);
+                    prop_assert!(expired.len() == 3 || is_done);
                 }
                 _ => {
                     let expiry = (kind % 2 == 0).then_some(number);
@@ -142,6 +144,7 @@ fn a_scan_skips_and_a_page_is_bounded() {
     // Every key has to be read, and none matches.
     let (got, pages) = read(&store, "+/+/+/+/x", 100, 0);
     assert_eq!(got, [""; 0]);
+    // A page examines 356 keys: `max` plus `EXTRA_BUDGET`.
     assert!((281..330).contains(&pages), "{pages}");
     assert_eq!(read(&store, "#", 64, 0).0.len(), topics.len());
 }
@@ -171,7 +174,7 @@ fn deep_topics_are_read_without_recursion() {
     let store = filled(deep.iter().map(String::as_str));
     assert_eq!(read(&store, "#", 100, 0).0.len(), 20);
     assert_eq!(read(&store, &format!("{}+", "+/".repeat(32_000)), 100, 0).0.len(), 0);
-    let exact_depth = format!("{}#", "/".repeat(65_010));
+    let deep_filter = format!("{}#", "/".repeat(65_010));
     // The parent of `#` has 65,009 slashes: topics with at least that many match.
-    assert_eq!(read(&store, &exact_depth, 100, 0).0.len(), 11);
+    assert_eq!(read(&store, &deep_filter, 100, 0).0.len(), 11);
 }

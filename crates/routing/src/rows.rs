@@ -9,7 +9,7 @@ const VERSION: u8 = 1;
 /// First byte of a row that deletes a subscription, in place of the version byte.
 const DELETED: u8 = 0xFF;
 
-/// A subscription. The key consists of client id and filter.
+/// A subscription. The key consists of the client ID and the filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubscriptionRow {
     pub options: SubscriptionOptions,
@@ -41,13 +41,13 @@ impl SubscriptionRow {
 
     /// Decodes a [`Self::key`].
     pub fn parse_key(key: &[u8]) -> Result<(ClientId, TopicFilter), StorageError> {
-        let bad = || StorageError::Damaged("invalid subscription key".into());
-        let (len, rest) = key.split_at_checked(2).ok_or_else(bad)?;
+        let invalid = || StorageError::Damaged("invalid subscription key".into());
+        let (len, rest) = key.split_at_checked(2).ok_or_else(invalid)?;
         let len = usize::from(u16::from_be_bytes([len[0], len[1]]));
-        let (client, filter) = rest.split_at_checked(len).ok_or_else(bad)?;
-        let client = std::str::from_utf8(client).map_err(|_| bad())?;
-        let filter = std::str::from_utf8(filter).map_err(|_| bad())?;
-        Ok((ClientId::new(client), TopicFilter::new(filter).map_err(|_| bad())?))
+        let (client, filter) = rest.split_at_checked(len).ok_or_else(invalid)?;
+        let client = std::str::from_utf8(client).map_err(|_| invalid())?;
+        let filter = std::str::from_utf8(filter).map_err(|_| invalid())?;
+        Ok((ClientId::new(client), TopicFilter::new(filter).map_err(|_| invalid())?))
     }
 
     /// Creates a row that deletes the subscription. The row has no effect if the subscription now
@@ -97,30 +97,33 @@ impl SubscriptionRow {
     }
 }
 
-/// Encodes a row.
+/// Encodes the value of a row.
 pub fn encode_row(fields: &impl Serialize) -> Bytes {
     // Serializing these types to memory cannot fail.
     let encoded = postcard::to_extend(fields, vec![VERSION]).unwrap_or_default();
     Bytes::from(encoded)
 }
 
-/// Decodes a row. `what` describes it in errors.
-pub fn decode_row<'a, T: Deserialize<'a>>(value: &'a [u8], what: &str) -> Result<T, StorageError> {
-    decode_leading_row(value, what).map(|(row, _)| row)
+/// Decodes the value of a row. `row_kind` names the row in errors.
+pub fn decode_row<'a, T: Deserialize<'a>>(
+    value: &'a [u8],
+    row_kind: &str,
+) -> Result<T, StorageError> {
+    decode_leading_row(value, row_kind).map(|(row, _)| row)
 }
 
 /// Like [`decode_row`], but also returns the bytes that follow the row.
 pub(super) fn decode_leading_row<'a, T: Deserialize<'a>>(
     value: &'a [u8],
-    what: &str,
+    row_kind: &str,
 ) -> Result<(T, &'a [u8]), StorageError> {
     match value.split_first() {
         Some((&VERSION, fields)) => postcard::take_from_bytes(fields)
-            .map_err(|error| StorageError::Damaged(format!("invalid {what} row: {error}"))),
+            .map_err(|error| StorageError::Damaged(format!("invalid {row_kind} row: {error}"))),
         Some((version, _)) => {
-            Err(StorageError::Damaged(format!("{what} row with unknown version {version}")))
+            Err(StorageError::Damaged(format!("{row_kind} row with unknown version {version}")))
         }
-        None => Err(StorageError::Damaged(format!("empty {what} row"))),
+        None => Err(StorageError::Damaged(format!("empty {row_kind} row"))),
     }
 }
 
@@ -147,7 +150,7 @@ mod tests {
         assert_eq!(SubscriptionRow::parse_key(&key).expect("decodes"), (client, filter));
     }
 
-    /// TOP-11: different pairs of client id and filter have different keys.
+    /// TOP-11: different pairs of client ID and filter have different keys.
     #[test]
     fn keys_do_not_collide() {
         let key = |client: &str, filter: &str| {

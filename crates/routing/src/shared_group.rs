@@ -79,6 +79,7 @@ pub enum Policy {
 }
 
 impl Policy {
+    /// Stored rows refer to a policy by its index in this list, so add new policies at the end.
     pub const NAMES: [(&'static str, Policy); 5] = [
         ("ROUND_ROBIN", Policy::RoundRobin),
         ("STICKY", Policy::Sticky),
@@ -118,7 +119,7 @@ pub fn rendezvous(member: &str, key: &str) -> u64 {
     xxh3_64_with_seed(member.as_bytes(), xxh3_64(key.as_bytes()))
 }
 
-/// The member with the highest score so far, with its index. In a tie, the first member wins.
+/// The score, index and data of the best member so far. In a tie, the first member wins.
 struct BestMember<'a, K, E>(Option<(u64, usize, &'a Subscriber<K, E>)>);
 
 impl<'a, K, E> BestMember<'a, K, E> {
@@ -149,10 +150,9 @@ pub struct Group<K, E> {
     members: Vec<Option<Subscriber<K, E>>>,
     /// The index of each member in `members`.
     indexes: HashMap<K, u32, RandomState>,
-    /// Among the members whose sessions have ended, the earliest log offset at which one joined, or
-    /// `u64::MAX` if there are none. Such a member is removed at once, even if messages that were
-    /// stored while it was a member have not been routed yet. This offset tells the dispatcher that
-    /// the group had members when those messages were stored.
+    /// A member is removed as soon as its session ends, even if the dispatcher has yet to route
+    /// messages from before that time. This offset tells the dispatcher that the group had members
+    /// then: it is the earliest log offset at which such a member joined, or `u64::MAX` if none.
     pub(super) ended_members_since: u64,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two tasks
     /// pick the same member at the same time, the distribution is slightly uneven, but no message
@@ -214,8 +214,8 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
         let first_available_wins = is_sticky || matches!(selection, Selection::RoundRobin);
         let mut available = BestMember(None);
         let mut connected = BestMember(None);
-        let mut connected_queue = BestMember(None);
-        let mut offline_queue = BestMember(None);
+        let mut congested_with_queue = BestMember(None);
+        let mut offline_with_queue = BestMember(None);
         let start = self.next.load(Ordering::Relaxed).min(self.members.len());
         for index in (start..self.members.len()).chain(0..start) {
             let Some(member) = &self.members[index] else { continue };
@@ -232,11 +232,11 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
                 MemberState::Congested { can_queue } => {
                     connected.consider(score, index, member);
                     if can_queue {
-                        connected_queue.consider(score, index, member);
+                        congested_with_queue.consider(score, index, member);
                     }
                 }
                 MemberState::Offline { can_queue: true } => {
-                    offline_queue.consider(score, index, member);
+                    offline_with_queue.consider(score, index, member);
                 }
                 MemberState::Offline { can_queue: false } => {}
             }
@@ -245,7 +245,7 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
         let picked = match (is_any_available, eligible) {
             (true, Eligible::Connected) if !is_sticky => connected.0,
             (true, Eligible::Connected | Eligible::Available) => available.0,
-            (false, _) => connected_queue.0.or(offline_queue.0),
+            (false, _) => congested_with_queue.0.or(offline_with_queue.0),
         };
         let Some((_, index, member)) = picked else { return Pick::Nobody };
         self.next.store(if is_sticky { index } else { index + 1 }, Ordering::Relaxed);
@@ -303,7 +303,7 @@ pub struct LeaveResult<E> {
     pub entry: E,
 }
 
-/// All shared groups.
+/// All shared groups. `K` identifies a member, and `E` is the data of its subscription.
 #[derive(Debug)]
 pub struct Groups<K, E> {
     groups: Slab<Group<K, E>>,

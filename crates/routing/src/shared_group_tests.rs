@@ -181,10 +181,12 @@ fn shared_and_plain_subscriptions_are_independent() {
     let mut seed = 5_u64;
     for round in 0..100_000_u64 {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let pick = (seed >> 33) as usize;
-        let (filter, session) = (&filters[pick % filters.len()], (pick / 64 % 40) as u32);
+        let random = (seed >> 33) as usize;
+        let (filter, session) = (&filters[random % filters.len()], (random / 64 % 40) as u32);
         let row = (filter.as_str(), session);
-        if (seed >> 61) < if round / 5000 % 2 == 0 { 5 } else { 2 } {
+        // The index grows and shrinks several times.
+        let subscribes_out_of_8 = if round / 5000 % 2 == 0 { 5 } else { 2 };
+        if (seed >> 61) < subscribes_out_of_8 {
             assert_eq!(index.subscribe(filter, session, round), model.insert(row, round));
         } else {
             assert_eq!(index.unsubscribe(filter, &session), model.remove(&row));
@@ -192,10 +194,10 @@ fn shared_and_plain_subscriptions_are_independent() {
         assert_eq!(index.get(filter, &session), model.get(&row));
         assert_eq!(index.len(), model.len());
         if round % 20 == 0 {
-            let topic = topics[pick % topics.len()];
+            let topic = topics[random % topics.len()];
             let mut got = Vec::new();
             let mut groups = Vec::new();
-            index.matches(topic, &mut |one| got.push(("", one.key, one.entry)), &mut |group| {
+            index.matches(topic, &mut |one| got.push((one.key, one.entry)), &mut |group| {
                 groups.extend(group.members().map(|m| (group.filter().as_str().to_owned(), m.key)));
             });
             got.sort_unstable();
@@ -210,7 +212,7 @@ fn shared_and_plain_subscriptions_are_independent() {
             let (shared, plain): (Vec<_>, Vec<_>) =
                 hits.into_iter().partition(|((text, _), _)| text.starts_with("$share/"));
             let mut expected: Vec<_> =
-                plain.iter().map(|((_, key), entry)| ("", *key, **entry)).collect();
+                plain.iter().map(|((_, key), entry)| (*key, **entry)).collect();
             expected.sort_unstable();
             let mut expected_groups: Vec<_> =
                 shared.iter().map(|((text, key), _)| ((*text).to_owned(), *key)).collect();

@@ -1,5 +1,5 @@
 //! The settings of shared subscriptions. Administrators can create a set of settings, called an
-//! entity, for one group, or for all groups with the same filter. Entities are stored in the
+//! *entity*, for one group, or for all groups with the same filter. Entities are stored in the
 //! settings table.
 
 use std::collections::{BTreeMap, HashMap};
@@ -25,8 +25,8 @@ pub struct SharedSubscription {
     /// Derived from the filter, so that there is only one entity per filter.
     pub id: Arc<str>,
     pub name: String,
-    /// The whole filter of one group, including `$share/…`, or a plain filter, as in TBMQ, for all
-    /// groups with this filter.
+    /// With `$share/…`, the entity applies to one group. Otherwise, it applies to all groups with
+    /// this filter, as in TBMQ.
     pub filter: TopicFilter,
     /// Stored for compatibility with TBMQ, without any effect.
     pub partitions: u32,
@@ -40,6 +40,7 @@ struct StoredSharedSubscription {
     name: String,
     filter: String,
     partitions: u32,
+    /// An index into [`Policy::NAMES`].
     policy: Option<u8>,
     created_ms: u64,
 }
@@ -50,14 +51,14 @@ impl SharedSubscription {
     }
 
     pub fn row(&self) -> Row {
-        let number = |policy: Policy| {
-            Policy::NAMES.iter().position(|(_, one)| *one == policy).unwrap_or(0) as u8
+        let index_of = |policy: Policy| {
+            Policy::NAMES.iter().position(|(_, known)| *known == policy).unwrap_or(0) as u8
         };
         let fields = StoredSharedSubscription {
             name: self.name.clone(),
             filter: self.filter.as_str().to_owned(),
             partitions: self.partitions,
-            policy: self.policy.map(number),
+            policy: self.policy.map(index_of),
             created_ms: self.created_ms,
         };
         Row { value: Some(encode_row(&fields)), ..Self::tombstone(&self.id) }
@@ -74,7 +75,8 @@ impl SharedSubscription {
             StorageError::Damaged(format!("the filter of a shared subscription {error}"))
         })?;
         // An unknown policy from a later version is replaced with the default one.
-        let policy_of = |number: u8| Policy::NAMES.get(usize::from(number)).map(|(_, one)| *one);
+        let policy_of =
+            |index: u8| Policy::NAMES.get(usize::from(index)).map(|(_, policy)| *policy);
         Ok(Self {
             id: Arc::from(id),
             name: fields.name,
@@ -182,8 +184,8 @@ mod tests {
         SharedSubscription { id, name, filter, partitions: 3, policy, created_ms: 7 }
     }
 
-    /// SHR-4: an entity applies to one group, or to all groups with its filter. The former has
-    /// priority.
+    /// SHR-4: an entity applies to one group, or to all groups with its filter. The former takes
+    /// precedence.
     #[test]
     fn an_entity_is_found_by_group_or_by_filter() {
         let shared = SharedSubscriptions::new(Policy::HashTopic, false);

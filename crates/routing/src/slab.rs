@@ -31,7 +31,6 @@ struct SlabChunk<T> {
 #[derive(Debug)]
 pub(super) struct Slab<T> {
     chunks: Vec<SlabChunk<T>>,
-    /// Chunks that are not full.
     non_full_chunks: BTreeSet<usize>,
     len: usize,
 }
@@ -46,15 +45,15 @@ impl<T> Slab<T> {
     }
 
     pub(super) fn insert(&mut self, value: T) -> u32 {
-        let number = match self.non_full_chunks.first() {
-            Some(&number) => number,
+        let chunk_index = match self.non_full_chunks.first() {
+            Some(&chunk_index) => chunk_index,
             None => {
                 self.chunks.push(SlabChunk { entries: Vec::new(), first_free: NIL, used: 0 });
                 self.non_full_chunks.insert(self.chunks.len() - 1);
                 self.chunks.len() - 1
             }
         };
-        let chunk = &mut self.chunks[number];
+        let chunk = &mut self.chunks[chunk_index];
         let at = if chunk.first_free == NIL {
             if chunk.entries.is_empty() {
                 chunk.entries.reserve_exact(CHUNK);
@@ -73,23 +72,23 @@ impl<T> Slab<T> {
         };
         chunk.used += 1;
         if chunk.used == CHUNK {
-            self.non_full_chunks.remove(&number);
+            self.non_full_chunks.remove(&chunk_index);
         }
         self.len += 1;
-        let id = u32::try_from(number * CHUNK + at).unwrap_or(NIL);
+        let id = u32::try_from(chunk_index * CHUNK + at).unwrap_or(NIL);
         assert!(id != NIL, "a slab has fewer than 2^32 values");
         id
     }
 
     pub(super) fn remove(&mut self, id: u32) -> T {
-        let (number, at) = split(id);
-        let chunk = &mut self.chunks[number];
+        let (chunk_index, at) = split(id);
+        let chunk = &mut self.chunks[chunk_index];
         let entry = std::mem::replace(&mut chunk.entries[at], SlabEntry::Free(chunk.first_free));
         let SlabEntry::Used(value) = entry else { unreachable!("the id is in use") };
         chunk.first_free = at as u32;
         chunk.used -= 1;
         self.len -= 1;
-        self.non_full_chunks.insert(number);
+        self.non_full_chunks.insert(chunk_index);
         if chunk.used == 0 {
             chunk.entries = Vec::new();
             chunk.first_free = NIL;
@@ -116,22 +115,23 @@ impl<T> Slab<T> {
     }
 
     pub(super) fn get(&self, id: u32) -> Option<&T> {
-        let (number, at) = split(id);
-        match self.chunks.get(number)?.entries.get(at)? {
+        let (chunk_index, at) = split(id);
+        match self.chunks.get(chunk_index)?.entries.get(at)? {
             SlabEntry::Used(value) => Some(value),
             SlabEntry::Free(_) => None,
         }
     }
 
     pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut T> {
-        let (number, at) = split(id);
-        match self.chunks.get_mut(number)?.entries.get_mut(at)? {
+        let (chunk_index, at) = split(id);
+        match self.chunks.get_mut(chunk_index)?.entries.get_mut(at)? {
             SlabEntry::Used(value) => Some(value),
             SlabEntry::Free(_) => None,
         }
     }
 }
 
+/// Returns the index of the chunk, and the position in it.
 fn split(id: u32) -> (usize, usize) {
     (id as usize / CHUNK, id as usize % CHUNK)
 }

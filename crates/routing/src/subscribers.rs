@@ -25,7 +25,7 @@ pub(super) enum Subscribers<K, E> {
 /// Up to this length, searching a list is faster than a hash table. An [`IndexedList`] becomes a
 /// plain list again only at half this length, so that a small change does not convert it back and
 /// forth.
-const UNINDEXED_MAX: usize = 32;
+const MAX_UNINDEXED_LEN: usize = 32;
 
 /// A list with a hash table of positions by key.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
             }
             Subscribers::Many(indexed) => return indexed.insert(key, entry),
         }
-        self.convert();
+        self.adjust_variant();
         None
     }
 
@@ -106,17 +106,17 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
             }
             Subscribers::Many(indexed) => indexed.remove(key)?,
         };
-        self.convert();
+        self.adjust_variant();
         Some(removed.entry)
     }
 
     /// Converts to the variant that fits the number of subscribers.
-    fn convert(&mut self) {
+    fn adjust_variant(&mut self) {
         let old = match self {
-            Subscribers::Few(list) if list.len() == 1 || list.len() > UNINDEXED_MAX => {
+            Subscribers::Few(list) if list.len() == 1 || list.len() > MAX_UNINDEXED_LEN => {
                 std::mem::replace(self, Subscribers::None)
             }
-            Subscribers::Many(indexed) if indexed.list.len() <= UNINDEXED_MAX / 2 => {
+            Subscribers::Many(indexed) if indexed.list.len() <= MAX_UNINDEXED_LEN / 2 => {
                 std::mem::replace(self, Subscribers::None)
             }
             Subscribers::None

@@ -61,7 +61,7 @@ pub(super) struct SubscriptionState {
     pending: VecDeque<PendingChange>,
     /// The same changes by session.
     pending_by_handle: HashMap<HandleId, SessionChanges, ahash::RandomState>,
-    /// The last value of [`SessionChanges::generation`].
+    /// The most recently assigned [`SessionChanges::generation`].
     last_generation: u64,
 }
 
@@ -76,7 +76,7 @@ struct SubscribedFilters {
     /// The number of filters that are shared subscriptions.
     shared: usize,
     /// The number of filters that contain `+`.
-    plus: usize,
+    with_plus: usize,
     bytes: u64,
 }
 
@@ -85,8 +85,15 @@ struct SubscribedFilters {
 struct SessionChanges {
     /// Distinguishes sessions that have used the same handle ID one after another.
     generation: u64,
-    /// For each filter, the number of changes and the newest one.
-    by_filter: HashMap<TopicFilter, (usize, Option<SubscriptionEntry>), ahash::RandomState>,
+    by_filter: HashMap<TopicFilter, FilterChanges, ahash::RandomState>,
+}
+
+/// Pending changes of one subscription.
+#[derive(Debug, Default)]
+struct FilterChanges {
+    count: usize,
+    /// The entry after the last change, or `None` if that change removes the subscription.
+    newest: Option<SubscriptionEntry>,
 }
 
 #[derive(Debug)]
@@ -162,7 +169,7 @@ impl Subscriptions {
 
     /// The number of the session's subscriptions whose filter contains `+`.
     pub fn count_plus(&self, handle: HandleId) -> usize {
-        self.state.read().filters.get(&handle).map_or(0, |filters| filters.plus)
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.with_plus)
     }
 
     /// The number of shared subscriptions of all sessions.
@@ -220,8 +227,8 @@ impl Subscriptions {
         is_subscription && SubscriptionRow::parse_key(&row.key).ok().and_then(current).is_some()
     }
 
-    /// Decides which rows take effect in a cluster. A row may reach the log after its session has
-    /// ended. It must not take effect, nor replace the row of the current session.
+    /// Decides which rows take effect in a cluster. A row that reaches the log after its session
+    /// has ended must not add a subscription, nor replace or delete one of the current session.
     pub fn resolver(this: &Arc<Self>) -> Resolver {
         let this = Arc::clone(this);
         let resolve = move |_: Position, before: Option<&[u8]>, row: Row| {
@@ -235,14 +242,14 @@ impl Subscriptions {
         let (client_id, filter) = SubscriptionRow::parse_key(&row.key).ok()?;
         let handle = self.session_handles.by_client(client_id.as_str());
         let current = handle.as_ref().map(|handle| handle.snapshot().incarnation);
-        let Some(deleted) = SubscriptionRow::deleted_incarnation(value) else {
+        let Some(deleted_incarnation) = SubscriptionRow::deleted_incarnation(value) else {
             let added = SubscriptionRow::decode(value).ok()?;
             return (current == Some(added.incarnation)).then_some(row);
         };
         // The row deletes a subscription. Ignore it if it comes from another incarnation, and the
         // current session has a subscription with the same filter. At startup, that subscription
         // may not be loaded yet, and `before` contains it instead.
-        let other_session = handle.filter(|_| current != Some(deleted));
+        let other_session = handle.filter(|_| current != Some(deleted_incarnation));
         let stored = before.and_then(|value| SubscriptionRow::decode(value).ok());
         let is_stored = stored.is_some_and(|stored| current == Some(stored.incarnation));
         let is_in_use = other_session
@@ -250,6 +257,7 @@ impl Subscriptions {
         (!is_in_use).then_some(Row { value: None, ..row })
     }
 
+    /// Adds or replaces a subscription. Returns `false` if its session has ended.
     fn put(
         &self,
         position: Position,
@@ -257,7 +265,6 @@ impl Subscriptions {
         filter: TopicFilter,
         row: &SubscriptionRow,
     ) -> bool {
-        // Ignore rows of sessions that have ended.
         let Some(handle) = self.session_handles.by_client(client_id.as_str()) else { return false };
         if handle.snapshot().incarnation != row.incarnation {
             return false;
@@ -315,21 +322,21 @@ impl Subscriptions {
 
 impl Default for SubscribedFilters {
     fn default() -> Self {
-        Self { all: Subscribers::None, shared: 0, plus: 0, bytes: 0 }
+        Self { all: Subscribers::None, shared: 0, with_plus: 0, bytes: 0 }
     }
 }
 
 impl SubscribedFilters {
     /// Returns the number of bytes added.
     fn add(&mut self, filter: TopicFilter) -> u64 {
-        let shared = filter.is_shared();
-        let plus = filter.plain().contains('+');
+        let is_shared = filter.is_shared();
+        let has_plus = filter.plain().contains('+');
         let bytes = subscription_bytes(&filter);
         if self.all.insert(filter, ()).is_some() {
             return 0;
         }
-        self.shared += usize::from(shared);
-        self.plus += usize::from(plus);
+        self.shared += usize::from(is_shared);
+        self.with_plus += usize::from(has_plus);
         self.bytes += bytes;
         bytes
     }
@@ -341,7 +348,7 @@ impl SubscribedFilters {
         }
         let bytes = subscription_bytes(filter);
         self.shared -= usize::from(filter.is_shared());
-        self.plus -= usize::from(filter.plain().contains('+'));
+        self.with_plus -= usize::from(filter.plain().contains('+'));
         self.bytes -= bytes;
         bytes
     }
@@ -357,7 +364,7 @@ impl SubscriptionState {
     fn newest(&self, handle: HandleId, filter: &TopicFilter) -> Option<SubscriptionEntry> {
         let changes = self.pending_by_handle.get(&handle);
         match changes.and_then(|changes| changes.by_filter.get(filter)) {
-            Some((_, newest)) => *newest,
+            Some(FilterChanges { newest, .. }) => *newest,
             None => self.index.get(filter, &handle).copied(),
         }
     }
@@ -372,7 +379,7 @@ impl SubscriptionState {
             return false;
         }
         let by_filter = &mut changes.get_mut().by_filter;
-        if let Some((count, _)) = by_filter.get_mut(&change.filter) {
+        if let Some(FilterChanges { count, .. }) = by_filter.get_mut(&change.filter) {
             *count -= 1;
             if *count == 0 {
                 by_filter.remove(&change.filter);
@@ -404,7 +411,8 @@ impl SubscriptionState {
                 self.last_generation += 1;
                 SessionChanges { generation: self.last_generation, by_filter: HashMap::default() }
             });
-            let (count, newest) = changes.by_filter.entry(filter.clone()).or_default();
+            let FilterChanges { count, newest } =
+                changes.by_filter.entry(filter.clone()).or_default();
             *count += 1;
             *newest = entry;
             let offset = position.offset;
@@ -446,10 +454,10 @@ impl TableObserver for Subscriptions {
 
 #[cfg(test)]
 mod tests {
+    use sluice_delivery::SessionSnapshot;
     use sluice_mqtt::QoS;
 
     use super::*;
-    use sluice_delivery::SessionSnapshot;
 
     fn at(offset: u64) -> Position {
         Position { partition: 0, offset }
@@ -471,6 +479,7 @@ mod tests {
         Row { value: None, ..row(client_id, None) }
     }
 
+    /// The subscription IDs that the dispatcher finds for a matching topic.
     fn matching(subscriptions: &Subscriptions) -> Vec<Option<u32>> {
         let (mut found, state) = (Vec::new(), subscriptions.read());
         let mut plain = |one: &crate::Subscriber<HandleId, SubscriptionEntry>| {
@@ -599,6 +608,7 @@ mod tests {
             };
             let used = allocation_counter::measure(|| (0..50).for_each(subscribe)).bytes_current;
             let (used, estimated) = (used as u64 / 50, subscriptions.bytes() / 50);
+            // The copy in storage is not measured, so add it. Allow an error of a quarter copy.
             assert!(used + LENGTH < estimated + LENGTH / 4, "{start}…{end}: {used}, {estimated}");
         }
     }

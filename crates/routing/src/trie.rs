@@ -21,7 +21,7 @@ use super::subscribers::{Subscriber, Subscribers};
 
 /// A filter without wildcards.
 #[derive(Debug)]
-struct Exact<K, E> {
+struct ExactFilter<K, E> {
     filter: Arc<str>,
     subscribers: Subscribers<K, E>,
 }
@@ -33,12 +33,13 @@ struct TrieNode<K, E> {
     label: Label,
     parent: u32,
     /// The child whose label begins with `+`, or `NIL`.
-    single_level: u32,
+    single_level_child: u32,
     /// The child whose label is `#`, or `NIL`. It has no children.
-    multi_level: u32,
+    multi_level_child: u32,
     /// The number of children whose label begins with a literal level. They are in the edge table.
-    literals: u32,
-    /// The XOR of the ids of these children. If there is only one, this is its id.
+    literal_children: u32,
+    /// The XOR of the ids of these children. If there is only one, this is its id, so a merge
+    /// can find it without a list of children.
     literal_xor: u32,
     subscribers: Subscribers<K, E>,
 }
@@ -49,9 +50,10 @@ struct TrieNode<K, E> {
 /// Filters must be valid, without `$share/…` (see [`sluice_mqtt::TopicFilter::plain`]).
 #[derive(Debug)]
 pub struct Trie<K, E> {
-    exact: Slab<Exact<K, E>>,
+    exact: Slab<ExactFilter<K, E>>,
     exact_by_text: IdTable,
     nodes: Slab<TrieNode<K, E>>,
+    /// The children whose label begins with a literal level, by parent and that level.
     edges: IdTable,
     /// Randomly keyed, so that clients cannot choose topics that collide.
     hasher: RandomState,
@@ -97,7 +99,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
             let hash = self.hash_text(text);
             let id = self.find_exact(text, hash).unwrap_or_else(|| {
                 let subscribers = Subscribers::None;
-                let id = self.exact.insert(Exact { filter: filter.into(), subscribers });
+                let id = self.exact.insert(ExactFilter { filter: filter.into(), subscribers });
                 self.exact_by_text.insert(hash, id);
                 id
             });
@@ -168,14 +170,14 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         while let Some((id, at)) = next {
             let node = &self.nodes[id];
             let allows_wildcards = !(is_system && id == ROOT);
-            if allows_wildcards && node.multi_level != NIL {
-                visit(self.nodes[node.multi_level].subscribers.as_slice());
+            if allows_wildcards && node.multi_level_child != NIL {
+                visit(self.nodes[node.multi_level_child].subscribers.as_slice());
             }
             if at <= topic.len() {
-                if allows_wildcards && node.single_level != NIL {
-                    self.enter(node.single_level, topic, at, &mut pending, visit);
+                if allows_wildcards && node.single_level_child != NIL {
+                    self.enter(node.single_level_child, topic, at, &mut pending, visit);
                 }
-                if node.literals > 0
+                if node.literal_children > 0
                     && let Some(child) = self.literal_child(id, level_at(topic, at))
                 {
                     self.enter(child, topic, at, &mut pending, visit);
@@ -198,12 +200,12 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         let node = &self.nodes[child];
         match match_label(&node.label, topic, at) {
             LabelMatch::No => {}
-            LabelMatch::All => visit(node.subscribers.as_slice()),
+            LabelMatch::Rest => visit(node.subscribers.as_slice()),
             LabelMatch::Until(next) => {
                 if next > topic.len() && !node.subscribers.is_empty() {
                     visit(node.subscribers.as_slice());
                 }
-                if node.children() > 0 {
+                if node.child_count() > 0 {
                     pending.push((child, next));
                 }
             }
@@ -231,8 +233,8 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
 
     fn child(&self, parent: u32, level: &[u8]) -> Option<u32> {
         let id = match level {
-            b"+" => self.nodes[parent].single_level,
-            b"#" => self.nodes[parent].multi_level,
+            b"+" => self.nodes[parent].single_level_child,
+            b"#" => self.nodes[parent].multi_level_child,
             _ => return self.literal_child(parent, level),
         };
         (id != NIL).then_some(id)
@@ -290,12 +292,12 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         if id == ROOT {
             return;
         }
-        match self.nodes[id].children() {
+        match self.nodes[id].child_count() {
             0 => {
                 self.unlink(id);
                 let parent = self.nodes.remove(id).parent;
-                let above = &self.nodes[parent];
-                if above.children() == 1 && above.subscribers.is_empty() {
+                let parent_node = &self.nodes[parent];
+                if parent_node.child_count() == 1 && parent_node.subscribers.is_empty() {
                     self.merge_with_child(parent);
                 }
             }
@@ -311,7 +313,8 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         }
         let node = &self.nodes[upper];
         let parent = node.parent;
-        let lower = [node.single_level, node.multi_level].into_iter().find(|&id| id != NIL);
+        let lower =
+            [node.single_level_child, node.multi_level_child].into_iter().find(|&id| id != NIL);
         let lower = lower.unwrap_or(node.literal_xor);
         self.unlink(lower);
         // The merged label begins with the upper one, so the edge of the parent stays the same.
@@ -328,13 +331,13 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         let node = &self.nodes[id];
         let parent = node.parent;
         match level_at(&node.label, 0) {
-            b"+" => self.nodes[parent].single_level = id,
-            b"#" => self.nodes[parent].multi_level = id,
+            b"+" => self.nodes[parent].single_level_child = id,
+            b"#" => self.nodes[parent].multi_level_child = id,
             level => {
                 self.edges.insert(self.hash_edge(parent, level), id);
-                let above = &mut self.nodes[parent];
-                above.literals += 1;
-                above.literal_xor ^= id;
+                let parent_node = &mut self.nodes[parent];
+                parent_node.literal_children += 1;
+                parent_node.literal_xor ^= id;
             }
         }
     }
@@ -343,26 +346,26 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         let node = &self.nodes[id];
         let parent = node.parent;
         match level_at(&node.label, 0) {
-            b"+" => self.nodes[parent].single_level = NIL,
-            b"#" => self.nodes[parent].multi_level = NIL,
+            b"+" => self.nodes[parent].single_level_child = NIL,
+            b"#" => self.nodes[parent].multi_level_child = NIL,
             level => {
                 self.edges.remove(self.hash_edge(parent, level), id);
-                let above = &mut self.nodes[parent];
-                above.literals -= 1;
-                above.literal_xor ^= id;
+                let parent_node = &mut self.nodes[parent];
+                parent_node.literal_children -= 1;
+                parent_node.literal_xor ^= id;
             }
         }
     }
 
     /// Replaces the child `old` of a node with `new`. One of the two is the parent of the other.
     fn relink(&mut self, parent: u32, old: u32, new: u32) {
-        let above = &mut self.nodes[parent];
-        if above.single_level == old {
-            above.single_level = new;
-        } else if above.multi_level == old {
-            above.multi_level = new;
+        let parent_node = &mut self.nodes[parent];
+        if parent_node.single_level_child == old {
+            parent_node.single_level_child = new;
+        } else if parent_node.multi_level_child == old {
+            parent_node.multi_level_child = new;
         } else {
-            above.literal_xor ^= old ^ new;
+            parent_node.literal_xor ^= old ^ new;
             // The edge is keyed by the first level of the upper node's label. After a split, this
             // is the new node; before a merge, the old one.
             let upper = if self.nodes[new].parent == parent { new } else { old };
@@ -377,16 +380,18 @@ impl<K, E> TrieNode<K, E> {
         Self {
             label: Label::new(label),
             parent,
-            single_level: NIL,
-            multi_level: NIL,
-            literals: 0,
+            single_level_child: NIL,
+            multi_level_child: NIL,
+            literal_children: 0,
             literal_xor: 0,
             subscribers: Subscribers::None,
         }
     }
 
-    fn children(&self) -> u32 {
-        self.literals + u32::from(self.single_level != NIL) + u32::from(self.multi_level != NIL)
+    fn child_count(&self) -> u32 {
+        self.literal_children
+            + u32::from(self.single_level_child != NIL)
+            + u32::from(self.multi_level_child != NIL)
     }
 }
 
@@ -397,7 +402,7 @@ fn is_exact(filter: &str) -> bool {
 enum LabelMatch {
     No,
     /// The label ends with `#`, which matches the rest of the topic.
-    All,
+    Rest,
     /// The label matches the topic up to this byte offset. If the offset is beyond the end, the
     /// whole topic matches.
     Until(usize),
@@ -408,7 +413,7 @@ fn match_label(label: &[u8], topic: &[u8], mut at: usize) -> LabelMatch {
     while from <= label.len() {
         let level = level_at(label, from);
         if level == b"#" {
-            return LabelMatch::All;
+            return LabelMatch::Rest;
         }
         if at > topic.len() {
             return LabelMatch::No;

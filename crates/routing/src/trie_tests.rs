@@ -22,8 +22,8 @@ pub(super) fn filter() -> impl Strategy<Value = String> {
         2 => Just("+"),
     ];
     let levels = proptest::collection::vec(level, 0..6);
-    let filter = (levels, any::<bool>()).prop_map(|(mut levels, multi)| {
-        if multi || levels.is_empty() {
+    let filter = (levels, any::<bool>()).prop_map(|(mut levels, ends_with_hash)| {
+        if ends_with_hash || levels.is_empty() {
             levels.push("#");
         }
         levels.join("/")
@@ -88,18 +88,18 @@ fn the_trie_behaves_like_a_map() {
     let mut seed = 42_u64;
     for round in 0..100_000_u64 {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let pick = (seed >> 33) as usize;
-        let (filter, key) = (filters[pick % filters.len()].as_str(), (pick / 512 % 60) as u32);
+        let random = (seed >> 33) as usize;
+        let (filter, key) = (filters[random % filters.len()].as_str(), (random / 512 % 60) as u32);
         // The trie grows and shrinks several times.
-        let insert = (seed >> 61) < if round / 10_000 % 2 == 0 { 5 } else { 2 };
-        if insert {
+        let inserts_out_of_8 = if round / 10_000 % 2 == 0 { 5 } else { 2 };
+        if (seed >> 61) < inserts_out_of_8 {
             assert_eq!(trie.insert(filter, key, round), model.insert((filter, key), round));
         } else {
             assert_eq!(trie.remove(filter, &key), model.remove(&(filter, key)));
         }
         assert_eq!(trie.get(filter, &key), model.get(&(filter, key)));
         if round % 50 == 0 {
-            let topic = &topics[pick % topics.len()];
+            let topic = &topics[random % topics.len()];
             let mut got = Vec::new();
             trie.matches(topic, &mut |one| got.push((one.key, one.entry)));
             got.sort_unstable();
@@ -149,7 +149,21 @@ fn very_deep_filters_need_few_nodes() {
 }
 
 /// A lookup also works if the branches that it has yet to visit do not fit into its fixed-size
-/// stack.
+/// stack. Here, it postpones one `+` branch at each level.
+#[test]
+fn a_lookup_with_many_pending_branches_finds_every_filter() {
+    const DEPTH: usize = 40;
+    let mut trie = Trie::new();
+    for depth in 0..DEPTH {
+        let prefix = "a/".repeat(depth);
+        trie.insert(format!("{prefix}+/#"), depth, ());
+        // This filter does not match. It makes the `+` a node with children.
+        trie.insert(format!("{prefix}+/b"), DEPTH + depth, ());
+    }
+    let expected: Vec<usize> = (0..DEPTH).collect();
+    assert_eq!(found(&trie, &["a"; DEPTH].join("/")), expected);
+}
+
 #[test]
 fn a_topic_that_branches_at_every_level_finds_every_filter_once() {
     let mut trie = Trie::new();
