@@ -210,6 +210,28 @@ async fn a_new_size_limit_keeps_the_newest_messages() {
     assert!((900..1050).contains(&kept), "{kept} messages are left");
 }
 
+/// APP-3: a lower size limit removes the oldest unsent messages, and not the whole backlog.
+#[tokio::test]
+async fn lowering_the_limit_of_an_application_client_keeps_the_newest_messages() {
+    let key = QueueKey::Application(ClientId::new("a"));
+    let mut engine = Harness::new(settings());
+    engine.queue = key.clone();
+    engine.open_queue().await;
+    queue_large_messages(&mut engine).await;
+    engine.stores.queues.ack(&key, 1, &[], 2);
+    engine.checkpoint();
+    engine.settings.application_bytes = Some(1 << 20);
+    let mut engine = engine.crash();
+    engine.queue = key;
+    for _ in 0..2 {
+        engine.publish(&["x".repeat(1000).as_str(); 200]).await;
+        engine.route().await;
+        let kept = engine.read().await;
+        assert!((900..1050).contains(&kept.len()), "{} messages are left", kept.len());
+        assert_eq!(kept[0].0, 1, "the message that was sent stays");
+    }
+}
+
 /// DEV-5, DEV-6: expired messages are removed from a full queue before valid ones, in memory and on
 /// disk.
 #[tokio::test]
