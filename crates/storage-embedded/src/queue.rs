@@ -235,12 +235,9 @@ impl Queue {
                     u64::MAX => self.meta.extents.add_without_limit(first_seq, sizes),
                     _ => self.meta.extents.add(first_seq, sizes, max_bytes),
                 }
-                if self.retention_bytes.is_some() {
-                    self.remove_over_limit(max_bytes, &mut delta);
-                } else {
-                    while let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) {
-                        while self.trim(end, &mut delta) {}
-                    }
+                match self.retention_bytes {
+                    Some(_) => self.remove_over_limit(max_bytes, &mut delta),
+                    None => self.trim_to_bytes(max_bytes, &mut delta),
                 }
             }
         }
@@ -317,6 +314,17 @@ impl Queue {
         let mut excess = self.excess(limit);
         while excess > 0 && self.trim(u64::MAX, delta) {
             excess -= 1;
+        }
+    }
+
+    /// Removes the oldest unsent entries until the queue is within its size limit.
+    fn trim_to_bytes(&mut self, max_bytes: u64, delta: &mut CounterDelta) {
+        loop {
+            // The floor can be far below the oldest extent, because sent entries stay.
+            let unsent = self.meta.unacked.above(self.exempt_below().saturating_sub(1)).next();
+            self.meta.extents.split_oldest(unsent.unwrap_or(self.meta.next_seq), max_bytes);
+            let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) else { return };
+            while self.trim(end, delta) {}
         }
     }
 
