@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
-use sluice_storage::{Durability, LogItem, PacketIdRange, QueueKey, RetentionLimits, Row, Table};
-use sluice_storage_testing::contract::{RecordedRows, batch_of};
+use sluice_storage::{
+    BatchBuilder, Durability, LogItem, PacketIdRange, QueueKey, RetentionLimits, Row, Table,
+};
+use sluice_storage_testing::contract::{AppendOutcomes, RecordedRows, batch_of};
 use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far};
 
 use super::harness::{Harness, numbers, settings};
@@ -30,8 +32,7 @@ async fn a_slow_consumer_reads_older_items_from_the_log() {
             let (key, value) = ("t".into(), Some(n.to_string().into()));
             let rows = vec![Row { table: Table::Retained, key, value }];
             engine.last_append_id += 1;
-            let callback =
-                Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
+            let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
             engine.stores.tables.put(rows, Durability::Durable, callback, engine.last_append_id);
             engine.outcomes.stored(engine.last_append_id).await;
         }
@@ -190,6 +191,30 @@ async fn lowering_the_limit_of_an_integration_keeps_the_newest_messages() {
     assert!((900..1050).contains(&kept), "{kept} messages are left");
 }
 
+/// INT-4: messages that arrived while the clock was set back do not make the age limit remove the
+/// valid messages before them.
+#[tokio::test]
+async fn the_age_limit_stops_at_the_first_valid_message() {
+    let mut engine = Harness::new(settings());
+    engine.queue = QueueKey::Application(ClientId::new("$integration/1"));
+    engine.open_queue().await;
+    let (old_ms, now_ms) = (1, clock::wall_ms());
+    let times = [old_ms, old_ms, old_ms, now_ms, old_ms, old_ms, now_ms, now_ms];
+    for (n, received_at_ms) in (1_u64..).zip(times) {
+        let template = batch_of("p", &[&n.to_string()], None);
+        let mut batch = BatchBuilder::new(Arc::clone(template.publisher()), received_at_ms);
+        batch.push(&template.view(0));
+        let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
+        engine.stores.log.append(batch.finish(), Durability::Durable, callback, n);
+        engine.outcomes.stored(n).await;
+    }
+    engine.route().await;
+    let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::from_secs(3600) };
+    let progress = engine.stores.queues.apply_retention(&engine.queue, 1, limits).await;
+    assert_eq!(progress.expect("applies").lost, 3);
+    assert_eq!(engine.read().await, numbers(4..9));
+}
+
 /// APP-3: if a queue had no size limit, a new limit removes only its oldest messages.
 #[tokio::test]
 async fn a_new_size_limit_keeps_the_newest_messages() {
@@ -305,7 +330,7 @@ async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() 
     engine.route().await;
     let range = PacketIdRange { first_seq: 1, first_id: sluice_mqtt::PacketId::MIN, count: 100 };
     engine.last_append_id += 1;
-    let callback = Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
+    let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
     engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, engine.last_append_id);
     engine.outcomes.stored(engine.last_append_id).await;
     engine.checkpoint();
@@ -331,7 +356,7 @@ async fn a_trimmed_entry_in_flight_counts_as_dropped_only_if_never_acknowledged(
     let first_id = sluice_mqtt::PacketId::MIN;
     let range = PacketIdRange { first_seq: 1, first_id, count: 2 };
     engine.last_append_id += 1;
-    let callback = Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
+    let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
     engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, engine.last_append_id);
     engine.outcomes.stored(engine.last_append_id).await;
     engine.publish(&["3", "4"]).await;
@@ -390,8 +415,7 @@ async fn a_log_of_table_rows_is_truncated() {
         let value = Some("v".repeat(500).into());
         let rows = vec![Row { table: Table::Settings, key: n.to_string().into(), value }];
         engine.last_append_id += 1;
-        let callback =
-            Arc::<sluice_storage_testing::contract::AppendOutcomes>::clone(&engine.outcomes);
+        let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
         engine.stores.tables.put(rows, Durability::Durable, callback, engine.last_append_id);
         engine.outcomes.stored(engine.last_append_id).await;
     }
