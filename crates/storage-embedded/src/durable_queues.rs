@@ -26,6 +26,9 @@ use super::wal::{Frame, FrameKind, Wal};
 pub(super) const PAGE_READS: usize = 4;
 /// How many times a page is read again before missing entries count as lost.
 const REREADS: usize = 2;
+/// The limits of the pages that the age limit of an integration reads.
+const AGE_PAGE_MESSAGES: usize = 4096;
+const AGE_PAGE_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(super) struct EmbeddedQueues {
@@ -184,6 +187,31 @@ impl EmbeddedQueues {
             }
         }
         Ok(from)
+    }
+
+    /// Removes the oldest messages, up to the first one received at or after `since_ms`. This reads
+    /// every message that it removes: if the clock was set back for a while, a binary search could
+    /// skip valid messages.
+    async fn remove_received_before(
+        &self,
+        key: &QueueKey,
+        incarnation: u64,
+        since_ms: u64,
+    ) -> Result<(), StorageError> {
+        // Usually, even the first message is not old enough.
+        let mut max_messages = 1;
+        loop {
+            let page =
+                self.page(key.clone(), incarnation, 0, u64::MAX, max_messages, AGE_PAGE_BYTES);
+            let messages = page.await?.messages;
+            let old = messages
+                .iter()
+                .take_while(|one| one.message.batch().received_at_ms() < since_ms)
+                .count();
+            let Some(last) = messages[..old].last() else { return Ok(()) };
+            self.queues.remove_below(key, incarnation, last.seq + 1);
+            max_messages = AGE_PAGE_MESSAGES;
+        }
     }
 
     /// Removes entries that cannot be read, so that the client receives all others.
@@ -370,11 +398,7 @@ impl DurableQueues for EmbeddedQueues {
             self.queues.set_retention_bytes(&queue, incarnation, limits.max_bytes);
             let max_age_ms = u64::try_from(limits.max_age.as_millis()).unwrap_or(u64::MAX);
             let since_ms = expiry_ms().saturating_sub(max_age_ms);
-            let oldest_ms = self.received_ms(&queue, incarnation, 0).await?;
-            if oldest_ms.is_some_and(|oldest_ms| oldest_ms < since_ms) {
-                let end = self.first_received_since(&queue, incarnation, since_ms).await?;
-                self.queues.remove_below(&queue, incarnation, end);
-            }
+            self.remove_received_before(&queue, incarnation, since_ms).await?;
             self.queues.progress(&queue, incarnation)
         })
     }
