@@ -10,8 +10,11 @@ use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
 use super::harness::{Harness, numbers, settings};
-use crate::records::CHECKPOINT_KEY;
+use crate::records::{CHECKPOINT_KEY, entry_key};
 use crate::{Embedded, EmbeddedSettings};
+
+/// Tests hold this lock while they count unreadable messages, because they share the counter.
+static STORAGE_DAMAGED: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 async fn create_folder(path: &Path) {
     let (embedded, stores) = Embedded::open(path, EmbeddedSettings::default()).expect("opens");
@@ -269,6 +272,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     let mut engine = Harness::with_storage(disk, database, settings);
     let damage = engine.stores.log.damage().expect("the damage is reported at startup");
     assert!(damage.contains("in 2 place(s)") && damage.contains(".wal"), "{damage}");
+    let _alone = STORAGE_DAMAGED.lock().await;
     let before = lost();
     let expected: Vec<_> =
         numbers(1..MESSAGES + 1).into_iter().filter(|one| !lost_numbers.contains(&one.0)).collect();
@@ -281,4 +285,46 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     // Old segments can still be removed.
     engine.checkpoint();
     assert_eq!(engine.stores.log.problem(), None);
+}
+
+/// INV-2, IN-8: a chunk that cannot be decoded loses only its own entries. Checkpoints still remove
+/// old segments.
+#[tokio::test]
+async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
+    let mut settings = settings();
+    settings.retain_bytes = 40 << 10;
+    let mut engine = Harness::new(settings);
+    engine.open_queue().await;
+    // Each checkpoint closes one chunk.
+    for batch in numbers(1..201).chunks(100) {
+        engine.publish(&batch.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>()).await;
+        engine.route().await;
+        engine.checkpoint();
+    }
+    let checkpointer = Arc::clone(&engine.embedded.checkpointer);
+    let number = checkpointer.queues.shard(&engine.queue).queues[&engine.queue].meta.number;
+    let mut changes = WriteBatch::default();
+    changes.put(Space::Entries, entry_key(number, 1), vec![9]);
+    engine.database.commit(changes).expect("commits");
+    let first = checkpointer.wal.first();
+    fill_log(&mut engine).await;
+    engine.checkpoint();
+    assert!(checkpointer.wal.first() > first, "no segment was removed");
+    let damage = engine.stores.log.damage().expect("the damage is reported");
+    assert!(damage.contains("queue chunk"), "{damage}");
+    let _alone = STORAGE_DAMAGED.lock().await;
+    let before = dropped_so_far(DropReason::StorageDamaged, Direction::Outbound);
+    assert_eq!(engine.read().await, numbers(101..201));
+    assert_eq!(dropped_so_far(DropReason::StorageDamaged, Direction::Outbound) - before, 100);
+}
+
+/// Adds 100 KB of messages that no queue needs to the log.
+async fn fill_log(engine: &mut Harness) {
+    let filler = "x".repeat(500);
+    for _ in 0..200 {
+        engine.publish(&[&filler]).await;
+    }
+    let queue = std::mem::replace(&mut engine.queue, client("has no queue"));
+    engine.route().await;
+    engine.queue = queue;
 }
