@@ -19,7 +19,7 @@ use sluice_telemetry::metrics;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::chunks::Chunk;
+use super::chunks::{Chunk, PageSources};
 use super::cold_read::{PageRequest, entries};
 use super::consumer_buffer::ConsumerBuffer;
 use super::damage::Damage;
@@ -308,17 +308,28 @@ impl Checkpointer {
                 && let Some((seqs, sources)) = self.queues.cold_after(&key, queue_number, after)
             {
                 after = seqs.last().copied().unwrap_or(u64::MAX);
-                let page =
-                    PageRequest { queue_number, seqs: &seqs, sources, max_bytes: usize::MAX };
-                cold.extend(entries(&*self.database, &page)?.into_iter().map(|(seq, entry)| {
-                    let at_ms = entry.expires_at_ms;
-                    let qos = entry.delivery.qos;
-                    Expiry { seq, at_ms, qos }
-                }));
+                cold.extend(self.expiries(queue_number, &seqs, sources)?);
             }
             self.queues.expire(&key, queue_number, &cold, expiry_ms());
         }
         Ok(())
+    }
+
+    /// Reads the expiry times of cold entries. Skips entries that cannot be decoded.
+    fn expiries(
+        &self,
+        queue_number: u64,
+        seqs: &[u64],
+        sources: PageSources,
+    ) -> Result<Vec<Expiry>, StorageError> {
+        let page = PageRequest { queue_number, seqs, sources, max_bytes: usize::MAX };
+        let mut damage = Vec::new();
+        let found = entries(&*self.database, &page, &mut damage)?;
+        damage.iter().for_each(|what| self.damage.report(what));
+        Ok(found
+            .into_iter()
+            .map(|(seq, entry)| Expiry { seq, at_ms: entry.expires_at_ms, qos: entry.delivery.qos })
+            .collect())
     }
 
     /// Writes all changed queues. Returns whether anything was written.

@@ -184,7 +184,7 @@ pub(super) fn read_cold(
     let mut bytes = 0;
     let mut end = page.seqs.last().map_or(0, |last| last + 1);
     let mut damage = Vec::new();
-    for (seq, entry) in entries(database, page)? {
+    for (seq, entry) in entries(database, page, &mut damage)? {
         let ChunkEntry { location, delivery, subscription_ids, expires_at_ms, group } = entry;
         let message = match message(&mut messages, location) {
             Ok(Some(message)) => message,
@@ -232,9 +232,34 @@ fn message(
     Ok(Some(if is_small { message.detached() } else { message }))
 }
 
+/// Visits the entries of a queue's stored chunks until `visit` returns `false`. `keys` are those of
+/// the first and the last chunk. If a chunk cannot be decoded, this skips the rest of it, and adds
+/// the reason to `damage`.
+pub(super) fn visit_stored_chunks(
+    database: &dyn Database,
+    queue_number: u64,
+    keys: (u64, u64),
+    damage: &mut Vec<String>,
+    visit: &mut dyn FnMut(u64, ChunkEntry) -> Result<bool, StorageError>,
+) -> Result<(), StorageError> {
+    let (from, to) = (entry_key(queue_number, keys.0), entry_key(queue_number, keys.1 + 1));
+    database.scan(Space::Entries, &from, &to, &mut |key, record| {
+        let first = entry_seq(key)?;
+        match visit_chunk(first, record, &mut *visit) {
+            Err(StorageError::Damaged(what)) => {
+                damage.push(format!("queue {queue_number}, from message {first}: {what}"));
+                Ok(true)
+            }
+            result => result,
+        }
+    })
+}
+
+/// The requested entries that can be decoded. Adds the reasons for the others to `damage`.
 pub(super) fn entries(
     database: &dyn Database,
     page: &PageRequest<'_>,
+    damage: &mut Vec<String>,
 ) -> Result<Vec<(u64, ChunkEntry)>, StorageError> {
     let (Some(first), Some(last)) = (page.seqs.first(), page.seqs.last()) else {
         return Ok(Vec::new());
@@ -246,11 +271,8 @@ pub(super) fn entries(
         }
         Ok(seq < *last)
     };
-    if let Some((from, to)) = page.sources.stored {
-        let (from, to) = (entry_key(page.queue_number, from), entry_key(page.queue_number, to + 1));
-        database.scan(Space::Entries, &from, &to, &mut |key, record| {
-            visit_chunk(entry_seq(key)?, record, &mut visit)
-        })?;
+    if let Some(keys) = page.sources.stored {
+        visit_stored_chunks(database, page.queue_number, keys, damage, &mut visit)?;
     }
     for (seq, record) in &page.sources.in_memory {
         visit_chunk(*seq, record, &mut visit)?;

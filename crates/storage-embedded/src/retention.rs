@@ -17,10 +17,9 @@ use sluice_storage_io::{Space, WriteBatch};
 
 use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
-use super::chunks::{MessageLocation, visit_chunk};
-use super::cold_read::MessageReader;
+use super::chunks::MessageLocation;
+use super::cold_read::{MessageReader, visit_stored_chunks};
 use super::queue::Queue;
-use super::records::{entry_key, entry_seq};
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
 use super::wal::SegmentInfo;
 
@@ -189,20 +188,20 @@ impl Checkpointer {
             }
         }
         let mut pointers = AHashSet::new();
-        for (number, (first, last), floor) in records {
-            let (from, to) = (entry_key(number, first), entry_key(number, last + 1));
-            self.database.scan(Space::Entries, &from, &to, &mut |key, record| {
-                visit_chunk(entry_seq(key)?, record, &mut |seq, entry| {
-                    if let MessageLocation::Pointer { offset, index } = entry.location
-                        && range.contains(&offset)
-                        && seq >= floor
-                    {
-                        pointers.insert((offset, index));
-                    }
-                    Ok(true)
-                })
+        let mut damage = Vec::new();
+        for (number, keys, floor) in records {
+            visit_stored_chunks(&*self.database, number, keys, &mut damage, &mut |seq, entry| {
+                if let MessageLocation::Pointer { offset, index } = entry.location
+                    && range.contains(&offset)
+                    && seq >= floor
+                {
+                    pointers.insert((offset, index));
+                }
+                Ok(true)
             })?;
         }
+        // The queues count the loss when they read the entries.
+        damage.iter().for_each(|what| self.damage.report(what));
         let mut pointers: Vec<_> = pointers.into_iter().collect();
         pointers.sort_unstable();
         Ok(pointers)
