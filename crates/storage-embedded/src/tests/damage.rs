@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use sluice_storage::{AppendOutcome, Durability, PacketIdRange, Row, Table};
+use sluice_mqtt::ClientId;
+use sluice_storage::{AppendOutcome, Durability, PacketIdRange, QueueKey, Row, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
@@ -316,6 +317,41 @@ async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
     let before = dropped_so_far(DropReason::StorageDamaged, Direction::Outbound);
     assert_eq!(engine.read().await, numbers(101..201));
     assert_eq!(dropped_so_far(DropReason::StorageDamaged, Direction::Outbound) - before, 100);
+}
+
+/// INT-1: a power failure can lose QoS 0 messages that a checkpoint has already stored in the queue
+/// of an integration. This is not damage.
+#[tokio::test]
+async fn qos_0_messages_lost_in_a_power_failure_are_not_damage() {
+    let key = QueueKey::Application(ClientId::new("$integration/1"));
+    let mut settings = settings();
+    settings.retain_bytes = 40 << 10;
+    let mut engine = Harness::new(settings.clone());
+    engine.queue = key.clone();
+    engine.open_queue().await;
+    engine.publish(&["1"]).await;
+    engine.route().await;
+    let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
+    engine.stores.log.append(batch_of("p", &["2"], None), Durability::Unsynced, callback, 100);
+    let unsynced = engine.outcomes.stored(100).await.offset;
+    engine.route().await;
+    engine.checkpoint();
+    // The simulated disk keeps a random part of the unsynced writes, so remove them all.
+    let base = engine.embedded.checkpointer.wal.first();
+    let (disk, database) = (engine.disk.crash(), Arc::new(engine.database.crash(0)));
+    drop(engine);
+    let file = disk.disk().open(&segment_file(base)).expect("opens");
+    file.truncate(unsynced - base + 4096).expect("truncates");
+
+    let mut engine = Harness::with_storage(disk, database, settings);
+    engine.queue = key;
+    assert_eq!(engine.stores.queues.depth(&engine.queue), 1);
+    assert_eq!(engine.read().await, numbers(1..2));
+    fill_log(&mut engine).await;
+    engine.checkpoint();
+    assert!(engine.embedded.checkpointer.wal.first() > base, "no segment was removed");
+    assert_eq!(engine.read().await, numbers(1..2), "after relocation");
+    assert_eq!(engine.stores.log.damage(), None);
 }
 
 /// Adds 100 KB of messages that no queue needs to the log.
