@@ -453,10 +453,14 @@ impl Queues {
         queue.for_integration()
     }
 
+    pub(super) fn integration_keys(&self) -> Vec<QueueKey> {
+        self.integrations.lock().iter().cloned().collect()
+    }
+
     /// The size of the largest integration queue, including its history: the messages that it keeps
     /// after they have been sent.
     pub(super) fn largest_integration_queue_bytes(&self) -> u64 {
-        let keys = self.integrations.lock().clone();
+        let keys = self.integration_keys();
         let bytes = |key| Some(self.shard(key).queues.get(key)?.meta.extents.bytes());
         keys.iter().filter_map(bytes).max().unwrap_or(0)
     }

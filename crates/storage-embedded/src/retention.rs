@@ -110,10 +110,11 @@ impl Checkpointer {
             if excess == 0 && !checkpoint_synced {
                 break;
             }
-            // The first segment ends where the second one starts.
+            // The offsets of the first segment reach up to the start of the second one.
             let next = segments.get(1).filter(|next| next.base <= retention.removable_below());
             let Some(end) = next.map(|next| next.base) else { break };
-            let range = segments[0].base..end;
+            // Chunks can still point between the two segments, to frames lost in a power failure.
+            let range = segments[0].base..segments[0].end;
             if !self.prepare_removal(range, excess, retention, &mut database_synced)? {
                 break;
             }

@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use super::applier::{FrameApplier, replay};
 use super::backup::finish_restore;
 use super::checkpoint::{CheckpointDelays, CheckpointKind, CheckpointProgress, Checkpointer};
-use super::chunks::Chunk;
+use super::chunks::{Chunk, MessageLocation};
+use super::cold_read::visit_stored_chunks;
 use super::consumer_buffer::ConsumerBuffer;
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
 use super::fjall_database::FjallDatabase;
@@ -119,6 +120,7 @@ pub(super) fn build(
         retain_bytes: config.retain_bytes,
         progress: Mutex::new(progress),
     });
+    remove_lost_qos_0_entries(&checkpointer)?;
     checkpointer.report_damaged_segments();
     let stores = stores(&checkpointer, driver, &config, decided);
     wal.start(Box::new(frame_applier(&checkpointer)), driver)?;
@@ -130,6 +132,37 @@ pub(super) fn build(
         lock: Mutex::new(None),
     };
     Ok((embedded, stores))
+}
+
+/// Integrations also queue QoS 0 messages, which are not synced. A power failure can lose such a
+/// message after a checkpoint has stored its entry. Reading that entry would report damage.
+fn remove_lost_qos_0_entries(checkpointer: &Checkpointer) -> Result<(), StorageError> {
+    let Checkpointer { database, queues, wal, .. } = checkpointer;
+    let lost = wal.lost_tail();
+    for key in queues.integration_keys() {
+        let found = queues.shard(&key).queues.get(&key).and_then(|queue| {
+            let keys = queue.chunks().pointing_into(lost.start, lost.end)?;
+            Some((queue.meta.number, queue.meta.incarnation, keys))
+        });
+        let Some((number, incarnation, keys)) = found else { continue };
+        let mut seqs = Vec::new();
+        // A damaged chunk is reported when the integration reads it.
+        visit_stored_chunks(&**database, number, keys, &mut Vec::new(), &mut |seq, entry| {
+            if let MessageLocation::Pointer { offset, .. } = entry.location
+                && lost.contains(&offset)
+            {
+                seqs.push(seq);
+            }
+            Ok(true)
+        })?;
+        // An earlier start may already have removed the entries.
+        let count = queues.unacknowledged(&key, number, &seqs).map_or(0, |left| left.len());
+        if count > 0 {
+            queues.remove_entries(&key, incarnation, &seqs);
+            tracing::warn!(queue = %key, count, "unsynced messages were lost in a crash");
+        }
+    }
+    Ok(())
 }
 
 fn frame_applier(checkpointer: &Checkpointer) -> FrameApplier {

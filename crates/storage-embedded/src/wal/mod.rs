@@ -25,6 +25,7 @@ mod writer_loop;
 mod tests;
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -70,6 +71,7 @@ struct Inner {
     segments: Arc<Segments>,
     problem: Arc<Mutex<Option<String>>>,
     damage: Vec<SegmentDamage>,
+    lost_tail: Range<u64>,
     retry_after: Duration,
     group_commit: Duration,
     /// Holds the writer until `start` moves it into the loop.
@@ -112,6 +114,7 @@ impl Wal {
             segments,
             problem,
             damage: recovered.damage,
+            lost_tail: recovered.lost_tail,
             retry_after,
             group_commit,
             writer: Mutex::new(Some(writer)),
@@ -234,6 +237,12 @@ impl Wal {
     /// Damage in segments that did not have to be replayed.
     pub fn damage(&self) -> &[SegmentDamage] {
         &self.inner.damage
+    }
+
+    /// The offsets after the last frame that recovery has found. Unsynced frames may have been
+    /// there before a power failure. These offsets are never used again.
+    pub fn lost_tail(&self) -> Range<u64> {
+        self.inner.lost_tail.clone()
     }
 
     /// Writes all submitted frames, reports their outcomes and ends the writer's loop. Must not be

@@ -7,6 +7,7 @@
 //! because after a process crash they may exist only in the page cache.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use sluice_storage::StorageError;
@@ -25,6 +26,8 @@ pub(super) struct RecoveredLog {
     pub(super) prepared: PreparedSegment,
     /// Damage in segments that were not replayed.
     pub(super) damage: Vec<SegmentDamage>,
+    /// The offsets between the last valid frame and the new segment.
+    pub(super) lost_tail: Range<u64>,
 }
 
 pub(super) fn recover(
@@ -75,7 +78,7 @@ pub(super) fn recover(
     // end of the log must not decrease.
     let end = if header.previous_end == 0 { base } else { header.previous_end };
     segments.set_end(end.max(replay_from));
-    Ok(RecoveredLog { segments, prepared, damage })
+    Ok(RecoveredLog { segments, prepared, damage, lost_tail: end..base })
 }
 
 /// Opens all segments, in order of their base offset. Removes unfinished files.
