@@ -257,6 +257,46 @@ async fn lowering_the_limit_of_an_application_client_keeps_the_newest_messages()
     }
 }
 
+/// APP-3, SHR-4: expired messages leave a queue that nobody reads, even without a size limit.
+/// Messages that a connection has read or sent stay, because the connection counts them.
+#[tokio::test(start_paused = true)]
+async fn expired_messages_leave_an_application_queue_that_nobody_reads() {
+    let expired = || dropped_so_far(DropReason::MessageExpired, Direction::Outbound);
+    let group = QueueKey::ApplicationGroup(Arc::from("$share/g/t"));
+    for key in [QueueKey::Application(ClientId::new("a")), group] {
+        let mut settings = settings();
+        (settings.application_bytes, settings.shared_bytes) = (None, None);
+        let mut engine = Harness::new(settings);
+        engine.queue = key.clone();
+        engine.open_queue().await;
+        engine.publish(&vec!["expired"; 3000]).await;
+        let mut batch = engine.next().await;
+        while batch.items.is_empty() {
+            batch = engine.next().await;
+        }
+        engine.enqueue_with(&batch, Some(1)).await;
+        engine.publish(&["valid"]).await;
+        engine.route().await;
+        engine.checkpoint();
+        engine.checkpoint();
+        let before = expired();
+        engine.stores.queues.read(&key, 1, 0, 2, 1 << 20).await.expect("reads");
+        tokio::time::sleep(Duration::from_secs(61)).await;
+        engine.checkpoint();
+        assert_eq!(engine.stores.queues.depth(&key), 3, "{key}");
+        assert!(engine.stored_entries().len() < 1000, "the empty chunks are deleted");
+        // The connection closes after it has sent only the first message.
+        engine.stores.queues.ack(&key, 1, &[], 2);
+        tokio::time::sleep(Duration::from_secs(61)).await;
+        engine.checkpoint();
+        // Other tests change the counter, too, so only a lower bound is possible.
+        assert!(expired() >= before + 2999);
+        let mut engine = engine.crash();
+        engine.queue = key;
+        assert_eq!(engine.read().await, [(1, "expired".to_owned()), (3001, "valid".to_owned())]);
+    }
+}
+
 /// DEV-5, DEV-6: expired messages are removed from a full queue before valid ones, in memory and on
 /// disk.
 #[tokio::test]
