@@ -44,6 +44,8 @@ pub(super) const EARLY_CHECKPOINT_BYTES: u64 = 32 << 20;
 /// The maximum number of entries to read in one expiry scan. This many entries use 24 MB of
 /// memory.
 const MAX_SCAN_ENTRIES: usize = 1_000_000;
+/// How often expired entries are removed from APPLICATION queues.
+const APPLICATION_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
@@ -165,6 +167,8 @@ pub(super) struct CheckpointProgress {
     /// The database has changed since the last sync.
     pub(super) unsynced: bool,
     pub(super) retention: RetentionProgress,
+    /// When the last scan of the APPLICATION queues for expired entries ended.
+    pub(super) scanned: Instant,
     /// Set while a checkpoint runs. It stays set if the checkpoint panics.
     pub(super) is_unfinished: bool,
 }
@@ -243,6 +247,11 @@ impl Checkpointer {
         self.database.reopen_if_failed()?;
         self.write_rows()?;
         self.remove_expired()?;
+        if progress.scanned.elapsed() >= APPLICATION_SCAN_INTERVAL
+            && self.expire_application_queues()?
+        {
+            progress.scanned = Instant::now();
+        }
         progress.unsynced |= self.write_queues(kind)?;
         self.delete_removed_queues(&[])?;
         let log = progress.last.log;
@@ -313,6 +322,35 @@ impl Checkpointer {
             self.queues.expire(&key, queue_number, &cold, expiry_ms());
         }
         Ok(())
+    }
+
+    /// APP-3: removes expired entries from the queues of APPLICATION clients and groups, which may
+    /// have no other limit. Entries expire roughly in order, so the scan of a queue ends at the
+    /// first page without an expired one. Returns `false` if the next checkpoint must continue.
+    fn expire_application_queues(&self) -> Result<bool, StorageError> {
+        let now_ms = expiry_ms();
+        let mut removed = 0;
+        for (key, queue_number) in self.queues.application_backlogs() {
+            let mut after = 0;
+            while let Some((seqs, sources)) = self.queues.unread_after(&key, queue_number, after) {
+                after = seqs.last().copied().unwrap_or(u64::MAX);
+                let expired: Vec<u64> = self
+                    .expiries(queue_number, &seqs, sources)?
+                    .into_iter()
+                    .filter(|entry| entry.at_ms.is_some_and(|at_ms| at_ms <= now_ms))
+                    .map(|entry| entry.seq)
+                    .collect();
+                if expired.is_empty() {
+                    break;
+                }
+                self.queues.remove_unread_expired(&key, queue_number, &expired);
+                removed += expired.len();
+                if removed >= MAX_SCAN_ENTRIES {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Reads the expiry times of cold entries. Skips entries that cannot be decoded.

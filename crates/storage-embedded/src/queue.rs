@@ -51,6 +51,8 @@ pub(super) struct Queue {
     maybe_sent_below: u64,
     /// The first entry that was added after the log replay, or 0 if there is none yet.
     first_new_seq: u64,
+    /// The current connection may have read the entries below this sequence number.
+    read_below: u64,
     expiries: ExpiryOrder,
     /// The queue is full and may contain expired entries. The next checkpoint removes them.
     scan_due: bool,
@@ -116,6 +118,7 @@ impl Queue {
             trimmed: BTreeSet::new(),
             maybe_sent_below: 0,
             first_new_seq: 0,
+            read_below: 0,
             expiries: ExpiryOrder::unknown(),
             scan_due: false,
             acked: 0,
@@ -514,6 +517,9 @@ impl Queue {
         }
         self.meta.sent_below = self.meta.sent_below.max(sent_below);
         self.meta.sent_below_exact = seqs.is_empty();
+        if seqs.is_empty() {
+            self.read_below = 0;
+        }
         self.prune_metadata(&mut delta);
         delta
     }
@@ -712,6 +718,33 @@ impl Queue {
             }
         }
         self.trim_to(limit, &mut delta);
+        self.prune_metadata(&mut delta);
+        delta
+    }
+
+    // === expired entries in an APPLICATION queue ===
+
+    /// Records that the connection reads the entries up to `seq`.
+    pub(super) fn mark_read(&mut self, seq: u64) {
+        self.read_below = self.read_below.max(seq + 1);
+    }
+
+    /// Entries from this sequence number on were never sent, and no connection holds them. The
+    /// others must stay even if they have expired: a connection may still deliver them, or count
+    /// them as dropped.
+    pub(super) fn unread_from(&self) -> u64 {
+        self.never_sent_from().max(self.read_below)
+    }
+
+    /// Removes those of the expired entries `seqs` that are still unread.
+    pub(super) fn remove_unread_expired(&mut self, seqs: &[u64]) -> CounterDelta {
+        let mut delta = CounterDelta::default();
+        let from = self.unread_from();
+        for &seq in seqs {
+            if seq >= from && self.forget(seq, &mut delta) {
+                delta.expired += 1;
+            }
+        }
         self.prune_metadata(&mut delta);
         delta
     }

@@ -47,7 +47,7 @@ pub(super) struct CounterDelta {
     pub(super) unstored_chunk_bytes: isize,
     /// Entries removed by the queue limit.
     pub(super) dropped: u64,
-    /// Expired entries that were removed from a full queue.
+    /// Expired entries that a checkpoint has removed.
     pub(super) expired: u64,
     /// Entries that could not be read.
     pub(super) damaged: u64,

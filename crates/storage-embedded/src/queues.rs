@@ -35,6 +35,8 @@ const ACKED_DIVISOR: u64 = 32;
 const ACKED_MAX: u64 = 300;
 /// A scan for expired entries reads this many at a time.
 const EXPIRY_SCAN_PAGE: usize = 16_384;
+/// The same for APPLICATION queues. It is smaller, because every scan reads a page of each queue.
+const UNREAD_SCAN_PAGE: usize = 1024;
 /// Fixed seeds make simulations reproducible. Hash flooding remains impractical, because an
 /// attacker needs a persistent session for each colliding client ID.
 const SEEDS: (u64, u64, u64, u64) = (0x51_u64, 0x1c, 0xe5, 0x0a);
@@ -368,7 +370,8 @@ impl Queues {
 
     /// Locates the page of messages above `after`. `sent_to` is the highest sequence number that
     /// the connection may have sent. If the queue limit has removed entries above `sent_to`, the
-    /// client will never receive them, so this counts them as dropped.
+    /// client will never receive them, so this counts them as dropped. A caller that only inspects
+    /// the queue passes `u64::MAX`.
     pub(super) fn locate_page(
         &self,
         key: &QueueKey,
@@ -389,6 +392,13 @@ impl Queues {
                 PagePlan::Cold { queue_number: queue.meta.number, seqs, sources, next_seq }
             }
         };
+        let last = match &plan {
+            PagePlan::Hot(messages, _) => messages.last().map(|last| last.seq),
+            PagePlan::Cold { seqs, .. } => seqs.last().copied(),
+        };
+        if let Some(last) = last.filter(|_| sent_to != u64::MAX) {
+            queue.mark_read(last);
+        }
         drop(shard);
         self.apply_delta(key, delta);
         Ok(plan)
@@ -559,6 +569,38 @@ impl Queues {
     pub(super) fn expire(&self, key: &QueueKey, queue_number: u64, cold: &[Expiry], now_ms: u64) {
         let (QueueLimit::Messages(limit), _) = self.settings.limits_of(key) else { return };
         self.update(key, queue_number, |queue| (queue.expire(cold, now_ms, limit), true));
+    }
+
+    // === expired entries in APPLICATION queues ===
+
+    /// The queues of APPLICATION clients and groups that are not empty, with their numbers.
+    /// Integrations have their own age limit.
+    pub(super) fn application_backlogs(&self) -> Vec<(QueueKey, u64)> {
+        let mut all = Vec::new();
+        for shard in &self.shards {
+            for (key, queue) in &shard.lock().queues {
+                if key.is_application() && !key.is_integration() && queue.depth() > 0 {
+                    all.push((key.clone(), queue.meta.number));
+                }
+            }
+        }
+        all
+    }
+
+    /// Like [`Self::cold_after`], but skips the entries that a connection has read or sent.
+    pub(super) fn unread_after(
+        &self,
+        key: &QueueKey,
+        queue_number: u64,
+        after: u64,
+    ) -> Option<(Vec<u64>, PageSources)> {
+        let shard = self.shard(key);
+        let queue = shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?;
+        queue.cold_page(after.max(queue.unread_from().saturating_sub(1)), UNREAD_SCAN_PAGE)
+    }
+
+    pub(super) fn remove_unread_expired(&self, key: &QueueKey, queue_number: u64, seqs: &[u64]) {
+        self.update(key, queue_number, |queue| (queue.remove_unread_expired(seqs), true));
     }
 
     // === checkpoints ===

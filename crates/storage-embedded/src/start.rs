@@ -105,6 +105,7 @@ pub(super) fn build(
         unsynced: false,
         retention,
         is_unfinished: false,
+        scanned: Instant::now(),
     };
     let checkpointer = Arc::new(Checkpointer {
         database,
