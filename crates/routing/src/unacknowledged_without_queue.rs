@@ -41,19 +41,22 @@ impl UnacknowledgedWithoutQueue {
         !self.0.lock().outboxes.is_empty()
     }
 
-    /// Encodes all unacknowledged messages, each with the hash of its group.
+    /// Encodes the unacknowledged messages, up to [`MAX_STORED_BYTES`], each with the hash of its
+    /// group. Stops tracking connections that have none.
     pub(super) fn encode(&self) -> Vec<(u64, Bytes)> {
         let mut inner = self.0.lock();
         let mut messages = inner.recovered.clone();
-        let mut left = MAX_STORED_BYTES;
+        let mut byte_budget = MAX_STORED_BYTES;
         inner.outboxes.retain(|_, outbox| {
             let Some(outbox) = outbox.upgrade() else { return false };
-            let found = outbox.group_messages(&mut left);
+            let found = outbox.group_messages(&mut byte_budget);
             messages.extend_from_slice(&found);
-            !found.is_empty() || left == 0
+            // Once the budget is used up, an outbox may have messages that it did not list.
+            !found.is_empty() || byte_budget == 0
         });
         drop(inner);
         let encoded = messages.into_iter().map(|(message, group)| {
+            // Store each message as a batch of its own.
             let is_alone = message.batch().len() == 1;
             let message = if is_alone { message } else { message.detached() };
             (group, message.batch().body().clone())

@@ -11,9 +11,12 @@ use super::dispatcher::Dispatcher;
 use super::matched_copies::{MatchedCopies, MessageCopy};
 use super::subscriptions::SubscriptionEntry;
 
+/// The index of the messages in the [`LogBatch`] that `send_unlogged` builds.
+const ONLY_ITEM: usize = 0;
+
 impl Dispatcher {
-    /// Sends QoS 0 messages to all subscribers that are connected to this node, except to shared
-    /// subscriptions. The throughput quota does not apply.
+    /// Sends QoS 0 messages to the subscribers that are connected to this node. Shared
+    /// subscriptions are skipped. The throughput quota does not apply.
     pub fn send_unlogged(&self, messages: Arc<Batch>) {
         let matches = self.match_unlogged(&messages);
         // These messages have no log position. Use the highest offset, so that the dispatcher never
@@ -45,7 +48,8 @@ impl Dispatcher {
                 // events of other clients to any client that has no authorization rules.
                 if outbox.is_some_and(|outbox| outbox.may_receive(message.topic)) {
                     let options = &subscriber.entry.options;
-                    matches.add(subscriber.key, MessageCopy::new((0, index), &message, options));
+                    let copy = MessageCopy::new((ONLY_ITEM, index), &message, options);
+                    matches.add(subscriber.key, copy);
                 }
             };
             subscriptions.index.matches(message.topic, &mut add, &mut |_| {});

@@ -51,7 +51,8 @@ impl Security {
                 return decide(false, "Topics that start with `$` are reserved for the broker.");
             }
         }
-        // `$share/` is reserved, so `plain` changes only the filter of a subscription.
+        // Remove the `$share/{group}/` prefix of a shared subscription. A topic for publishing has
+        // no such prefix, because it is reserved.
         let filter = TopicFilter::new(query.topic).map_err(invalid)?;
         let query = &AccessQuery { topic: filter.plain(), ..*query };
         let without_rules = |explanation: &str| match is_client_event(query.topic) {
@@ -153,8 +154,8 @@ impl AuthRules {
             };
             return decide(false, None, explanation);
         }
-        // To test whether a rule matches, evaluate it on its own as an allow rule.
         for rule in self.rules.iter().flatten() {
+            // To test whether the rule matches, evaluate it on its own as an allow rule.
             let alone = Rule { action: Action::Allow, ..rule.clone() };
             let alone = AuthRules { rules: Some(vec![alone]), ..AuthRules::default() };
             if alone.allows(query)? {
@@ -179,12 +180,13 @@ impl AuthRules {
                 return decide(true, Some(pattern.clone()), explanation);
             }
         }
-        let explanation = match self.allows(query)? {
+        let allowed = self.allows(query)?;
+        let explanation = match allowed {
             true => "The credential has no rules for this operation, so everything is allowed.",
             false if is_client_event(query.topic) => NEEDS_SYS_RULE,
             false => "No rule matches, so access is denied.",
         };
-        decide(self.allows(query)?, None, explanation.into())
+        decide(allowed, None, explanation.into())
     }
 
     fn allows(&self, query: &AccessQuery<'_>) -> Result<bool, String> {

@@ -57,6 +57,12 @@ pub struct Tokens {
     pub refresh_token: String,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TokenKind {
+    Access,
+    Refresh,
+}
+
 #[derive(Serialize, Deserialize)]
 struct AccountClaims {
     sub: String,
@@ -74,8 +80,23 @@ struct AccountClaims {
 pub(super) struct Accounts {
     accounts: RwLock<BTreeMap<String, Arc<Account>>>,
     signing_key: RwLock<Option<Arc<[u8]>>>,
-    /// The number of failures, and when the first of them occurred (in milliseconds).
-    failed_logins: Mutex<HashMap<LoginSource, (u32, u64), ahash::RandomState>>,
+    failed_logins: Mutex<HashMap<LoginSource, FailedLogins, ahash::RandomState>>,
+}
+
+/// The failed logins of one [`LoginSource`] in one time window.
+struct FailedLogins {
+    count: u32,
+    window_start_ms: u64,
+}
+
+impl FailedLogins {
+    fn starting_at(now_ms: u64) -> Self {
+        Self { count: 0, window_start_ms: now_ms }
+    }
+
+    fn is_recent(&self, now_ms: u64) -> bool {
+        now_ms < self.window_start_ms.saturating_add(limits::LOGIN_WINDOW_MS)
+    }
 }
 
 /// The keys under which failed logins are counted. There is no limit per account alone, because
@@ -103,9 +124,9 @@ impl LoginSource {
 }
 
 impl Account {
-    pub(super) fn new(username: &str, password: String, role: Role, created_ms: u64) -> Self {
+    pub(super) fn new(username: &str, hash: String, role: Role, created_ms: u64) -> Self {
         let revision = u64::from_le_bytes(random());
-        Self { username: username.to_owned(), password, role, created_ms, revision }
+        Self { username: username.to_owned(), password: hash, role, created_ms, revision }
     }
 
     pub(super) fn row(&self) -> Row {
@@ -121,13 +142,13 @@ pub(super) fn account_tombstone(username: &str) -> Row {
     Row { table: Table::Settings, key: account_key(username), value: None }
 }
 
-pub(super) fn signing_key_row(key: &[u8]) -> Row {
-    let key_bytes = key.to_vec();
+pub(super) fn signing_key_row(signing_key: &[u8]) -> Row {
     let key = Bytes::from_static(SIGNING_KEY_ROW.as_bytes());
-    Row { table: Table::Settings, key, value: Some(encode(&key_bytes)) }
+    Row { table: Table::Settings, key, value: Some(encode(&signing_key)) }
 }
 
 impl Accounts {
+    /// Applies a row of the settings table. Ignores rows that belong to other components.
     pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
         let key = String::from_utf8_lossy(key);
         if key == SIGNING_KEY_ROW {
@@ -157,14 +178,16 @@ impl Accounts {
         self.signing_key.read().clone()
     }
 
-    fn key(&self, config: &AccountsConfig) -> Option<Arc<[u8]>> {
+    fn token_key(&self, config: &AccountsConfig) -> Option<Arc<[u8]>> {
         config.signing_key.clone().or_else(|| self.generated_key())
     }
 
+    /// Issues new tokens. `None`: there is no signing key yet.
     pub(super) fn tokens(&self, config: &AccountsConfig, account: &Account) -> Option<Tokens> {
-        let key = EncodingKey::from_secret(&self.key(config)?).ok()?;
+        let key = EncodingKey::from_secret(&self.token_key(config)?).ok()?;
         let now = clock::wall_ms() / 1000;
-        let make = |refresh: bool| {
+        let make = |kind: TokenKind| {
+            let refresh = kind == TokenKind::Refresh;
             let ttl = if refresh { config.refresh_ttl } else { config.token_ttl };
             let claims = AccountClaims {
                 sub: account.username.clone(),
@@ -177,26 +200,26 @@ impl Accounts {
             };
             jsonwebtoken::encode(&Header::new(Algorithm::HS512), &claims, &key).ok()
         };
-        Some(Tokens { token: make(false)?, refresh_token: make(true)? })
+        Some(Tokens { token: make(TokenKind::Access)?, refresh_token: make(TokenKind::Refresh)? })
     }
 
-    /// Returns the account of a valid token. `None`: the token is forged or expired, or the account
-    /// has changed since it was issued. `refresh` says whether a refresh token or an access token
-    /// is expected.
+    /// Returns the account of a valid token. `None`: the token is forged, expired or of the wrong
+    /// kind, or the account has changed since the token was issued.
     pub(super) fn verify_token(
         &self,
         config: &AccountsConfig,
         token: &str,
-        refresh: bool,
+        expected: TokenKind,
     ) -> Option<Arc<Account>> {
-        let key = DecodingKey::from_secret(&self.key(config)?).ok()?;
+        let key = DecodingKey::from_secret(&self.token_key(config)?).ok()?;
         let mut validation = Validation::new(Algorithm::HS512);
         validation.leeway = 0;
         validation.set_issuer(&[ISSUER]);
         validation.set_required_spec_claims(&["exp", "iss", "sub"]);
         let claims = jsonwebtoken::decode::<AccountClaims>(token, &key, &validation).ok()?.claims;
         let account = self.get(&claims.sub)?;
-        (claims.refresh == refresh && claims.revision == account.revision).then_some(account)
+        let kind = if claims.refresh { TokenKind::Refresh } else { TokenKind::Access };
+        (kind == expected && claims.revision == account.revision).then_some(account)
     }
 
     /// Counts a login attempt. Returns `false` if too many attempts from this address have failed,
@@ -204,29 +227,29 @@ impl Accounts {
     /// is called.
     pub(super) fn begin_login(&self, username: &str, address: Option<IpAddr>, now_ms: u64) -> bool {
         let mut failed_logins = self.failed_logins.lock();
-        let is_recent = |since_ms: u64| now_ms < since_ms.saturating_add(limits::LOGIN_WINDOW_MS);
         let sources = LoginSource::both(username, address);
         let is_over_limit = |source: &LoginSource| {
-            let seen = failed_logins.get(source).filter(|(_, since_ms)| is_recent(*since_ms));
-            seen.is_some_and(|(failures, _)| *failures >= source.limit())
+            let recent = failed_logins.get(source).filter(|failed| failed.is_recent(now_ms));
+            recent.is_some_and(|failed| failed.count >= source.limit())
         };
         if sources.iter().any(is_over_limit) {
             metrics::LOGINS_REFUSED.inc();
             return false;
         }
         if failed_logins.len() + sources.len() > limits::LOGIN_SOURCES {
-            failed_logins.retain(|_, (_, since_ms)| is_recent(*since_ms));
+            failed_logins.retain(|_, failed| failed.is_recent(now_ms));
         }
         if failed_logins.len() + sources.len() > limits::LOGIN_SOURCES {
-            // The alternative, rejecting every login, would lock out the administrator, too.
+            // The table is still full. Forget all failures, because rejecting new logins instead
+            // would lock out the administrator, too.
             failed_logins.clear();
         }
         for source in sources {
-            let (failures, since_ms) = failed_logins.entry(source).or_insert((0, now_ms));
-            if !is_recent(*since_ms) {
-                (*failures, *since_ms) = (0, now_ms);
+            let failed = failed_logins.entry(source).or_insert(FailedLogins::starting_at(now_ms));
+            if !failed.is_recent(now_ms) {
+                *failed = FailedLogins::starting_at(now_ms);
             }
-            *failures += 1;
+            failed.count += 1;
         }
         true
     }
@@ -235,8 +258,8 @@ impl Accounts {
         let mut failed_logins = self.failed_logins.lock();
         let [account_and_address, address] = LoginSource::both(username, address);
         failed_logins.remove(&account_and_address);
-        if let Some((failures, _)) = failed_logins.get_mut(&address) {
-            *failures = failures.saturating_sub(1);
+        if let Some(failed) = failed_logins.get_mut(&address) {
+            failed.count = failed.count.saturating_sub(1);
         }
     }
 }
@@ -245,6 +268,7 @@ impl Accounts {
 mod tests {
     use std::time::Duration;
 
+    use super::TokenKind::{Access, Refresh};
     use super::*;
 
     fn config() -> AccountsConfig {
@@ -271,22 +295,23 @@ mod tests {
         let account = Account::new("a", "hash".into(), Role::Viewer, 1);
         let accounts = accounts_with(&account);
         let tokens = accounts.tokens(&config, &account).expect("there is a signing key");
-        let verify = |token: &str, refresh| accounts.verify_token(&config, token, refresh);
-        assert_eq!(verify(&tokens.token, false).expect("the token is valid").role, Role::Viewer);
-        assert!(verify(&tokens.refresh_token, true).is_some());
+        let verify = |token: &str, kind| accounts.verify_token(&config, token, kind);
+        assert_eq!(verify(&tokens.token, Access).expect("the token is valid").role, Role::Viewer);
+        assert!(verify(&tokens.refresh_token, Refresh).is_some());
         assert!(
-            verify(&tokens.token, true).is_none() && verify(&tokens.refresh_token, false).is_none()
+            verify(&tokens.token, Refresh).is_none()
+                && verify(&tokens.refresh_token, Access).is_none()
         );
         let with_other_key = accounts_with(&account);
         let key = signing_key_row(&[8; 64]);
         with_other_key.set(&key.key, key.value.as_deref()).expect("the row is valid");
-        assert!(with_other_key.verify_token(&config, &tokens.token, false).is_none());
+        assert!(with_other_key.verify_token(&config, &tokens.token, Access).is_none());
         let changed = Account::new("a", "other".into(), Role::Viewer, 1).row();
         accounts.set(&changed.key, changed.value.as_deref()).expect("the row is valid");
-        assert!(verify(&tokens.token, false).is_none(), "the password was changed");
+        assert!(verify(&tokens.token, Access).is_none(), "the password was changed");
         let gone = account_tombstone("a");
         accounts.set(&gone.key, None).expect("the row is valid");
-        assert!(verify(&tokens.token, false).is_none() && accounts.all().is_empty());
+        assert!(verify(&tokens.token, Access).is_none() && accounts.all().is_empty());
     }
 
     fn address(last: u8) -> Option<IpAddr> {

@@ -75,6 +75,7 @@ impl Security {
                 }
                 AuthOutcome::Failure(why) => {
                     details.push(format!("{name}: {why}"));
+                    // A definite rejection overrides an earlier provider that was unavailable.
                     is_unavailable = false;
                     is_rejected = true;
                     break;
@@ -86,8 +87,8 @@ impl Security {
                 AuthOutcome::Skipped(why) => details.push(format!("{name}: {why}")),
             }
         }
-        let has_login = attempt.username.is_some() || attempt.password.is_some();
-        let has_no_credentials = !has_login && attempt.peer.certificate.is_none();
+        let has_username_or_password = attempt.username.is_some() || attempt.password.is_some();
+        let has_no_credentials = !has_username_or_password && attempt.peer.certificate.is_none();
         // Check anonymous access last, because a client without a user name or password may match a
         // credential that consists of the client ID alone.
         if has_no_credentials
@@ -97,7 +98,7 @@ impl Security {
         {
             return Ok(None);
         }
-        let reason = match (is_unavailable, has_login) {
+        let reason = match (is_unavailable, has_username_or_password) {
             // The client may be accepted later, so it must not be told that its password is wrong.
             (true, _) => ReasonCode::ServerUnavailable,
             (false, true) => ReasonCode::BadUserNameOrPassword,

@@ -15,6 +15,9 @@ use tokio::sync::Notify;
 
 use super::credential::{anchored_regex, decode, encode};
 
+/// Limits the size of one write. The next purge deletes the remaining blocks.
+const MAX_TOMBSTONES_PER_PURGE: usize = 1000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum BlockType {
@@ -80,6 +83,7 @@ impl Block {
     }
 }
 
+/// The result is stored, so the `Debug` output of both enums must not change.
 fn block_id(kind: BlockType, target: Option<MatchTarget>, value: &str) -> String {
     let target = target.filter(|_| kind == BlockType::Regex);
     format!("{kind:?}|{target:?}|{value}")
@@ -100,6 +104,7 @@ struct Inner {
     /// One address can have several blocks, because it can be written in several ways, such as
     /// `10.1.2.3` and `::ffff:10.1.2.3`.
     addresses: HashMap<IpAddr, Vec<Arc<Block>>, ahash::RandomState>,
+    /// In an `Arc`, so that matching does not hold the lock.
     expressions: Arc<Vec<(Regex, Arc<Block>)>>,
 }
 
@@ -215,17 +220,17 @@ impl BlockList {
             .then_some("the maximum number of blocks with regular expressions is reached")
     }
 
-    /// Returns tombstones for up to 1000 blocks that expired at least `kept_ms` ago.
-    pub(super) fn expired_tombstones(&self, now_ms: u64, kept_ms: u64) -> Vec<Row> {
+    /// Returns tombstones for blocks that expired at least `retention_ms` ago.
+    pub(super) fn expired_tombstones(&self, now_ms: u64, retention_ms: u64) -> Vec<Row> {
         let inner = self.inner.read();
         let is_outdated = |block: &&Arc<Block>| {
-            block.expires_at_ms.is_some_and(|end_ms| end_ms.saturating_add(kept_ms) <= now_ms)
+            block.expires_at_ms.is_some_and(|end_ms| end_ms.saturating_add(retention_ms) <= now_ms)
         };
         inner
             .all
             .values()
             .filter(is_outdated)
-            .take(1000)
+            .take(MAX_TOMBSTONES_PER_PURGE)
             .map(|block| tombstone(&block.id()))
             .collect()
     }

@@ -48,7 +48,7 @@ pub enum Anonymous {
     Refused,
 }
 
-/// The cost of a password hash, and the number of threads.
+/// The number of hashing threads, and the Argon2 cost of new password hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HashingConfig {
     /// The number of hashing threads. 0 means one less than the number of processors, but at least
@@ -62,7 +62,7 @@ pub struct HashingConfig {
 pub struct AccountsConfig {
     /// The user name of the first administrator.
     pub username: Arc<str>,
-    /// The password. `None`: one is generated at the first start.
+    /// The password of the first administrator. `None`: it is generated at the first start.
     pub password: Option<Arc<str>>,
     /// The key that signs tokens. `None`: one is generated at the first start.
     pub signing_key: Option<Arc<[u8]>>,

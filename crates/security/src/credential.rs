@@ -12,7 +12,8 @@ use super::rules::AuthRules;
 
 const VERSION: u8 = 1;
 
-/// Determines how messages for a client are stored. The client's credential sets it.
+/// Determines how messages for a client are stored: an application is a backend service whose queue
+/// can be much larger than that of a device. The client's credential sets the type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum ClientType {
@@ -89,6 +90,7 @@ pub enum ScramHash {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub cn: String,
+    /// Whether `cn` is a regular expression.
     pub is_expression: bool,
     pub rules: Vec<(String, AuthRules)>,
 }
@@ -266,6 +268,7 @@ impl Certificate {
         match longest {
             Some((_, rules)) => rules.clone(),
             None if self.rules.is_empty() => AuthRules::default(),
+            // An empty list denies all topics.
             None => AuthRules { rules: Some(Vec::new()), ..AuthRules::default() },
         }
     }
@@ -288,11 +291,12 @@ pub(super) fn anchored_regex(text: &str) -> Result<regex::Regex, String> {
         regex::RegexBuilder::new(text)
             .size_limit(limits::EXPRESSIONS_BYTES)
             .dfa_size_limit(limits::EXPRESSIONS_BYTES)
+            // The anchors and the group that are added below take two more levels.
             .nest_limit(limits::EXPRESSION_NESTING + 2)
             .build()
             .map_err(|error| unsupported_expression(text, &error))
     };
-    // Compile it alone first: an unmatched bracket must not close the group that is added here.
+    // Compile the text alone first, so that `a)|(b` cannot escape from the anchors.
     build(text)?;
     build(&format!("^(?:{text})$"))
 }

@@ -10,7 +10,7 @@ use super::credential::{
     Basic, ClientType, Credential, CredentialKey, CredentialValue, default_name,
 };
 use super::hashing::hash_error;
-use super::management::{ManageError, check_length};
+use super::management::{ManageError, check_password_length};
 use super::rules::{AuthRules, Rule};
 
 /// A credential with a client ID, a user name or both. An existing credential with the same name is
@@ -61,7 +61,7 @@ pub struct ImportReport {
     pub created: usize,
     pub updated: usize,
     pub unchanged: usize,
-    /// The index of each invalid credential, and what is wrong.
+    /// The index of each invalid credential in the import, and the error message.
     pub errors: Vec<(usize, String)>,
 }
 
@@ -89,20 +89,21 @@ impl Security {
         let _guard = self.writes.lock().await;
         let mut report = ImportReport::default();
         let mut changes: Vec<CredentialChange> = Vec::new();
-        let mut positions = HashMap::new();
+        let mut position_by_name = HashMap::new();
         let mut keys = HashSet::new();
         for (index, imported) in credentials.into_iter().enumerate() {
             match self.check_imported(imported).await {
                 Ok(change) => {
-                    let at = *positions.entry(change.new.name.clone()).or_insert(changes.len());
-                    if let Some(earlier) = changes.get(at) {
+                    let name = change.new.name.clone();
+                    let position = *position_by_name.entry(name).or_insert(changes.len());
+                    if let Some(earlier) = changes.get(position) {
                         keys.remove(&earlier.key);
                     }
                     if !keys.insert(change.key.clone()) {
                         let error = "an earlier credential is for the same client";
                         report.errors.push((index, error.to_owned()));
                     }
-                    match changes.get_mut(at) {
+                    match changes.get_mut(position) {
                         Some(earlier) => *earlier = change,
                         None => changes.push(change),
                     }
@@ -172,7 +173,7 @@ impl Security {
                 basic.password = Some(hash);
             }
             Some(ImportedPassword::Plain(plain)) if !plain.is_empty() || old.is_none() => {
-                check_length(&plain)?;
+                check_password_length(&plain)?;
                 password = Some(plain);
             }
             Some(ImportedPassword::Plain(_)) | None => {}

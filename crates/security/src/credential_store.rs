@@ -20,7 +20,8 @@ pub(super) struct CredentialStore {
     inner: RwLock<Inner>,
     /// The grants of existing connections, by credential ID.
     grants: Mutex<HashMap<Arc<str>, Vec<Weak<Grant>>, ahash::RandomState>>,
-    /// Changed credentials whose connections have not been updated yet, with their previous state.
+    /// Changed credentials whose connections have not been updated yet, each with its previous
+    /// version (`None` for a new credential).
     changed: Mutex<HashMap<Arc<str>, Option<Arc<Credential>>, ahash::RandomState>>,
     /// Held while changes are applied, so that [`Self::apply_changes`] does not return while
     /// another thread is still applying a change.
@@ -42,9 +43,9 @@ struct Inner {
 type Index<K> = HashMap<K, Vec<Arc<Credential>>, ahash::RandomState>;
 
 fn remove_from<K: Eq + Hash>(index: &mut Index<K>, key: &K, id: &str) {
-    if let Some(same) = index.get_mut(key) {
-        same.retain(|other| *other.id != *id);
-        if same.is_empty() {
+    if let Some(credentials) = index.get_mut(key) {
+        credentials.retain(|other| *other.id != *id);
+        if credentials.is_empty() {
             index.remove(key);
         }
     }
@@ -129,11 +130,11 @@ impl CredentialStore {
     /// Returns the credential with this key. If several have it, returns the one that this node
     /// loaded or updated least recently.
     pub(super) fn find(&self, key: &CredentialKey) -> Option<Arc<Credential>> {
-        self.inner.read().by_key.get(key).and_then(|same| same.first()).cloned()
+        self.inner.read().by_key.get(key).and_then(|found| found.first()).cloned()
     }
 
     pub(super) fn find_by_name(&self, name: &str) -> Option<Arc<Credential>> {
-        self.inner.read().by_name.get(name).and_then(|same| same.first()).cloned()
+        self.inner.read().by_name.get(name).and_then(|found| found.first()).cloned()
     }
 
     /// Returns the first credential whose regular expression matches the common name.
@@ -156,7 +157,7 @@ impl CredentialStore {
     /// Registers the grant, so that future changes to its credential apply to it. Also applies any
     /// change since `made_from`, the version of the credential that the grant was created from.
     pub(super) fn watch(&self, grant: &Arc<Grant>, made_from: &Arc<Credential>) {
-        let Some(id) = grant.credential() else { return };
+        let Some(id) = grant.credential_id() else { return };
         let mut grants = self.grants.lock();
         let watched = grants.entry(Arc::clone(id)).or_default();
         // Before the list grows, remove the grants of closed connections.
@@ -176,7 +177,7 @@ impl CredentialStore {
     pub(super) fn apply_changes(&self) -> bool {
         let _guard = self.applying.lock();
         let changed = std::mem::take(&mut *self.changed.lock());
-        let mut has_effect = false;
+        let mut affects_connections = false;
         for (id, old) in changed {
             let current = self.get(&id);
             let grants = {
@@ -189,12 +190,12 @@ impl CredentialStore {
                 }
                 grants
             };
-            has_effect |= !grants.is_empty();
+            affects_connections |= !grants.is_empty();
             for grant in grants {
                 apply_change(&grant, old.as_ref(), current.as_deref());
             }
         }
-        has_effect
+        affects_connections
     }
 }
 

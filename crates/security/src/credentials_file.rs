@@ -56,7 +56,7 @@ impl Security {
         let _guard = self.writes.lock().await;
         let count = entries.len();
         let mut unchanged = 0;
-        for (number, entry) in entries.into_iter().enumerate() {
+        for (index, entry) in entries.into_iter().enumerate() {
             let draft = entry.draft();
             let old = self.credentials.find(&draft.value.key());
             if let Some(old) = &old
@@ -66,7 +66,7 @@ impl Security {
                 continue;
             }
             let stored = self.put_draft(None, draft, old).await;
-            stored.map_err(|error| file_error(format!("entry {}: {error}", number + 1)))?;
+            stored.map_err(|error| file_error(format!("entry {}: {error}", index + 1)))?;
         }
         tracing::info!(credentials = count, unchanged, "loaded the credentials file");
         Ok(())
@@ -117,12 +117,13 @@ impl FileEntry {
 
     fn draft(self) -> CredentialDraft {
         let name = self.name();
-        let (value, password) = match self.credentials_type.hash() {
+        let (value, password) = match self.credentials_type.scram_hash() {
             Some(hash) => {
                 let username = self.user_name.unwrap_or_default();
                 (CredentialValue::Scram(Scram::new(username, hash, self.auth_rules)), self.password)
             }
             None => {
+                // A missing password becomes an empty one, which removes the stored password.
                 let basic = Basic::new(self.client_id, self.user_name, self.auth_rules);
                 (CredentialValue::Basic(basic), Some(self.password.unwrap_or_default()))
             }
@@ -132,7 +133,7 @@ impl FileEntry {
 }
 
 impl CredentialsType {
-    fn hash(self) -> Option<ScramHash> {
+    fn scram_hash(self) -> Option<ScramHash> {
         match self {
             CredentialsType::Basic => None,
             CredentialsType::Scram256 => Some(ScramHash::Sha256),

@@ -7,8 +7,8 @@ use sluice_storage::{AppendOutcome, Durability, Row, TableStore, pending_append}
 /// How long to wait for the write. After a timeout, it is unknown whether the rows are stored.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Stores the rows durably. Returns `true` when they are stored, and every `TableObserver` on this
-/// node has received them.
+/// Stores the rows durably. Returns `true` once they are stored and every `TableObserver` on this
+/// node has received them. After `false`, they may still be stored.
 pub(super) async fn put_durably(tables: &dyn TableStore, rows: Vec<Row>) -> bool {
     let (callback, mut pending) = pending_append();
     tables.put(rows, Durability::Durable, callback, 0);

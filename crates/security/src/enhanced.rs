@@ -34,7 +34,8 @@ impl Security {
         }
         let key = CredentialKey::Scram(first.username.clone(), hash.name().into());
         let credential = self.credentials.find(&key);
-        // The exchange derives a fake salt from this key if the user does not exist.
+        // For an unknown user, the exchange derives a fake salt from this secret, so that the
+        // challenge does not show which users exist.
         let Some(secret) = self.accounts.generated_key() else {
             return Err(AuthError::new(ReasonCode::ServerUnavailable, "the broker is starting"));
         };
@@ -42,24 +43,24 @@ impl Security {
     }
 
     /// Completes the exchange. Returns the grant, and the data that authenticates the server to the
-    /// client. `earlier` is the grant of a client that is already connected: it keeps this grant,
-    /// and must be the same user.
+    /// client. For a re-authentication, pass the connection's `current_grant`. The client keeps
+    /// this grant, and must authenticate as the same user.
     pub fn finish_scram(
         &self,
         exchange: &ScramExchange,
         data: Option<&[u8]>,
         attempt: &ConnectAttempt<'_>,
-        earlier: Option<&Arc<Grant>>,
+        current_grant: Option<&Arc<Grant>>,
     ) -> Result<(Arc<Grant>, Vec<u8>), AuthError> {
         let finished = exchange.finish(data.unwrap_or_default());
         let (credential, data) = finished.map_err(|error| self.reject_scram(attempt, &error))?;
         let username = &exchange.username;
-        if earlier.is_some_and(|grant| grant.username() != Some(username)) {
+        if current_grant.is_some_and(|grant| grant.username() != Some(username)) {
             return Err(
                 self.reject_scram(attempt, "SCRAM: re-authentication must use the same user name")
             );
         }
-        let grant = match earlier {
+        let grant = match current_grant {
             Some(grant) => Arc::clone(grant),
             None => {
                 let identity = identity(&credential, username, attempt);

@@ -27,7 +27,7 @@ use super::other_hashes::OtherHash;
 /// The nice value of the pool's threads, which lowers their priority. Other threads run at 0.
 const NICENESS: i32 = 5;
 
-/// A job has no result, because the queue was full or the wait timed out.
+/// A job has no result, because the queue was full, the wait timed out, or the job failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Busy;
 
@@ -44,8 +44,7 @@ pub(super) struct HashingPool {
     verified: Mutex<HashMap<[u8; 32], Instant, ahash::RandomState>>,
     /// The random key for the hashes in `verified`, which makes them useless outside this process.
     pepper: [u8; 32],
-    /// A hash that passwords of unknown users are checked against, so that this takes as long as
-    /// for known users.
+    /// The hash of a random password, for [`Self::verify_unknown_user`].
     dummy_hash: Mutex<Option<Arc<str>>>,
 }
 
@@ -59,8 +58,8 @@ struct JobQueue {
 }
 
 impl JobQueue {
-    /// Adds a job. If the queue is full, the newest job of the source with the most jobs is
-    /// dropped, which notifies its caller.
+    /// Adds a job. If the queue is full, drops the newest job of the source with the most jobs,
+    /// which may be this job. The caller of a dropped job gets [`Busy`].
     fn push(&mut self, source: JobSource, job: Job) {
         let source = source.map(limits::source_of);
         if self.len >= limits::HASHING_QUEUE {
@@ -100,7 +99,8 @@ impl JobQueue {
 
 impl HashingPool {
     pub(super) fn new(config: &HashingConfig) -> Self {
-        let params = Params::new(config.memory_kib, config.iterations, 1, None);
+        let (parallelism, output_len) = (1, None);
+        let params = Params::new(config.memory_kib, config.iterations, parallelism, output_len);
         let params = params.unwrap_or_default();
         Self {
             queue: Arc::default(),
@@ -177,10 +177,10 @@ impl HashingPool {
         let mut passwords = passwords.into_iter();
         loop {
             let next = passwords.by_ref().take(self.threads);
-            let submitted = next.map(|(password, known)| {
+            let submitted = next.map(|(password, current_hash)| {
                 let argon2 = self.argon2.clone();
-                self.submit(source, move || match known {
-                    Some(known) if verify_blocking(&known, password.as_bytes()) => Some(known),
+                self.submit(source, move || match current_hash {
+                    Some(hash) if verify_blocking(&hash, password.as_bytes()) => Some(hash),
                     Some(_) | None => hash_blocking(&argon2, password.as_bytes()),
                 })
             });
@@ -293,7 +293,7 @@ fn run_jobs(queue: &(Mutex<JobQueue>, Condvar)) {
     let (queue, job_added) = queue;
     // Connected clients take precedence over clients that are connecting: if the machine is busy
     // with password checks, network threads still run first. On Linux, this sets the priority of
-    // the calling thread only. If it is not permitted, all threads have the same priority.
+    // the calling thread only. If the call fails, all threads keep the same priority.
     if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
         tracing::debug!(%error, "cannot lower the priority of password checks");
     }

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use parking_lot::RwLock;
 use pkcs8::der::asn1::AnyRef;
@@ -16,7 +16,7 @@ use webpki::EndEntityCert;
 use super::credential::ClientType;
 use super::rules::{AuthRules, Permissions, PlaceholderValues};
 
-/// The object identifier 2.5.4.3 in DER.
+/// The object identifier of the common name attribute (2.5.4.3), in DER.
 const COMMON_NAME: [u8; 3] = [0x55, 4, 3];
 
 /// What is known about a connection before its first packet.
@@ -35,12 +35,15 @@ pub struct PeerIdentity {
     pub certificate: Option<Arc<ClientCertificate>>,
 }
 
+/// The session owner for clients of which only the client ID was verified.
+pub(super) const OWNER_CLIENT_ID: &str = "client-id";
+
 /// Returns the session owner (`user:…`) for clients that authenticate with this user name.
 pub fn owner_of_user(username: &str) -> String {
     format!("user:{username}")
 }
 
-/// The owner of the sessions of clients whose certificate has this common name.
+/// Returns the session owner (`cn:…`) for clients whose certificate has this common name.
 pub fn owner_of_certificate(cn: &str) -> String {
     format!("cn:{cn}")
 }
@@ -132,14 +135,14 @@ impl AuthError {
 #[derive(Debug)]
 pub(super) struct Identity {
     pub(super) client_type: ClientType,
-    /// The credential that was used. Changes to it apply to the connection.
+    /// The ID of the credential that was used. Changes to it apply to the connection.
     pub(super) credential: Option<Arc<str>>,
     pub(super) rules: AuthRules,
     pub(super) username: Option<String>,
     pub(super) cn: Option<String>,
     /// The verified identity that owns the client's session: `user:…`, `cn:…` (certificate),
-    /// `sub:…` (token), or the literal string `client-id` if only the client ID was verified. It
-    /// stays the same when a password, token or certificate is renewed.
+    /// `sub:…` (token), or [`OWNER_CLIENT_ID`]. It stays the same when a password, token or
+    /// certificate is renewed.
     pub(super) owner: Option<String>,
     /// When the authentication expires, which ends the connection.
     pub(super) expires_at_ms: Option<u64>,
@@ -161,9 +164,9 @@ impl Identity {
     }
 }
 
-/// The result of a successful authentication: who the client is, and its permissions, which track
-/// changes to its credential. The session checks them for each published message, and the outbox
-/// for each delivered one.
+/// The result of a successful authentication: the identity and permissions of a client. The
+/// permissions follow changes to its credential. The session checks them for each published
+/// message, and the outbox for each delivered one.
 #[derive(Debug)]
 pub struct Grant {
     provider: &'static str,
@@ -174,9 +177,9 @@ pub struct Grant {
     cn: Option<Arc<str>>,
     owner: Option<Arc<str>>,
     /// When the authentication expires, or 0 if it never does.
-    expires_at_ms: AtomicU64,
-    /// Bit 0: there are rules for publishing. Bit 1: there are rules for subscribing. If a bit is
-    /// clear, that check can skip locking `permissions`.
+    expires_at_ms: u64,
+    /// The operations that have rules, as the bits [`PUBLISH`] and [`SUBSCRIBE`]. Checking an
+    /// operation without rules does not lock `permissions`.
     restricted: AtomicU8,
     permissions: RwLock<Arc<Permissions>>,
     revoked: AtomicBool,
@@ -199,7 +202,7 @@ impl Grant {
             username: identity.username.map(Arc::from),
             cn: identity.cn.map(Arc::from),
             owner: identity.owner.map(Arc::from),
-            expires_at_ms: AtomicU64::new(identity.expires_at_ms.unwrap_or(0)),
+            expires_at_ms: identity.expires_at_ms.unwrap_or(0),
             restricted: AtomicU8::new(0),
             permissions: RwLock::default(),
             revoked: AtomicBool::new(false),
@@ -237,13 +240,14 @@ impl Grant {
         !self.restricts(PUBLISH) || self.permissions().may_publish(topic)
     }
 
+    /// Client events under `$SYS` need an explicit rule, even if the client is not restricted.
     pub fn may_subscribe(&self, filter: &str) -> bool {
-        !self.restricts(SUBSCRIBE) && !is_client_event(filter)
+        (!self.restricts(SUBSCRIBE) && !is_client_event(filter))
             || self.permissions().may_subscribe(filter)
     }
 
     pub fn may_receive(&self, topic: &str) -> bool {
-        !self.restricts(SUBSCRIBE) && !is_client_event(topic)
+        (!self.restricts(SUBSCRIBE) && !is_client_event(topic))
             || self.permissions().may_receive(topic)
     }
 
@@ -254,8 +258,8 @@ impl Grant {
     /// Whether the connection has to end, because its credential was deleted or changed, or its
     /// authentication has expired.
     pub fn has_ended(&self, now_ms: u64) -> bool {
-        let expires_at_ms = self.expires_at_ms.load(Ordering::Relaxed);
-        self.revoked.load(Ordering::Acquire) || (expires_at_ms != 0 && expires_at_ms <= now_ms)
+        let has_expired = self.expires_at_ms != 0 && self.expires_at_ms <= now_ms;
+        self.revoked.load(Ordering::Acquire) || has_expired
     }
 
     pub fn client_type(&self) -> ClientType {
@@ -279,7 +283,7 @@ impl Grant {
         self.cn.as_deref()
     }
 
-    pub(super) fn credential(&self) -> Option<&Arc<str>> {
+    pub(super) fn credential_id(&self) -> Option<&Arc<str>> {
         self.credential.as_ref()
     }
 }

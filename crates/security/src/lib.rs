@@ -76,8 +76,7 @@ pub use rules::{Action, AuthRules, Operation, Permissions, Rule, as_filter};
 pub use scram::ScramExchange;
 pub use unauthorized::UnauthorizedClient;
 
-/// How often expired blocks and old entries in the list of rejected clients are removed (TBMQ
-/// removes blocks every 5 minutes).
+/// How often expired blocks and old entries in the list of rejected clients are removed.
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Authentication and access control. Shared by sessions and administration.
@@ -184,7 +183,7 @@ impl Security {
     }
 
     /// Applies changed credentials and new blocks to existing connections, even if the change was
-    /// made on another node. Also calls `purge` periodically.
+    /// made on another node. Also removes expired entries every [`PURGE_INTERVAL`].
     async fn apply_changes(self: Arc<Self>) {
         let mut purges = interval_at(Instant::now() + PURGE_INTERVAL, PURGE_INTERVAL);
         purges.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -203,8 +202,9 @@ impl Security {
     /// another thread does it.
     async fn apply_credential_changes(&self) {
         let credentials = Arc::clone(&self.credentials);
-        let has_effect = tokio::task::spawn_blocking(move || credentials.apply_changes()).await;
-        if has_effect.unwrap_or(true) {
+        let affects_connections =
+            tokio::task::spawn_blocking(move || credentials.apply_changes()).await;
+        if affects_connections.unwrap_or(true) {
             self.recheck_connections();
         }
     }

@@ -9,7 +9,7 @@ use sluice_storage::{Row, Table};
 use sluice_telemetry::clock;
 
 use super::Security;
-use super::accounts::{Account, Role, Tokens, account_tombstone, signing_key_row};
+use super::accounts::{Account, Role, TokenKind, Tokens, account_tombstone, signing_key_row};
 use super::blocked::{self, Block, BlockType};
 use super::credential::{
     ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id, random,
@@ -21,7 +21,9 @@ use super::unauthorized::UnauthorizedClient;
 /// Characters of generated passwords, without those that look similar. `3` occurs twice, to pad the
 /// alphabet to 32 characters.
 const ALPHABET: &[u8; 32] = b"abcdefghjkmnpqrstuvwxyz234567893";
-const PASSWORD_LENGTH: usize = 20;
+const GENERATED_PASSWORD_LENGTH: usize = 20;
+/// HS512 requires a key that is at least as long as its hash.
+const SIGNING_KEY_BYTES: usize = 64;
 
 /// Why an administrative request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -99,7 +101,7 @@ impl Security {
         self.put_draft(source, draft, old).await
     }
 
-    /// Stores a draft. The caller holds the lock `writes`.
+    /// Stores a draft. The caller must hold the `writes` lock.
     pub(super) async fn put_draft(
         &self,
         source: Option<IpAddr>,
@@ -130,9 +132,9 @@ impl Security {
             client_type,
             value,
         };
-        // The check compiles the credential's regular expressions, which would block a network
-        // thread. Use the hashing pool, which has few threads, because every thread that compiles
-        // them retains several megabytes.
+        // The check compiles regular expressions, which would block a network thread. Every thread
+        // that compiles them retains several megabytes, so use the few threads of the hashing pool
+        // rather than `spawn_blocking`.
         let check = move || credential.invalid_reason().map_or(Ok(credential), Err);
         let credential = self.pool.run(None, check).await?.map_err(ManageError::Invalid)?;
         self.check_conflicts(&credential)?;
@@ -184,7 +186,7 @@ impl Security {
             CredentialValue::Scram(scram) => {
                 match (password.filter(|password| !password.is_empty()), old) {
                     (Some(password), _) => {
-                        check_length(&password)?;
+                        check_password_length(&password)?;
                         let scram_without_keys = scram.clone();
                         let derive_keys = move || scram_without_keys.with_password(&password);
                         *scram = self.pool.run(source, derive_keys).await?;
@@ -204,7 +206,7 @@ impl Security {
     }
 
     async fn hash(&self, source: Option<IpAddr>, password: &str) -> Result<String, ManageError> {
-        check_length(password)?;
+        check_password_length(password)?;
         Ok(self.pool.hash(source, password.as_bytes()).await?)
     }
 
@@ -255,9 +257,10 @@ impl Security {
     }
 }
 
-pub(super) fn check_length(password: &str) -> Result<(), ManageError> {
+pub(super) fn check_password_length(password: &str) -> Result<(), ManageError> {
     if password.is_empty() || password.len() > limits::PASSWORD_BYTES {
-        return Err(ManageError::Invalid("the password must be 1 to 4096 bytes long".into()));
+        let text = format!("the password must be 1 to {} bytes long", limits::PASSWORD_BYTES);
+        return Err(ManageError::Invalid(text));
     }
     Ok(())
 }
@@ -344,13 +347,14 @@ impl Security {
 
     /// Exchanges a valid refresh token for new tokens.
     pub fn refresh(&self, token: &str) -> Option<Tokens> {
-        let account = self.accounts.verify_token(&self.config.accounts, token, true)?;
+        let account =
+            self.accounts.verify_token(&self.config.accounts, token, TokenKind::Refresh)?;
         self.accounts.tokens(&self.config.accounts, &account)
     }
 
     /// Returns the account of a valid access token.
     pub fn account_of(&self, token: &str) -> Option<Arc<Account>> {
-        self.accounts.verify_token(&self.config.accounts, token, false)
+        self.accounts.verify_token(&self.config.accounts, token, TokenKind::Access)
     }
 
     pub fn accounts(&self) -> Vec<Arc<Account>> {
@@ -386,7 +390,7 @@ impl Security {
         self.store_account(source, username, password, role).await
     }
 
-    /// The caller holds the lock `writes`.
+    /// The caller must hold the `writes` lock.
     async fn store_account(
         &self,
         source: Option<IpAddr>,
@@ -421,13 +425,13 @@ impl Security {
         self.store(vec![account_tombstone(username)]).await
     }
 
-    /// Fails if this is the last administrator.
+    /// Fails if `username` is the only administrator.
     fn check_not_last_administrator(&self, username: &str) -> Result<(), ManageError> {
         let all = self.accounts.all();
         let is_administrator = |account: &&Arc<Account>| account.role == Role::Administrator;
-        let is_affected =
+        let has_role =
             all.iter().filter(is_administrator).any(|account| account.username == username);
-        if is_affected && all.iter().filter(is_administrator).count() == 1 {
+        if has_role && all.iter().filter(is_administrator).count() == 1 {
             return Err(ManageError::Conflict("this is the last administrator".into()));
         }
         Ok(())
@@ -438,7 +442,9 @@ impl Security {
     pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), super::SecurityError> {
         let security_error = |error: ManageError| super::SecurityError(error.to_string());
         if self.accounts.generated_key().is_none() {
-            self.store(vec![signing_key_row(&random::<64>())]).await.map_err(security_error)?;
+            self.store(vec![signing_key_row(&random::<SIGNING_KEY_BYTES>())])
+                .await
+                .map_err(security_error)?;
         }
         self.ensure_administrator(show).await.map_err(security_error)?;
         self.load_credentials_file().await
@@ -479,8 +485,8 @@ impl Security {
     }
 }
 
-/// Each character contributes almost five bits of entropy, about 99 bits in total.
+/// Returns a password with about 99 bits of entropy: almost five bits per character.
 fn generate_password() -> String {
     let letter = |byte: u8| char::from(ALPHABET[usize::from(byte) % ALPHABET.len()]);
-    random::<PASSWORD_LENGTH>().into_iter().map(letter).collect()
+    random::<GENERATED_PASSWORD_LENGTH>().into_iter().map(letter).collect()
 }

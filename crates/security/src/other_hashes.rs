@@ -27,15 +27,16 @@ pub(super) enum OtherHash {
     Digest {
         function: ScramHash,
         salt_is_first: bool,
-        salted: SaltAndHash,
+        stored: SaltAndHash,
     },
     Pbkdf2 {
         function: ScramHash,
         iterations: u32,
-        salted: SaltAndHash,
+        stored: SaltAndHash,
     },
     Bcrypt {
         cost: u32,
+        /// The whole hash, including its prefix and cost.
         text: String,
     },
 }
@@ -58,17 +59,17 @@ impl OtherHash {
             Some(Self::Digest {
                 function,
                 salt_is_first,
-                salted: SaltAndHash::hexadecimal(salt, hash)?,
+                stored: SaltAndHash::hexadecimal(salt, hash)?,
             })
         };
-        let pbkdf2 = |function, iterations, salted| {
+        let pbkdf2 = |function, iterations, stored| {
             let iterations = positive(iterations)?;
-            Some(Self::Pbkdf2 { function, iterations, salted })
+            Some(Self::Pbkdf2 { function, iterations, stored })
         };
         match parts[..] {
             ["6", salt, hash] => {
-                let salted = SaltAndHash::base64(salt, hash)?;
-                Some(Self::Digest { function: sha512, salt_is_first: false, salted })
+                let stored = SaltAndHash::base64(salt, hash)?;
+                Some(Self::Digest { function: sha512, salt_is_first: false, stored })
             }
             ["7", iterations, salt, hash] => {
                 pbkdf2(sha512, iterations, SaltAndHash::base64(salt, hash)?)
@@ -91,15 +92,15 @@ impl OtherHash {
     /// Whether `password` matches this hash. The comparison takes constant time.
     pub(super) fn matches(&self, password: &[u8]) -> bool {
         match self {
-            Self::Digest { function, salt_is_first, salted } => {
+            Self::Digest { function, salt_is_first, stored } => {
                 let parts = match salt_is_first {
-                    true => [&salted.salt, password],
-                    false => [password, &salted.salt],
+                    true => [&stored.salt, password],
+                    false => [password, &stored.salt],
                 };
-                salted.matches(&function.digest(&parts.concat()))
+                stored.matches(&function.digest(&parts.concat()))
             }
-            Self::Pbkdf2 { function, iterations, salted } => {
-                salted.matches(&function.pbkdf2(password, &salted.salt, *iterations))
+            Self::Pbkdf2 { function, iterations, stored } => {
+                stored.matches(&function.pbkdf2(password, &stored.salt, *iterations))
             }
             Self::Bcrypt { text, .. } => bcrypt::verify(password, text).unwrap_or(false),
         }
@@ -143,7 +144,7 @@ impl SaltAndHash {
     }
 
     fn hexadecimal(salt: &str, hash: &str) -> Option<Self> {
-        let byte = |at| u8::from_str_radix(hash.get(at..at + 2)?, 16).ok();
+        let byte = |start| u8::from_str_radix(hash.get(start..start + 2)?, 16).ok();
         let hash = (0..hash.len()).step_by(2).map(byte).collect::<Option<_>>()?;
         Self { salt: salt.into(), hash }.if_long_enough()
     }

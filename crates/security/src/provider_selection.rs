@@ -15,7 +15,7 @@ use super::credential::{decode, encode};
 use super::management::ManageError;
 use super::providers::ConfiguredProvider;
 
-const KEY: &[u8] = b"authentication-providers";
+const SELECTION_ROW_KEY: &[u8] = b"authentication-providers";
 /// SCRAM is not part of the provider order, because clients request it as their Authentication
 /// Method.
 pub(super) const SCRAM: &str = "SCRAM";
@@ -28,7 +28,7 @@ pub struct EnabledProviders {
 }
 
 impl EnabledProviders {
-    /// Whether clients can authenticate.
+    /// Whether any provider is enabled, including SCRAM.
     pub(super) fn can_authenticate(&self) -> bool {
         !self.ordered.is_empty() || self.scram
     }
@@ -76,7 +76,7 @@ impl ProviderSelection {
 
     /// Applies a row of the settings table.
     pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
-        if key != KEY {
+        if key != SELECTION_ROW_KEY {
             return Ok(());
         }
         let enabled = match value {
@@ -171,7 +171,7 @@ impl Security {
                 return Err(ManageError::Invalid(format!("{name} occurs twice")));
             }
         }
-        self.store(vec![row(Some(encode(&names)))]).await
+        self.store(vec![selection_row(Some(encode(&names)))]).await
     }
 
     fn check_is_configured(&self, name: &str) -> Result<(), ManageError> {
@@ -188,7 +188,7 @@ impl Security {
     /// Reverts each node to the providers that its own configuration enables.
     pub async fn reset_providers(&self) -> Result<(), ManageError> {
         let _guard = self.writes.lock().await;
-        self.store(vec![row(None)]).await
+        self.store(vec![selection_row(None)]).await
     }
 
     /// Runs the background work of a provider while it is enabled.
@@ -204,6 +204,6 @@ impl Security {
     }
 }
 
-fn row(value: Option<Bytes>) -> Row {
-    Row { table: Table::Settings, key: Bytes::from_static(KEY), value }
+fn selection_row(value: Option<Bytes>) -> Row {
+    Row { table: Table::Settings, key: Bytes::from_static(SELECTION_ROW_KEY), value }
 }

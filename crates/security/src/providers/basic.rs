@@ -8,7 +8,7 @@ use super::{AuthOutcome, Authenticator, BASIC, Provider};
 use crate::Security;
 use crate::credential::{CredentialKey, CredentialValue};
 use crate::hashing::Busy;
-use crate::identity::{ConnectAttempt, Identity, owner_of_user};
+use crate::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
 
 inventory::submit!(Provider {
     name: BASIC,
@@ -30,8 +30,8 @@ impl Authenticator for BasicAuthenticator {
     }
 }
 
-/// A credential for both client ID and user name is tried first, then one for the user name, then
-/// one for the client ID. The first one with the right password is used.
+/// Tries the credential for both client ID and user name, then the one for the user name, then the
+/// one for the client ID. Uses the first one that has the client's password or requires none.
 async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<AuthOutcome, Busy> {
     let client_id = attempt.client_id.to_owned();
     let username = attempt.username.map(str::to_owned);
@@ -59,7 +59,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
                 client_type: credential.client_type,
                 credential: Some(Arc::clone(&credential.id)),
                 rules: basic.rules.clone(),
-                owner: Some(username.map_or("client-id".into(), |name| owner_of_user(name))),
+                owner: Some(username.map_or(OWNER_CLIENT_ID.into(), |name| owner_of_user(name))),
                 ..Identity::from_attempt(attempt)
             };
             return Ok(AuthOutcome::Success(Box::new(identity), Some(credential)));

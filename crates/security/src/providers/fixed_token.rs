@@ -19,7 +19,7 @@ security.mqtt.token:
   # [secret, default empty] The token that all clients share.
   secret: "${SECURITY_MQTT_TOKEN_SECRET:}"
 "#;
-const TOKEN: &str = "security.mqtt.token.secret";
+const TOKEN_KEY: &str = "security.mqtt.token.secret";
 
 inventory::submit!(Provider {
     name: "FIXED_TOKEN",
@@ -30,8 +30,8 @@ inventory::submit!(Provider {
 });
 
 fn create(settings: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
-    let token = settings.secret(TOKEN).map(str::to_owned);
-    let token = checked(settings, enabled, TOKEN, token.ok_or("expected a token".into()))?;
+    let token = settings.secret(TOKEN_KEY).map(str::to_owned);
+    let token = checked(settings, enabled, TOKEN_KEY, token.ok_or("expected a token".into()))?;
     Some(Arc::new(FixedTokenAuthenticator(token)))
 }
 

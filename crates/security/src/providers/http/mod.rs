@@ -28,7 +28,9 @@ use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, chec
 use crate::Security;
 use crate::credential::{ClientType, random};
 use crate::hashing::Busy;
-use crate::identity::{ConnectAttempt, Identity, owner_of_certificate, owner_of_user};
+use crate::identity::{
+    ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_certificate, owner_of_user,
+};
 use crate::rules::AuthRules;
 
 const ENABLED: &str = "security.mqtt.http.enabled";
@@ -59,7 +61,7 @@ struct HttpConfig {
 }
 
 fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
-    let config = settings(r);
+    let config = read_config(r);
     if config.service.url.is_empty() {
         if enabled {
             r.contradiction(&[ENABLED], "security.mqtt.http.url must also be set");
@@ -73,7 +75,7 @@ fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     Some(Arc::new(provider))
 }
 
-fn settings(r: &mut Reader<'_>) -> HttpConfig {
+fn read_config(r: &mut Reader<'_>) -> HttpConfig {
     let text = |r: &mut Reader<'_>, key| r.text(key).unwrap_or_default().to_owned();
     let file = |path: &str| Pem::File(path.into());
     let username = r.text("security.mqtt.http.username");
@@ -108,6 +110,7 @@ fn settings(r: &mut Reader<'_>) -> HttpConfig {
 struct HttpAuthenticator {
     client: HttpClient,
     template: RequestTemplate,
+    /// One permit for each simultaneous request.
     permits: Semaphore,
     waiting: Mutex<WaitingClients>,
     /// Recent decisions, by a keyed hash of the client's data.
@@ -120,7 +123,7 @@ struct HttpAuthenticator {
     probe: Semaphore,
 }
 
-/// The number of waiting clients, in total and by address.
+/// The number of clients that wait for a permit or a response, in total and by address.
 #[derive(Default)]
 struct WaitingClients {
     total: usize,
@@ -128,16 +131,19 @@ struct WaitingClients {
 }
 
 /// A guard that counts a client in [`WaitingClients`] until the guard is dropped.
-struct WaitingClient<'a>(&'a HttpAuthenticator, Option<IpAddr>);
+struct WaitingClient<'a> {
+    clients: &'a Mutex<WaitingClients>,
+    address: Option<IpAddr>,
+}
 
 impl Drop for WaitingClient<'_> {
     fn drop(&mut self) {
-        let mut waiting = self.0.waiting.lock();
+        let mut waiting = self.clients.lock();
         waiting.total -= 1;
-        if let Some(count) = waiting.by_address.get_mut(&self.1) {
+        if let Some(count) = waiting.by_address.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
-                waiting.by_address.remove(&self.1);
+                waiting.by_address.remove(&self.address);
             }
         }
     }
@@ -232,7 +238,7 @@ impl HttpAuthenticator {
         Ok(match result {
             Ok(response) => {
                 let decision = decision(&response);
-                self.store(key, &decision);
+                self.add_to_cache(key, &decision);
                 outcome(decision, attempt)
             }
             Err(error) => AuthOutcome::Unavailable(format!("request failed: {error}")),
@@ -288,14 +294,15 @@ impl HttpAuthenticator {
     fn enqueue(&self, address: Option<IpAddr>) -> Option<WaitingClient<'_>> {
         let address = address.map(limits::source_of);
         let mut waiting = self.waiting.lock();
-        let own = waiting.by_address.get(&address).copied().unwrap_or(0);
+        let from_address = waiting.by_address.get(&address).copied().unwrap_or(0);
         let is_full = waiting.total >= limits::SERVICE_QUEUE;
-        if is_full || (address.is_some() && own >= limits::SERVICE_QUEUE / 2) {
+        // One address may fill only half of the queue, so that it cannot lock out all others.
+        if is_full || (address.is_some() && from_address >= limits::SERVICE_QUEUE / 2) {
             return None;
         }
         waiting.total += 1;
         *waiting.by_address.entry(address).or_default() += 1;
-        Some(WaitingClient(self, address))
+        Some(WaitingClient { clients: &self.waiting, address })
     }
 
     fn cache_key(&self, attempt: &ConnectAttempt<'_>) -> [u8; 32] {
@@ -310,6 +317,7 @@ impl HttpAuthenticator {
             address.as_deref().map(str::as_bytes),
         ];
         for part in parts {
+            // The length keeps the parts apart, and tells a missing part from an empty one.
             mac.update(&part.map_or(u64::MAX, |part| part.len() as u64).to_be_bytes());
             mac.update(part.unwrap_or_default());
         }
@@ -322,7 +330,7 @@ impl HttpAuthenticator {
         (since.elapsed() < self.cache_ttl && !decision.has_expired()).then(|| decision.clone())
     }
 
-    fn store(&self, key: [u8; 32], decision: &Decision) {
+    fn add_to_cache(&self, key: [u8; 32], decision: &Decision) {
         if self.cache_ttl.is_zero() || matches!(decision, Decision::Skipped(_)) {
             return;
         }
@@ -368,6 +376,7 @@ impl ResponseBody {
             Some(_) | None => ClientType::Device,
         };
         let lifetime_ms = self.expires_in_seconds.map(|seconds| seconds.saturating_mul(1000));
+        // At least 1, because a grant takes 0 to mean that it never expires.
         let expires_at_ms = lifetime_ms.map(|ms| clock::wall_ms().saturating_add(ms).max(1));
         Decision::Success { client_type, rules: self.auth_rules, expires_at_ms }
     }
@@ -386,7 +395,7 @@ fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
             let identity = Identity {
                 client_type,
                 rules,
-                owner: Some(owner.unwrap_or("client-id".into())),
+                owner: Some(owner.unwrap_or(OWNER_CLIENT_ID.into())),
                 expires_at_ms,
                 ..Identity::from_attempt(attempt)
             };
@@ -472,7 +481,8 @@ mod tests {
         let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
         for (expires_at_ms, is_cached) in [(None, true), (Some(u64::MAX), true), (Some(1), false)] {
             let (client_type, rules) = (ClientType::Device, AuthRules::default());
-            provider.store([0; 32], &Decision::Success { client_type, rules, expires_at_ms });
+            provider
+                .add_to_cache([0; 32], &Decision::Success { client_type, rules, expires_at_ms });
             assert_eq!(provider.cached(&[0; 32]).is_some(), is_cached, "{expires_at_ms:?}");
         }
     }

@@ -21,7 +21,7 @@ use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, chec
 use crate::Security;
 use crate::credential::ClientType;
 use crate::hashing::Busy;
-use crate::identity::{ConnectAttempt, Identity, owner_of_user};
+use crate::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
 use crate::rules::AuthRules;
 
 const ENABLED: &str = "security.mqtt.jwt.enabled";
@@ -256,7 +256,7 @@ impl JwtKeys {
         let owner = subject
             .map(|name| format!("sub:{name}"))
             .or_else(|| user.map(owner_of_user))
-            .or_else(|| is_for_client_id.then(|| "client-id".into()));
+            .or_else(|| is_for_client_id.then(|| OWNER_CLIENT_ID.into()));
         Ok(Identity {
             client_type: self.client_type(&claims),
             credential: None,
