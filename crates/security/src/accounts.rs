@@ -356,4 +356,16 @@ mod tests {
         }
         assert!(accounts.failed_logins.lock().len() <= limits::LOGIN_SOURCES);
     }
+
+    /// Anyone can send a login request, so its size must not determine how much memory is kept.
+    #[test]
+    fn failed_logins_do_not_keep_long_user_names() {
+        let accounts = Accounts::default();
+        assert!(accounts.begin_login(&"a".repeat(60_000), address(1), 1000));
+        for source in accounts.failed_logins.lock().keys() {
+            if let LoginSource::AccountAndAddress(username, _) = source {
+                assert!(username.len() <= limits::RULE_BYTES, "{} bytes", username.len());
+            }
+        }
+    }
 }
