@@ -111,6 +111,8 @@ enum LoginSource {
 
 impl LoginSource {
     fn both(username: &str, address: Option<IpAddr>) -> [LoginSource; 2] {
+        // No account has a longer name. Count all such names as one, so that they use no memory.
+        let username = if username.len() > limits::RULE_BYTES { "" } else { username };
         let source = address.map(limits::source_of);
         [LoginSource::AccountAndAddress(username.to_owned(), source), LoginSource::Address(source)]
     }
