@@ -2,7 +2,7 @@
 //! operators need to know about them.
 //!
 //! [`listener`] accepts connections, and [`session`] reads the packets of one client and writes its
-//! messages to the log. The other modules support this:
+//! messages to the log. The other modules are:
 //!
 //! * [`history`] records client events for operators
 //! * [`integrations`] sends messages to other systems
@@ -13,15 +13,9 @@
 //! Tags in comments, such as IN-4, refer to docs/requirements.md.
 
 pub mod history;
-
-pub mod listing;
-
-pub mod monitoring;
-
-pub mod system_topics;
-
-pub mod session;
-
-pub mod listener;
-
 pub mod integrations;
+pub mod listener;
+pub mod listing;
+pub mod monitoring;
+pub mod session;
+pub mod system_topics;

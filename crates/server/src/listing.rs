@@ -1,8 +1,8 @@
 //! Searches and sorts long lists for the REST API.
 //!
-//! This code runs once for each entry of a list. Release builds do not optimize the crate that
-//! contains the REST API, so the code lives in this crate, and avoids generics, which would be
-//! compiled in the calling crate.
+//! This code runs once for each entry of a list. It lives in this crate because release builds do
+//! not optimize the crate that contains the REST API. For the same reason, it avoids generics,
+//! which are compiled in the calling crate.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -20,6 +20,7 @@ impl TextSearch {
     /// Whether one of the strings contains the search text.
     pub fn matches(&self, texts: &[&str]) -> bool {
         let Some(wanted) = &self.0 else { return true };
+        // Avoid the allocation in `to_lowercase` if it would change nothing.
         let is_lowercase = |byte: u8| byte.is_ascii() && !byte.is_ascii_uppercase();
         texts.iter().any(|text| match text.bytes().all(is_lowercase) {
             true => text.contains(wanted),
@@ -51,6 +52,7 @@ impl SortKey {
     }
 }
 
+/// The sort key and the name of an entry. Entries with a lower rank come first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Ascending((SortKey, String)),

@@ -57,10 +57,10 @@ impl ListeningSocket {
         Ok(Self::Tcp(listener, address))
     }
 
-    /// Replaces a socket that no process listens on. Fails if any other file exists at the path.
+    /// Listens at `path`, with the file permissions `mode`. Replaces a stale socket file, on which
+    /// no process listens. Fails if any other file exists at the path.
     pub(super) fn unix(path: &Path, mode: u32) -> io::Result<Self> {
-        let is_socket = std::fs::symlink_metadata(path).is_ok_and(|it| it.file_type().is_socket());
-        if is_socket {
+        if std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
             match std::os::unix::net::UnixStream::connect(path) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     std::fs::remove_file(path)?;

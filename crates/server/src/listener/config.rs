@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::networks::Networks;
 use super::rate::ConnectionRateConfig;
 
+/// The settings under `listener`. A listener that is `None` is disabled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// `None` if the listener is disabled.
     pub tcp: Option<TcpListenerConfig>,
     pub ssl: Option<TcpListenerConfig>,
     pub ws: Option<TcpListenerConfig>,
@@ -29,7 +29,7 @@ pub struct Config {
     pub connection_rate: ConnectionRateConfig,
     /// Maximum number of connections that have not sent a complete CONNECT, across all listeners.
     /// At the limit, a new connection displaces the oldest one if that connection is older than
-    /// `HANDSHAKE_GRACE_MS`. Otherwise, it waits.
+    /// `HANDSHAKE_GRACE_MS`. Otherwise, it waits. The limit is capped at half of `max_connections`.
     pub max_handshakes: usize,
     /// Maximum time from accept to a complete CONNECT (KAL-4).
     pub connect_timeout: Duration,

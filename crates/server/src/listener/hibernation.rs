@@ -28,6 +28,7 @@ const EVENTS_PER_POLL: usize = 256;
 /// A plain TCP connection after its CONNACK.
 pub(super) struct TcpConnection {
     pub(super) client: AcceptedClient<TcpHalf>,
+    /// Released when the connection has closed.
     pub(super) permits: (Option<Box<AddressPermit>>, ConnectionPermit),
 }
 
@@ -35,8 +36,9 @@ pub(super) struct TcpConnection {
 pub(super) struct Hibernation {
     /// Indexed by file descriptor.
     connections: Mutex<Vec<Option<Box<TcpConnection>>>>,
+    /// The sockets of `connections`. The token of a socket is its file descriptor.
     sockets: mio::Registry,
-    /// Threads outside the runtime resume connections, too.
+    /// Needed to spawn session tasks, because a thread outside the runtime can resume a connection.
     runtime: Handle,
 }
 
@@ -60,7 +62,7 @@ impl Hibernation {
     async fn watch_sockets(self: Arc<Self>, mut poller: AsyncFd<mio::Poll>) {
         let mut events = Events::with_capacity(EVENTS_PER_POLL);
         while let Ok(mut readiness) = poller.readable_mut().await {
-            // Only a signal can make this fail, and the next round tries again.
+            // This fails only if a signal interrupts it. The next iteration then tries again.
             let polled = readiness.get_inner_mut().poll(&mut events, Some(Duration::ZERO));
             if polled.is_ok() && events.iter().count() < EVENTS_PER_POLL {
                 readiness.clear_ready();
@@ -78,7 +80,7 @@ impl Hibernation {
         client.read.deregister();
         let fd = client.read.as_raw_fd();
         let index = fd as usize;
-        let waker = Waker::from(Arc::new(Resume { hibernation: Arc::clone(self), fd }));
+        let waker = Waker::from(Arc::new(ResumeWaker { hibernation: Arc::clone(self), fd }));
         // The lock makes `resume` wait until the connection is in the list.
         let mut connections = self.connections.lock();
         if client.prepare_hibernation(&waker) {
@@ -100,7 +102,7 @@ impl Hibernation {
         self.start_session_task(connection);
     }
 
-    /// Does nothing if the connection is not hibernating.
+    /// Starts a session task for the connection, if it is hibernating.
     fn resume(self: &Arc<Self>, fd: RawFd) {
         let connection = self.connections.lock().get_mut(fd as usize).and_then(Option::take);
         if let Some(connection) = connection {
@@ -122,12 +124,12 @@ impl Hibernation {
 }
 
 /// A waker that resumes one connection.
-struct Resume {
+struct ResumeWaker {
     hibernation: Arc<Hibernation>,
     fd: RawFd,
 }
 
-impl Wake for Resume {
+impl Wake for ResumeWaker {
     fn wake(self: Arc<Self>) {
         self.hibernation.resume(self.fd);
     }

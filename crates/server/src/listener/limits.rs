@@ -68,18 +68,18 @@ impl ConnectionLimits {
 /// The connection limit of one listener.
 #[derive(Debug)]
 pub(super) struct ListenerLimit {
-    listener: ListenerKind,
-    limits: Arc<ConnectionLimits>,
+    kind: ListenerKind,
+    shared: Arc<ConnectionLimits>,
     connections: Semaphore,
 }
 
 impl ListenerLimit {
     pub(super) fn new(
-        listener: ListenerKind,
-        limits: Arc<ConnectionLimits>,
-        limit: Option<usize>,
+        kind: ListenerKind,
+        shared: Arc<ConnectionLimits>,
+        max_connections: Option<usize>,
     ) -> Self {
-        Self { listener, limits, connections: semaphore(limit) }
+        Self { kind, shared, connections: semaphore(max_connections) }
     }
 
     /// Waits until this listener may accept another connection, and takes a permit for it.
@@ -90,10 +90,10 @@ impl ListenerLimit {
     /// Admits an accepted connection. Waits while the total limit is reached or no handshake permit
     /// is free. Call [`Self::reserve`] first.
     pub(super) async fn admit(self: &Arc<Self>) -> (ConnectionPermit, HandshakePermit) {
-        acquire(&self.limits.connections).await;
-        self.listener.connection_accepted();
+        acquire(&self.shared.connections).await;
+        self.kind.connection_accepted();
         let permit = ConnectionPermit(Arc::clone(self));
-        (permit, self.limits.handshakes.acquire().await)
+        (permit, self.shared.handshakes.acquire().await)
     }
 }
 
@@ -111,9 +111,9 @@ pub(super) struct ConnectionPermit(Arc<ListenerLimit>);
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.0.listener.connection_closed();
+        self.0.kind.connection_closed();
         self.0.connections.add_permits(1);
-        self.0.limits.connections.add_permits(1);
+        self.0.shared.connections.add_permits(1);
     }
 }
 
@@ -133,7 +133,14 @@ struct HandshakeLimit {
 struct UsedPermits {
     last_id: u64,
     /// Keyed by increasing id, so the first entry is the oldest.
-    permits: BTreeMap<u64, (Instant, Arc<Notify>)>,
+    permits: BTreeMap<u64, UsedPermit>,
+}
+
+#[derive(Debug)]
+struct UsedPermit {
+    acquired_at: Instant,
+    /// Tells the connection that a newer one has taken its permit.
+    displaced: Arc<Notify>,
 }
 
 /// A handshake permit, released when this is dropped.
@@ -150,36 +157,34 @@ impl HandshakeLimit {
     async fn acquire(self: &Arc<Self>) -> HandshakePermit {
         loop {
             let released = self.released.notified();
-            let oldest = match self.try_acquire() {
-                Ok((id, displaced)) => {
-                    return HandshakePermit { handshakes: Arc::clone(self), id, displaced };
-                }
-                Err(since) => since,
+            let grace_ends_at = match self.try_acquire() {
+                Ok(permit) => return permit,
+                Err(grace_ends_at) => grace_ends_at,
             };
             // Try again when a permit is released or the grace period ends.
-            drop(timeout_at(oldest + GRACE, released).await);
+            drop(timeout_at(grace_ends_at, released).await);
         }
     }
 
-    /// If no permit can be taken, returns `Err` with the time at which the oldest connection got
-    /// its permit.
-    fn try_acquire(&self) -> Result<(u64, Arc<Notify>), Instant> {
+    /// Takes a free permit, or displaces the oldest connection. If that connection is still in its
+    /// grace period, returns `Err` with the end of that period.
+    fn try_acquire(self: &Arc<Self>) -> Result<HandshakePermit, Instant> {
         let mut used = self.used.lock();
         if used.permits.len() >= self.limit
             && let Some(oldest) = used.permits.first_entry()
         {
-            let since = oldest.get().0;
-            if since.elapsed() < GRACE {
-                return Err(since);
+            let grace_ends_at = oldest.get().acquired_at + GRACE;
+            if Instant::now() < grace_ends_at {
+                return Err(grace_ends_at);
             }
-            let (_, displaced) = oldest.remove();
-            displaced.notify_one();
+            oldest.remove().displaced.notify_one();
         }
         used.last_id += 1;
         let id = used.last_id;
         let displaced = Arc::<Notify>::default();
-        used.permits.insert(id, (Instant::now(), Arc::clone(&displaced)));
-        Ok((id, displaced))
+        let permit = UsedPermit { acquired_at: Instant::now(), displaced: Arc::clone(&displaced) };
+        used.permits.insert(id, permit);
+        Ok(HandshakePermit { handshakes: Arc::clone(self), id, displaced })
     }
 }
 
@@ -204,7 +209,7 @@ impl Drop for HandshakePermit {
 #[derive(Debug)]
 struct AddressLimit {
     limit: usize,
-    /// Contains only addresses that have a connection.
+    /// The number of connections from each address that has any.
     connections: Mutex<HashMap<IpAddr, usize, ahash::RandomState>>,
 }
 
@@ -296,14 +301,14 @@ mod tests {
         };
         let listener = listener(&config);
         let (permit, _handshake_permit) = accept(&listener).await;
-        assert_eq!(listener.limits.connections.available_permits(), 0);
-        let check = |address: &str| listener.limits.check_address(Some(address.parse().unwrap()));
+        assert_eq!(listener.shared.connections.available_permits(), 0);
+        let check = |address: &str| listener.shared.check_address(Some(address.parse().unwrap()));
         let address_permit = check("192.0.2.7:1").unwrap();
         assert!(check("192.0.2.7:2").is_err());
         assert!(check("192.0.2.8:2").is_ok());
-        assert!(listener.limits.check_address(None).is_ok_and(|permit| permit.is_none()));
+        assert!(listener.shared.check_address(None).is_ok_and(|permit| permit.is_none()));
         drop((permit, address_permit));
-        assert_eq!(listener.limits.connections.available_permits(), 1);
+        assert_eq!(listener.shared.connections.available_permits(), 1);
         assert!(check("192.0.2.7:3").is_ok());
     }
 }

@@ -3,9 +3,10 @@
 //!
 //! The session gets a stream of MQTT bytes and an `IncomingConnection`, which contains the client's
 //! address and its verified certificates. The listener itself never reads an MQTT packet. The
-//! `broker` module of the main crate binds and starts the listeners. The `listener` module also
-//! provides TLS for the admin server, and checks the certificate files when the configuration is
-//! validated.
+//! `broker` module of the main crate binds and starts the listeners.
+//!
+//! This module also provides TLS for the admin HTTP server, and checks the certificate files when
+//! the configuration is validated.
 
 mod bind;
 mod config;
@@ -166,9 +167,11 @@ impl Listener {
         Self { socket, limit, context: Arc::new(context) }
     }
 
-    /// At a connection limit, this loop pauses, and new connections wait in the listen backlog. At
-    /// a limit that all listeners share, it first accepts one more connection, which waits for a
-    /// permit.
+    /// Accepts connections, and starts a handshake task for each.
+    ///
+    /// At a connection limit, the loop pauses, and new connections wait in the listen backlog. The
+    /// permits that all listeners share are taken only after `accept`, so that an idle listener
+    /// holds none. One accepted connection may therefore be waiting for them.
     async fn accept_loop(self, sessions: Sessions) {
         loop {
             self.limit.reserve().await;

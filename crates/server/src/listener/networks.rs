@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-/// Networks as prefix and prefix length. A client's IPv4-mapped IPv6 address counts as IPv4.
+/// A list of networks, each as its address and its prefix length in bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks(Vec<(IpAddr, u8)>);
 
@@ -11,9 +11,10 @@ impl Networks {
     /// `10.0.0.1/8`, is invalid, because it is probably a mistake.
     pub fn parse(text: &str) -> Option<Self> {
         let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-        parts.map(network).collect::<Option<Vec<_>>>().map(Self)
+        parts.map(parse_network).collect::<Option<Vec<_>>>().map(Self)
     }
 
+    /// An IPv4-mapped IPv6 address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.0.iter().any(|(network, bits)| match (network, address) {
@@ -37,7 +38,7 @@ fn mask(bits: u8, width: u32) -> u128 {
     }
 }
 
-fn network(text: &str) -> Option<(IpAddr, u8)> {
+fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
     let (address, bits) = match text.split_once('/') {
         Some((address, bits)) => (address, Some(bits.parse::<u8>().ok()?)),
         None => (text, None),
@@ -45,6 +46,7 @@ fn network(text: &str) -> Option<(IpAddr, u8)> {
     let address: IpAddr = address.parse().ok()?;
     let width = if address.is_ipv4() { 32 } else { 128 };
     let bits = bits.unwrap_or(width);
+    // A network contains its own address only if no bits are set outside the prefix.
     let network = Networks(vec![(address, bits)]);
     (bits <= width && network.contains(address)).then_some((address, bits))
 }

@@ -37,6 +37,7 @@ pub(super) struct ListenerContext {
     pub(super) max_packet_bytes: usize,
     pub(super) so_keep_alive: bool,
     pub(super) so_send_buffer_bytes: Option<usize>,
+    /// Whether each connection starts with a PROXY header.
     pub(super) proxy: bool,
     pub(super) tls: Option<Arc<ReloadableTls>>,
     /// Limits how many TLS handshakes use a CPU at the same time, over all listeners.
@@ -47,7 +48,8 @@ pub(super) struct ListenerContext {
 }
 
 impl ListenerContext {
-    /// The context of a listener without PROXY protocol, TLS and WebSocket.
+    /// The context of a listener without the PROXY protocol, TLS or WebSocket. The caller must set
+    /// `max_packet_bytes`.
     pub(super) fn new(
         kind: ListenerKind,
         config: &Config,
@@ -102,8 +104,8 @@ impl From<RejectReason> for Rejected {
 }
 
 impl Rejected {
-    /// Replaces `reason` by [`RejectReason::Closed`] if the error means that the client has closed
-    /// the connection.
+    /// Replaces `reason` with [`RejectReason::Closed`] if the error means that the client has
+    /// closed the connection.
     fn new(reason: RejectReason, error: io::Error) -> Self {
         let reason = match error.kind() {
             io::ErrorKind::UnexpectedEof
@@ -119,6 +121,7 @@ impl Rejected {
 pub(super) struct PendingConnection {
     context: Arc<ListenerContext>,
     peer: PeerInfo,
+    /// The deadline for a complete CONNECT.
     connect_by: Instant,
     handshake_permit: HandshakePermit,
 }
@@ -283,7 +286,8 @@ fn is_forwarded_from_remote(context: &ListenerContext, proxy: Option<SocketAddr>
     context.proxy && proxy.is_some_and(|proxy| !proxy.ip().is_loopback())
 }
 
-/// Returns the client's address, which the PROXY header contains if the listener expects one.
+/// Reads the PROXY header, if the listener expects one. Returns the client's address from the
+/// header, or `socket_address` if there is none.
 async fn read_proxy_header(
     context: &ListenerContext,
     socket_address: Option<SocketAddr>,
@@ -303,6 +307,8 @@ async fn read_proxy_header(
     }
 }
 
+/// Reads the PROXY header, applies the limits per address, and performs the TLS and WebSocket
+/// handshakes. Updates `peer` after each step, so that a rejection is logged with what is known.
 async fn open_stream(
     context: &ListenerContext,
     peer: &mut PeerInfo,
@@ -319,7 +325,8 @@ async fn open_stream(
     context.set_socket_options(&stream)?;
     peer.may_be_remote = is_forwarded_from_remote(context, peer.address);
     peer.address = read_proxy_header(context, peer.address, &mut stream).await?;
-    // A trusted HTTP proxy sends the client's address with the upgrade request.
+    // A trusted HTTP proxy sends the client's address with the upgrade request. In that case, the
+    // limits per address can be applied only after the upgrade.
     let is_trusted = peer.address.is_some_and(|address| context.trusted.contains(address.ip()));
     let address_in_upgrade = is_trusted && context.ws.as_ref().is_some_and(|ws| ws.forwarded);
     let mut address_permit = None;
@@ -351,7 +358,7 @@ async fn accept_tls(
     stream: TcpStream,
 ) -> Result<tls::Tls, Rejected> {
     let accepted = tls::accept(stream, tls.current(), &context.tls_permits).await;
-    let (stream, tls_peer, resumed) =
+    let tls::CompletedHandshake { stream, peer: tls_peer, resumed } =
         accepted.map_err(|error| Rejected::new(tls::reject_reason(&error), error))?;
     context.kind.tls_handshake_completed(resumed);
     peer.tls = Some(Arc::new(tls_peer));

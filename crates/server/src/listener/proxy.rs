@@ -1,5 +1,6 @@
 //! The PROXY protocol, versions 1 and 2: a load balancer sends the client's address in a header
-//! before the first byte of the client. Only this header is read. MQTT, TLS or HTTP follows it.
+//! before the client's own data. This module reads only the header, and leaves the MQTT, TLS or
+//! HTTP bytes after it in the socket.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -7,9 +8,26 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use sluice_limits::PROXY_HEADER_BYTES;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+const V2_SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Maximum length of a version 1 header, including CRLF.
-const LINE_BYTES: usize = 107;
+const V1_MAX_BYTES: usize = 107;
+
+/// The byte after the signature: the version (2) in the high four bits, and the command.
+mod v2_command {
+    pub(super) const LOCAL: u8 = 0x20;
+    pub(super) const PROXY: u8 = 0x21;
+}
+
+/// The byte after the command: the address family and the transport protocol.
+mod v2_family {
+    pub(super) const UNSPECIFIED: u8 = 0x00;
+    pub(super) const TCP_IPV4: u8 = 0x11;
+    pub(super) const TCP_IPV6: u8 = 0x21;
+    pub(super) const UNIX_STREAM: u8 = 0x31;
+}
+
+/// The source and destination paths of a UNIX connection in a version 2 header.
+const V2_UNIX_ADDRESS_BYTES: usize = 2 * 108;
 
 /// Reads the header and returns the client's address. `None` if the connection comes from the load
 /// balancer itself, for example for a health check, or if the client has no IP address.
@@ -23,11 +41,11 @@ pub(super) async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
             read => filled += read,
         }
         let is_version_1 = b"PROXY ".iter().zip(&first[..filled]).all(|(a, b)| a == b);
-        if !is_version_1 && first[..filled] != SIGNATURE[..filled] {
+        if !is_version_1 && first[..filled] != V2_SIGNATURE[..filled] {
             return Err(invalid("no PROXY header"));
         }
     }
-    if first == *SIGNATURE { read_version_2(io).await } else { read_version_1(io, &first).await }
+    if first == *V2_SIGNATURE { read_version_2(io).await } else { read_version_1(io, &first).await }
 }
 
 fn invalid(text: &'static str) -> io::Error {
@@ -40,16 +58,17 @@ async fn read_version_1(
 ) -> io::Result<Option<SocketAddr>> {
     let mut line = first.to_vec();
     while !line.ends_with(b"\r\n") {
-        if line.len() == LINE_BYTES {
+        if line.len() == V1_MAX_BYTES {
             return Err(invalid("PROXY header is too long"));
         }
         line.push(io.read_u8().await?);
     }
     let text = std::str::from_utf8(&line).map_err(|_| invalid("PROXY header is not text"))?;
-    parse_line(text.trim_end_matches("\r\n")).ok_or_else(|| invalid("invalid PROXY header"))
+    parse_version_1(text.trim_end_matches("\r\n")).ok_or_else(|| invalid("invalid PROXY header"))
 }
 
-fn parse_line(line: &str) -> Option<Option<SocketAddr>> {
+/// Returns `None` if the header is invalid, and `Some(None)` if it contains no IP address.
+fn parse_version_1(line: &str) -> Option<Option<SocketAddr>> {
     let mut words = line.strip_prefix("PROXY ")?.split(' ');
     let family = words.next()?;
     if family == "UNKNOWN" {
@@ -59,7 +78,7 @@ fn parse_line(line: &str) -> Option<Option<SocketAddr>> {
     let source = address()?;
     let destination = address()?;
     let mut port = || words.next()?.parse::<u16>().ok();
-    let (source_port, _port) = (port()?, port()?);
+    let (source_port, _destination_port) = (port()?, port()?);
     let is_valid = match family {
         "TCP4" => source.is_ipv4() && destination.is_ipv4(),
         "TCP6" => source.is_ipv6() && destination.is_ipv6(),
@@ -78,24 +97,28 @@ async fn read_version_2(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<
     }
     let mut body = vec![0; length];
     io.read_exact(&mut body).await?;
-    parse_binary(command, family, &body).ok_or_else(|| invalid("invalid PROXY header"))
+    parse_version_2(command, family, &body).ok_or_else(|| invalid("invalid PROXY header"))
 }
 
-/// Ignores the optional fields (TLVs) after the addresses.
-fn parse_binary(command: u8, family: u8, body: &[u8]) -> Option<Option<SocketAddr>> {
+/// Like [`parse_version_1`], for the binary header. Ignores the optional fields (TLVs) after the
+/// addresses.
+fn parse_version_2(command: u8, family: u8, body: &[u8]) -> Option<Option<SocketAddr>> {
     match (command, family) {
-        // LOCAL: the addresses must be ignored.
-        (0x20, _) => Some(None),
-        // UNSPEC and UNIX sockets have no IP address.
-        (0x21, 0x00) => Some(None),
-        (0x21, 0x31) if body.len() >= 216 => Some(None),
-        (0x21, 0x11) => {
+        // The load balancer itself has connected, so the addresses must be ignored.
+        (v2_command::LOCAL, _) => Some(None),
+        (v2_command::PROXY, v2_family::UNSPECIFIED) => Some(None),
+        (v2_command::PROXY, v2_family::UNIX_STREAM) if body.len() >= V2_UNIX_ADDRESS_BYTES => {
+            Some(None)
+        }
+        // For IP, the body starts with the source address, the destination address, the source
+        // port and the destination port.
+        (v2_command::PROXY, v2_family::TCP_IPV4) => {
             let body: &[u8; 12] = body.first_chunk()?;
             let ip: [u8; 4] = *body.first_chunk()?;
             let port = u16::from_be_bytes([body[8], body[9]]);
             Some(Some((Ipv4Addr::from(ip), port).into()))
         }
-        (0x21, 0x21) => {
+        (v2_command::PROXY, v2_family::TCP_IPV6) => {
             let body: &[u8; 36] = body.first_chunk()?;
             let ip: [u8; 16] = *body.first_chunk()?;
             let port = u16::from_be_bytes([body[32], body[33]]);
@@ -109,7 +132,8 @@ fn parse_binary(command: u8, family: u8, body: &[u8]) -> Option<Option<SocketAdd
 mod tests {
     use super::*;
 
-    async fn read_all(mut bytes: &[u8]) -> (Result<Option<SocketAddr>, String>, usize) {
+    /// Returns the result, and the number of bytes that were read.
+    async fn read_header(mut bytes: &[u8]) -> (Result<Option<SocketAddr>, String>, usize) {
         let all = bytes.len();
         let read = read(&mut bytes).await.map_err(|error| error.to_string());
         (read, all - bytes.len())
@@ -117,9 +141,10 @@ mod tests {
 
     fn v2(command: u8, family: u8, body: &[u8]) -> Vec<u8> {
         let length = (body.len() as u16).to_be_bytes();
-        [SIGNATURE, &[command, family][..], &length, body].concat()
+        [V2_SIGNATURE, &[command, family][..], &length, body].concat()
     }
 
+    /// From 192.0.2.7:56789 to 10.0.0.1:1883.
     const V4: [u8; 12] = [192, 0, 2, 7, 10, 0, 0, 1, 0xDD, 0xD5, 0x07, 0x5B];
 
     /// Both versions contain the client's address, and the bytes after the header are not read.
@@ -136,7 +161,7 @@ mod tests {
         ];
         for (header, address) in cases {
             let bytes = [&header[..], b"\x10\x0cPROXY TCP4"].concat();
-            let (read, taken) = read_all(&bytes).await;
+            let (read, taken) = read_header(&bytes).await;
             assert_eq!(read, Ok(Some(address.parse().unwrap())), "{header:02x?}");
             assert_eq!(taken, header.len());
         }
@@ -152,7 +177,7 @@ mod tests {
             v2(0x21, 0x00, &[]),
             v2(0x21, 0x31, &[b'/'; 216]),
         ] {
-            assert_eq!(read_all(&header).await, (Ok(None), header.len()), "{header:02x?}");
+            assert_eq!(read_header(&header).await, (Ok(None), header.len()), "{header:02x?}");
         }
     }
 
@@ -174,8 +199,8 @@ mod tests {
             v2(0x21, 0x21, &V4),
             v2(0x21, 0x11, &[0; PROXY_HEADER_BYTES + 1]),
         ] {
-            assert!(read_all(&header).await.0.is_err(), "{header:02x?}");
+            assert!(read_header(&header).await.0.is_err(), "{header:02x?}");
         }
-        assert!(read_all(b"PROXY TCP4").await.0.is_err(), "incomplete header");
+        assert!(read_header(b"PROXY TCP4").await.0.is_err(), "incomplete header");
     }
 }

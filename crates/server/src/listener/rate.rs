@@ -1,6 +1,6 @@
 //! Limits the rate of new connections, per node and per source (client address). The limit applies
-//! as soon as the client's address is known, before the TLS handshake. A client that reconnects in
-//! a loop therefore costs only an accept and a close (QTA-2).
+//! as soon as the client's address is known, which is before the TLS handshake unless an HTTP proxy
+//! reports it. A client that reconnects in a loop then costs only an accept and a close (QTA-2).
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,6 +11,12 @@ use sluice_telemetry::{Throttle, metrics};
 /// The number of connections between two sweeps. Each sweep removes the idle sources from one part
 /// of the per-source table.
 const SWEEP_INTERVAL: u32 = 64;
+
+/// A [`RateTable`] can also limit bytes, but a connection has no size.
+const NO_BYTES: usize = 0;
+
+/// All connections share one entry in the table of the node.
+const NODE_KEY: &str = "";
 
 static LOG_THROTTLE: Throttle = Throttle::per_minute();
 
@@ -29,6 +35,7 @@ pub struct ConnectionRateConfig {
 pub(super) struct ConnectionRate {
     node: Option<RateTable>,
     source: Option<RateTable>,
+    /// Counts connections, to sweep after every [`SWEEP_INTERVAL`] of them.
     connections: AtomicU32,
 }
 
@@ -49,13 +56,13 @@ impl ConnectionRate {
             if connections.is_multiple_of(SWEEP_INTERVAL) {
                 source.sweep();
             }
-            if !source.take(source.key_of_source(address), 0) {
+            if !source.take(source.key_of_source(address), NO_BYTES) {
                 log_limited("source", address);
                 return false;
             }
         }
         if let Some(node) = &self.node
-            && !node.take(node.key(""), 0)
+            && !node.take(node.key(NODE_KEY), NO_BYTES)
         {
             log_limited("node", address);
             return false;

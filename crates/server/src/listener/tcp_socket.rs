@@ -24,7 +24,7 @@ pub(super) struct TcpSocket {
     /// A socket can be registered only once, so both halves share the registration.
     registration: Mutex<Option<Arc<AsyncFd<RawFd>>>>,
     stream: TcpStream,
-    /// Some callers of [`Socket::start_writer`] are threads outside the runtime.
+    /// Needed to spawn the writer task, because a thread outside the runtime can start it.
     runtime: Handle,
 }
 
@@ -61,7 +61,7 @@ impl TcpSocket {
 
 impl Socket for TcpSocket {
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        // `send` uses 10 % less CPU time than `writev` (docs/performance.md).
+        // `write` calls `send`, which uses 10 % less CPU time than `writev` (docs/performance.md).
         match slices {
             [one] => (&self.stream).write(one),
             _ => (&self.stream).write_vectored(slices),

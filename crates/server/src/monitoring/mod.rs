@@ -1,8 +1,9 @@
 //! The current state and the recent load of all nodes, for operators.
 //!
 //! Every five seconds, each node writes a report about itself, exchanges it with the other nodes of
-//! the cluster, and adds the cluster-wide totals to its time series. So every node can show the
-//! whole cluster. In the same cycle, each node checks whether an administrator wants it to drain.
+//! the cluster, and adds the cluster-wide totals to its time series. Any node can therefore show
+//! the whole cluster. In the same cycle, each node checks whether an administrator wants it to
+//! drain, that is, to disconnect its clients gradually.
 
 mod report;
 mod series;
@@ -23,10 +24,10 @@ pub use series::{Measure, TimeSeries};
 use report::Reporter;
 use series::Recorder;
 
-const INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has not reported for this long is considered down.
 const DOWN_AFTER_MS: u64 = 20_000;
-/// After this time, a node that is down is not shown any more.
+/// The report of a node that has not reported for this long is deleted.
 const REMOVE_AFTER_MS: u64 = 24 * 3600 * 1000;
 
 /// The reports of all nodes, and time series of the whole cluster.
@@ -107,9 +108,10 @@ impl Monitoring {
             if let Some(store) = &self.store
                 && let Ok(requests) = store.drain_requests().await
             {
-                let run = (self.node.to_string(), reporter.started_at);
-                let wanted = requests.contains(&run);
-                self.draining.send_if_modified(|now| std::mem::replace(now, wanted) != wanted);
+                // A request contains the start time, so that it does not outlast a restart.
+                let this_run = (self.node.to_string(), reporter.started_at);
+                let wanted = requests.contains(&this_run);
+                self.draining.send_if_modified(|state| std::mem::replace(state, wanted) != wanted);
             }
             let mut own = reporter.report(found, *self.draining.borrow());
             own.integrations = integrations();
@@ -124,12 +126,12 @@ impl Monitoring {
                 .fold(own.load, |sum, report| sum.plus(&report.load));
             self.recorder.lock().add(now_ms, &load);
             *self.reports.write() = std::iter::once(own).chain(others).collect();
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }
 
-    /// Returns the reports of the other nodes. If the store is not available, returns the previous
-    /// reports.
+    /// Stores the report of this node, and returns those of the other nodes. If the store is not
+    /// available, returns their previous reports.
     async fn exchange(&self, store: &dyn NodeReports, own: &NodeReport) -> Vec<NodeReport> {
         let text = serde_json::to_string(own).unwrap_or_default();
         let is_other = |report: &NodeReport| report.node_id != *self.node;
@@ -139,7 +141,7 @@ impl Monitoring {
         let now_ms = clock::wall_ms();
         let reports = texts.iter().filter_map(|text| serde_json::from_str(text).ok());
         let mut others: Vec<NodeReport> = reports.filter(is_other).collect();
-        for gone in others.extract_if(.., |one| one.updated_at + REMOVE_AFTER_MS < now_ms) {
+        for gone in others.extract_if(.., |other| other.updated_at + REMOVE_AFTER_MS < now_ms) {
             if let Err(error) = store.remove(&gone.node_id).await {
                 tracing::debug!(%error, node = gone.node_id, "cannot remove a stale node report");
             }

@@ -20,7 +20,7 @@ pub struct CertificateInfo {
 }
 
 impl CertificateInfo {
-    /// Returns `None` if the validity period of the certificate, in DER, cannot be read.
+    /// `certificate` is in DER format. Returns `None` if its validity period cannot be read.
     pub(super) fn new(section: &'static str, file: &Path, certificate: &[u8]) -> Option<Self> {
         let names = ClientCertificate::of_chain(&[certificate.to_vec()]);
         let subject = names.map(|names| names.common_names.join(", ")).unwrap_or_default();
@@ -29,7 +29,7 @@ impl CertificateInfo {
     }
 }
 
-/// Reads the validity period of a certificate (RFC 5280 section 4.1).
+/// Returns `not_before` and `not_after` of a certificate (RFC 5280 section 4.1).
 fn validity(certificate: &[u8]) -> der::Result<(u64, u64)> {
     let parts = Vec::<AnyRef<'_>>::from_der(certificate)?;
     let missing = || der::Error::from(der::ErrorKind::Failed);
@@ -38,12 +38,12 @@ fn validity(certificate: &[u8]) -> der::Result<(u64, u64)> {
     let has_version = content.first().is_some_and(|first| first.tag() != Tag::Integer);
     let validity = content.get(if has_version { 4 } else { 3 }).ok_or_else(missing)?;
     match validity.decode_as::<Vec<AnyRef<'_>>>()?[..] {
-        [not_before, not_after] => Ok((seconds(not_before)?, seconds(not_after)?)),
+        [not_before, not_after] => Ok((unix_seconds(not_before)?, unix_seconds(not_after)?)),
         _ => Err(missing()),
     }
 }
 
-fn seconds(time: AnyRef<'_>) -> der::Result<u64> {
+fn unix_seconds(time: AnyRef<'_>) -> der::Result<u64> {
     let since_1970 = match time.tag() {
         Tag::UtcTime => time.decode_as::<UtcTime>()?.to_unix_duration(),
         _ => time.decode_as::<GeneralizedTime>()?.to_unix_duration(),

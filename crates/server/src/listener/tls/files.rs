@@ -74,7 +74,7 @@ pub(in crate::listener) fn load(config: &TlsConfig) -> Result<LoadedTls, Vec<Tls
     let resolver = Arc::new(CertificateResolver { identities });
     let mut server = builder.with_cert_resolver(Arc::<CertificateResolver>::clone(&resolver));
     // Sessions are resumed with tickets, which need no memory on the server. Each configuration has
-    // its own ticket key. After a reload, revoked clients therefore cannot resume a session.
+    // its own ticket key, so a client whose certificate a reload has revoked cannot resume.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.ticketer = ring::Ticketer::new().map_err(suites_error)?;
     Ok(LoadedTls { config: Arc::new(server), anchors: anchors.unwrap_or_default(), resolver })
@@ -191,6 +191,7 @@ fn read_revocation_lists(
             path.display()
         )),
         Ok(lists) if !lists.is_empty() => Ok(lists),
+        // The file is not PEM, so treat it as one list in DER format.
         Ok(_) if !bytes.is_empty() && !bytes.starts_with(b"-----") => Ok(vec![bytes.into()]),
         Ok(_) | Err(_) => Err(format!("{}: no certificate revocation list", path.display())),
     }

@@ -16,9 +16,20 @@ use rustls::sign::CertifiedKey;
 use super::super::{Secret, TlsIdentity};
 use super::files::{TlsConfigError, read_certificates, read_text, setting};
 
-const ENCRYPTED: &str = "ENCRYPTED PRIVATE KEY";
+/// The PEM label of an encrypted PKCS #8 key.
+const ENCRYPTED_LABEL: &str = "ENCRYPTED PRIVATE KEY";
 /// Appears in the header of encrypted PKCS #1 and SEC 1 keys.
 const LEGACY_ENCRYPTION: &str = "Proc-Type: 4,ENCRYPTED";
+
+/// DER tags.
+mod tag {
+    pub(super) const INTEGER: u8 = 0x02;
+    pub(super) const BIT_STRING: u8 = 0x03;
+    pub(super) const OCTET_STRING: u8 = 0x04;
+    pub(super) const SEQUENCE: u8 = 0x30;
+    /// The field `[1]` of an ECPrivateKey.
+    pub(super) const PUBLIC_KEY: u8 = 0xA1;
+}
 
 /// Selects a certificate by the host name that the client requests (SNI).
 #[derive(Debug)]
@@ -48,8 +59,8 @@ fn is_valid_for(identity: &CertifiedKey, name: &ServerName<'_>) -> bool {
     parsed.is_ok_and(|certificate| verify_server_name(&certificate, name).is_ok())
 }
 
-/// Reads a certificate chain and its key. Adds all errors to `errors`. `is_first` selects the
-/// setting that errors name: all certificates but the first are configured in `more_certs`.
+/// Reads a certificate chain and its key. Adds all errors to `errors`. `is_first` decides which
+/// setting an error refers to: all certificates but the first are configured in `more_certs`.
 pub(super) fn load(
     identity: &TlsIdentity,
     is_first: bool,
@@ -104,27 +115,34 @@ fn add_public_key(
 ) -> Option<PrivateKeyDer<'static>> {
     let PrivateKeyDer::Pkcs8(key) = key else { return None };
     let info = PrivateKeyInfoRef::try_from(key.secret_pkcs8_der()).ok()?;
-    // An ECPrivateKey (RFC 5915) that contains only the version and the private key.
-    let [0x30, _, 2, 1, 1, 4, length, secret @ ..] = info.private_key.as_bytes() else {
+    // An ECPrivateKey (RFC 5915) that contains only the version (1) and the private key. Each
+    // value consists of its tag, its length and its content.
+    let [tag::SEQUENCE, _, tag::INTEGER, 1, 1, tag::OCTET_STRING, length, secret @ ..] =
+        info.private_key.as_bytes()
+    else {
         return None;
     };
     if secret.len() != usize::from(*length) {
         return None;
     }
-    let certificate = ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info();
-    let spki = SubjectPublicKeyInfoRef::from_der(&certificate).ok()?;
+    let spki_der = ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info();
+    let spki = SubjectPublicKeyInfoRef::from_der(&spki_der).ok()?;
     if spki.algorithm != info.algorithm {
         return None;
     }
-    let public_key = der_value(0x03, &[&[0], spki.subject_public_key.raw_bytes()]);
-    let ec_private_key =
-        der_value(0x30, &[&[2, 1, 1], &der_value(4, &[secret]), &der_value(0xA1, &[&public_key])]);
+    let version = |number: u8| der_value(tag::INTEGER, &[&[number]]);
+    // A bit string starts with the number of unused bits in its last byte.
+    let public_key = der_value(tag::BIT_STRING, &[&[0], spki.subject_public_key.raw_bytes()]);
+    let public_key = der_value(tag::PUBLIC_KEY, &[&public_key]);
+    let secret = der_value(tag::OCTET_STRING, &[secret]);
+    let ec_private_key = der_value(tag::SEQUENCE, &[&version(1), &secret, &public_key]);
+    let private_key = der_value(tag::OCTET_STRING, &[&ec_private_key]);
     let algorithm = info.algorithm.to_der().ok()?;
-    let pkcs8 = der_value(0x30, &[&[2, 1, 0], &algorithm, &der_value(4, &[&ec_private_key])]);
+    let pkcs8 = der_value(tag::SEQUENCE, &[&version(0), &algorithm, &private_key]);
     Some(PrivatePkcs8KeyDer::from(pkcs8).into())
 }
 
-/// Encodes tag, length and content in DER.
+/// Encodes a DER value whose content is the concatenation of `parts`.
 fn der_value(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let length = content.len() as u16;
@@ -162,8 +180,8 @@ fn read_private_key(
 
 /// The PEM block of the encrypted key.
 fn encrypted_block(text: &str) -> Option<&str> {
-    let start = text.find(&format!("-----BEGIN {ENCRYPTED}-----"))?;
-    let end_line = format!("-----END {ENCRYPTED}-----");
+    let start = text.find(&format!("-----BEGIN {ENCRYPTED_LABEL}-----"))?;
+    let end_line = format!("-----END {ENCRYPTED_LABEL}-----");
     let end = start + text[start..].find(&end_line)? + end_line.len();
     Some(&text[start..end])
 }

@@ -42,6 +42,13 @@ pub(super) use reload::{ReloadableTls, reload_periodically};
 #[derive(Debug)]
 pub(super) struct Tls(TlsStream<PooledReader<TcpStream>>);
 
+pub(super) struct CompletedHandshake {
+    pub(super) stream: Tls,
+    pub(super) peer: TlsPeer,
+    /// Whether the client has resumed an earlier TLS session.
+    pub(super) resumed: bool,
+}
+
 /// Checks the TLS settings of a listener and the files that they name. Returns all errors.
 pub fn config_errors(config: &super::TlsConfig) -> Vec<TlsConfigError> {
     load(config).err().unwrap_or_default()
@@ -52,19 +59,19 @@ pub(super) fn join_errors(errors: &[TlsConfigError]) -> String {
     texts.collect::<Vec<String>>().join("; ")
 }
 
-/// Performs the handshake. The returned flag indicates whether it resumed an earlier session.
+/// Performs the handshake, and holds one of `permits` whenever it uses the CPU.
 pub(super) async fn accept(
     stream: TcpStream,
     tls: LoadedTls,
     permits: &Semaphore,
-) -> io::Result<(Tls, TlsPeer, bool)> {
+) -> io::Result<CompletedHandshake> {
     let accept = pin!(TlsAcceptor::from(tls.config).accept(PooledReader::new(stream)));
     let stream = poll_with_permit(accept, permits).await?;
     let session = stream.get_ref().1;
     let chain = session.peer_certificates().unwrap_or_default();
     let peer = TlsPeer { chain: tls.anchors.verified_chain(chain) };
     let resumed = session.handshake_kind() == Some(HandshakeKind::Resumed);
-    Ok((Tls(stream), peer, resumed))
+    Ok(CompletedHandshake { stream: Tls(stream), peer, resumed })
 }
 
 impl AsyncRead for Tls {
@@ -79,12 +86,12 @@ impl AsyncRead for Tls {
         loop {
             let before = buf.filled().len();
             let polled = Pin::new(&mut *stream).poll_read(cx, buf);
-            let has_new = buf.filled().len() > before;
-            if !has_new && before > start {
+            let has_new_data = buf.filled().len() > before;
+            if !has_new_data && before > start {
                 // Return the data read so far. The next read will report any error or EOF again.
                 return Poll::Ready(Ok(()));
             }
-            if !has_new || buf.remaining() == 0 || !stream.get_ref().0.has_buffered() {
+            if !has_new_data || buf.remaining() == 0 || !stream.get_ref().0.has_buffered() {
                 return polled;
             }
         }

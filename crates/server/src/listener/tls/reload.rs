@@ -12,9 +12,15 @@ use super::certificate_info::CertificateInfo;
 use super::files::{LoadedTls, TlsConfigError, load};
 use crate::listener::TlsConfig;
 
-/// Identifies a version of a file: device, inode, size, and modification time in seconds and
-/// nanoseconds. `None` if there is no file.
-type FileVersion = Option<(u64, u64, u64, i64, i64)>;
+/// Changes when a file is modified or replaced.
+#[derive(Debug, PartialEq, Eq)]
+struct FileVersion {
+    device: u64,
+    inode: u64,
+    size: u64,
+    modified_seconds: i64,
+    modified_nanos: i64,
+}
 
 /// The TLS configuration of one listener, which can be replaced while it is in use.
 #[derive(Debug)]
@@ -23,7 +29,8 @@ pub(in crate::listener) struct ReloadableTls {
     section: &'static str,
     config: TlsConfig,
     current: RwLock<LoadedTls>,
-    loaded_files: Mutex<Vec<FileVersion>>,
+    /// The files at the last attempt to load them, even if it failed. `None` for a missing file.
+    seen_versions: Mutex<Vec<Option<FileVersion>>>,
 }
 
 impl ReloadableTls {
@@ -34,9 +41,9 @@ impl ReloadableTls {
     ) -> Result<Self, Vec<TlsConfigError>> {
         // Record the versions before reading the files, so that a later check notices files that
         // change meanwhile.
-        let loaded_files = Mutex::new(file_versions(config));
+        let seen_versions = Mutex::new(file_versions(config));
         let current = RwLock::new(load(config)?);
-        Ok(Self { section, config: config.clone(), current, loaded_files })
+        Ok(Self { section, config: config.clone(), current, seen_versions })
     }
 
     pub(in crate::listener) fn current(&self) -> LoadedTls {
@@ -55,13 +62,13 @@ impl ReloadableTls {
     /// Reads the files again if they have changed, or if `force` is set. If there are errors, the
     /// current configuration stays in use. Performs blocking I/O.
     fn reload(&self, force: bool) -> Result<(), Vec<TlsConfigError>> {
-        let files = file_versions(&self.config);
+        let versions = file_versions(&self.config);
         {
-            let mut loaded_files = self.loaded_files.lock();
-            if *loaded_files == files && !force {
+            let mut seen_versions = self.seen_versions.lock();
+            if *seen_versions == versions && !force {
                 return Ok(());
             }
-            *loaded_files = files;
+            *seen_versions = versions;
         }
         let section = self.section;
         match load(&self.config) {
@@ -84,7 +91,7 @@ impl ReloadableTls {
     }
 }
 
-fn file_versions(config: &TlsConfig) -> Vec<FileVersion> {
+fn file_versions(config: &TlsConfig) -> Vec<Option<FileVersion>> {
     let identities = config.identities.iter();
     let files = identities.flat_map(|identity| [&identity.cert_file, &identity.key_file]);
     let files = files.chain(&config.ca_file).chain(&config.crl_file);
@@ -92,9 +99,15 @@ fn file_versions(config: &TlsConfig) -> Vec<FileVersion> {
 }
 
 /// Follows symbolic links, because some tools replace certificates by changing a link to a folder.
-fn file_version(path: &Path) -> FileVersion {
+fn file_version(path: &Path) -> Option<FileVersion> {
     let metadata = std::fs::metadata(path).ok()?;
-    Some((metadata.dev(), metadata.ino(), metadata.size(), metadata.mtime(), metadata.mtime_nsec()))
+    Some(FileVersion {
+        device: metadata.dev(),
+        inode: metadata.ino(),
+        size: metadata.size(),
+        modified_seconds: metadata.mtime(),
+        modified_nanos: metadata.mtime_nsec(),
+    })
 }
 
 /// The certificates of all listeners and of the HTTP server.

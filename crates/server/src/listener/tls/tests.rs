@@ -154,7 +154,8 @@ async fn handshake(server: LoadedTls, client: &Arc<ClientConfig>, name: &str) ->
     let address = listener.local_addr().unwrap();
     let serve = async {
         let (stream, _) = listener.accept().await.unwrap();
-        let (mut tls, peer, _) = accept(stream, server, &Semaphore::new(1)).await?;
+        let CompletedHandshake { stream: mut tls, peer, .. } =
+            accept(stream, server, &Semaphore::new(1)).await?;
         let byte = tls.read_u8().await?;
         tls.write_u8(byte).await?;
         tls.flush().await?;

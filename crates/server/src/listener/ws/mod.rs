@@ -1,9 +1,9 @@
 //! MQTT over WebSocket. The payloads of all binary frames from the client form one byte stream, as
 //! do the bytes that the broker writes.
 //!
-//! `tokio::io::split` protects each [`Ws`] with a lock, because a read and a write half share it.
-//! Control frames can be sent only between two data frames. The read half sends them if the write
-//! half is idle; otherwise, the write half does. Payloads are not buffered here.
+//! A read half and a write half share each [`Ws`], under the lock of `tokio::io::split`. Control
+//! frames can be sent only between two data frames. The read half sends them if the write half is
+//! idle; otherwise, the write half does. Payloads are not buffered here.
 
 mod frame;
 mod upgrade;
@@ -22,12 +22,13 @@ use super::WsConfig;
 use super::networks::Networks;
 
 /// Maximum number of slices in one write: the frame header and the caller's slices.
-const SLICES: usize = 33;
+const MAX_SLICES: usize = 33;
 
 /// A data frame that is being sent.
 #[derive(Debug, Default)]
 struct OutgoingFrame {
     head: [u8; 10],
+    /// `head[head_at..head_end]` has not been written yet.
     head_at: usize,
     head_end: usize,
     /// Payload bytes that have not been written yet.
@@ -40,6 +41,7 @@ impl OutgoingFrame {
     }
 }
 
+/// A WebSocket connection that is read and written as a byte stream.
 #[derive(Debug)]
 pub(super) struct Ws<S> {
     io: S,
@@ -69,10 +71,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
     ) -> io::Result<(Self, Option<SocketAddr>, bool)> {
         let upgraded = upgrade::upgrade(&mut io, config, trusted, socket_address).await?;
         let Upgraded { address, may_be_remote, early } = upgraded;
-        let max_frame = WS_FRAME_BYTES.max(max_packet_bytes) as u64;
+        let max_payload_bytes = WS_FRAME_BYTES.max(max_packet_bytes) as u64;
         let ws = Self {
             io,
-            decoder: Decoder::new(max_frame),
+            decoder: Decoder::new(max_payload_bytes),
             early,
             close_cause: None,
             frame: OutgoingFrame::default(),
@@ -104,7 +106,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
     }
 
     /// Sends control frames. Call it only between two data frames.
-    fn poll_control(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_send_control(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.control_at < self.control.len() {
             let rest = &self.control[self.control_at..];
             match ready!(Pin::new(&mut self.io).poll_write(cx, rest))? {
@@ -120,9 +122,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
 
     /// Sends control frames if the write half is idle. Otherwise, they follow with its next write,
     /// which also reports socket errors.
-    fn try_control(&mut self, cx: &mut Context<'_>) {
+    fn try_send_control(&mut self, cx: &mut Context<'_>) {
         let is_writing = self.writer_waits || !self.frame.is_complete();
-        if !self.control.is_empty() && !is_writing && self.poll_control(cx).is_ready() {
+        if !self.control.is_empty() && !is_writing && self.poll_send_control(cx).is_ready() {
             drop(Pin::new(&mut self.io).poll_flush(cx));
         }
     }
@@ -130,7 +132,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
     /// Flushes the socket, after sending any pong that had to wait for the end of a data frame.
     fn poll_flush_frames(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.frame.is_complete() {
-            ready!(self.poll_control(cx))?;
+            ready!(self.poll_send_control(cx))?;
         }
         Pin::new(&mut self.io).poll_flush(cx)
     }
@@ -143,7 +145,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
     ) -> Poll<io::Result<usize>> {
         loop {
             if self.frame.is_complete() {
-                ready!(self.poll_control(cx))?;
+                ready!(self.poll_send_control(cx))?;
                 let length = bufs.iter().map(|buf| buf.len()).sum::<usize>();
                 let length = length.min(WS_FRAME_OUT_BYTES);
                 if length == 0 {
@@ -153,7 +155,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
                 self.frame = OutgoingFrame { head, head_at: 0, head_end, payload_left: length };
             }
             let head_left = self.frame.head_end - self.frame.head_at;
-            let mut slices = [IoSlice::new(&[]); SLICES];
+            let mut slices = [IoSlice::new(&[]); MAX_SLICES];
             let count = frame_slices(&self.frame, bufs, &mut slices);
             let write = Pin::new(&mut self.io).poll_write_vectored(cx, &slices[..count]);
             let written = ready!(write)?;
@@ -185,15 +187,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             self.control.clear();
         }
         self.control.extend(frame::close(&payload));
+        // From now on, reads return EOF.
         self.close_cause = Some(CloseCause::Closed(Vec::new()));
     }
 }
 
 /// Fills `slices` with the rest of the frame header and as much of `bufs` as fits into the frame.
+/// Returns the number of slices that it has filled.
 fn frame_slices<'a>(
     frame: &'a OutgoingFrame,
     bufs: &'a [IoSlice<'_>],
-    slices: &mut [IoSlice<'a>; SLICES],
+    slices: &mut [IoSlice<'a>; MAX_SLICES],
 ) -> usize {
     let mut count = 0;
     if frame.head_at < frame.head_end {
@@ -202,7 +206,7 @@ fn frame_slices<'a>(
     }
     let mut left = frame.payload_left;
     for buf in bufs {
-        if left == 0 || count == SLICES {
+        if left == 0 || count == MAX_SLICES {
             break;
         }
         let taken = buf.len().min(left);
@@ -228,7 +232,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Ws<S> {
                     return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
                 }
             }
-            this.try_control(cx);
+            this.try_send_control(cx);
             let before = buf.filled().len();
             ready!(this.poll_raw(cx, buf))?;
             let raw = &mut buf.filled_mut()[before..];
@@ -236,16 +240,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Ws<S> {
                 return Poll::Ready(Ok(()));
             }
             let decoded = this.decoder.decode(raw);
-            buf.set_filled(before + decoded.payload);
+            buf.set_filled(before + decoded.payload_len);
             if let Some(ping) = decoded.ping {
                 this.queue_pong(&ping);
-                this.try_control(cx);
+                this.try_send_control(cx);
             }
             if let Some(CloseCause::Error(code)) = decoded.close_cause {
                 tracing::debug!(code, "invalid WebSocket frame");
             }
             this.close_cause = decoded.close_cause.or(this.close_cause.take());
-            if decoded.payload > 0 {
+            if decoded.payload_len > 0 {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -287,7 +291,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Ws<S> {
         let this = self.get_mut();
         if this.frame.is_complete() {
             this.queue_close();
-            ready!(this.poll_control(cx))?;
+            ready!(this.poll_send_control(cx))?;
         }
         Pin::new(&mut this.io).poll_shutdown(cx)
     }

@@ -13,9 +13,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use super::super::WsConfig;
 use super::super::networks::Networks;
 
-/// The same path as in TBMQ.
+/// The path that clients must request, unless `any_path` is set. TBMQ uses the same one.
 const PATH: &str = "/mqtt";
-const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+/// `Sec-WebSocket-Accept` is the hash of the client's key followed by this string.
+const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+/// The size of `Sec-WebSocket-Key` after Base64 decoding.
+const KEY_BYTES: usize = 16;
 
 /// An error response: status line, additional header lines, and body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +56,9 @@ struct UpgradeRequest {
     /// The value of `Sec-WebSocket-Accept`.
     accept: String,
     /// Addresses that proxies have added. The last one is from the nearest proxy.
-    forwarded: Vec<String>,
-    /// Whether a proxy has forwarded the request.
+    forwarded_for: Vec<String>,
+    /// Whether a proxy has forwarded the request. Unlike `forwarded_for`, this also considers the
+    /// `Forwarded` header.
     is_forwarded: bool,
     /// Whether a browser has sent the request on behalf of a web page that it loaded from another
     /// machine.
@@ -90,7 +94,8 @@ pub(super) async fn upgrade(
         Err(response) => return refuse(io, response).await,
     };
     drop(head);
-    let UpgradeRequest { protocol, accept, forwarded, is_forwarded, is_from_remote_page } = request;
+    let UpgradeRequest { protocol, accept, forwarded_for, is_forwarded, is_from_remote_page } =
+        request;
     let response = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: {protocol}\r\n\r\n"
@@ -99,8 +104,9 @@ pub(super) async fn upgrade(
     io.flush().await?;
     let is_trusted_proxy =
         config.forwarded && socket_address.is_some_and(|peer| trusted.contains(peer.ip()));
-    let client = if is_trusted_proxy { client_address(&forwarded, trusted) } else { None };
+    let client = if is_trusted_proxy { client_address(&forwarded_for, trusted) } else { None };
     Ok(Upgraded {
+        // The client's port is unknown behind an HTTP proxy.
         address: client.map_or(socket_address, |ip| Some((ip, 0).into())),
         may_be_remote: is_from_remote_page || is_forwarded,
         early,
@@ -123,7 +129,7 @@ async fn read_head(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<(Vec<
             let early = head.split_off(from + at + 4);
             return Ok((head.len() <= UPGRADE_HEAD_BYTES).then_some((head, early)));
         }
-        // Close the connection of a client that speaks MQTT without WebSocket.
+        // An HTTP method is upper case. This detects a client that speaks MQTT without WebSocket.
         if !head[0].is_ascii_uppercase() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "not HTTP"));
         }
@@ -133,6 +139,7 @@ async fn read_head(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<(Vec<
     }
 }
 
+/// Sends `response`, and always returns an error.
 async fn refuse<T>(io: &mut (impl AsyncWrite + Unpin), response: ErrorResponse) -> io::Result<T> {
     let ErrorResponse(status, headers, text) = response;
     let length = text.len();
@@ -173,10 +180,10 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
     }
     let mut keys = values("Sec-WebSocket-Key");
     let (Some(key), None) = (keys.next(), keys.next()) else { return Err(BAD_REQUEST) };
-    if BASE64.decode(key).map_or(0, |key| key.len()) != 16 {
+    if !BASE64.decode(key).is_ok_and(|key| key.len() == KEY_BYTES) {
         return Err(BAD_REQUEST);
     }
-    // MQTT-6.0.0-3, -4.
+    // The client must offer an MQTT subprotocol (MQTT-6.0.0-3, MQTT-6.0.0-4).
     let is_offered =
         |protocol: &&String| items("Sec-WebSocket-Protocol").any(|offered| offered == *protocol);
     let protocol = config.sub_protocols.iter().find(is_offered).ok_or(NO_SUBPROTOCOL)?.clone();
@@ -189,16 +196,16 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
     if !origin.is_none_or(is_allowed) {
         return Err(ORIGIN_NOT_ALLOWED);
     }
-    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{MAGIC}").as_bytes());
-    let mut forwarded: Vec<String> = items("X-Forwarded-For").map(str::to_owned).collect();
-    if forwarded.is_empty() {
-        forwarded = values("X-Real-IP").map(str::to_owned).collect();
+    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{ACCEPT_GUID}").as_bytes());
+    let mut forwarded_for: Vec<String> = items("X-Forwarded-For").map(str::to_owned).collect();
+    if forwarded_for.is_empty() {
+        forwarded_for = values("X-Real-IP").map(str::to_owned).collect();
     }
     Ok(UpgradeRequest {
         protocol,
         accept: BASE64.encode(hash),
-        is_forwarded: !forwarded.is_empty() || values("Forwarded").next().is_some(),
-        forwarded,
+        is_forwarded: !forwarded_for.is_empty() || values("Forwarded").next().is_some(),
+        forwarded_for,
         is_from_remote_page: !origin.is_none_or(is_local),
     })
 }
@@ -211,16 +218,16 @@ fn is_local(origin: &str) -> bool {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
         Some(_) | None => authority,
     };
-    host.eq_ignore_ascii_case("localhost") || address(host).is_some_and(|ip| ip.is_loopback())
+    host.eq_ignore_ascii_case("localhost") || parse_ip(host).is_some_and(|ip| ip.is_loopback())
 }
 
-/// Returns the last address that is not a trusted proxy; the client may have forged those before
-/// it. If the search reaches the start of the list or an invalid address, returns the last trusted
-/// proxy that it has passed, if any.
-fn client_address(forwarded: &[String], trusted: &Networks) -> Option<IpAddr> {
+/// Searches the list from its end, and returns the first address that is not a trusted proxy. The
+/// client may have forged any addresses further left. If the search first reaches the start of the
+/// list or an invalid address, returns the leftmost trusted proxy that it has passed, if any.
+fn client_address(forwarded_for: &[String], trusted: &Networks) -> Option<IpAddr> {
     let mut client = None;
-    for text in forwarded.iter().rev() {
-        let Some(ip) = address(text) else { break };
+    for text in forwarded_for.iter().rev() {
+        let Some(ip) = parse_ip(text) else { break };
         client = Some(ip);
         if !trusted.contains(ip) {
             break;
@@ -230,7 +237,7 @@ fn client_address(forwarded: &[String], trusted: &Networks) -> Option<IpAddr> {
 }
 
 /// Parses an address with or without a port, such as `192.0.2.7:80` or `[2001:db8::7]:80`.
-fn address(text: &str) -> Option<IpAddr> {
+fn parse_ip(text: &str) -> Option<IpAddr> {
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     let ip = bare.parse().or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()));
     ip.ok().map(|ip| ip.to_canonical())
@@ -291,10 +298,10 @@ mod tests {
             assert_eq!(result, Err(WRONG_PATH), "{path}");
         }
         assert_eq!(parse_lines("POST /mqtt HTTP/1.1", &all), Err(NOT_GET));
-        for missing in 1..4 {
+        for missing in [UPGRADE, KEY, VERSION] {
             let mut lines = all.to_vec();
-            lines.remove(missing);
-            let expected = if missing == 2 { BAD_REQUEST } else { UPGRADE_REQUIRED };
+            lines.retain(|line| *line != missing);
+            let expected = if missing == KEY { BAD_REQUEST } else { UPGRADE_REQUIRED };
             let result = parse_lines("GET /mqtt HTTP/1.1", &lines);
             assert_eq!(result, Err(expected), "without {missing}");
         }
@@ -308,18 +315,18 @@ mod tests {
     #[test]
     fn the_client_is_the_last_address_that_is_not_a_trusted_proxy() {
         let trusted = Networks::parse("10.0.0.0/8,::1").unwrap();
-        let of = |list: &[&str]| {
+        let client = |list: &[&str]| {
             let list: Vec<String> = list.iter().map(|text| (*text).to_owned()).collect();
             client_address(&list, &trusted).map(|ip| ip.to_string())
         };
-        assert_eq!(of(&["203.0.113.5"]).as_deref(), Some("203.0.113.5"));
-        assert_eq!(of(&["1.1.1.1", "203.0.113.5", "10.0.0.9"]).as_deref(), Some("203.0.113.5"));
-        assert_eq!(of(&["10.0.0.8", "10.0.0.9"]).as_deref(), Some("10.0.0.8"));
-        assert_eq!(of(&["invalid", "10.0.0.9"]).as_deref(), Some("10.0.0.9"));
-        assert_eq!(of(&["invalid"]), None);
-        assert_eq!(of(&["203.0.113.5:99"]).as_deref(), Some("203.0.113.5"));
-        assert_eq!(of(&["[2001:db8::7]:99"]).as_deref(), Some("2001:db8::7"));
-        assert_eq!(of(&[]), None);
+        assert_eq!(client(&["203.0.113.5"]).as_deref(), Some("203.0.113.5"));
+        assert_eq!(client(&["1.1.1.1", "203.0.113.5", "10.0.0.9"]).as_deref(), Some("203.0.113.5"));
+        assert_eq!(client(&["10.0.0.8", "10.0.0.9"]).as_deref(), Some("10.0.0.8"));
+        assert_eq!(client(&["invalid", "10.0.0.9"]).as_deref(), Some("10.0.0.9"));
+        assert_eq!(client(&["invalid"]), None);
+        assert_eq!(client(&["203.0.113.5:99"]).as_deref(), Some("203.0.113.5"));
+        assert_eq!(client(&["[2001:db8::7]:99"]).as_deref(), Some("2001:db8::7"));
+        assert_eq!(client(&[]), None);
     }
 
     /// A request may be remote if it comes from another host's web page, or through a proxy.

@@ -4,7 +4,20 @@
 use std::ops::ControlFlow;
 
 /// Maximum payload size of a control frame.
-const CONTROL_BYTES: usize = 125;
+const MAX_CONTROL_PAYLOAD_BYTES: usize = 125;
+
+// The first byte of a frame header (section 5.2).
+const FINAL_BIT: u8 = 0x80;
+const RESERVED_BITS: u8 = 0x70;
+const OPCODE_BITS: u8 = 0x0F;
+
+// The second byte.
+const MASKED_BIT: u8 = 0x80;
+const LENGTH_BITS: u8 = 0x7F;
+/// In place of the length: the length follows in 16 bits.
+const LENGTH_16: u8 = 126;
+/// In place of the length: the length follows in 64 bits.
+const LENGTH_64: u8 = 127;
 
 /// Close codes (section 7.4.1).
 pub(super) mod code {
@@ -35,7 +48,7 @@ pub(super) enum CloseCause {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct DecodeOutcome {
     /// Number of payload bytes, which are now at the start of the input.
-    pub(super) payload: usize,
+    pub(super) payload_len: usize,
     /// The payload of the last ping. Earlier pings need no response (section 5.5.3).
     pub(super) ping: Option<Vec<u8>>,
     /// If set, the rest of the input was ignored.
@@ -45,7 +58,8 @@ pub(super) struct DecodeOutcome {
 /// Decodes frames. It buffers only frame headers and the payloads of control frames.
 #[derive(Debug)]
 pub(super) struct Decoder {
-    max_frame: u64,
+    max_payload_bytes: u64,
+    /// The header of the current frame: two bytes, up to eight for the length, and the mask.
     head: [u8; 14],
     /// Number of bytes in `head`.
     head_len: usize,
@@ -57,13 +71,14 @@ pub(super) struct Decoder {
     mask_at: usize,
     /// Whether the last data frame was a fragment, and the message continues.
     in_message: bool,
+    /// The payload of the current frame so far, if it is a control frame.
     control: Vec<u8>,
 }
 
 impl Decoder {
-    pub(super) fn new(max_frame: u64) -> Self {
+    pub(super) fn new(max_payload_bytes: u64) -> Self {
         Self {
-            max_frame,
+            max_payload_bytes,
             head: [0; 14],
             head_len: 0,
             payload_left: None,
@@ -95,7 +110,7 @@ impl Decoder {
     }
 
     fn opcode(&self) -> u8 {
-        self.head[0] & 0x0F
+        self.head[0] & OPCODE_BITS
     }
 
     fn decode_head_byte(&mut self, byte: u8) -> ControlFlow<CloseCause> {
@@ -108,9 +123,9 @@ impl Decoder {
         if self.head_len == 2 {
             check_first_bytes(head[0], head[1], self.in_message)?;
         }
-        let (length_bytes, short_length) = match head[1] & 0x7F {
-            126 => (2, 0),
-            127 => (8, 0),
+        let (length_bytes, short_length) = match head[1] & LENGTH_BITS {
+            LENGTH_16 => (2, 0),
+            LENGTH_64 => (8, 0),
             short_length => (0, u64::from(short_length)),
         };
         if self.head_len < 2 + length_bytes {
@@ -118,15 +133,17 @@ impl Decoder {
         }
         let long_length = head[2..2 + length_bytes].iter();
         let length = short_length + long_length.fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        // The length must use its shortest encoding, and its highest bit must be 0.
         let is_overlong = length_bytes == 2 && length < 126 || length_bytes == 8 && length < 65_536;
         if is_overlong || length >> 63 == 1 {
             return ControlFlow::Break(CloseCause::Error(code::PROTOCOL));
         }
-        if length > self.max_frame {
+        if length > self.max_payload_bytes {
             return ControlFlow::Break(CloseCause::Error(code::TOO_BIG));
         }
-        if self.head_len == 6 + length_bytes {
-            self.mask.copy_from_slice(&head[2 + length_bytes..6 + length_bytes]);
+        let mask_start = 2 + length_bytes;
+        if self.head_len == mask_start + self.mask.len() {
+            self.mask.copy_from_slice(&head[mask_start..self.head_len]);
             self.payload_left = Some(length);
             self.mask_at = 0;
             self.head_len = 0;
@@ -146,9 +163,10 @@ impl Decoder {
         let payload = &mut bytes[at..at + taken];
         unmask(payload, self.mask, self.mask_at);
         self.mask_at = (self.mask_at + taken) % 4;
-        if self.opcode() < opcode::CLOSE {
-            bytes.copy_within(at..at + taken, decoded.payload);
-            decoded.payload += taken;
+        let is_data_frame = self.opcode() < opcode::CLOSE;
+        if is_data_frame {
+            bytes.copy_within(at..at + taken, decoded.payload_len);
+            decoded.payload_len += taken;
         } else {
             self.control.extend_from_slice(payload);
         }
@@ -162,7 +180,7 @@ impl Decoder {
     }
 
     fn end_frame(&mut self, decoded: &mut DecodeOutcome) -> ControlFlow<CloseCause> {
-        let is_final = self.head[0] & 0x80 != 0;
+        let is_final = self.head[0] & FINAL_BIT != 0;
         match self.opcode() {
             opcode::CLOSE => {
                 return ControlFlow::Break(parse_close(std::mem::take(&mut self.control)));
@@ -177,15 +195,16 @@ impl Decoder {
 
 /// Checks the flags and the opcode of a frame, and its size if it is a control frame.
 fn check_first_bytes(first: u8, second: u8, in_message: bool) -> ControlFlow<CloseCause> {
-    let is_final = first & 0x80 != 0;
-    let reserved = first & 0x70;
-    let is_valid_control = is_final && usize::from(second & 0x7F) <= CONTROL_BYTES;
-    let error = match first & 0x0F {
+    let is_final = first & FINAL_BIT != 0;
+    let reserved = first & RESERVED_BITS;
+    let is_valid_control =
+        is_final && usize::from(second & LENGTH_BITS) <= MAX_CONTROL_PAYLOAD_BYTES;
+    let error = match first & OPCODE_BITS {
         // There are no extensions, and clients must mask their frames.
-        _ if reserved != 0 || second & 0x80 == 0 => Some(code::PROTOCOL),
+        _ if reserved != 0 || second & MASKED_BIT == 0 => Some(code::PROTOCOL),
         opcode::BINARY if !in_message => None,
         opcode::CONTINUATION if in_message => None,
-        // MQTT-6.0.0-1.
+        // MQTT allows only binary frames (MQTT-6.0.0-1).
         opcode::TEXT if !in_message => Some(code::UNSUPPORTED),
         opcode::CLOSE | opcode::PING | opcode::PONG if is_valid_control => None,
         _ => Some(code::PROTOCOL),
@@ -202,6 +221,7 @@ fn parse_close(payload: Vec<u8>) -> CloseCause {
         [] => CloseCause::Closed(Vec::new()),
         [high, low, ..] => {
             let code = u16::from_be_bytes([*high, *low]);
+            // The other codes are reserved, or must not be sent (section 7.4).
             let is_valid_code = matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999);
             let is_valid_reason = std::str::from_utf8(&payload[2..]).is_ok();
             if is_valid_code && is_valid_reason {
@@ -231,16 +251,16 @@ fn unmask(bytes: &mut [u8], mut mask: [u8; 4], at: usize) {
 /// The header of an unmasked binary frame that contains a whole message, and the header's length.
 pub(super) fn binary_head(length: usize) -> ([u8; 10], usize) {
     let mut head = [0; 10];
-    head[0] = 0x80 | opcode::BINARY;
+    head[0] = FINAL_BIT | opcode::BINARY;
     let used = if length < 126 {
         head[1] = length as u8;
         2
     } else if let Ok(short) = u16::try_from(length) {
-        head[1] = 126;
+        head[1] = LENGTH_16;
         head[2..4].copy_from_slice(&short.to_be_bytes());
         4
     } else {
-        head[1] = 127;
+        head[1] = LENGTH_64;
         head[2..10].copy_from_slice(&(length as u64).to_be_bytes());
         10
     };
@@ -249,8 +269,8 @@ pub(super) fn binary_head(length: usize) -> ([u8; 10], usize) {
 
 /// Encodes a control frame. `payload` always fits: it is a close code or the payload of a ping.
 fn control(opcode: u8, payload: &[u8]) -> Vec<u8> {
-    let payload = &payload[..payload.len().min(CONTROL_BYTES)];
-    [&[0x80 | opcode, payload.len() as u8], payload].concat()
+    let payload = &payload[..payload.len().min(MAX_CONTROL_PAYLOAD_BYTES)];
+    [&[FINAL_BIT | opcode, payload.len() as u8], payload].concat()
 }
 
 pub(super) fn pong(payload: &[u8]) -> Vec<u8> {

@@ -25,13 +25,13 @@ fn frame(first: u8, mask: [u8; 4], payload: &[u8]) -> Vec<u8> {
 fn decode(
     decoder: &mut Decoder,
     bytes: &[u8],
-    piece: usize,
+    piece_len: usize,
 ) -> (Vec<u8>, Vec<Vec<u8>>, Option<CloseCause>) {
     let (mut payload, mut pings) = (Vec::new(), Vec::new());
-    for piece in bytes.chunks(piece) {
+    for piece in bytes.chunks(piece_len) {
         let mut piece = piece.to_vec();
         let decoded = decoder.decode(&mut piece);
-        payload.extend_from_slice(&piece[..decoded.payload]);
+        payload.extend_from_slice(&piece[..decoded.payload_len]);
         pings.extend(decoded.ping);
         if decoded.close_cause.is_some() {
             return (payload, pings, decoded.close_cause);
@@ -54,8 +54,8 @@ proptest! {
         let mut pings = 0;
         for (length, mask, last) in parts {
             let payload: Vec<u8> = (0..length).map(|n| (n * 31 % 251) as u8).collect();
-            let opcode = if open { 0 } else { 2 };
-            bytes.extend(frame(if last { 0x80 } else { 0 } | opcode, mask, &payload));
+            let opcode = if open { opcode::CONTINUATION } else { opcode::BINARY };
+            bytes.extend(frame(if last { FINAL_BIT } else { 0 } | opcode, mask, &payload));
             open = !last;
             bytes.extend(frame(0x89, mask, b"ping"));
             bytes.extend(frame(0x8A, mask, b""));
@@ -83,24 +83,24 @@ proptest! {
 #[test]
 fn each_protocol_violation_has_its_close_code() {
     let protocol = code::PROTOCOL;
-    let of = |first: u8, payload: &[u8]| frame(first, MASK, payload);
+    let masked = |first: u8, payload: &[u8]| frame(first, MASK, payload);
     let cases: Vec<(&str, Vec<u8>, u16)> = vec![
-        ("text", of(0x81, b"hello"), code::UNSUPPORTED),
+        ("text", masked(0x81, b"hello"), code::UNSUPPORTED),
         ("not masked", vec![0x82, 0x01, 0x00], protocol),
-        ("extension bit", of(0xC2, b"x"), protocol),
-        ("continuation without a message", of(0x80, b"x"), protocol),
-        ("message inside a message", [of(0x02, b"x"), of(0x82, b"y")].concat(), protocol),
-        ("fragmented ping", of(0x09, b"x"), protocol),
-        ("oversized ping", of(0x89, &[0; 126]), protocol),
-        ("unknown opcode", of(0x83, b"x"), protocol),
-        ("unknown control frame", of(0x8B, b"x"), protocol),
+        ("extension bit", masked(0xC2, b"x"), protocol),
+        ("continuation without a message", masked(0x80, b"x"), protocol),
+        ("message inside a message", [masked(0x02, b"x"), masked(0x82, b"y")].concat(), protocol),
+        ("fragmented ping", masked(0x09, b"x"), protocol),
+        ("oversized ping", masked(0x89, &[0; 126]), protocol),
+        ("unknown opcode", masked(0x83, b"x"), protocol),
+        ("unknown control frame", masked(0x8B, b"x"), protocol),
         ("overlong 16-bit length", vec![0x82, 0xFE, 0, 5], protocol),
         ("overlong 64-bit length", vec![0x82, 0xFF, 0, 0, 0, 0, 0, 0, 1, 0], protocol),
         ("negative length", vec![0x82, 0xFF, 0x80, 0, 0, 0, 0, 0, 0, 0], protocol),
         ("64 MB", vec![0x82, 0xFF, 0, 0, 0, 0, 4, 0, 0, 0], code::TOO_BIG),
-        ("half a close code", of(0x88, &[3]), protocol),
-        ("reserved close code", of(0x88, &1005_u16.to_be_bytes()), protocol),
-        ("close reason that is not UTF-8", of(0x88, &[3, 0xE8, 0xFF]), protocol),
+        ("half a close code", masked(0x88, &[3]), protocol),
+        ("reserved close code", masked(0x88, &1005_u16.to_be_bytes()), protocol),
+        ("close reason that is not UTF-8", masked(0x88, &[3, 0xE8, 0xFF]), protocol),
     ];
     for (name, bytes, code) in cases {
         for piece in [1, bytes.len()] {
