@@ -56,15 +56,15 @@ impl InboundState {
 }
 
 /// The open QoS 2 exchanges of a session. Their number is bounded by the broker's Receive Maximum
-/// for v5 clients, and by the 65 535 packet ids for v3.x.
+/// for v5 clients, and by the 65 535 packet ids for v3.x. The map is allocated on first use.
 #[derive(Debug, Default)]
-pub(super) struct OpenExchanges(Option<Box<Ids>>);
+pub(super) struct OpenExchanges(Option<Box<ExchangesById>>);
 
-type Ids = HashMap<PacketId, ExchangeState, ahash::RandomState>;
+type ExchangesById = HashMap<PacketId, ExchangeState, ahash::RandomState>;
 
 /// A hash map up to this capacity stays allocated when it becomes empty, because a busy publisher
 /// needs it again at once.
-const KEPT_CAPACITY: usize = 256;
+const MAX_KEPT_CAPACITY: usize = 256;
 
 impl OpenExchanges {
     pub(super) fn get(&self, id: PacketId) -> Option<ExchangeState> {
@@ -78,7 +78,7 @@ impl OpenExchanges {
     pub(super) fn remove(&mut self, id: PacketId) {
         let Some(ids) = &mut self.0 else { return };
         ids.remove(&id);
-        if ids.is_empty() && ids.capacity() > KEPT_CAPACITY {
+        if ids.is_empty() && ids.capacity() > MAX_KEPT_CAPACITY {
             self.0 = None;
         }
     }
@@ -103,7 +103,7 @@ impl OpenExchanges {
         }
     }
 
-    /// Records that a PUBREL was not stored, so that a repeated one is stored again.
+    /// Records that a PUBREL was not stored, so that the next attempt is appended to the log.
     pub(super) fn reopen(&mut self, id: PacketId) {
         if let Some(state) = self.0.as_mut().and_then(|ids| ids.get_mut(&id)) {
             *state = ExchangeState::Received;

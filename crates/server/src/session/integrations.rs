@@ -30,7 +30,7 @@ pub(crate) struct IntegrationQueue {
 
 /// The subscription options of integrations. QoS 2 ensures that no message is downgraded. No Local
 /// keeps messages that came from the target from being sent back to it.
-const OPTIONS: SubscriptionOptions = SubscriptionOptions {
+const SUBSCRIPTION_OPTIONS: SubscriptionOptions = SubscriptionOptions {
     qos: QoS::ExactlyOnce,
     no_local: true,
     retain_as_published: true,
@@ -67,6 +67,7 @@ impl Sessions {
 
     /// The ids of all integrations that have a session.
     pub(crate) fn integration_sessions(&self) -> Vec<String> {
+        // Client ids are sorted, so those of integrations form one range that starts at the prefix.
         let clients = super::registry::all_clients(|after, max| {
             self.clients_after(after.max(INTEGRATION_PREFIX), max)
         });
@@ -94,8 +95,8 @@ impl Sessions {
         if is_cluster || locked.session().is_none() {
             let node = &self.context.node.0;
             let offline_since_ms = Some(clock::wall_ms());
-            // The claim assigns the incarnation and the epoch, so both start as 0.
             let clean_start = false;
+            // The claim assigns the incarnation and the epoch, so both start as 0.
             let mut row =
                 SessionRow::new(0, 0, node, ProtocolVersion::V5, NEVER, offline_since_ms, None)
                     .with_application(true)
@@ -129,13 +130,13 @@ impl Sessions {
         let handle =
             context.session_handles.by_client(client_id.as_str()).ok_or_else(unavailable)?;
         let incarnation = handle.snapshot().incarnation;
-        let known = context.subscriptions.filters(handle.id());
-        let added = filters.iter().filter(|filter| !known.contains(filter)).map(|filter| {
-            let row = SubscriptionRow { options: OPTIONS, incarnation, since: None };
+        let current = context.subscriptions.filters(handle.id());
+        let added = filters.iter().filter(|filter| !current.contains(filter)).map(|filter| {
+            let row = SubscriptionRow { options: SUBSCRIPTION_OPTIONS, incarnation, since: None };
             let key = SubscriptionRow::key(&client_id, filter);
             Row { table: Table::Subscriptions, key, value: Some(row.encode()) }
         });
-        let removed = known.iter().filter(|filter| !filters.contains(filter)).map(|filter| {
+        let removed = current.iter().filter(|filter| !filters.contains(filter)).map(|filter| {
             match context.directory {
                 Some(_) => SubscriptionRow::deletion(&client_id, filter, incarnation),
                 None => {

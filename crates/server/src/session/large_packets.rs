@@ -24,19 +24,20 @@ use super::read_buffer::ReadBuffer;
 #[derive(Debug)]
 pub(super) struct LargePackets {
     budget: Budget,
+    /// How many readers are waiting for memory.
     waiting: AtomicUsize,
 }
 
 /// Memory for one packet, returned to the budget on drop.
 #[derive(Debug)]
 pub(super) struct PacketMemory {
-    budget: Arc<LargePackets>,
+    source: Arc<LargePackets>,
     bytes: usize,
 }
 
 impl Drop for PacketMemory {
     fn drop(&mut self) {
-        self.budget.budget.give_back(self.bytes);
+        self.source.budget.give_back(self.bytes);
     }
 }
 
@@ -56,10 +57,10 @@ impl Drop for WaitingReader<'_> {
     }
 }
 
-/// Whether memory must now be reserved for the current packet, which has `needed` bytes: the packet
-/// is larger than [`READ_CHUNK_BYTES`], and already fills more than half of a buffer of that size.
-pub(super) fn must_reserve_memory(needed: usize, buffer: &ReadBuffer) -> bool {
-    needed > READ_CHUNK_BYTES && buffer.unread().len() > READ_CHUNK_BYTES / 2
+/// Whether memory must now be reserved for the current packet. The buffer starts to grow when the
+/// packet is larger than [`READ_CHUNK_BYTES`], and more than half of that amount has arrived.
+pub(super) fn must_reserve_memory(packet_len: usize, buffer: &ReadBuffer) -> bool {
+    packet_len > READ_CHUNK_BYTES && buffer.unread().len() > READ_CHUNK_BYTES / 2
 }
 
 impl LargePackets {
@@ -73,33 +74,35 @@ impl LargePackets {
             let _waiting = WaitingReader::begin(&self.waiting);
             self.budget.take(bytes).await;
         }
-        PacketMemory { budget: Arc::clone(self), bytes }
+        PacketMemory { source: Arc::clone(self), bytes }
     }
 
-    /// Reads the rest of a packet of `needed` bytes. While the client sends fast enough, its keep
-    /// alive does not expire, because it cannot send a PINGREQ in the middle of a packet.
+    /// Reserves memory for the current packet, and reads the rest of it. While the client sends
+    /// fast enough, its keep alive does not expire, because it cannot send a PINGREQ in the middle
+    /// of a packet.
     pub(super) async fn read(
         self: &Arc<Self>,
         conn: &Conn,
         buffer: &mut ReadBuffer,
         read: &mut (impl AsyncRead + Unpin),
-        needed: usize,
+        packet_len: usize,
     ) -> Result<PacketMemory, EndReason> {
         conn.set_read_paused(true);
         let memory = tokio::select! {
             biased;
             end = conn.ended() => return Err(end),
-            memory = self.take(needed) => memory,
+            memory = self.take(packet_len) => memory,
         };
         conn.set_read_paused(false);
         let check_interval = Duration::from_millis(LARGE_PACKET_PACE_MS);
-        let min_bytes_if_others_wait = LARGE_PACKET_PACE_BYTES.max(needed / LARGE_PACKET_PERIODS);
+        let min_bytes_if_others_wait =
+            LARGE_PACKET_PACE_BYTES.max(packet_len / LARGE_PACKET_PERIODS);
         let mut next_check = Instant::now() + check_interval;
         let mut bytes_before = buffer.unread().len();
-        while buffer.unread().len() < needed {
+        while buffer.unread().len() < packet_len {
             tokio::select! {
                 biased;
-                filled = poll_fn(|cx| conn.poll_read(cx, buffer, read, needed)) => {
+                filled = poll_fn(|cx| conn.poll_read(cx, buffer, read, packet_len)) => {
                     filled?;
                 }
                 () = sleep_until(next_check) => {
@@ -143,15 +146,23 @@ mod tests {
     use super::*;
     use crate::session::tests::Node;
 
+    const PUBACK: u8 = 0x40;
+
+    /// A QoS 1 PUBLISH with topic `t` and packet id 7. Only one such packet fits into 1 MiB.
+    fn large_publish() -> Vec<u8> {
+        // The fixed header has 4 bytes, and announces a Remaining Length of 917 503.
+        let mut packet = vec![0x32, 0xff, 0xff, 0x37, 0, 1, b't', 0, 7];
+        packet.resize(4 + 917_503, b'm');
+        packet
+    }
+
     /// IN-4: a client that has memory for a large packet but stops sending is disconnected when
     /// others need the memory.
     #[tokio::test(start_paused = true)]
     async fn a_stalled_large_packet_is_abandoned_when_others_need_memory() {
         let node = Node::new(1 << 20);
         let (mut stuck, mut next) = (node.connect(4, b's').await, node.connect(4, b'n').await);
-        // QoS 1 on topic `t`, 917 507 bytes.
-        let mut packet = vec![0x32, 0xff, 0xff, 0x37, 0, 1, b't', 0, 7];
-        packet.resize(4 + 917_503, b'm');
+        let packet = large_publish();
         stuck.stream.write_all(&packet[..200_000]).await.expect("the connection is open");
         tokio::time::sleep(Duration::from_secs(60)).await;
         stuck
@@ -160,7 +171,7 @@ mod tests {
             .await
             .expect("no other client needs the memory");
         next.stream.write_all(&packet).await.expect("the connection is open");
-        assert_eq!(next.expect(0x40).await, [0, 7]);
+        assert_eq!(next.expect(PUBACK).await, [0, 7]);
         stuck.expect_end().await;
     }
 
@@ -170,8 +181,7 @@ mod tests {
     async fn a_slow_large_packet_is_abandoned_when_others_need_memory() {
         let node = Node::new(1 << 20);
         let (mut slow, mut next) = (node.connect(4, b's').await, node.connect(4, b'n').await);
-        let mut packet = vec![0x32, 0xff, 0xff, 0x37, 0, 1, b't', 0, 7];
-        packet.resize(4 + 917_503, b'm');
+        let packet = large_publish();
         let send_slowly = async {
             for part in packet.chunks(140_000) {
                 if slow.stream.write_all(part).await.is_err() {
@@ -183,7 +193,7 @@ mod tests {
         let send_at_once = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             next.stream.write_all(&packet).await.expect("the connection is open");
-            assert_eq!(next.expect(0x40).await, [0, 7]);
+            assert_eq!(next.expect(PUBACK).await, [0, 7]);
         };
         tokio::join!(send_slowly, send_at_once);
         slow.expect_end().await;

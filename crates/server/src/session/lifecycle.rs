@@ -34,7 +34,7 @@ const RESTORE_RETRY: Duration = Duration::from_millis(500);
 /// Updates the session after its connection has ended. If a newer connection owns the session, the
 /// session is left unchanged (TKO-2).
 pub(super) async fn disconnected(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
-    // This has to happen while the client is still a member of its groups.
+    // Collect the shared groups' messages first, while the client is still a member.
     let returned = groups::close_and_collect_unacknowledged(context, conn);
     go_offline(context, conn, end).await;
     conn.complete_all_read_requests();
@@ -86,12 +86,12 @@ pub(super) async fn timer_due(context: &Arc<Context>, client_id: &ClientId) {
 }
 
 /// Does whatever is due for an offline session: publishes its Will, ends the session, or sets its
-/// next timer. Set `changed` if the session's row has to be stored.
+/// next timer. Set `row_changed` if the session's row has to be stored.
 pub(super) fn handle_offline_session(
     context: &Arc<Context>,
     client_id: &ClientId,
     locked: &mut Locked<'_>,
-    mut changed: bool,
+    mut row_changed: bool,
 ) {
     let Some(session) = locked.session() else { return };
     if session.conn.is_some() {
@@ -99,7 +99,7 @@ pub(super) fn handle_offline_session(
     }
     if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
         wills::make_pending(session);
-        changed = true;
+        row_changed = true;
     }
     publish_wills(context, client_id, session);
     if !session.pending_wills.is_empty() {
@@ -109,13 +109,13 @@ pub(super) fn handle_offline_session(
     if !session.has_expired() {
         let due_ms = session.due_ms();
         context.timers.set(&mut session.timer_ms, due_ms, client_id);
-        if changed {
+        if row_changed {
             store(context, client_id, session);
         }
         return;
     }
     if groups::must_return_messages(context, client_id, session) {
-        if changed {
+        if row_changed {
             store(context, client_id, session);
         }
         return return_messages_and_end(context, client_id);
@@ -156,10 +156,10 @@ pub(super) fn publish_wills(context: &Arc<Context>, client_id: &ClientId, sessio
 async fn will_stored(context: &Arc<Context>, client_id: &ClientId, epoch: u64) {
     let mut locked = context.registry.lock(client_id).await;
     let Some(session) = locked.session() else { return };
-    session.wills_in_progress.retain(|one| *one != epoch);
-    let count = session.pending_wills.len();
-    session.pending_wills.retain(|one| one.epoch != epoch);
-    if session.pending_wills.len() == count {
+    session.wills_in_progress.retain(|in_progress| *in_progress != epoch);
+    let count_before = session.pending_wills.len();
+    session.pending_wills.retain(|pending| pending.epoch != epoch);
+    if session.pending_wills.len() == count_before {
         // Meanwhile, the session moved to another node and back, and that node published the Will.
         return;
     }
@@ -331,7 +331,9 @@ pub(super) fn leave_to_other_node(
     client_id: &ClientId,
     locked: &mut Locked<'_>,
 ) {
-    displace(context, client_id, locked.session().take(), true);
+    // The other node continues the session, so its data must not be deleted.
+    let resumes = true;
+    displace(context, client_id, locked.session().take(), resumes);
     groups::forget(context, client_id);
 }
 
@@ -374,8 +376,8 @@ pub(super) async fn restore_row(context: &Arc<Context>, client_id: &ClientId) {
     }
 }
 
-/// Stores the session's row, or deletes it if there is no session. Returns `false` if this is not
-/// stored, or if that is unknown.
+/// Stores the session's row, or deletes it if there is no session. Returns `false` if the write
+/// has failed or is in doubt.
 async fn store_current_row(context: &Context, client_id: &ClientId) -> bool {
     let mut locked = context.registry.lock(client_id).await;
     let row = match locked.session() {

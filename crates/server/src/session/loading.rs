@@ -1,7 +1,7 @@
 //! Loads stored sessions, subscriptions and retained messages at startup.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,11 +16,11 @@ use super::groups;
 use super::rows::{self, SessionRow};
 use super::table_observer::{self, SessionsObserver};
 
-/// The maximum number of rows per write.
+/// The corrections after loading are written in chunks of this many rows.
 const ROWS_PER_WRITE: usize = 1000;
 
 /// The maximum number of rows per [`RowPage`].
-const PAGE_ROWS: usize = 1024;
+const ROWS_PER_PAGE: usize = 1024;
 /// Reading pauses while this many pages are waiting to be applied.
 const MAX_WAITING_PAGES: usize = 8;
 
@@ -98,8 +98,8 @@ fn subscription_resolver(context: &Arc<Context>) -> Resolver {
     Resolver { resolve: Arc::new(resolve), needs_previous }
 }
 
-/// Loads one session. If its client was connected when the process ended, it counts as offline
-/// after `will_grace`, and its new row is returned.
+/// Loads one session. If its client was connected when the process ended, the client counts as
+/// offline after `will_grace`, and this returns the updated row for the caller to store.
 fn load_session(
     context: &Context,
     client_id: &ClientId,
@@ -116,9 +116,8 @@ fn load_session(
     } else {
         // A session can have a queue although its expiry interval is 0: it was resumed with that
         // interval, the interval changed when the client disconnected, or an administrator removed
-        // it while its client was leaving a group. Log replay must add the messages that shared
-        // groups assigned to the session to this queue, so that the session can return them to
-        // their groups.
+        // it while its client was leaving a group. Log replay must refill this queue, so that the
+        // session can return the messages of shared groups.
         let may_have_queue =
             row.incarnation != row.epoch || row.offline_since_ms.is_some() || row.has_left_group();
         context.session_handles.ensure(client_id).set(SessionSnapshot {
@@ -151,9 +150,9 @@ fn load_session(
     let due_ms = session.due_ms();
     context.timers.set(&mut session.timer_ms, due_ms, client_id);
     // Store the disconnect time, so that another restart does not extend the session.
-    let offline = was_connected.then(|| session.row(&context.node.0).row(client_id));
+    let updated_row = was_connected.then(|| session.row(&context.node.0).row(client_id));
     context.registry.load(client_id.clone(), session);
-    Ok(offline)
+    Ok(updated_row)
 }
 
 /// A page of rows. They share one buffer, which avoids an allocation per row.
@@ -183,21 +182,21 @@ fn load_on_thread(
     table: Table,
     mut apply: impl FnMut(Position, &[u8], &[u8]) + Send,
 ) -> Result<(), StorageError> {
-    let (send, receive): (SyncSender<RowPage>, Receiver<RowPage>) = sync_channel(MAX_WAITING_PAGES);
+    let (sender, receiver) = sync_channel::<RowPage>(MAX_WAITING_PAGES);
     std::thread::scope(|scope| {
-        scope.spawn(move || receive.iter().for_each(|page| page.each(&mut apply)));
+        scope.spawn(move || receiver.iter().for_each(|page| page.each(&mut apply)));
         let mut page = RowPage::default();
         tables.load(table, &mut |position, key, value| {
             page.bytes.extend_from_slice(key);
             page.bytes.extend_from_slice(value);
             page.rows.push((position, key.len(), value.len()));
-            if page.rows.len() == PAGE_ROWS {
+            if page.rows.len() == ROWS_PER_PAGE {
                 // This only fails if the other thread has panicked, which the scope reports.
-                drop(send.send(std::mem::take(&mut page)));
+                drop(sender.send(std::mem::take(&mut page)));
             }
         })?;
-        drop(send.send(page));
-        drop(send);
+        drop(sender.send(page));
+        drop(sender);
         Ok(())
     })
 }

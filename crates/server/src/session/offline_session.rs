@@ -40,6 +40,7 @@ impl OfflineSession {
         })
     }
 
+    /// Returns the row of the session, as if its client was last connected to `node`.
     pub fn row(self, client_id: &ClientId, node: &NodeId) -> Row {
         let Self { incarnation, expiry_s, offline_since_ms, owner, application, has_left_group } =
             self;
@@ -47,7 +48,8 @@ impl OfflineSession {
         let version = ProtocolVersion::V311;
         let expiry_s = expiry_s.unwrap_or(NEVER);
         let since_ms = Some(offline_since_ms);
-        SessionRow::new(incarnation, incarnation, &node.0, version, expiry_s, since_ms, None)
+        let epoch = incarnation;
+        SessionRow::new(incarnation, epoch, &node.0, version, expiry_s, since_ms, None)
             .owned_by(owner)
             .with_application(application)
             .with_left_group(has_left_group)

@@ -23,7 +23,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(600);
 struct OrphanTopics(HashMap<String, Instant>);
 
 impl OrphanTopics {
-    /// Returns the topics that have been without an owner for the whole grace period.
+    /// Records the orphans that the latest search has `found`, and forgets all others. Returns the
+    /// topics that have been without an owner for the whole grace period.
     fn expired(&mut self, found: Vec<String>, now: Instant) -> Vec<String> {
         let since = |topic: &String| *self.0.get(topic).unwrap_or(&now);
         self.0 = found.into_iter().map(|topic| (topic.clone(), since(&topic))).collect();
@@ -48,8 +49,8 @@ impl Sessions {
         let listed = topics.list().await?;
         // To catch up with the log, store a row that has no effect. When this node has read it
         // back, it has also read all earlier rows.
-        let row = SharedSubscription::tombstone("none");
-        self.context.put_durably(row).await.ok_or_else(unavailable)?;
+        let no_op = SharedSubscription::tombstone("none");
+        self.context.put_durably(no_op).await.ok_or_else(unavailable)?;
         let session_topic = |client_id| {
             let incarnation = directory.get(&client_id)?.incarnation;
             Some((QueueKey::Application(client_id), Some(incarnation)))
@@ -88,11 +89,11 @@ impl Sessions {
                 orphans = OrphanTopics::default();
                 continue;
             }
-            let done = match self.orphan_topics(&*topics).await {
+            let result = match self.orphan_topics(&*topics).await {
                 Ok(found) => remove(&*topics, &orphans.expired(found, Instant::now())).await,
                 Err(error) => Err(error),
             };
-            if let Err(error) = done {
+            if let Err(error) = result {
                 tracing::info!(%error, "cannot delete Kafka topics without an owner; will retry");
             }
         }

@@ -29,8 +29,10 @@ pub struct SessionView {
     pub client_id: ClientId,
     /// The epoch of the newest connection, so it changes whenever the client connects.
     pub session_id: u64,
+    /// The node that owns the session.
     pub node: Arc<str>,
     pub connected: bool,
+    /// The MQTT protocol level: 3, 4 or 5.
     pub version: u8,
     /// Whether the session outlives its connection.
     pub persistent: bool,
@@ -146,7 +148,7 @@ impl Sessions {
             ends_at_ms: row.expires_at_ms(),
             connected_ms: online.map(|client| client.connected_ms),
             disconnected_ms: row.offline_since_ms,
-            address: online.and_then(|client| client.address).map(|at| at.to_string()),
+            address: online.and_then(|client| client.address).map(|ip| ip.to_string()),
             keep_alive_s: online.map(|client| u64::from(client.keep_alive_s)),
             subscriptions: 0,
             client_type: if is_application { ClientType::Application } else { ClientType::Device },
@@ -189,7 +191,9 @@ impl Sessions {
             ends_at_ms: session.expires_at_ms().map(clock::to_wall),
             connected_ms: conn.map(|conn| conn.connected_ms),
             disconnected_ms: session.offline_since_ms.map(clock::to_wall),
-            address: conn.and_then(|conn| conn.peer.address).map(|at| at.ip().to_string()),
+            address: conn
+                .and_then(|conn| conn.peer.address)
+                .map(|address| address.ip().to_string()),
             keep_alive_s: conn.map(|conn| conn.keep_alive_s()),
             subscriptions: 0,
             client_type,
@@ -254,7 +258,7 @@ impl Sessions {
             drop(locked);
             return self.send_command(&client_id, session_id, SessionCommand::Disconnect).await;
         };
-        if session.has_id(session_id) && lifecycle::disconnect(session) {
+        if session.matches_id(session_id) && lifecycle::disconnect(session) {
             Ok(())
         } else {
             Err(SessionError::NotFound)
@@ -287,7 +291,7 @@ impl Sessions {
             drop(locked);
             return self.send_command(&client_id, session_id, SessionCommand::Remove).await;
         };
-        if !session.has_id(session_id) {
+        if !session.matches_id(session_id) {
             return Err(SessionError::NotFound);
         }
         let epoch = session.epoch;
@@ -307,12 +311,13 @@ impl Sessions {
         command: SessionCommand,
     ) -> Result<(), SessionError> {
         let Some(directory) = &self.context.directory else { return Err(SessionError::NotFound) };
-        let executed = self.repeat_command(directory, client_id, session_id, command);
+        let executed =
+            self.repeat_command_until_executed(directory, client_id, session_id, command);
         let executed = tokio::time::timeout(self.context.config.append_timeout, executed).await;
         executed.unwrap_or(Err(SessionError::Unavailable))
     }
 
-    async fn repeat_command(
+    async fn repeat_command_until_executed(
         &self,
         directory: &Directory,
         client_id: &ClientId,
@@ -327,11 +332,11 @@ impl Sessions {
                 return Err(SessionError::NotFound);
             }
             let command_row = rows::command(client_id, row.epoch, command);
-            let at = self.context.put_durably(command_row).await;
-            let at = at.ok_or(SessionError::Unavailable)?;
+            let position = self.context.put_durably(command_row).await;
+            let command_offset = position.ok_or(SessionError::Unavailable)?.offset;
             let is_done = |latest: &SessionRow| {
                 let is_offline = latest.offline_since_ms.is_some();
-                latest.epoch != row.epoch || command == SessionCommand::Disconnect && is_offline
+                latest.epoch != row.epoch || (command == SessionCommand::Disconnect && is_offline)
             };
             let latest = loop {
                 match directory.get(client_id) {
@@ -339,9 +344,11 @@ impl Sessions {
                     latest => break latest,
                 }
             };
-            // Return unless a newer claim precedes the command in the log. In that case, the
-            // command had no effect, and is sent again.
-            if latest.is_none_or(|latest| latest.epoch == row.epoch || latest.epoch > at.offset) {
+            // If a newer claim precedes the command in the log, the command had no effect, and is
+            // sent again. In a cluster, an epoch is the log offset of its claim.
+            if latest
+                .is_none_or(|latest| latest.epoch == row.epoch || latest.epoch > command_offset)
+            {
                 return Ok(());
             }
         }
@@ -415,15 +422,16 @@ impl Sessions {
             self.context.tables.put(vec![row], Durability::Durable, callback, 0);
         });
         let wait = tokio::time::timeout(self.context.config.append_timeout, pending.outcome());
-        let Ok(AppendOutcome::Stored(at)) = wait.await else { return false };
+        let Ok(AppendOutcome::Stored(position)) = wait.await else { return false };
         // The deletion takes effect for all clients when the dispatcher has reached it.
-        let routed = self.context.progress.wait_routed(at.offset + 1);
+        let routed = self.context.progress.wait_routed(position.offset + 1);
         tokio::time::timeout(self.context.config.append_timeout, routed).await.is_ok()
     }
 }
 
 impl Session {
-    fn has_id(&self, session_id: Option<u64>) -> bool {
+    /// Whether the session has this [`SessionView::session_id`]. `None` matches any session.
+    fn matches_id(&self, session_id: Option<u64>) -> bool {
         session_id.is_none_or(|id| id == self.epoch)
     }
 }

@@ -82,7 +82,7 @@ pub(super) async fn claim_session(
 /// Stores the claim, and returns its result.
 ///
 /// In a cluster, a claim has no effect if the log contains an earlier claim that this node did not
-/// know of. It is then retried, but only until the deadline. So the claim of a refused CONNECT
+/// know of. It is then retried, but only until the deadline, so that the claim of a refused CONNECT
 /// never displaces a newer connection.
 async fn store_claim(
     context: &Arc<Context>,
@@ -231,7 +231,8 @@ pub(super) fn session_of_other_node(
     session
 }
 
-/// Completes a preliminary claim. The session is about to end, so its Will is published.
+/// Completes a claim that has only moved the session to this node (see
+/// [`ClaimStore::preliminary_claim`]). The session is about to end, so its Will is published.
 fn complete_preliminary(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -239,7 +240,8 @@ fn complete_preliminary(
     mut result: ClaimResult,
 ) {
     if let Some(before) = &result.before {
-        result.after.pending_wills = before.wills_after_claim(false, clock::wall_ms());
+        let resumes = false;
+        result.after.pending_wills = before.wills_after_claim(resumes, clock::wall_ms());
     }
     complete_offline(context, client_id, locked, result);
     if let Some(session) = locked.session()

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 /// Number of unused buffers that a thread keeps. The TLS reader uses the same pool.
 const MAX_POOLED: usize = 4;
 /// A partial packet up to this size is moved to an exactly sized buffer while the connection waits.
-const SMALL_PACKET: usize = 2048;
+const SMALL_PACKET_BYTES: usize = 2048;
 
 thread_local! {
     static POOL: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
@@ -86,33 +86,34 @@ impl ReadBuffer {
         }
     }
 
+    /// Makes room for the next read, and moves the unread bytes to the start of the buffer.
     fn reserve_for_packet(&mut self, packet_len: usize) {
-        let held = self.end - self.start;
+        let unread_len = self.end - self.start;
         // Grow towards the size of the packet by doubling, so that a client cannot reserve memory
         // just by announcing a length.
-        let needed = packet_len.min((held * 2).max(READ_CHUNK_BYTES)).max(READ_CHUNK_BYTES);
-        let is_oversized = self.bytes.len() > READ_CHUNK_BYTES && needed == READ_CHUNK_BYTES;
-        if self.bytes.len() < needed || is_oversized {
+        let size = packet_len.min((unread_len * 2).max(READ_CHUNK_BYTES)).max(READ_CHUNK_BYTES);
+        let is_oversized = self.bytes.len() > READ_CHUNK_BYTES && size == READ_CHUNK_BYTES;
+        if self.bytes.len() < size || is_oversized {
             let mut resized =
-                if needed == READ_CHUNK_BYTES { take_from_pool() } else { vec![0; needed] };
-            resized[..held].copy_from_slice(&self.bytes[self.start..self.end]);
+                if size == READ_CHUNK_BYTES { take_from_pool() } else { vec![0; size] };
+            resized[..unread_len].copy_from_slice(&self.bytes[self.start..self.end]);
             return_to_pool(std::mem::replace(&mut self.bytes, resized));
-            (self.start, self.end) = (0, held);
+            (self.start, self.end) = (0, unread_len);
         } else if self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, held);
+            (self.start, self.end) = (0, unread_len);
         }
     }
 
     /// Returns the large buffer to the pool if it contains little or nothing.
     pub(super) fn shrink(&mut self) {
-        let held = self.end - self.start;
-        if held > SMALL_PACKET || self.bytes.is_empty() {
+        let unread_len = self.end - self.start;
+        if unread_len > SMALL_PACKET_BYTES || self.bytes.is_empty() {
             return;
         }
         let small = self.bytes[self.start..self.end].to_vec();
         return_to_pool(std::mem::replace(&mut self.bytes, small));
-        (self.start, self.end) = (0, held);
+        (self.start, self.end) = (0, unread_len);
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// The node is not ready while the delivery delay exceeds this.
 const MAX_DELIVERY_DELAY: Duration = Duration::from_secs(10);
-/// The node is not ready after this many consecutive rejected clients.
+/// The node is not ready after it has rejected this many clients in a row.
 const MAX_REJECTED_CLIENTS: u32 = 3;
 /// The node is ready again this long after the latest rejection. Otherwise a node that receives no
 /// clients would never become ready again. The count is kept, so one more rejection makes the node
@@ -24,19 +24,23 @@ pub(super) struct Rejections(Mutex<Option<RecentRejections>>);
 struct RecentRejections {
     /// Consecutive attempts of one client count once.
     clients: u32,
-    last: ClientId,
-    at: Instant,
+    last_client: ClientId,
+    last_at: Instant,
 }
 
 impl Rejections {
     pub(super) fn record(&self, client_id: &ClientId) {
         let mut rejected = self.0.lock();
         let clients = match &*rejected {
-            Some(known) if known.last == *client_id => known.clients,
-            Some(known) => known.clients.saturating_add(1),
+            Some(recent) if recent.last_client == *client_id => recent.clients,
+            Some(recent) => recent.clients.saturating_add(1),
             None => 1,
         };
-        *rejected = Some(RecentRejections { clients, last: client_id.clone(), at: Instant::now() });
+        *rejected = Some(RecentRejections {
+            clients,
+            last_client: client_id.clone(),
+            last_at: Instant::now(),
+        });
     }
 
     pub(super) fn reset(&self) {
@@ -44,8 +48,8 @@ impl Rejections {
     }
 
     fn problem(&self) -> Option<String> {
-        let RecentRejections { clients, at, .. } = self.0.lock().clone()?;
-        let is_problem = clients >= MAX_REJECTED_CLIENTS && at.elapsed() < REJECTION_TTL;
+        let RecentRejections { clients, last_at, .. } = self.0.lock().clone()?;
+        let is_problem = clients >= MAX_REJECTED_CLIENTS && last_at.elapsed() < REJECTION_TTL;
         is_problem.then(|| {
             format!("rejected the last {clients} clients: their sessions could not be opened")
         })

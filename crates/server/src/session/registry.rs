@@ -23,6 +23,7 @@ use super::inbound_state::InboundState;
 use super::rows::{NEVER, PendingWill, SessionRow, WillRow};
 use super::session_counter::{SessionPermit, session_bytes};
 
+/// The registry is split into this many parts with separate locks, to reduce contention.
 const SHARDS: usize = 16;
 
 /// How many clients [`all_clients`] reads at a time.
@@ -56,14 +57,15 @@ impl Deadlines {
     pub(super) fn from_now(config: &Config) -> Self {
         let now = Instant::now();
         let claim_timeout = config.claim_timeout;
+        // Leave at least half of the time for storing the claim.
         let read = now + READ_WAIT.min(claim_timeout / 2);
         let disconnect = now + config.disconnect_wait.min(claim_timeout / 2);
         Self { read, disconnect, claim: now + claim_timeout }
     }
 
-    /// The deadline for the read, extended if necessary so that the previous connection gets
-    /// [`MIN_READ_WAIT`] from now, but at most half of the time that is left for the claim.
-    fn read_from_now(self) -> Instant {
+    /// Returns the `read` deadline, extended if less than [`MIN_READ_WAIT`] is left. The extension
+    /// takes at most half of the time that is left for the claim.
+    fn extended_read(self) -> Instant {
         let now = Instant::now();
         let remaining = self.claim.saturating_duration_since(now);
         self.read.max(now + MIN_READ_WAIT.min(remaining / 2))
@@ -98,7 +100,7 @@ pub(super) struct Session {
     pub(super) owner: Option<Arc<str>>,
     /// The open QoS 2 exchanges for the client's PUBLISHes. They outlive a connection.
     pub(super) inbound_state: Arc<InboundState>,
-    /// When the session's timer fires.
+    /// When the session's timer fires, as a [`clock::steady_ms`] time.
     pub(super) timer_ms: Option<u64>,
     /// The session has a durable row in the table, which has to be deleted when the session ends.
     pub(super) stored: bool,
@@ -210,11 +212,12 @@ impl Session {
     /// When the session's timer has to fire next.
     pub(super) fn due_ms(&self) -> Option<u64> {
         if self.pending_wills.iter().any(|will| !self.wills_in_progress.contains(&will.epoch)) {
+            // A pending Will is not being published yet, so the timer is due at once.
             return Some(0);
         }
         match (self.expires_at_ms(), self.will_due_ms()) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
+            (Some(end_ms), Some(will_ms)) => Some(end_ms.min(will_ms)),
+            (end_ms, will_ms) => end_ms.or(will_ms),
         }
     }
 }
@@ -248,6 +251,7 @@ pub(super) struct Registry {
     /// All connections, by their epochs.
     connections: [Mutex<BTreeMap<u64, Arc<Conn>>>; SHARDS],
     hasher: ahash::RandomState,
+    /// The number of `connections`, which can be read without locking them.
     connected: AtomicUsize,
 }
 
@@ -300,7 +304,7 @@ impl Registry {
         // end the connection, so each of them would wait again and delay the session's owner.
         let deadline = match session.belongs_to_another_user(identity) {
             true => deadlines.read,
-            false => deadlines.read_from_now(),
+            false => deadlines.extended_read(),
         };
         let request = conn.request_read();
         // The connection itself needs the lock to handle a SUBSCRIBE, and to end.

@@ -42,9 +42,9 @@ impl Replays {
     /// start one.
     pub(super) fn add(&self, requests: impl Iterator<Item = ReplayRequest>) -> bool {
         let mut pending = self.0.lock();
-        let is_running = pending.is_some();
+        let was_running = pending.is_some();
         pending.get_or_insert_default().requests.extend(requests);
-        is_running
+        was_running
     }
 
     pub(super) fn len(&self) -> usize {

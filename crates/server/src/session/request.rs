@@ -22,8 +22,8 @@ pub(super) struct ConnectRequest {
     /// The effective Session Expiry Interval.
     pub(super) expiry_s: u32,
     pub(super) keep_alive_s: u16,
-    /// Whether this is a persistent APPLICATION client. This determines the type of queue if a new
-    /// session is created.
+    /// Whether the client is a persistent APPLICATION client, which determines the type of queue
+    /// for a new session.
     pub(super) application: bool,
     pub(super) will: Option<Box<WillRow>>,
     pub(super) settings: OutboxSettings,
@@ -51,7 +51,7 @@ impl ConnectRequest {
         let grant = self.grant.as_deref();
         ClientDetails {
             connected_ms: clock::wall_ms(),
-            address: self.peer.address.map(|at| at.ip()),
+            address: self.peer.address.map(|address| address.ip()),
             keep_alive_s: self.keep_alive_s,
             application: grant.is_some_and(|grant| grant.client_type() == ClientType::Application),
             username: grant.and_then(Grant::username).map(str::to_owned),

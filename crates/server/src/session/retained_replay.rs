@@ -2,9 +2,10 @@
 //!
 //! A connection has at most one task for this. It handles SUBSCRIBE packets in order, and sends as
 //! fast as the client reads. Messages for the queue of a persistent session go through the log.
-//! Their number is limited, so that they never displace live messages from the queue. A long replay
-//! is split into short steps, and only a few such steps run at the same time, so that replays do
-//! not delay other connections.
+//! Their number is limited, so that they never displace live messages from the queue.
+//!
+//! A long replay is split into short steps, and only a few such steps run at the same time, so that
+//! replays do not delay other connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,14 +26,15 @@ use super::replays::ReplayRequest;
 /// How many bytes a replay may append to the log before it waits for them to reach the session's
 /// queue. The last batch may exceed this limit.
 const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
-/// How often a replay checks whether the session's queue has space. The interval is doubled up to
-/// the maximum.
+/// How often a replay checks whether the session's queue has space. The interval doubles after each
+/// check, up to [`MAX_POLL_INTERVAL`].
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
 
-/// A replay counts as short, and needs no permits, until it has found this many messages. Each
-/// search for a page of retained messages counts as another [`SEARCH_COST`] messages.
+/// A replay counts as short, and needs no permits, until it has found this many messages.
 const SHORT_REPLAY: usize = 1024;
+/// Each search for a page counts as this many messages towards [`SHORT_REPLAY`], even if it finds
+/// none.
 const SEARCH_COST: usize = 16;
 
 /// Sends the retained messages for these filters after those of earlier SUBSCRIBEs. `sender` was
@@ -149,7 +151,7 @@ impl ReplayTask {
         self.context.replay_permits.acquire().await.ok()
     }
 
-    /// Sends one page. Returns `false` if no further page is to be sent.
+    /// Sends one page. Returns `false` if the replay of this filter has to end.
     async fn send_page(
         &self,
         request: &ReplayRequest,
@@ -162,13 +164,16 @@ impl ReplayTask {
             |message: &MessageRef| message.batch().publisher().client_id == self.conn.client_id;
         let copy = |message: MessageRef| {
             let qos = message.view().qos.min(options.qos);
-            // MQTT-3.3.1-8: RETAIN is set whatever Retain As Published says (RET-2).
+            // RETAIN is set regardless of Retain As Published (MQTT-3.3.1-8, RET-2).
             (message, Delivery { qos, retain: true })
         };
-        let mut copies: Vec<RetainedCopy> =
-            page.into_iter().filter(|one| !options.no_local || !is_own(one)).map(copy).collect();
+        let mut copies: Vec<RetainedCopy> = page
+            .into_iter()
+            .filter(|message| !(options.no_local && is_own(message)))
+            .map(copy)
+            .collect();
         let allowed = self.reserve_quota(copies.len()).await;
-        let is_incomplete = allowed < copies.len();
+        let is_quota_exhausted = allowed < copies.len();
         copies.truncate(allowed);
         let is_queued =
             |(_, delivery): &RetainedCopy| self.conn.persistent && delivery.qos.is_acknowledged();
@@ -177,7 +182,7 @@ impl ReplayTask {
         let subscription_ids: Arc<[u32]> = options.subscription_id.into_iter().collect();
         self.send(request, &unqueued, &subscription_ids).await
             && self.enqueue(request, &queued, &subscription_ids, space).await
-            && !is_incomplete
+            && !is_quota_exhausted
     }
 
     /// Returns how many of the copies the throughput quota allows. Retained messages count towards
@@ -256,6 +261,7 @@ impl ReplayTask {
         let mut pause = POLL_INTERVAL;
         loop {
             let depth = self.context.queues.depth(&queue);
+            // Wait until the queue is half empty, so that each refill is large.
             if depth <= limit / 2 {
                 space.copies = (limit - depth) as usize;
                 space.bytes = MAX_IN_FLIGHT_BYTES;
@@ -267,7 +273,7 @@ impl ReplayTask {
     }
 
     /// Appends messages for the session's queue to the log (docs/decisions/017) while there is
-    /// space. Returns how many it has handled.
+    /// space. Returns how many it has appended, or skipped because a newer one was sent live.
     fn append(
         &self,
         sender: &RetainedSender,
@@ -343,6 +349,7 @@ async fn all_stored(appends: &mut Vec<PendingAppend>) -> bool {
     all_stored
 }
 
+/// Builds a batch with the publisher and time of receipt of `first`.
 fn batch_of(first: &MessageRef, copies: &[&RetainedCopy]) -> Arc<Batch> {
     let publisher = Arc::clone(first.batch().publisher());
     let mut builder = BatchBuilder::new(publisher, first.batch().received_at_ms());

@@ -39,6 +39,7 @@ pub(super) struct PendingWill {
     pub(super) will: Box<WillRow>,
 }
 
+/// The stored form of a session, or a claim for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionRow {
     pub(super) incarnation: u64,
@@ -82,6 +83,7 @@ pub(super) struct ClientDetails {
     pub(super) connected_ms: u64,
     pub(super) address: Option<IpAddr>,
     pub(super) keep_alive_s: u16,
+    /// The client authenticated as an APPLICATION client. Its session may have another type.
     pub(super) application: bool,
     pub(super) username: Option<String>,
     pub(super) provider: Option<String>,
@@ -231,7 +233,8 @@ impl SessionRow {
         self
     }
 
-    /// Whether the session has a claim that this claim's node did not know of. This happens, for
+    /// Whether the session has a claim that the claiming node did not know of. This is never the
+    /// case for an unconditional claim (epoch 0). It can happen if a claim is stored late, for
     /// example, if that node refused the CONNECT after a timeout, and the client has reconnected
     /// since.
     fn is_outdated(&self, known: &SessionRow) -> bool {
@@ -344,7 +347,8 @@ pub(super) fn command(client_id: &ClientId, epoch: u64, command: SessionCommand)
     Row { table: Table::Sessions, key: key(client_id), value: Some(value) }
 }
 
-/// Adds a command to the row of its session.
+/// Adds a command to the row of its session. `value` follows the [`COMMAND`] byte (see
+/// [`command()`]). Returns `None` if it is malformed, or is meant for another epoch.
 fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
     let (&code, epoch) = value.split_first()?;
     let epoch = u64::from_le_bytes(epoch.try_into().ok()?);
@@ -373,10 +377,11 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         let known = known.filter(|known| known.epoch == new_row.epoch)?;
         if known.offline_since_ms.is_some() && new_row.offline_since_ms.is_none() {
             // Only a claim connects a client again, so this row is late: its append was in doubt.
-            // Keep only its flag, because the UNSUBSCRIBE in the same record still takes effect.
+            // Keep only its `LEFT_GROUP` flag, because the UNSUBSCRIBE in the same record still
+            // takes effect.
             new_row = known.clone().with_left_group(new_row.has_left_group());
         }
-        // The writer may not have read the row that set this flag yet.
+        // The node that wrote this row may not yet have read the row that set the flag.
         new_row.version |= known.version & LEFT_GROUP;
         if known.has_queue() && !new_row.has_queue() {
             new_row.version |= KEEPS_QUEUE;
@@ -654,11 +659,20 @@ mod tests {
         assert_eq!(read(&done), read(&first));
     }
 
+    #[derive(Clone, Copy)]
+    enum ClientState {
+        Connected,
+        LongOffline,
+        InGracePeriod,
+    }
+
     /// WIL-1: the claim's row contains the Will of the displaced connection until it is stored.
     #[test]
     fn a_claim_keeps_the_will_of_the_displaced_connection() {
+        use ClientState::{Connected, InGracePeriod, LongOffline};
+
         let version = ProtocolVersion::V5;
-        let with_will = |delay_s, is_offline: Option<bool>| {
+        let with_will = |delay_s, state: ClientState| {
             let will = WillRow {
                 delay_s,
                 topic: "w".into(),
@@ -669,33 +683,33 @@ mod tests {
                 properties: vec![],
             };
             let will = Some(Box::new(will));
-            // `is_offline` is `None` for a connected client, and `Some(true)` for a client that
-            // disconnected long ago. `Some(false)` means that the node has restarted, and the grace
-            // period of its clients is not over.
-            let in_a_minute = clock::wall_ms() + 60_000;
-            let since_ms = is_offline.map(|is_offline| if is_offline { 1 } else { in_a_minute });
+            let since_ms = match state {
+                Connected => None,
+                LongOffline => Some(1),
+                InGracePeriod => Some(clock::wall_ms() + 60_000),
+            };
             SessionRow::new(10, 10, "a", version, NEVER, since_ms, will)
-                .with_grace_period(is_offline == Some(false))
+                .with_grace_period(matches!(state, InGracePeriod))
                 .row(&ClientId::new("c"))
         };
         let pending_wills = |before: Row, clean_start| {
             let new_row = resolved(Some(&before), 20, claim(clean_start, "b", NEVER));
             let wills = read(&new_row.expect("the claim is valid")).pending_wills;
-            assert!(wills.iter().all(|one| (one.incarnation, one.epoch) == (10, 10)));
+            assert!(wills.iter().all(|will| (will.incarnation, will.epoch) == (10, 10)));
             wills.len()
         };
-        assert_eq!(pending_wills(with_will(0, None), false), 1, "the client was connected");
+        assert_eq!(pending_wills(with_will(0, Connected), false), 1, "the client was connected");
         assert_eq!(
-            pending_wills(with_will(9, None), false),
+            pending_wills(with_will(9, Connected), false),
             0,
             "the client is back before the delay is over"
         );
-        assert_eq!(pending_wills(with_will(9, None), true), 1, "the session ends");
-        assert_eq!(pending_wills(with_will(9, Some(true)), false), 1, "the delay is over");
-        assert_eq!(pending_wills(with_will(NEVER, Some(true)), false), 0);
-        assert_eq!(pending_wills(with_will(NEVER, Some(true)), true), 1, "the session ends");
+        assert_eq!(pending_wills(with_will(9, Connected), true), 1, "the session ends");
+        assert_eq!(pending_wills(with_will(9, LongOffline), false), 1, "the delay is over");
+        assert_eq!(pending_wills(with_will(NEVER, LongOffline), false), 0);
+        assert_eq!(pending_wills(with_will(NEVER, LongOffline), true), 1, "the session ends");
         assert_eq!(
-            pending_wills(with_will(0, Some(false)), true),
+            pending_wills(with_will(0, InGracePeriod), true),
             0,
             "the grace period is not over"
         );

@@ -1,6 +1,6 @@
 //! Indexes all sessions of the cluster by client id, and counts them.
 //!
-//! Claims are counted in the order of the log. All nodes therefore agree which claims exceed
+//! Claims are counted in the order of the log. All nodes therefore agree on which claims exceed
 //! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, however many are in progress. A claim
 //! that exceeds a limit is not counted, and the node that made it withdraws it.
 
@@ -33,8 +33,8 @@ impl ExceededLimit {
     }
 }
 
-/// A session. Its row stays encoded, because most sessions are offline and on other nodes, and
-/// because these bytes are shared with the sessions table instead of being copied.
+/// A session. Its row stays encoded to save memory: the bytes are shared with the sessions table,
+/// and most sessions are offline or on other nodes, so their rows are rarely read.
 #[derive(Debug)]
 struct IndexEntry {
     client_id: ClientId,
@@ -48,7 +48,7 @@ struct IndexEntry {
 }
 
 impl IndexEntry {
-    fn read(&self) -> Option<SessionRow> {
+    fn decode(&self) -> Option<SessionRow> {
         SessionRow::decode(&self.row).ok()
     }
 
@@ -96,14 +96,14 @@ impl SessionIndex {
     }
 
     fn entry(&self, client_id: &ClientId) -> Option<&IndexEntry> {
-        self.entries.get(client_id.as_str()).map(|one| &*one.0)
+        self.entries.get(client_id.as_str()).map(|entry| &*entry.0)
     }
 
     pub(super) fn get(&self, client_id: &ClientId) -> Option<SessionRow> {
-        self.entry(client_id)?.read()
+        self.entry(client_id)?.decode()
     }
 
-    /// Returns the row and its position in the log.
+    /// Returns the position of the row in the log, and the encoded row.
     pub(super) fn row(&self, client_id: &ClientId) -> Option<(u64, Bytes)> {
         self.entry(client_id).map(|entry| (entry.position, entry.row.clone()))
     }
@@ -127,7 +127,7 @@ impl SessionIndex {
     /// Returns up to `max` clients, in the order of their ids, beginning after `after`.
     pub(super) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
         let range = self.entries.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
-        range.take(max).map(|one| one.0.client_id.clone()).collect()
+        range.take(max).map(|entry| entry.0.client_id.clone()).collect()
     }
 
     pub(super) fn is_full(&self, limit: ExceededLimit) -> bool {
@@ -159,7 +159,7 @@ impl SessionIndex {
             None
         };
         self.put(client_id, session, (position, row), exceeded_limit.is_none());
-        (before.and_then(|before| before.read()), exceeded_limit)
+        (before.and_then(|before| before.decode()), exceeded_limit)
     }
 
     /// Adds a stored session, even if a limit was lowered since.
@@ -175,7 +175,7 @@ impl SessionIndex {
     }
 
     pub(super) fn remove(&mut self, client_id: &ClientId) -> Option<SessionRow> {
-        self.take(client_id)?.read()
+        self.take(client_id)?.decode()
     }
 
     fn take(&mut self, client_id: &ClientId) -> Option<IndexEntry> {

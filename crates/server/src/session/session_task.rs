@@ -41,7 +41,7 @@ const WRONG_ACK: DecodeError =
 const EXPIRY_NOT_ALLOWED: DecodeError = DecodeError::protocol(
     "DISCONNECT sets a Session Expiry Interval, but CONNECT set none (MQTT 5 section 3.14.2.2.2)",
 );
-const UNEXPECTED: DecodeError =
+const UNEXPECTED_PACKET: DecodeError =
     DecodeError::protocol("client sent a packet that is not allowed in this state");
 
 /// A client that pings at intervals shorter than this keeps its task, which is cheaper than waking
@@ -55,7 +55,8 @@ pub(crate) struct AcceptedClient<R> {
 }
 
 impl<R: AsyncRead + Unpin> AcceptedClient<R> {
-    /// Serves the connection until it ends, and then drops `permits`.
+    /// Serves the connection until it ends, and then drops `permits`, which count it towards the
+    /// listener's connection limits.
     #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice")]
     pub(crate) fn serve<P>(mut self, permits: P) -> impl Future<Output = ()> {
         async move {
@@ -125,7 +126,7 @@ where
         conn,
         max_packet_bytes,
         buffer,
-        needed: 0,
+        packet_len: 0,
         packet_memory: None,
         acks: Vec::new(),
         reauthentication: None,
@@ -157,8 +158,8 @@ struct SessionTask {
     max_packet_bytes: u32,
     buffer: ReadBuffer,
     /// Length of the packet at the beginning of the buffer, or 0 if it is not known yet.
-    needed: usize,
-    /// `None` until the client sends PUBLISH or PUBREL.
+    packet_len: usize,
+    /// Created on first use, normally when the client sends PUBLISH or PUBREL.
     inbound: Option<Box<Inbound>>,
     /// The memory reserved for a packet that is larger than one read.
     packet_memory: Option<Box<PacketMemory>>,
@@ -196,7 +197,7 @@ impl SessionTask {
             }
             // All earlier packets have been appended to the log, so their memory can be released.
             self.packet_memory = None;
-            if must_reserve_memory(self.needed, &self.buffer) {
+            if must_reserve_memory(self.packet_len, &self.buffer) {
                 Box::pin(self.read_large(read)).await?;
                 continue;
             }
@@ -223,15 +224,15 @@ impl SessionTask {
         cx: &mut task::Context<'_>,
         read: &mut (impl AsyncRead + Unpin),
     ) -> Poll<Result<usize, EndReason>> {
-        self.conn.poll_read(cx, &mut self.buffer, read, self.needed)
+        self.conn.poll_read(cx, &mut self.buffer, read, self.packet_len)
     }
 
     async fn read_large(&mut self, read: &mut (impl AsyncRead + Unpin)) -> Result<(), EndReason> {
         let conn = &self.conn;
         let buffer = &mut self.buffer;
-        let needed = self.needed;
+        let packet_len = self.packet_len;
         self.packet_memory =
-            Some(Box::new(self.context.large_packets.read(conn, buffer, read, needed).await?));
+            Some(Box::new(self.context.large_packets.read(conn, buffer, read, packet_len).await?));
         Ok(())
     }
 
@@ -262,7 +263,8 @@ impl SessionTask {
     /// Appends the batch, if there is one and memory is available for it. Returns `None` if the
     /// next read can follow at once.
     fn append_before_next_read(&mut self) -> Option<Box<DecodeStop>> {
-        match self.inbound.as_deref_mut().map_or(Ok(true), Inbound::try_flush) {
+        let is_flushed = self.inbound.as_deref_mut().map_or(Ok(true), Inbound::try_flush);
+        match is_flushed {
             Ok(true) if !self.must_pause() => None,
             Ok(_) => Some(Box::new(DecodeStop::ReadMore)),
             Err(end) => Some(Box::new(DecodeStop::End(end))),
@@ -300,6 +302,7 @@ impl SessionTask {
     /// Decodes and handles complete packets until none is left, or until one has to wait.
     fn decode(&mut self) -> Result<DecodeStop, DecodeError> {
         let mut received = false;
+        // Whether a packet shows that the connection is too busy to hibernate.
         let mut is_active = false;
         if let Some(inbound) = &mut self.inbound {
             inbound.refresh_pending();
@@ -313,14 +316,14 @@ impl SessionTask {
             let unread = self.buffer.unread();
             let version = Some(self.conn.version);
             let frame = codec::frame_length(unread, version, Peer::Client, self.max_packet_bytes)?;
-            self.needed = frame.map_or(0, |frame| frame.total);
-            if frame.is_none() || unread.len() < self.needed {
+            self.packet_len = frame.map_or(0, |frame| frame.total);
+            if frame.is_none() || unread.len() < self.packet_len {
                 break DecodeStop::ReadMore;
             }
             received = true;
-            let packet = codec::decode(&unread[..self.needed], version, Peer::Client)?;
+            let packet = codec::decode(&unread[..self.packet_len], version, Peer::Client)?;
             let client = &self.conn.client_id;
-            let bytes = self.needed;
+            let bytes = self.packet_len;
             tracing::trace!(step = 3, %client, packet = packet.name(), bytes, "decoded");
             is_active |= match packet {
                 Packet::Publish(_) | Packet::Ack(..) => true,
@@ -336,7 +339,7 @@ impl SessionTask {
             if matches!(stop, Some(DecodeStop::WaitForQuota)) {
                 break DecodeStop::WaitForQuota;
             }
-            self.buffer.consume(self.needed);
+            self.buffer.consume(self.packet_len);
             if let Some(stop) = stop {
                 break stop;
             }
@@ -386,7 +389,7 @@ impl SessionTask {
             | Packet::Connack(_)
             | Packet::Suback(_)
             | Packet::Unsuback(_)
-            | Packet::Pingresp => return Err(UNEXPECTED),
+            | Packet::Pingresp => return Err(UNEXPECTED_PACKET),
         }
         Ok(None)
     }
@@ -468,7 +471,7 @@ impl SessionTask {
         {
             log_too_large(&self.conn, self.buffer.unread(), self.max_packet_bytes);
         }
-        let last = end.reason().filter(|_| self.conn.version.is_v5()).map(|reason| {
+        let last_packet = end.reason().filter(|_| self.conn.version.is_v5()).map(|reason| {
             let mut disconnect = Disconnect::new(reason);
             if let EndReason::ProtocolError(error) = end {
                 disconnect.reason_string = Some(error.detail.to_owned());
@@ -478,7 +481,7 @@ impl SessionTask {
         // Mark the connection as ended before closing it, so that other tasks stop using it. From
         // here on, pending appends send no acknowledgements.
         self.conn.end(end);
-        self.conn.outbox.close(last.as_ref());
+        self.conn.outbox.close(last_packet.as_ref());
         lifecycle::disconnected(&self.context, &self.conn, end).await;
         // The writer gives up if the peer does not read.
         drop(timeout(LAST_PACKET_TIMEOUT, self.conn.outbox.closed()).await);

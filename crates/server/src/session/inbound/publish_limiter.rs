@@ -24,11 +24,11 @@ pub enum LimitDecision {
     Wait,
 }
 
-/// A packet that waits for the quota. `answer` is the quota's response, once there is one; its
-/// inner `None` means that the packet is rejected.
+/// A packet that waits for the quota.
 #[derive(Clone, Copy, Debug)]
 struct WaitingPacket {
     cost: u64,
+    /// `None` until the quota has answered, and `Some(None)` if it has refused the packet.
     answer: Option<Option<Charge>>,
 }
 
@@ -37,6 +37,7 @@ struct WaitingPacket {
 #[derive(Clone, Copy, Debug, Default)]
 struct CachedFanOut {
     topic_hash: u64,
+    /// [`Subscriptions::version`] plus 1, or 0 in an unused entry.
     version: u64,
     fan_out: u64,
 }
@@ -45,6 +46,7 @@ struct CachedFanOut {
 /// disabled.
 #[derive(Debug)]
 pub struct PublishLimiter {
+    /// Identifies the client in the table of rate limits. `None` if there is no per-client limit.
     key: Option<RateKey>,
     waiting: Option<WaitingPacket>,
     fan_outs: Option<Box<[CachedFanOut; CACHED_TOPICS]>>,
@@ -74,7 +76,7 @@ impl PublishLimiter {
         if let Some(WaitingPacket { answer: Some(answer), .. }) = self.waiting.take() {
             return answer.map_or_else(rejected_by_quota, LimitDecision::Allowed);
         }
-        let is_exempt = is_repeated || self.is_resend(publish);
+        let is_exempt = is_repeated || self.take_resend_exemption(publish);
         let bytes = topic.len() + publish.properties.len() + publish.payload.len();
         if let (Some(table), Some(key)) = (&limits.incoming, self.key)
             && !table.take(key, bytes)
@@ -114,7 +116,8 @@ impl PublishLimiter {
         self.waiting.take().and_then(|waiting| waiting.answer.flatten()).unwrap_or_default()
     }
 
-    fn is_resend(&mut self, publish: &Publish<'_>) -> bool {
+    /// Whether the message is an exempt resend. If so, this uses up one exemption.
+    fn take_resend_exemption(&mut self, publish: &Publish<'_>) -> bool {
         if publish.packet_id.is_none() {
             return false;
         }
@@ -132,8 +135,7 @@ impl PublishLimiter {
         publisher: &ClientId,
     ) -> u64 {
         // Load the version before the lookup. If a subscription changes in between, the cached
-        // number is treated as outdated. Add 1, so that an unused cache entry (version 0) never
-        // matches.
+        // number is treated as outdated.
         let version = subscriptions.version() + 1;
         let hash = hasher().hash_one((topic, qos.is_acknowledged()));
         let cache = self.fan_outs.get_or_insert_default();
