@@ -160,3 +160,17 @@ async fn a_clean_start_during_the_grace_period_cancels_the_will() {
         subscriber.expect_silence().await;
     }
 }
+
+/// The grace period after a crash does not delay a removal by an administrator.
+#[tokio::test(start_paused = true)]
+async fn a_removal_during_the_grace_period_ends_the_session_at_once() {
+    let node = Node::new(1 << 20);
+    node.connect(5, b's').await.subscribe().await;
+    let _lost = connect_with_delayed_will(&node).await;
+    tokio::time::sleep(QUIET_PERIOD).await;
+    let node = node.crash(GRACE);
+    let mut subscriber = node.connect(5, b's').await;
+    assert_eq!(node.sessions.remove("w", None).await, Ok(()));
+    assert_eq!(node.sessions.view("w").await, None);
+    assert_eq!(subscriber.receive().await, b'1');
+}
