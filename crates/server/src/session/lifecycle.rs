@@ -212,6 +212,8 @@ pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut 
         context.history.clients.record(context.event(ClientEventKind::SessionRemoved, client_id));
     }
     session.expiry_s = 0;
+    // During the grace period after a restart, this time is in the future, and would delay the end.
+    session.offline_since_ms = session.offline_since_ms.map(|ms| ms.min(clock::steady_ms()));
     if !disconnect(session) {
         handle_offline_session(context, client_id, locked, false);
     }
