@@ -101,9 +101,9 @@ struct Levels(Vec<Level>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Level {
     /// `+`
-    One,
+    SingleWildcard,
     /// `#`
-    Rest,
+    MultiWildcard,
     Text(Box<str>),
 }
 
@@ -146,10 +146,11 @@ impl PlaceholderValues<'_> {
     /// Replaces the placeholders in `text` with this client's values. Fails if a value is missing,
     /// or contains `/`, `+`, `#` or NUL (ACL-5).
     fn fill(&self, text: &str, escape: impl Fn(&str) -> String) -> Result<String, String> {
-        PlaceholderTemplate::parse(text, &PLACEHOLDERS)?.fill(|name| Ok(escape(self.get(name)?)))
+        PlaceholderTemplate::parse(text, &PLACEHOLDERS)?
+            .fill(|name| Ok(escape(self.value_of(name)?)))
     }
 
-    fn get(&self, placeholder: &str) -> Result<&str, String> {
+    fn value_of(&self, placeholder: &str) -> Result<&str, String> {
         let (name, value) = match placeholder {
             "username" => ("user name", self.username),
             "cn" => ("common name", self.cn),
@@ -173,8 +174,8 @@ fn expression_error(text: &str) -> Option<String> {
         Ok(plain) => plain,
         Err(error) => return Some(format!("{text:?}: {error}")),
     };
-    // This checks only the syntax, which is fast. The whole list is compiled later, with a limit on
-    // its size.
+    // A size limit of 0 stops the build after the syntax check, which is fast. The whole list is
+    // compiled later, with the real limit.
     let parsed =
         RegexBuilder::new(&plain).size_limit(0).nest_limit(limits::EXPRESSION_NESTING).build();
     match parsed {
@@ -228,9 +229,9 @@ impl Permissions {
         self.subscribe.allows_topic(topic)
     }
 
-    /// Whether the client may subscribe to a filter (without `$share`): a rule allows all topics of
-    /// the filter, or a regular expression matches its text. If rules deny some of its topics,
-    /// their messages are not delivered.
+    /// Whether the client may subscribe to a filter (without `$share`). The first ordered rule that
+    /// covers all topics of the filter decides. Without such a rule, a regular expression must
+    /// match the filter. [`Self::may_receive`] still checks the topic of each message.
     pub fn may_subscribe(&self, filter: &str) -> bool {
         if is_client_event(filter) {
             return self.client_events.as_ref().is_some_and(|rules| rules.allows_filter(filter));
@@ -292,6 +293,7 @@ impl DirectionRules {
         let expressions = RegexSetBuilder::new(filled)
             .size_limit(limits::EXPRESSIONS_BYTES)
             .dfa_size_limit(limits::EXPRESSIONS_BYTES)
+            // `^(?:…)$` adds two levels.
             .nest_limit(limits::EXPRESSION_NESTING + 2)
             .build()
             .map_err(|error| format!("the regular expressions are too large: {error}"))?;
@@ -343,8 +345,8 @@ impl Levels {
     fn fill(text: &str, values: &PlaceholderValues<'_>) -> Result<Self, String> {
         let levels = text.split('/').map(|level| {
             Ok(match level {
-                "+" => Level::One,
-                "#" => Level::Rest,
+                "+" => Level::SingleWildcard,
+                "#" => Level::MultiWildcard,
                 text => Level::Text(values.fill(text, str::to_owned)?.into_boxed_str()),
             })
         });
@@ -352,7 +354,7 @@ impl Levels {
     }
 
     fn begins_with_wildcard(&self) -> bool {
-        matches!(self.0.first(), Some(Level::One | Level::Rest))
+        matches!(self.0.first(), Some(Level::SingleWildcard | Level::MultiWildcard))
     }
 
     /// The same as `sluice_mqtt::matches`, for a filter that is already split into levels.
@@ -361,12 +363,12 @@ impl Levels {
             return false;
         }
         let mut levels = topic.split('/');
-        for own in &self.0 {
-            match (own, levels.next()) {
-                (Level::Rest, _) => return true,
-                (Level::One, Some(_)) => {}
+        for rule_level in &self.0 {
+            match (rule_level, levels.next()) {
+                (Level::MultiWildcard, _) => return true,
+                (Level::SingleWildcard, Some(_)) => {}
                 (Level::Text(text), Some(level)) if **text == *level => {}
-                (Level::One | Level::Text(_), _) => return false,
+                (Level::SingleWildcard | Level::Text(_), _) => return false,
             }
         }
         levels.next().is_none()
@@ -378,16 +380,16 @@ impl Levels {
             return false;
         }
         let mut levels = filter.split('/');
-        for own in &self.0 {
-            match (own, levels.next()) {
-                (Level::Rest, _) => return true,
-                (Level::One, Some(level)) if level != "#" => {}
+        for rule_level in &self.0 {
+            match (rule_level, levels.next()) {
+                (Level::MultiWildcard, _) => return true,
+                (Level::SingleWildcard, Some(level)) if level != "#" => {}
                 (Level::Text(text), Some(level)) => {
                     if matches!(level, "+" | "#") || **text != *level {
                         return false;
                     }
                 }
-                (Level::One, _) | (Level::Text(_), None) => return false,
+                (Level::SingleWildcard, _) | (Level::Text(_), None) => return false,
             }
         }
         levels.next().is_none()

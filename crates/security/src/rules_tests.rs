@@ -141,8 +141,8 @@ fn level() -> impl Strategy<Value = String> {
 }
 
 fn filter() -> impl Strategy<Value = String> {
-    (prop::collection::vec(level(), 1..4), any::<bool>()).prop_map(|(mut levels, rest)| {
-        if rest {
+    (prop::collection::vec(level(), 1..4), any::<bool>()).prop_map(|(mut levels, add_hash)| {
+        if add_hash {
             levels.push("#".to_owned());
         }
         levels.join("/")

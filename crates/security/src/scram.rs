@@ -15,6 +15,8 @@ use super::credential::{Credential, CredentialValue, Scram, ScramHash, random};
 /// The minimum iteration count in RFC 7677.
 const ITERATIONS: u32 = 4096;
 const SALT_BYTES: usize = 16;
+/// The random bytes that the server adds to the client's nonce.
+const SERVER_NONCE_BYTES: usize = 18;
 /// The longest message that a client may send.
 const MAX_MESSAGE_BYTES: usize = 4096;
 
@@ -46,13 +48,13 @@ impl Scram {
 pub struct ScramExchange {
     hash: ScramHash,
     pub(super) username: String,
-    /// `None`: the user is unknown. The client only learns at the end that authentication has
-    /// failed.
+    /// `None`: the user is unknown. The exchange still continues to the end, so that the client
+    /// cannot find out which user names exist.
     credential: Option<Arc<Credential>>,
     /// The GS2 header of the client's first message.
     header: String,
     /// The rest of that message (`client-first-message-bare` in RFC 5802).
-    first_bare: String,
+    client_first_bare: String,
     server_first: String,
     nonce: String,
 }
@@ -98,7 +100,7 @@ impl ScramExchange {
         credential: Option<Arc<Credential>>,
         secret: &[u8],
     ) -> Self {
-        let nonce = format!("{}{}", first.nonce, STANDARD.encode(random::<18>()));
+        let nonce = format!("{}{}", first.nonce, STANDARD.encode(random::<SERVER_NONCE_BYTES>()));
         let known = credential.as_deref().and_then(scram_of);
         let (salt, iterations) = match known {
             Some(scram) => (STANDARD.encode(&scram.salt), scram.iterations),
@@ -115,7 +117,7 @@ impl ScramExchange {
             username: first.username.clone(),
             credential,
             header: first.header.to_owned(),
-            first_bare: first.bare.to_owned(),
+            client_first_bare: first.bare.to_owned(),
             server_first: format!("r={nonce},s={salt},i={iterations}"),
             nonce,
         }
@@ -147,7 +149,8 @@ impl ScramExchange {
         let proof = STANDARD.decode(proof).map_err(|_| "SCRAM: the proof is not valid base64")?;
         let credential = self.credential.as_ref().ok_or("SCRAM: unknown user name")?;
         let scram = scram_of(credential).ok_or("SCRAM: the credential has the wrong type")?;
-        let auth_message = format!("{},{},{without_proof}", self.first_bare, self.server_first);
+        let auth_message =
+            format!("{},{},{without_proof}", self.client_first_bare, self.server_first);
         let signature = self.hash.hmac(&scram.stored_key, auth_message.as_bytes());
         if proof.len() != signature.len() {
             return Err("SCRAM: the proof has the wrong length".into());
@@ -241,11 +244,12 @@ mod tests {
         let mut exchange = ScramExchange::begin(hash, &first, Some(credential(scram)), b"");
         exchange.nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0".into();
         exchange.server_first = format!("r={},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096", exchange.nonce);
-        let last =
+        let client_final =
             format!("c=biws,r={},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=", exchange.nonce);
-        let (_, server_final) = exchange.finish(last.as_bytes()).expect("the proof is correct");
+        let (_, server_final) =
+            exchange.finish(client_final.as_bytes()).expect("the proof is correct");
         assert_eq!(server_final, b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
-        let wrong = last.replace("p=dH", "p=eH");
+        let wrong = client_final.replace("p=dH", "p=eH");
         assert!(exchange.finish(wrong.as_bytes()).is_err());
     }
 

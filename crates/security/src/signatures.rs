@@ -170,8 +170,8 @@ mod tests {
         }
     }
 
-    /// ring verifies what another library has signed, if the key, the message and the algorithm are
-    /// right.
+    /// ring accepts the signatures of another library, but only with the right key, message and
+    /// algorithm.
     #[test]
     fn signatures_of_all_algorithms_are_verified() {
         let families =
@@ -189,13 +189,16 @@ mod tests {
             assert!(!verify(algorithm, &public, b"massage"), "{algorithm:?}");
             for &other in algorithms.iter().filter(|other| **other != algorithm) {
                 assert!(!verify(other, &public, b"message"), "{algorithm:?} as {other:?}");
-                assert!(!verify(algorithm, &keys(other).1, b"message") || is_rsa(algorithm, other));
+                assert!(
+                    !verify(algorithm, &keys(other).1, b"message")
+                        || both_use_rsa(algorithm, other)
+                );
             }
         }
     }
 
-    /// Whether both algorithms use RSA, in which case the test uses the same key for both.
-    fn is_rsa(algorithm: Algorithm, other: Algorithm) -> bool {
+    /// The test uses the same key for all RSA algorithms.
+    fn both_use_rsa(algorithm: Algorithm, other: Algorithm) -> bool {
         let rsa = AlgorithmFamily::Rsa;
         rsa.algorithms().contains(&algorithm) && rsa.algorithms().contains(&other)
     }

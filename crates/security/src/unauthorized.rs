@@ -17,6 +17,7 @@ const MAX_TEXT_BYTES: usize = 256;
 pub struct UnauthorizedClient {
     pub client_id: String,
     pub address: String,
+    /// The time of the attempt, as Unix time in milliseconds.
     pub at_ms: u64,
     pub username: Option<String>,
     pub has_password: bool,
@@ -37,7 +38,7 @@ struct Inner {
     by_client: HashMap<String, (u64, Arc<UnauthorizedClient>), ahash::RandomState>,
     /// Client IDs in the order of their attempts.
     order: BTreeMap<u64, String>,
-    next: u64,
+    next_position: u64,
 }
 
 impl Inner {
@@ -60,7 +61,7 @@ impl UnauthorizedClients {
     pub(super) fn record(&self, attempt: &ConnectAttempt<'_>, reason: &str, now_ms: u64) {
         let client = UnauthorizedClient {
             client_id: truncated(attempt.client_id),
-            address: attempt.peer.address.map_or_else(String::new, |at| at.to_string()),
+            address: attempt.peer.address.map_or_else(String::new, |ip| ip.to_string()),
             at_ms: now_ms,
             username: attempt.username.map(truncated),
             has_password: attempt.password.is_some(),
@@ -72,13 +73,14 @@ impl UnauthorizedClients {
         if inner.by_client.len() >= UNAUTHORIZED_CLIENTS {
             inner.remove_oldest();
         }
-        let position = inner.next;
-        inner.next += 1;
+        let position = inner.next_position;
+        inner.next_position += 1;
         inner.order.insert(position, client.client_id.clone());
         inner.by_client.insert(client.client_id.clone(), (position, Arc::new(client)));
         metrics::UNAUTHORIZED_CLIENTS.set(inner.by_client.len() as i64);
     }
 
+    /// Removes the attempts that have expired.
     pub(super) fn purge(&self, now_ms: u64) {
         let mut inner = self.inner.lock();
         while let Some((_, client_id)) = inner.order.first_key_value() {

@@ -27,7 +27,7 @@ use super::identity::{ConnectAttempt, Identity};
 
 /// The name of the provider in `basic.rs`.
 pub(super) const BASIC: &str = "MQTT_BASIC";
-const ORDER: &str = "security.mqtt.auth-order";
+const AUTH_ORDER_KEY: &str = "security.mqtt.auth-order";
 
 /// Decides whether a client may connect, based on its CONNECT packet and its certificate.
 ///
@@ -35,7 +35,7 @@ const ORDER: &str = "security.mqtt.auth-order";
 /// takes several packets, and a connected client can use it to re-authenticate (`enhanced.rs`). If
 /// a client requests it with the Authentication Method property, no other provider is tried.
 pub(super) trait Authenticator: Send + Sync {
-    /// Checks one client. `Busy`: too many clients are waiting for a check.
+    /// Checks one client. Fails with `Busy` if too many clients are waiting for a check.
     fn authenticate<'a>(
         &'a self,
         attempt: &'a ConnectAttempt<'a>,
@@ -59,8 +59,8 @@ pub(super) enum AuthOutcome {
     Failure(String),
     /// The provider does not handle this client. The next provider is tried.
     Skipped(String),
-    /// Like `Skipped`, but a service that could decide is unavailable. If no other provider accepts
-    /// the client, it is told to try again later.
+    /// Like `Skipped`, because a service that the provider needs is unavailable. If no other
+    /// provider accepts the client, it is told to try again later.
     Unavailable(String),
 }
 
@@ -100,7 +100,7 @@ pub fn provider_settings() -> impl Iterator<Item = &'static str> {
 #[derive(Clone)]
 pub struct ConfiguredProvider {
     pub(super) name: &'static str,
-    /// Whether the settings enable it.
+    /// Whether the settings enable it, and `security.mqtt.auth-order` includes it.
     pub(super) enabled: bool,
     pub(super) authenticator: Arc<dyn Authenticator>,
     /// The metrics that count its outcomes.
@@ -126,18 +126,18 @@ impl Eq for ConfiguredProvider {}
 /// which they are tried.
 pub fn read_providers(settings: &mut Reader<'_>) -> Vec<ConfiguredProvider> {
     let providers = registered();
-    let order = order(&providers, settings);
+    let order = read_order(&providers, settings);
     let mut configured = Vec::new();
     for &Provider { name, order_name, enabled_by, create, .. } in providers {
         let position = order.iter().position(|ordered| *ordered == order_name);
-        let is_enabled = settings.flag(enabled_by);
-        if is_enabled && position.is_none() {
-            let warning = format!("{name} is enabled, but not listed in {ORDER}");
+        let is_enabled_in_settings = settings.flag(enabled_by);
+        if is_enabled_in_settings && position.is_none() {
+            let warning = format!("{name} is enabled, but not listed in {AUTH_ORDER_KEY}");
             settings.warnings.push(warning);
         }
         // Register the counters here, so that the metrics include disabled providers, too.
         let results = Authentications::of(name);
-        let enabled = is_enabled && position.is_some();
+        let enabled = is_enabled_in_settings && position.is_some();
         if let Some(authenticator) = create(settings, enabled) {
             let provider = ConfiguredProvider { name, enabled, authenticator, results };
             configured.push((position.unwrap_or(usize::MAX), provider));
@@ -176,10 +176,10 @@ fn check_client_certificate(
 
 /// The names of providers in the order in which they are tried. With the default order, providers
 /// that it does not name are tried last.
-fn order(providers: &[&Provider], settings: &mut Reader<'_>) -> Vec<&'static str> {
+fn read_order(providers: &[&Provider], settings: &mut Reader<'_>) -> Vec<&'static str> {
     let mut names: Vec<&str> = providers.iter().map(|provider| provider.order_name).collect();
-    let mut order = settings.ordered_names(ORDER, &names);
-    if settings.is_default(ORDER) {
+    let mut order = settings.ordered_names(AUTH_ORDER_KEY, &names);
+    if settings.is_default(AUTH_ORDER_KEY) {
         names.retain(|name| !order.contains(name));
         order.extend(names);
     }

@@ -126,7 +126,7 @@ async fn background_work_runs_while_the_provider_is_enabled() {
     security.load(Arc::new(NoObserver)).expect("nothing is stored");
     let _tasks = security.start();
     for enable in [true, false, true] {
-        security.enable_provider("A", enable).await.expect("it is stored");
+        security.enable_provider("A", enable).await.expect("the change is stored");
         let applied = async {
             while running.try_lock().is_err() != enable {
                 tokio::task::yield_now().await;

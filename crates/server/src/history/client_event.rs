@@ -43,7 +43,8 @@ pub struct ClientEvent {
 }
 
 impl ClientEvent {
-    /// Whether the event is about this client, or one whose ID begins with the same 256 bytes.
+    /// Whether the event is about this client. Compares only the first 256 bytes of the ID, because
+    /// events contain no more.
     pub fn is_about(&self, client_id: &str) -> bool {
         truncated(client_id) == &*self.client_id
     }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Config;
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of events waiting to be stored. Further ones are not recorded.
 const PENDING_MAX: usize = 50_000;
 /// The maximum number of events in one write to storage. This limits the memory used for their JSON
@@ -43,6 +43,7 @@ impl<E> Default for EventList<E> {
 }
 
 impl<E: Event> EventList<E> {
+    /// Queues an event for storage. [`Self::find`] returns it only after it has been stored.
     pub fn record(&self, mut event: E) {
         event.truncate();
         let mut pending = self.pending.lock();
@@ -63,8 +64,9 @@ impl<E: Event> EventList<E> {
         matches: impl Fn(&E) -> bool,
     ) -> Vec<(u64, E)> {
         let stored = self.stored.read();
-        let end =
-            before.map_or(stored.len(), |before| stored.partition_point(|(at, _)| *at < before));
+        let end = before.map_or(stored.len(), |before| {
+            stored.partition_point(|(position, _)| *position < before)
+        });
         let found = stored.range(..end).rev().filter(|(_, event)| matches(event));
         found.take(limit).cloned().collect()
     }
@@ -78,19 +80,19 @@ impl<E: Event> EventList<E> {
         on_new: impl Fn(&[(u64, E)]),
         stop: &CancellationToken,
     ) {
-        let mut last = 0;
+        let mut last_position = 0;
         while !stop.is_cancelled() {
             self.store(log).await;
-            while let Some(Ok(page)) = stop.run_until_cancelled(log.read(last)).await
+            while let Some(Ok(page)) = stop.run_until_cancelled(log.read(last_position)).await
                 && let Some((position, _)) = page.last()
             {
-                last = *position;
+                last_position = *position;
                 let events = decode(page);
                 on_new(&events);
                 self.stored.write().extend(events);
             }
             self.remove_old(config);
-            let wait = tokio::time::timeout(INTERVAL, self.batch_ready.notified());
+            let wait = tokio::time::timeout(SYNC_INTERVAL, self.batch_ready.notified());
             stop.run_until_cancelled(wait).await;
         }
     }
@@ -121,9 +123,9 @@ impl<E: Event> EventList<E> {
     }
 
     fn remove_old(&self, config: Config) {
-        let oldest = clock::wall_ms().saturating_sub(config.ttl_ms);
+        let cutoff_ms = clock::wall_ms().saturating_sub(config.ttl_ms);
         let mut stored = self.stored.write();
-        while stored.front().is_some_and(|(_, event)| event.time_ms() < oldest)
+        while stored.front().is_some_and(|(_, event)| event.time_ms() < cutoff_ms)
             || stored.len() > config.max_events
         {
             stored.pop_front();
@@ -164,7 +166,7 @@ mod tests {
             }
             Box::pin(async {
                 self.append_started.notify_one();
-                tokio::time::sleep(INTERVAL / 10).await;
+                tokio::time::sleep(SYNC_INTERVAL / 10).await;
                 self.events.lock().extend(events);
                 Ok(())
             })
@@ -193,10 +195,10 @@ mod tests {
         let running = task::spawn("history", async move {
             list_to_run.run(&*stored, CONFIG, |_| {}, &CancellationToken::new()).await;
         });
-        tokio::time::sleep(INTERVAL * 2).await;
+        tokio::time::sleep(SYNC_INTERVAL * 2).await;
         assert_eq!(list.find(None, 9, |_| true), []);
         *log.fails.lock() = false;
-        tokio::time::sleep(INTERVAL * 2).await;
+        tokio::time::sleep(SYNC_INTERVAL * 2).await;
         let times = |found: Vec<(u64, AuditEntry)>| -> Vec<u64> {
             found.into_iter().map(|(_, event)| event.time - now).collect()
         };

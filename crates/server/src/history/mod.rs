@@ -26,6 +26,7 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AuditEntry {
+    /// Milliseconds since 1970-01-01 UTC.
     pub time: u64,
     pub username: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]

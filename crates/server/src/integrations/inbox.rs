@@ -11,7 +11,7 @@ use super::RESTART_DELAY;
 use super::status::SharedStatus;
 use crate::session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
 
-/// Publishes under the client id of the integration's session. That session's subscriptions exclude
+/// Publishes under the client ID of the integration's session. That session's subscriptions exclude
 /// its own messages, so they are not sent back to the target.
 pub(super) struct SessionInbox {
     sessions: Sessions,
@@ -51,7 +51,7 @@ impl Inbox for SessionInbox {
         let mut message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
         let mut appended = self.sessions.append(Arc::clone(&self.publisher), &message);
         if matches!(appended, Err(PublishError::RetainedLimit)) {
-            // Like a Will, the message is sent but not retained. If it were refused, the other
+            // Like a Will, the message is sent but not retained. If it were refused, the remote
             // broker would repeat it forever, together with the messages behind it.
             message.retain = false;
             appended = self.sessions.append(Arc::clone(&self.publisher), &message);

@@ -1,9 +1,9 @@
 //! Integrations send messages to other systems, called *targets*.
 //!
 //! An integration is a subscriber with a durable queue, like a persistent APPLICATION client
-//! (docs/decisions/025). Its [`worker`] reads the queue, and the position in the queue moves only
-//! when the target has confirmed the messages. So publishers never wait for a target, a crash
-//! at worst repeats some messages, and messages are lost only if the queue exceeds its limits.
+//! (docs/decisions/025). Its [`worker`] reads the queue, and advances its position only when the
+//! target has confirmed the messages. Publishers therefore never wait for a target. A crash can
+//! repeat messages, but they are lost only if the queue exceeds its limits.
 //!
 //! In a cluster, the node that owns the session of the integration runs it.
 
@@ -35,7 +35,7 @@ use self::status::SharedStatus;
 pub use self::status::{IntegrationState, ReceiveFailure, StatusView};
 pub use self::store::{DeadLetter, Integration};
 use self::store::{Store, StoredIntegration};
-use self::worker::{IntegrationSender, Worker, convert};
+use self::worker::{IntegrationSender, Worker, to_target_message};
 use crate::session::{IntegrationQueue, Sessions};
 
 /// How often to check which integrations this node runs.
@@ -105,8 +105,18 @@ struct OpenTarget {
     target: Weak<dyn Target>,
 }
 
+/// The source of the age of the oldest unsent message, which the status shows.
+#[derive(Clone, Copy)]
+enum LagSource {
+    /// The worker reports it.
+    Worker,
+    /// No worker is running, so the message must be read from the queue.
+    Queue,
+}
+
 /// An integration that runs on this node.
 struct Running {
+    /// The revision of the settings that it was started with.
     revision: Position,
     stop: CancellationToken,
     task: JoinHandle<()>,
@@ -158,8 +168,10 @@ impl Integrations {
                 () = stop.cancelled() => {}
             }
         }
-        let stopping: Vec<_> =
-            running.into_values().map(|one| task::spawn("integration", one.stop())).collect();
+        let stopping: Vec<_> = running
+            .into_values()
+            .map(|integration| task::spawn("integration", integration.stop()))
+            .collect();
         for handle in stopping {
             drop(handle.await);
         }
@@ -168,7 +180,7 @@ impl Integrations {
     /// Removes the dead letters and sessions that deleted integrations have left behind, for
     /// example because the node stopped during the deletion.
     async fn remove_deleted(&self) {
-        self.delete_orphans().await;
+        self.delete_orphaned_dead_letters().await;
         for id in self.sessions.integration_sessions() {
             if self.store.get(&id).is_none() && self.sessions.runs_integration(&id) {
                 self.sessions.remove_integration(&id).await;
@@ -178,12 +190,14 @@ impl Integrations {
 
     /// Deletes the dead letters of deleted integrations. They can appear after the deletion,
     /// because a target can still reject messages until its integration has stopped.
-    async fn delete_orphans(&self) {
+    async fn delete_orphaned_dead_letters(&self) {
         if let Err(error) = self.store.delete_orphans().await {
             tracing::warn!(%error, "cannot delete dead letters; will retry at the next start");
         }
     }
 
+    /// Starts, restarts and stops integrations, so that `running` matches the stored integrations
+    /// that this node owns.
     fn start_and_stop(self: &Arc<Self>, running: &mut HashMap<String, Running>) {
         let mut wanted = self.store.all();
         wanted.retain(|stored| self.sessions.runs_integration(&stored.integration.id));
@@ -193,7 +207,7 @@ impl Integrations {
             let this = Arc::clone(self);
             task::spawn("integration", async move {
                 unwanted.stop().await;
-                this.delete_orphans().await;
+                this.delete_orphaned_dead_letters().await;
             });
         }
         for stored in wanted {
@@ -246,8 +260,8 @@ impl Integrations {
             .map_err(IntegrationError::Invalid)?;
         let queue = self.sessions.open_integration(id).await?;
         {
-            // The integration may have been changed or deleted while its queue was opened. Its old
-            // filters would then replace the new ones, and the queue would miss messages.
+            // The integration may have been changed or deleted while its queue was being opened.
+            // Its old filters would then replace the new ones, and the queue would miss messages.
             let _guard = self.change_lock.lock().await;
             if !self.is_current(stored) {
                 return Ok(());
@@ -257,12 +271,14 @@ impl Integrations {
         if let Some(since_ms) = integration.rewind_to_ms {
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
-        // The limits also apply if the target cannot be opened.
-        let position = self.apply_retention(&queue, &settings, status, true).await?.position;
+        // Apply the limits first, so that they are enforced even if the target cannot be opened.
+        let position =
+            self.apply_retention(&queue, &settings, status, LagSource::Queue).await?.position;
         if !integration.enabled {
             status.set_state(IntegrationState::Paused);
+            let retention = self.retention_loop(&queue, &settings, status, LagSource::Queue);
             tokio::select! {
-                failed = self.retention_loop(&queue, &settings, status, true) => return failed,
+                failed = retention => return failed,
                 () = stop.cancelled() => return Ok(()),
             }
         }
@@ -280,7 +296,7 @@ impl Integrations {
         let queues = Arc::clone(self.sessions.queues());
         let worker = Worker::new(sender, settings.clone(), queues, queue.clone(), position);
         tokio::select! {
-            failed = self.retention_loop(&queue, &settings, status, false) => failed,
+            failed = self.retention_loop(&queue, &settings, status, LagSource::Worker) => failed,
             ended = worker.run() => Ok(ended?),
             never = inbox.run(&*target) => match never {},
         }
@@ -326,9 +342,10 @@ impl Integrations {
         let queues = self.sessions.queues();
         let key = &queue.key;
         let incarnation = queue.incarnation;
-        let found = queues.find_by_time(key, incarnation, since_ms).await?;
-        // Never move the position forward, which would skip unsent messages.
-        queues.set_position(key, incarnation, found.min(queue.state.sent_below.max(1)));
+        let first_seq = queues.find_by_time(key, incarnation, since_ms).await?;
+        // Never move the position forward, which would skip unsent messages. Sequence numbers start
+        // at 1.
+        queues.set_position(key, incarnation, first_seq.min(queue.state.sent_below.max(1)));
         // Clear `rewind_to_ms` only after the position is durable, so that a crash cannot lose the
         // rewind.
         queues.flush_position(key, incarnation).await?;
@@ -346,29 +363,28 @@ impl Integrations {
         queue: &IntegrationQueue,
         settings: &IntegrationSettings,
         status: &SharedStatus,
-        has_no_worker: bool,
+        lag_source: LagSource,
     ) -> Result<(), IntegrationError> {
         loop {
-            self.apply_retention(queue, settings, status, has_no_worker).await?;
+            self.apply_retention(queue, settings, status, lag_source).await?;
             tokio::time::sleep(RETENTION_INTERVAL).await;
         }
     }
 
-    /// Applies the queue's retention limits. If `has_no_worker` is set, this also reports the age
-    /// of the oldest unsent message, which the worker does otherwise.
+    /// Applies the queue's retention limits, and updates the status.
     async fn apply_retention(
         &self,
         queue: &IntegrationQueue,
         settings: &IntegrationSettings,
         status: &SharedStatus,
-        has_no_worker: bool,
+        lag_source: LagSource,
     ) -> Result<IntegrationProgress, IntegrationError> {
         let queues = self.sessions.queues();
         let key = &queue.key;
         let incarnation = queue.incarnation;
         let progress = queues.apply_retention(key, incarnation, settings.retention).await?;
         status.set_progress(progress);
-        if has_no_worker {
+        if matches!(lag_source, LagSource::Queue) {
             let last_sent = progress.position.max(1) - 1;
             let oldest = queues.read(key, incarnation, last_sent, 1, 1).await?.messages.pop();
             status.set_oldest(oldest.map(|oldest| oldest.message.batch().received_at_ms()));
@@ -584,8 +600,8 @@ impl Integrations {
         Ok(without_secrets(&stored.integration))
     }
 
-    /// Resends dead letters and deletes those that the target accepts. Returns how many were
-    /// deleted.
+    /// Resends the dead letters with these sequence numbers, or all of them if `seqs` is `None`.
+    /// Deletes those that are delivered or skipped, and returns their number.
     pub async fn send_dead_letters(
         &self,
         id: &str,
@@ -596,7 +612,8 @@ impl Integrations {
         let mut letters = self.store.dead_letters(id);
         letters.retain(|letter| seqs.is_none_or(|seqs| seqs.contains(&letter.seq)));
         let incarnation = self.sessions.integration_incarnation(id);
-        let convert = |letter: &Arc<DeadLetter>| convert(incarnation, letter.seq, &letter.message);
+        let convert =
+            |letter: &Arc<DeadLetter>| to_target_message(incarnation, letter.seq, &letter.message);
         let messages: Vec<Message> = letters.iter().map(convert).collect();
         let (outcomes, error) = match target.deliver(&messages).await {
             Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
@@ -671,7 +688,7 @@ fn example(settings: &IntegrationSettings) -> Message {
     }
 }
 
-/// Returns a random UUID. `RandomState` gets its keys from the operating system.
+/// Returns a random UUID (version 4). `RandomState` gets its keys from the operating system.
 fn new_id() -> String {
     use std::hash::{BuildHasher, RandomState};
     let bits = || RandomState::new().hash_one(clock::wall_ms());

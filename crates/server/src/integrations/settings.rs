@@ -11,6 +11,11 @@ use sluice_storage::RetentionLimits;
 /// The maximum number of topic filters.
 const MAX_FILTERS: usize = 100;
 
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+const PIB: u64 = 1 << 50;
+const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
+
 /// The part of `configuration` that is common to all integration types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct IntegrationSettings {
@@ -37,14 +42,14 @@ impl IntegrationSettings {
         let settings = Self {
             filters: reader.filters(),
             batch_messages: reader.number("batch.maxMessages", 500, 1..=10_000) as usize,
-            batch_bytes: reader.number("batch.maxBytes", 1 << 20, 1..=64 << 20) as usize,
+            batch_bytes: reader.number("batch.maxBytes", MIB, 1..=64 * MIB) as usize,
             batch_wait: Duration::from_millis(reader.number("batch.maxWaitMs", 0, 0..=60_000)),
             parallel_requests: reader.number("parallelRequests", 4, 1..=64) as usize,
             retention: RetentionLimits {
-                max_bytes: reader.number("retention.maxBytes", 1 << 30, 1 << 20..=1 << 50),
+                max_bytes: reader.number("retention.maxBytes", GIB, MIB..=PIB),
                 max_age: Duration::from_millis(reader.number(
                     "retention.maxAgeMs",
-                    7 * 24 * 3600 * 1000,
+                    WEEK_MS,
                     1000..=u64::from(u32::MAX) * 1000,
                 )),
             },
@@ -58,6 +63,8 @@ impl SettingsReader<'_> {
         self.errors.push(FieldError { field: field.to_owned(), reason: reason.into() });
     }
 
+    /// Reads the number at a path such as `batch.maxBytes`. Returns `default` if the number is
+    /// missing or invalid, and records an error if it is invalid.
     fn number(&mut self, field: &str, default: u64, range: RangeInclusive<u64>) -> u64 {
         let value = field.split('.').try_fold(self.configuration, |value, name| value.get(name));
         let Some(value) = value.filter(|value| !value.is_null()) else { return default };
@@ -74,8 +81,10 @@ impl SettingsReader<'_> {
     fn filters(&mut self) -> Vec<TopicFilter> {
         let list = self.configuration.get("topicFilters").and_then(Value::as_array);
         // The list is required, but it is empty for an MQTT bridge that only receives.
-        let received = self.configuration.pointer("/clientConfiguration/receiveTopicFilters");
-        let receives = received.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
+        let receive_filters =
+            self.configuration.pointer("/clientConfiguration/receiveTopicFilters");
+        let receives =
+            receive_filters.and_then(Value::as_array).is_some_and(|list| !list.is_empty());
         let min = if receives { 0 } else { 1 };
         let Some(list) = list.filter(|list| (min..=MAX_FILTERS).contains(&list.len())) else {
             let reason = if receives {

@@ -37,14 +37,14 @@ pub struct ReceiveFailure {
 }
 
 /// Shared by the tasks of one integration and the REST API.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SharedStatus {
     /// `None` until the integration has started.
     state: Mutex<Option<IntegrationState>>,
     /// Separate from `state`, because sending can succeed while receiving fails.
     receive_failure: Mutex<Option<ReceiveFailure>>,
     pub(super) sent: AtomicU64,
-    /// Messages that the settings exclude.
+    /// Messages that were deliberately not sent, for example because of the `condition` setting.
     pub(super) skipped: AtomicU64,
     pub(super) rejected: AtomicU64,
     /// Requests that were retried.
@@ -76,29 +76,13 @@ pub struct StatusView {
     pub limit_used_percent: u64,
 }
 
-impl Default for SharedStatus {
-    fn default() -> Self {
-        let zero = AtomicU64::default;
-        Self {
-            state: Mutex::default(),
-            receive_failure: Mutex::default(),
-            sent: zero(),
-            skipped: zero(),
-            rejected: zero(),
-            retries: zero(),
-            oldest_ms: zero(),
-            progress: Mutex::default(),
-        }
-    }
-}
-
 impl SharedStatus {
     pub(super) fn set_state(&self, state: IntegrationState) {
         *self.state.lock() = Some(state);
     }
 
-    /// The target has accepted messages.
-    pub(super) fn succeeded(&self) {
+    /// Changes the state from `Retrying` back to `Running`.
+    pub(super) fn clear_send_failure(&self) {
         let mut state = self.state.lock();
         if let Some(IntegrationState::Retrying { .. }) = *state {
             *state = Some(IntegrationState::Running);

@@ -1,8 +1,8 @@
 //! The stored integrations and their dead letters: messages that a target has rejected. All nodes
 //! of a cluster share this data.
 //!
-//! The key of an integration is its id, and that of a dead letter is the id, a slash, and the
-//! sequence number of the message in the integration's queue.
+//! An integration's key is its ID. A dead letter's key is `<integration ID>/<sequence number>`,
+//! with the sequence number of the message in the integration's queue.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -125,7 +125,7 @@ impl Store {
         let store = Arc::new(Self { tables, state, changed: watch::Sender::default() });
         let mut loaded = Ok(());
         store.tables.load(Table::Integrations, &mut |position, key, value| {
-            if let Err(error) = store.set(position, key, Some(value)) {
+            if let Err(error) = store.apply_row(position, key, Some(value)) {
                 loaded = Err(error);
             }
         })?;
@@ -136,8 +136,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Applies a row of the table.
-    fn set(
+    fn apply_row(
         &self,
         revision: Position,
         key: &[u8],
@@ -272,6 +271,7 @@ impl Store {
         let mut all: Vec<&DeadLetter> = existing.iter().map(|letter| &**letter).collect();
         all.retain(|letter| new.iter().all(|new| new.seq != letter.seq));
         all.extend(new);
+        // Keep the newest letters that fit, but at least one.
         let mut count = 0;
         let mut bytes = 0;
         let kept = all.iter().rev().take_while(|letter| {
@@ -279,8 +279,8 @@ impl Store {
             bytes += letter.bytes();
             count <= MAX_DEAD_LETTERS && (bytes <= MAX_DEAD_LETTER_BYTES || count == 1)
         });
-        let removed = all.len() - kept.count();
-        let (removed, kept) = all.split_at(removed);
+        let removed_count = all.len() - kept.count();
+        let (removed, kept) = all.split_at(removed_count);
         let is_new = |letter: &DeadLetter| new.iter().any(|new| std::ptr::eq(new, letter));
         let additions = kept.iter().filter(|letter| is_new(letter)).map(|letter| {
             let stored = DeadLetterRow {
@@ -319,7 +319,7 @@ struct IntegrationsObserver(Weak<Store>);
 impl TableObserver for IntegrationsObserver {
     fn apply(&self, position: Position, row: &Row) {
         let Some(store) = self.0.upgrade() else { return };
-        if let Err(error) = store.set(position, &row.key, row.value.as_deref()) {
+        if let Err(error) = store.apply_row(position, &row.key, row.value.as_deref()) {
             tracing::error!(%error, "skipping an integration record that cannot be decoded");
         }
     }
@@ -379,7 +379,7 @@ mod tests {
         }
     }
 
-    /// Refuses a `put` that exceeds one record, as Kafka does with a packet limit of 64 KiB.
+    /// Refuses a `put` above 384 KiB, like a cluster whose MQTT packets are limited to 64 KiB.
     struct SmallRecords(Arc<dyn TableStore>);
 
     impl TableStore for SmallRecords {

@@ -38,7 +38,7 @@ const POLL_MAX: Duration = Duration::from_millis(50);
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// The delay before retrying a failed write of dead letters.
-const STORE_RETRY: Duration = Duration::from_secs(1);
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The longest pause that a target can ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
@@ -62,7 +62,7 @@ pub(super) struct Worker {
     hasher: ahash::RandomState,
     pending: PendingMessages,
     /// The requests in progress. Each returns the index of its send queue, and its result.
-    requests: JoinSet<(usize, SentBatch)>,
+    requests: JoinSet<(usize, SendResult)>,
 }
 
 /// Messages that wait for a request. There is one send queue for each parallel request.
@@ -85,7 +85,7 @@ struct WaitingMessage {
 
 /// The result of one attempt to send a batch.
 #[derive(Default)]
-struct SentBatch {
+struct SendResult {
     /// The sequence numbers of the completed messages.
     completed: Vec<u64>,
     /// The size of the completed messages.
@@ -98,10 +98,11 @@ struct SentBatch {
 /// Tracks each message read from the queue until it and all earlier ones are completed.
 struct PendingMessages {
     /// The last sequence number that was read.
-    read_to: u64,
-    /// The end of the queue at the last read.
+    last_read_seq: u64,
+    /// The sequence number after the queue's newest message, as of the last read.
     next_seq: u64,
     messages: VecDeque<PendingMessage>,
+    /// The size of the messages that are not completed yet.
     bytes: usize,
 }
 
@@ -112,7 +113,7 @@ struct PendingMessage {
 }
 
 impl PendingMessages {
-    fn finish(&mut self, seqs: &[u64]) {
+    fn complete(&mut self, seqs: &[u64]) {
         for seq in seqs {
             let at = self.messages.partition_point(|message| message.seq < *seq);
             if let Some(message) = self.messages.get_mut(at) {
@@ -124,7 +125,7 @@ impl PendingMessages {
 
     /// All messages below this sequence number are completed.
     fn position(&self) -> u64 {
-        self.messages.front().map_or(self.read_to + 1, |first| first.seq)
+        self.messages.front().map_or(self.last_read_seq + 1, |first| first.seq)
     }
 }
 
@@ -158,8 +159,9 @@ impl Worker {
             is_sending: false,
         };
         let send_queues = (0..settings.parallel_requests).map(send_queue).collect();
-        let read_to = position.max(1) - 1;
-        let pending = PendingMessages { read_to, next_seq: 0, messages: VecDeque::new(), bytes: 0 };
+        let last_read_seq = position.max(1) - 1;
+        let pending =
+            PendingMessages { last_read_seq, next_seq: 0, messages: VecDeque::new(), bytes: 0 };
         let hasher = ahash::RandomState::new();
         let requests = JoinSet::new();
         Self { sender, settings, queues, queue, send_queues, hasher, pending, requests }
@@ -176,10 +178,10 @@ impl Worker {
                 pause = if read > 0 { POLL_MIN } else { (2 * pause).min(POLL_MAX) };
                 next_read = Instant::now() + pause;
             }
-            self.send();
+            self.start_requests();
             tokio::select! {
                 Some(sent) = self.requests.join_next() => {
-                    self.finish(sent)?;
+                    self.finish_request(sent)?;
                     next_read = next_read.min(Instant::now() + POLL_MIN);
                 }
                 // Yield instead of sleeping: even the shortest sleep would take a millisecond for
@@ -190,14 +192,14 @@ impl Worker {
             }
         }
         while let Some(sent) = self.requests.join_next().await {
-            self.finish(sent)?;
+            self.finish_request(sent)?;
         }
         Ok(())
     }
 
     /// Whether the queue is known to have unread messages and the worker has capacity for them.
     fn can_read_more(&self) -> bool {
-        self.pending.read_to + 1 < self.pending.next_seq && self.has_capacity()
+        self.pending.last_read_seq + 1 < self.pending.next_seq && self.has_capacity()
     }
 
     fn has_capacity(&self) -> bool {
@@ -208,7 +210,7 @@ impl Worker {
     /// Reads the next messages of the queue. Returns how many were read.
     async fn read(&mut self) -> Result<usize, StorageError> {
         let IntegrationQueue { key, incarnation, .. } = &self.queue;
-        let after = self.pending.read_to;
+        let after = self.pending.last_read_seq;
         let page = self.queues.read(key, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
         let Page { messages, next_seq } = page;
         self.sender.status.set_next_seq(next_seq);
@@ -216,12 +218,12 @@ impl Worker {
         if messages.is_empty() {
             // The remaining sequence numbers have no messages, for example because storage skips
             // the duplicates that a failed node has written.
-            self.pending.read_to = after.max(next_seq.saturating_sub(1));
+            self.pending.last_read_seq = after.max(next_seq.saturating_sub(1));
         }
         let read = messages.len();
         for queued in messages {
-            self.pending.read_to = queued.seq;
-            let message = convert(*incarnation, queued.seq, &queued.message);
+            self.pending.last_read_seq = queued.seq;
+            let message = to_target_message(*incarnation, queued.seq, &queued.message);
             let seq = queued.seq;
             let received_ms = message.received_ms;
             self.pending.messages.push_back(PendingMessage {
@@ -252,8 +254,8 @@ impl Worker {
         status.set_oldest(self.pending.messages.front().map(|first| first.received_ms));
     }
 
-    /// Starts the next batch of every send queue that is idle.
-    fn send(&mut self) {
+    /// Starts a request for every idle send queue whose next batch is due.
+    fn start_requests(&mut self) {
         for (index, send_queue) in self.send_queues.iter_mut().enumerate() {
             let is_full = send_queue.waiting.len() >= self.settings.batch_messages;
             let now = Instant::now();
@@ -276,8 +278,11 @@ impl Worker {
         }
     }
 
-    fn finish(&mut self, sent: Result<(usize, SentBatch), JoinError>) -> Result<(), StorageError> {
-        let (index, SentBatch { completed, completed_bytes, unsent, error }) =
+    fn finish_request(
+        &mut self,
+        sent: Result<(usize, SendResult), JoinError>,
+    ) -> Result<(), StorageError> {
+        let (index, SendResult { completed, completed_bytes, unsent, error }) =
             sent.map_err(|error| {
                 StorageError::Unavailable(format!("the integration's task failed: {error}"))
             })?;
@@ -292,7 +297,7 @@ impl Worker {
         unsent.into_iter().rev().for_each(|waiting| send_queue.waiting.push_front(waiting));
         self.pending.bytes -= completed_bytes;
         let before = self.pending.position();
-        self.pending.finish(&completed);
+        self.pending.complete(&completed);
         let position = self.pending.position();
         if position > before {
             self.queues.set_position(&self.queue.key, self.queue.incarnation, position);
@@ -304,7 +309,7 @@ impl Worker {
 
 impl IntegrationSender {
     /// Makes one attempt to send the messages.
-    async fn send(&self, batch: Vec<WaitingMessage>) -> SentBatch {
+    async fn send(&self, batch: Vec<WaitingMessage>) -> SendResult {
         let (stored, messages): (Vec<(u64, MessageRef)>, Vec<Message>) = batch
             .into_iter()
             .map(|waiting| ((waiting.seq, waiting.stored), waiting.message))
@@ -317,7 +322,7 @@ impl IntegrationSender {
         if self.record_outcomes(&stored, &outcomes).await.is_none() {
             outcomes.clear();
         }
-        let mut sent = SentBatch { error, ..SentBatch::default() };
+        let mut sent = SendResult { error, ..SendResult::default() };
         for (index, ((seq, stored), message)) in stored.into_iter().zip(messages).enumerate() {
             if outcomes.get(index).is_some_and(Option::is_some) {
                 sent.completed.push(seq);
@@ -362,7 +367,7 @@ impl IntegrationSender {
                 integration = %self.id, %error, "cannot store rejected messages; will retry"
             );
             tokio::select! {
-                () = tokio::time::sleep(STORE_RETRY) => {}
+                () = tokio::time::sleep(STORE_RETRY_DELAY) => {}
                 () = self.stop.cancelled() => return None,
             }
         }
@@ -370,7 +375,7 @@ impl IntegrationSender {
         self.status.skipped.fetch_add(skipped, Ordering::Relaxed);
         self.status.rejected.fetch_add(rejected.len() as u64, Ordering::Relaxed);
         if outcomes.iter().any(Option::is_some) {
-            self.status.succeeded();
+            self.status.clear_send_failure();
         }
         Some(())
     }
@@ -379,7 +384,8 @@ impl IntegrationSender {
     fn report_retry(&self, error: TemporaryError, failures: u32) -> Duration {
         let TemporaryError { message, retry_after, .. } = error;
         let backoff = RETRY_MIN.saturating_mul(1 << failures.clamp(1, 20)).min(RETRY_MAX);
-        // Without jitter, all integrations would retry at the same moment.
+        // Wait between half and all of the backoff. Without this jitter, all integrations would
+        // retry at the same moment.
         let jitter = ahash::RandomState::new().hash_one(failures) % 512;
         let pause = backoff / 2 + backoff * jitter as u32 / 1024;
         let pause = pause.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
@@ -394,7 +400,7 @@ impl IntegrationSender {
 }
 
 /// Converts a stored message for a target.
-pub(super) fn convert(incarnation: u64, seq: u64, stored: &MessageRef) -> Message {
+pub(super) fn to_target_message(incarnation: u64, seq: u64, stored: &MessageRef) -> Message {
     let batch = stored.batch();
     let view = stored.view();
     let mut message = Message {
@@ -431,7 +437,7 @@ mod tests {
         let batch = batch_of("publisher", &vec!["x".repeat(100).as_str(); count], None);
         let waiting = |index: usize| {
             let (seq, stored) = (index as u64 + 1, MessageRef::new(Arc::clone(&batch), index));
-            WaitingMessage { seq, message: convert(1, seq, &stored), stored }
+            WaitingMessage { seq, message: to_target_message(1, seq, &stored), stored }
         };
         (0..count).map(waiting).collect()
     }

@@ -34,7 +34,7 @@ enum Escaping {
     Plain,
 }
 
-/// Method, path with query, and the body with its content type.
+/// The method, the path with its query, and for a POST request the content type and the body.
 pub(super) type FilledRequest = (Method, String, Option<(HeaderValue, Vec<u8>)>);
 
 impl RequestTemplate {
@@ -100,7 +100,7 @@ impl RequestTemplate {
         let body =
             (self.method == Method::POST).then(|| (self.content_type.clone(), body().into_bytes()));
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
-            // A 200 response from another resource would accept the client.
+            // The client could select a resource that always returns 200, and would be accepted.
             text if changes_path(text) => {
                 Err(format!("{name} is not a valid segment of a URL path"))
             }
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use crate::identity::PeerIdentity;
 
-    fn filled(url: &str, body: Option<&str>, content_type: &str) -> (String, String) {
+    fn path_and_body(url: &str, body: Option<&str>, content_type: &str) -> (String, String) {
         let mut config = HttpConfig {
             is_post: true,
             content_type: content_type.into(),
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn values_are_escaped() {
         let (path, body) =
-            filled("http://h/x?id=${clientId}&a=${ipAddress}", None, "application/json");
+            path_and_body("http://h/x?id=${clientId}&a=${ipAddress}", None, "application/json");
         assert_eq!(path, "/x?id=a%22b%26c%2F%C3%B6&a=192.0.2.1");
         let body: serde_json::Value = serde_json::from_str(&body).expect("JSON");
         assert_eq!(body["clientId"], "a\"b&c/ö");
@@ -168,14 +168,17 @@ mod tests {
             (&json!("\n\\${clientId}"), &json!(null))
         );
         let template = r#"{"id":"${clientId}","p":"${password}","cn":"${commonName}"}"#;
-        let (path, body) = filled("http://h", Some(template), "application/json");
+        let (path, body) = path_and_body("http://h", Some(template), "application/json");
         assert_eq!(path, "/");
         let body: serde_json::Value = serde_json::from_str(&body).expect("JSON");
         assert_eq!(body, json!({"id": "a\"b&c/ö", "p": "\n\\${clientId}", "cn": ""}));
         let form = "application/x-www-form-urlencoded";
-        assert_eq!(filled("http://h/", Some("c=${clientId}"), form).1, "c=a%22b%26c%2F%C3%B6");
         assert_eq!(
-            filled("http://h?q", Some("${username}"), "text/plain"),
+            path_and_body("http://h/", Some("c=${clientId}"), form).1,
+            "c=a%22b%26c%2F%C3%B6"
+        );
+        assert_eq!(
+            path_and_body("http://h?q", Some("${username}"), "text/plain"),
             ("/?q".into(), "u".into())
         );
     }

@@ -16,7 +16,11 @@ use sluice_telemetry::Throttle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
-use super::{ED, RSA};
+use super::{EDDSA, RSA};
+
+/// After a load, tokens cannot cause another one for this long. A failed load is retried after the
+/// same pause.
+const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS);
 
 static FAILURE_LOG: Throttle = Throttle::per_minute();
 
@@ -48,7 +52,7 @@ impl JwksKey {
         }
         let supported: &[Algorithm] = match &jwk.algorithm {
             AlgorithmParameters::RSA(_) => RSA,
-            AlgorithmParameters::OctetKeyPair(_) => ED,
+            AlgorithmParameters::OctetKeyPair(_) => EDDSA,
             AlgorithmParameters::EllipticCurve(curve) => match curve.curve {
                 EllipticCurve::P256 => &[Algorithm::ES256],
                 EllipticCurve::P384 => &[Algorithm::ES384],
@@ -110,19 +114,17 @@ impl KeySet {
         }
         self.refresh_requested.notify_one();
         let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
-        // If the request has failed, the previous keys are used.
+        // If the load fails or takes too long, the previous keys are used.
         drop(timeout(max_wait, attempts.changed()).await);
         Arc::clone(&self.keys.read())
     }
 
     fn may_refresh(&self) -> bool {
-        let pause = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS);
-        self.last_attempt.read().is_none_or(|last| last.elapsed() >= pause)
+        self.last_attempt.read().is_none_or(|last| last.elapsed() >= MIN_REFRESH_PAUSE)
     }
 
     /// Loads the key set periodically, until the task is aborted.
     pub(super) async fn refresh(&self) {
-        let pause = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS);
         loop {
             let result = self.load().await;
             *self.last_attempt.write() = Some(Instant::now());
@@ -132,13 +134,12 @@ impl KeySet {
             {
                 tracing::warn!(error, suppressed, "cannot load the JWT key set; will retry");
             }
-            // The keys of the last successful request remain in use.
-            let next = if result.is_ok() {
+            let delay = if result.is_ok() {
                 self.refresh_interval
             } else {
-                pause.min(self.refresh_interval)
+                MIN_REFRESH_PAUSE.min(self.refresh_interval)
             };
-            drop(timeout(next, self.wait_for_request()).await);
+            drop(timeout(delay, self.wait_for_request()).await);
         }
     }
 
@@ -153,6 +154,7 @@ impl KeySet {
         }
     }
 
+    /// Replaces the keys. After a failure, the previous keys remain in use.
     async fn load(&self) -> Result<(), String> {
         let response = self
             .client

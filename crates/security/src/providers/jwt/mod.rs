@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation, decode, decode_header};
 use key_set::{JwksKey, KeySet};
+use public_key::KeyWithAlgorithms;
 use serde_json::{Map, Value};
 use sluice_limits::{self as limits, KB};
 use sluice_outbound::{HttpClientConfig, OutboundTlsConfig, Pem};
@@ -52,7 +53,7 @@ const RSA: &[Algorithm] = &[
     Algorithm::PS384,
     Algorithm::PS512,
 ];
-const ED: &[Algorithm] = &[Algorithm::EdDSA];
+const EDDSA: &[Algorithm] = &[Algorithm::EdDSA];
 
 #[derive(Default)]
 struct JwtConfig {
@@ -73,7 +74,7 @@ struct JwtConfig {
 }
 
 fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
-    let config = settings(r);
+    let config = read_config(r);
     if config.secret.is_none() && config.public_key_file.is_none() && config.key_set.is_none() {
         if enabled {
             let text = "security.mqtt.jwt.secret, public-key-file or jwks-url must also be set";
@@ -81,19 +82,19 @@ fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
         }
         return None;
     }
-    let set = config.key_set.as_ref().map(|set| KeySet::new(set, config.key_set_interval));
-    let set = checked(r, enabled, "security.mqtt.jwt.jwks-url", set.transpose());
-    let keys = checked(r, enabled, "security.mqtt.jwt", JwtKeys::new(config));
+    let key_set = config.key_set.as_ref().map(|set| KeySet::new(set, config.key_set_interval));
+    let key_set = checked(r, enabled, "security.mqtt.jwt.jwks-url", key_set.transpose());
+    let verifier = checked(r, enabled, "security.mqtt.jwt", TokenVerifier::new(config));
     let files = ["security.mqtt.jwt.jwks-cert-file", "security.mqtt.jwt.jwks-key-file"];
     check_client_certificate(r, enabled, files)?;
-    Some(Arc::new(JwtAuthenticator { keys: Arc::new(keys?), set: set? }))
+    Some(Arc::new(JwtAuthenticator { verifier: Arc::new(verifier?), key_set: key_set? }))
 }
 
-fn settings(r: &mut Reader<'_>) -> JwtConfig {
+fn read_config(r: &mut Reader<'_>) -> JwtConfig {
     JwtConfig {
         secret: r.secret("security.mqtt.jwt.secret").map(Arc::from),
         public_key_file: r.text("security.mqtt.jwt.public-key-file").map(PathBuf::from),
-        key_set: key_set(r),
+        key_set: read_key_set_config(r),
         key_set_interval: r.millis("security.mqtt.jwt.jwks-refresh-ms", 1000..=86_400_000),
         issuer: r.text("security.mqtt.jwt.issuer").map(Arc::from),
         audience: r.text("security.mqtt.jwt.audience").map(Arc::from),
@@ -105,7 +106,7 @@ fn settings(r: &mut Reader<'_>) -> JwtConfig {
     }
 }
 
-fn key_set(r: &mut Reader<'_>) -> Option<HttpClientConfig> {
+fn read_key_set_config(r: &mut Reader<'_>) -> Option<HttpClientConfig> {
     let url = r.text("security.mqtt.jwt.jwks-url");
     let file = |path: &str| Pem::File(path.into());
     let ca_file = r.text("security.mqtt.jwt.jwks-ca-file").map(file);
@@ -126,9 +127,9 @@ fn key_set(r: &mut Reader<'_>) -> Option<HttpClientConfig> {
 }
 
 struct JwtAuthenticator {
-    keys: Arc<JwtKeys>,
+    verifier: Arc<TokenVerifier>,
     /// Public keys from a URL.
-    set: Option<KeySet>,
+    key_set: Option<KeySet>,
 }
 
 impl Authenticator for JwtAuthenticator {
@@ -141,7 +142,7 @@ impl Authenticator for JwtAuthenticator {
     }
 
     fn run(&self) -> BoxFuture<'_, ()> {
-        match &self.set {
+        match &self.key_set {
             Some(set) => Box::pin(set.refresh()),
             None => Box::pin(async {}),
         }
@@ -158,16 +159,17 @@ impl JwtAuthenticator {
         let Some(token) = token.filter(|token| token.split('.').count() == 3) else {
             return Ok(AuthOutcome::Skipped("the password is not a JWT".into()));
         };
-        let set = match &self.set {
+        let set_keys = match &self.key_set {
             Some(set) => set.keys_for(token).await,
             None => Arc::default(),
         };
-        let is_unavailable = self.set.is_some() && set.is_empty() && !self.keys.has_key_for(token);
-        let keys = Arc::clone(&self.keys);
+        let is_unavailable =
+            self.key_set.is_some() && set_keys.is_empty() && !self.verifier.has_key_for(token);
+        let verifier = Arc::clone(&self.verifier);
         let token = token.to_owned();
         let client_id = attempt.client_id.to_owned();
         let username = attempt.username.map(str::to_owned);
-        let verify = move || keys.verify(&set, &token, &client_id, username.as_deref());
+        let verify = move || verifier.verify(&set_keys, &token, &client_id, username.as_deref());
         let verified = security.pool.run(attempt.peer.address, verify).await?;
         Ok(match verified {
             Ok(mut identity) => {
@@ -181,12 +183,13 @@ impl JwtAuthenticator {
     }
 }
 
-struct JwtKeys {
+/// Verifies tokens with the keys from the settings, or with those of a key set.
+struct TokenVerifier {
     config: JwtConfig,
-    keys: Vec<(&'static [Algorithm], DecodingKey)>,
+    keys: Vec<KeyWithAlgorithms>,
 }
 
-impl JwtKeys {
+impl TokenVerifier {
     fn new(config: JwtConfig) -> Result<Self, String> {
         let mut keys = Vec::new();
         if let Some(secret) = &config.secret {
@@ -240,8 +243,9 @@ impl JwtKeys {
         {
             return Err("JWT: issued for another user name".into());
         }
-        let seconds = claims.get("exp").and_then(Value::as_f64);
-        let expires_at_ms = seconds.map(|seconds| (seconds * 1000.0).max(1.0) as u64);
+        let expires_at_s = claims.get("exp").and_then(Value::as_f64);
+        // At least 1, because a connection stores 0 for "never expires".
+        let expires_at_ms = expires_at_s.map(|seconds| (seconds * 1000.0).max(1.0) as u64);
         if expires_at_ms.is_some_and(|end_ms| end_ms <= clock::wall_ms()) {
             // The library only compares whole seconds.
             return Err("JWT: expired".into());
@@ -251,12 +255,13 @@ impl JwtKeys {
             return Err(format!("JWT: {reason}"));
         }
         let subject = claims.get("sub").and_then(Value::as_str);
-        let user = username.filter(|_| self.config.username_claim.is_some());
-        let is_for_client_id = self.config.client_id_claim.is_some();
+        let verified_username = username.filter(|_| self.config.username_claim.is_some());
+        let is_client_id_verified = self.config.client_id_claim.is_some();
+        // The owner of the session must be a name that the token proves.
         let owner = subject
             .map(|name| format!("sub:{name}"))
-            .or_else(|| user.map(owner_of_user))
-            .or_else(|| is_for_client_id.then(|| OWNER_CLIENT_ID.into()));
+            .or_else(|| verified_username.map(owner_of_user))
+            .or_else(|| is_client_id_verified.then(|| OWNER_CLIENT_ID.into()));
         Ok(Identity {
             client_type: self.client_type(&claims),
             credential: None,
@@ -345,8 +350,9 @@ mod tests {
 
     const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
-    fn keys(config: JwtConfig) -> JwtKeys {
-        JwtKeys::new(JwtConfig { secret: Some(SECRET.into()), ..config }).expect("the key is valid")
+    fn verifier(config: JwtConfig) -> TokenVerifier {
+        TokenVerifier::new(JwtConfig { secret: Some(SECRET.into()), ..config })
+            .expect("the key is valid")
     }
 
     fn token(secret: &str, algorithm: Algorithm, claims: &Value) -> String {
@@ -360,7 +366,7 @@ mod tests {
 
     #[test]
     fn a_valid_token_defines_permissions_and_expiry() {
-        let keys = keys(JwtConfig {
+        let verifier = verifier(JwtConfig {
             client_id_claim: Some("sub".into()),
             username_claim: Some("name".into()),
             client_type_claim: Some("type".into()),
@@ -374,7 +380,7 @@ mod tests {
         let good = json!({"sub": "c", "name": "u", "type": "application", "pub": ["a/.*"],
             "exp": exp, "iss": "us", "aud": ["mqtt"]});
         let verify = |claims: &Value| {
-            keys.verify(&[], &token(SECRET, Algorithm::HS512, claims), "c", Some("u"))
+            verifier.verify(&[], &token(SECRET, Algorithm::HS512, claims), "c", Some("u"))
         };
         let identity = verify(&good).expect("the token is valid");
         assert_eq!(identity.client_type, ClientType::Application);
@@ -407,24 +413,26 @@ mod tests {
 
     #[test]
     fn a_forged_token_is_rejected() {
-        let keys = keys(JwtConfig::default());
+        let verifier = verifier(JwtConfig::default());
         let claims = json!({"exp": in_seconds(60)});
         let good = token(SECRET, Algorithm::HS256, &claims);
-        assert!(keys.verify(&[], &good, "c", None).is_ok());
+        assert!(verifier.verify(&[], &good, "c", None).is_ok());
         let other = "x123456789abcdef0123456789abcdef";
-        assert!(keys.verify(&[], &token(other, Algorithm::HS256, &claims), "c", None).is_err());
+        assert!(verifier.verify(&[], &token(other, Algorithm::HS256, &claims), "c", None).is_err());
         let body = good.split('.').nth(1).expect("three parts");
         // {"alg":"none"} and {"alg":"RS256"}, without and with the old signature.
         for head in ["eyJhbGciOiJub25lIn0", "eyJhbGciOiJSUzI1NiJ9"] {
             let signature = good.rsplit('.').next().expect("three parts");
             for end in ["", signature] {
-                assert!(keys.verify(&[], &format!("{head}.{body}.{end}"), "c", None).is_err());
+                assert!(verifier.verify(&[], &format!("{head}.{body}.{end}"), "c", None).is_err());
             }
         }
         for junk in ["..", "a.b.c", "\u{0}.\u{0}.\u{0}"] {
-            assert!(keys.verify(&[], junk, "c", None).is_err());
+            assert!(verifier.verify(&[], junk, "c", None).is_err());
         }
         let short = JwtConfig { secret: Some("short".into()), ..JwtConfig::default() };
-        assert!(JwtKeys::new(short).is_err() && JwtKeys::new(JwtConfig::default()).is_err());
+        assert!(
+            TokenVerifier::new(short).is_err() && TokenVerifier::new(JwtConfig::default()).is_err()
+        );
     }
 }

@@ -8,19 +8,23 @@ use pkcs8::spki::SubjectPublicKeyInfoRef;
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
-use super::{ED, RSA};
+use super::{EDDSA, RSA};
 
 const RSA_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.1");
 const EC_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.2.1");
 const ED25519_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.101.112");
+
+// The length of an uncompressed point identifies its curve.
+const P256_POINT_BYTES: usize = 65;
+const P384_POINT_BYTES: usize = 97;
 
 /// RFC 7518 does not allow smaller keys.
 const MIN_RSA_BITS: usize = 2048;
 
 const UNSUPPORTED: &str = "contains no RSA, EC or Ed25519 public key in PEM format";
 
-/// The key, and the algorithms that it can verify.
-type KeyWithAlgorithms = (&'static [Algorithm], DecodingKey);
+/// The algorithms that a key can verify, and the key.
+pub(super) type KeyWithAlgorithms = (&'static [Algorithm], DecodingKey);
 
 /// Reads a public key, or the one in a certificate.
 pub(super) fn from_pem(pem: &[u8]) -> Result<KeyWithAlgorithms, &'static str> {
@@ -28,7 +32,7 @@ pub(super) fn from_pem(pem: &[u8]) -> Result<KeyWithAlgorithms, &'static str> {
     let der = pem.contents();
     match pem.tag() {
         "PUBLIC KEY" => from_spki(der),
-        "RSA PUBLIC KEY" => rsa(der),
+        "RSA PUBLIC KEY" => from_pkcs1(der),
         "CERTIFICATE" => {
             let der = CertificateDer::from(der);
             let certificate = EndEntityCert::try_from(&der).map_err(|_| UNSUPPORTED)?;
@@ -42,16 +46,16 @@ fn from_spki(der: &[u8]) -> Result<KeyWithAlgorithms, &'static str> {
     let info = SubjectPublicKeyInfoRef::from_der(der).map_err(|_| UNSUPPORTED)?;
     let key = info.subject_public_key.raw_bytes();
     match (info.algorithm.oid, key.len()) {
-        (RSA_OID, _) => rsa(key),
-        // The length of an uncompressed point shows the curve.
-        (EC_OID, 65) => Ok((&[Algorithm::ES256], DecodingKey::from_ec_der(key))),
-        (EC_OID, 97) => Ok((&[Algorithm::ES384], DecodingKey::from_ec_der(key))),
-        (ED25519_OID, _) => Ok((ED, DecodingKey::from_ed_der(key))),
+        (RSA_OID, _) => from_pkcs1(key),
+        (EC_OID, P256_POINT_BYTES) => Ok((&[Algorithm::ES256], DecodingKey::from_ec_der(key))),
+        (EC_OID, P384_POINT_BYTES) => Ok((&[Algorithm::ES384], DecodingKey::from_ec_der(key))),
+        (ED25519_OID, _) => Ok((EDDSA, DecodingKey::from_ed_der(key))),
         _ => Err(UNSUPPORTED),
     }
 }
 
-fn rsa(der: &[u8]) -> Result<KeyWithAlgorithms, &'static str> {
+/// Reads an RSA key.
+fn from_pkcs1(der: &[u8]) -> Result<KeyWithAlgorithms, &'static str> {
     let numbers = Vec::<UintRef<'_>>::from_der(der).map_err(|_| UNSUPPORTED)?;
     let [modulus, exponent] = numbers[..] else { return Err(UNSUPPORTED) };
     if modulus.as_bytes().len() * 8 < MIN_RSA_BITS {
