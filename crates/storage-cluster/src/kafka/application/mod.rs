@@ -14,6 +14,8 @@ mod consumer_pool;
 mod delivery_state;
 mod export;
 mod log;
+#[cfg(test)]
+mod mock_tests;
 mod orphans;
 mod producer;
 mod record;
