@@ -78,10 +78,7 @@ impl Inner {
                     log.extend_to(last_seq + 1);
                     all_skipped(append, &log)
                 }
-                AppendResult::NoTopic => {
-                    self.forget(&append.queue, append.incarnation);
-                    Appended::NoQueue
-                }
+                AppendResult::NoTopic => self.forget_if_deleted(&log).await?,
                 AppendResult::Failed => return Err(log.append_failed()),
                 AppendResult::Rejected => self.append_one_by_one(append, &log).await?,
             });
@@ -89,10 +86,25 @@ impl Inner {
         Ok(appended)
     }
 
+    /// Handles a topic that the producer cannot find. A broker's metadata can be wrong, so the
+    /// append fails, and is retried, unless Kafka's controller confirms that the topic is gone.
+    async fn forget_if_deleted(
+        self: &Arc<Self>,
+        log: &ApplicationLog,
+    ) -> Result<Appended, StorageError> {
+        let inner = Arc::clone(self);
+        let topic = log.topic.clone();
+        if blocking(move || inner.admin.topic_exists(&topic)).await? {
+            return Err(log.append_failed());
+        }
+        self.forget(&log.queue, log.incarnation);
+        Ok(Appended::NoQueue)
+    }
+
     /// Kafka rejects whole batches, so this appends the messages one at a time to find the
     /// offending one. That message is dropped, and all others are stored (IN-9).
     async fn append_one_by_one(
-        &self,
+        self: &Arc<Self>,
         append: &QueueAppend,
         log: &Arc<ApplicationLog>,
     ) -> Result<Appended, StorageError> {
@@ -106,10 +118,7 @@ impl Inner {
                         log.extend_to(last_seq + 1);
                         break;
                     }
-                    AppendResult::NoTopic => {
-                        self.forget(&append.queue, append.incarnation);
-                        return Ok(Appended::NoQueue);
-                    }
+                    AppendResult::NoTopic => return self.forget_if_deleted(log).await,
                     AppendResult::Failed => return Err(log.append_failed()),
                     AppendResult::Rejected => attempts += 1,
                 }
