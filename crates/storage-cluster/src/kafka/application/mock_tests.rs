@@ -78,3 +78,11 @@ async fn an_append_fails_unless_the_controller_confirms_that_the_topic_is_missin
     assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{appended:?}");
     assert!(fixture.logs.inner.log(&fixture.log.queue, 1).is_some(), "the log is still in use");
 }
+
+/// The message was accepted by another node, or before the packet limit was lowered.
+#[tokio::test]
+async fn a_message_above_the_packet_limit_of_this_node_is_stored() {
+    let fixture = Fixture::new(|settings| settings.max_record_bytes = 1 << 16);
+    let appended = fixture.append(1, 500_000).await.expect("appends");
+    assert_eq!(appended, [Appended::Added { first_seq: 2, skipped: 1 }]);
+}
