@@ -9,6 +9,8 @@ use crate::{KafkaConfig, TopicConfig};
 
 /// The maximum size of a record in the state topic, which stores the dispatcher's commits.
 pub(super) const STATE_BYTES: usize = 16 << 20;
+/// The highest `message.max.bytes` that librdkafka allows.
+const PRODUCER_MAX_BYTES: usize = 1_000_000_000;
 
 /// The log producer's `linger.ms`. Compared with 1 ms, this halves the CPU time of Kafka and the
 /// node at 5,000 messages per second.
@@ -159,14 +161,24 @@ impl KafkaSettings {
         producer
     }
 
-    /// The producer of commits and membership records.
+    /// The producer of application logs. Only the topic decides whether a record is too large: the
+    /// message may have been accepted under a higher packet limit than this node has now.
+    pub(super) fn application_producer(&self) -> ClientConfig {
+        self.large_record_producer(&self.config.topics.application, PRODUCER_MAX_BYTES)
+    }
+
+    /// The producer of commits and membership records. [`Self::row_producer`] inherits this
+    /// configuration, so a batch must also fit into the table topics.
     pub(super) fn state_producer(&self) -> ClientConfig {
-        let mut producer = self.producer(&self.config.topics.state);
         let max_bytes = self.max_message_bytes().max(STATE_BYTES);
+        self.large_record_producer(&self.config.topics.state, max_bytes)
+    }
+
+    /// A producer that sends single records of up to `max_bytes`. Batches of several records stay
+    /// within [`Self::max_message_bytes`], because a topic's limit applies to whole batches.
+    fn large_record_producer(&self, topic: &TopicConfig, max_bytes: usize) -> ClientConfig {
+        let mut producer = self.producer(topic);
         producer.set("message.max.bytes", max_bytes.to_string());
-        // `row_producer` inherits this configuration, so a batch must also fit into the table
-        // topics. Their `max.message.bytes`, which limits whole batches, is lower than that of the
-        // state topic.
         let configured = producer.get("batch.size").and_then(|bytes| bytes.parse().ok());
         let batch_bytes = configured.unwrap_or(usize::MAX).min(self.max_message_bytes());
         producer.set("batch.size", batch_bytes.to_string());

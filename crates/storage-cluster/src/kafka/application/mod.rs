@@ -84,7 +84,7 @@ impl ApplicationLogs {
         runtime: tokio::runtime::Handle,
     ) -> Result<Self, StorageError> {
         let health = Arc::<KafkaHealth>::default();
-        let producer = settings.producer(&settings.config.topics.application);
+        let producer = settings.application_producer();
         let consumers = Arc::new(ConsumerPool::new(&settings, &health)?);
         let inner = Arc::new(Inner {
             admin: TopicAdmin::new(&settings, Arc::clone(&health))?,
