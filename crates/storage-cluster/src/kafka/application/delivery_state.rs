@@ -369,6 +369,20 @@ mod tests {
         assert_eq!((state.acked_below(), state.depth(2 * FAR + 1)), (2 * FAR, 1));
     }
 
+    /// Nodes that do not coordinate a group remove entries of its backlog without reading them.
+    #[test]
+    fn consecutive_removals_do_not_grow_the_state() {
+        let mut state = DeliveryState::new();
+        for seq in (2..10_000).step_by(3) {
+            state.remove_entries(&[seq + 2, seq, seq + 1, seq]);
+        }
+        let loaded = DeliveryState::decode(&state.encode()).expect("decodes");
+        assert_eq!(loaded, state);
+        assert_eq!(loaded.depth(10_001), 1);
+        // The debug output lists everything that the state keeps in memory.
+        assert!(format!("{loaded:?}").len() < 1000);
+    }
+
     /// Messages with a reserved id may have been sent, unless the connection has reported
     /// otherwise.
     #[test]
