@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use sluice_mqtt::PacketId;
 use sluice_storage::{PacketIdRange, QueueState, SourceId, StorageError};
 
+use super::seq_set::SeqSet;
 use crate::kafka::format::{damaged, decode_state, encode_state};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,8 +28,10 @@ pub(super) struct DeliveryState {
     /// The records from `acked_below` to `read_below`, in order. Duplicates and offsets without a
     /// record have no entry, because there can be millions of them in a row.
     window: VecDeque<ReadRecord>,
-    /// Acknowledged sequence numbers from `acked_below` on.
-    acked: BTreeSet<u64>,
+    /// Acknowledged sequence numbers from `acked_below` on. There can be millions: `acked_below`
+    /// stops at a message that no member of a group may receive, and on nodes that do not read the
+    /// log.
+    acked: SeqSet,
     /// Sequence numbers whose PUBREC has arrived.
     received: BTreeSet<u64>,
     /// The packet ids that are reserved for messages from `acked_below` on.
@@ -78,14 +81,14 @@ impl DeliveryState {
     }
 
     pub(super) fn is_acked(&self, seq: u64) -> bool {
-        seq < self.acked_below || self.acked.contains(&seq)
+        seq < self.acked_below || self.acked.contains(seq)
     }
 
     /// The number of records below `end` that are not acknowledged. Duplicates are included until
     /// they have been read.
     pub(super) fn depth(&self, end: u64) -> u64 {
         let skipped = self.read_below - self.acked_below - self.window.len() as u64;
-        end.saturating_sub(self.acked_below).saturating_sub(self.acked.len() as u64 + skipped)
+        end.saturating_sub(self.acked_below).saturating_sub(self.acked.len() + skipped)
     }
 
     /// Registers a record that was read. Returns `None` if it must not be delivered. Otherwise,
@@ -103,7 +106,7 @@ impl DeliveryState {
             }
         }
         let is_duplicate = self.window.binary_search_by_key(&seq, |record| record.seq).is_err();
-        let must_deliver = !is_duplicate && !self.acked.contains(&seq);
+        let must_deliver = !is_duplicate && !self.acked.contains(seq);
         let has_pubrec = self.received.contains(&seq);
         self.advance();
         must_deliver.then_some(has_pubrec)
@@ -114,11 +117,11 @@ impl DeliveryState {
     pub(super) fn discard_below(&mut self, seq: u64) -> u64 {
         let mut discarded = 0;
         while let Some(record) = self.window.pop_front_if(|record| record.seq < seq) {
-            discarded += u64::from(!self.acked.contains(&record.seq));
+            discarded += u64::from(!self.acked.contains(record.seq));
             self.last_source = Some(record.source);
         }
         if seq > self.read_below {
-            let acked = self.acked.range(self.read_below..seq).count() as u64;
+            let acked = self.acked.count_in(self.read_below..seq);
             discarded += seq - self.read_below - acked;
             self.read_below = seq;
         }
@@ -150,8 +153,9 @@ impl DeliveryState {
 
     /// Removes messages without changing what counts as sent.
     pub(super) fn remove_entries(&mut self, seqs: &[u64]) {
-        let acked_below = self.acked_below;
-        self.acked.extend(seqs.iter().filter(|seq| **seq >= acked_below));
+        for seq in seqs {
+            self.acked.insert(*seq);
+        }
         self.advance();
     }
 
@@ -171,7 +175,7 @@ impl DeliveryState {
 
     /// Moves `acked_below` past acknowledged records and duplicates.
     fn advance(&mut self) {
-        while let Some(record) = self.window.pop_front_if(|first| self.acked.contains(&first.seq)) {
+        while let Some(record) = self.window.pop_front_if(|first| self.acked.contains(first.seq)) {
             self.last_source = Some(record.source);
         }
         self.acked_below = self.window.front().map_or(self.read_below, |record| record.seq);
@@ -181,9 +185,7 @@ impl DeliveryState {
     /// Removes the acknowledgements, packet id ranges and PUBREC marks below `acked_below`.
     fn remove_old_marks(&mut self) {
         let acked_below = self.acked_below;
-        while self.acked.first().is_some_and(|seq| *seq < acked_below) {
-            self.acked.pop_first();
-        }
+        self.acked.remove_below(acked_below);
         while self.id_ranges.pop_front_if(|range| end_of(range) <= acked_below).is_some() {}
         self.received = self.received.split_off(&acked_below);
     }
@@ -201,19 +203,12 @@ impl DeliveryState {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut acked: Vec<(u64, u64)> = Vec::new();
-        for seq in &self.acked {
-            match acked.last_mut() {
-                Some((_, end)) if *end == *seq => *end = seq + 1,
-                Some(_) | None => acked.push((*seq, seq + 1)),
-            }
-        }
         let range_fields =
             |range: &PacketIdRange| (range.first_seq, range.first_id.get(), range.count);
         encode_state(&StoredState {
             acked_below: self.acked_below,
             last_source: self.last_source,
-            acked,
+            acked: self.acked.to_ranges(),
             received: self.received.iter().copied().collect(),
             id_ranges: self.id_ranges.iter().map(range_fields).collect(),
             sent_below: self.sent_below,
@@ -233,7 +228,7 @@ impl DeliveryState {
             last_source: stored.last_source,
             read_below: stored.acked_below,
             window: VecDeque::new(),
-            acked: stored.acked.into_iter().flat_map(|(first, end)| first..end).collect(),
+            acked: SeqSet::from_ranges(stored.acked),
             received: stored.received.into_iter().collect(),
             id_ranges: stored
                 .id_ranges

@@ -19,6 +19,7 @@ mod mock_tests;
 mod orphans;
 mod producer;
 mod record;
+mod seq_set;
 
 use std::collections::HashMap;
 use std::sync::Arc;
