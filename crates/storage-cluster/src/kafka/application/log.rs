@@ -84,7 +84,7 @@ pub(super) struct ApplicationLog {
     /// The number of messages that retention has removed before they were delivered.
     pub(super) removed: AtomicU64,
     /// The number and the size of all messages that were read, to estimate the size of unread ones.
-    read_messages: AtomicU64,
+    pub(super) read_messages: AtomicU64,
     read_bytes: AtomicU64,
     /// For an integration, the retention limits that were last applied to the topic.
     pub(super) limits: Mutex<Option<RetentionLimits>>,

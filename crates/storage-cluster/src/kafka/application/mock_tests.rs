@@ -1,6 +1,7 @@
 //! Tests application logs with librdkafka's mock cluster, and without Redis.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rdkafka::mocking::MockCluster;
@@ -62,6 +63,26 @@ impl Fixture {
         let append = QueueAppend { queue: self.log.queue.clone(), incarnation: 1, entries };
         self.logs.queues().append(vec![append]).await
     }
+
+    fn open_stream(&self) {
+        let stream = self.logs.inner.context.consumers.open_stream(&self.log.topic, 1);
+        self.log.set_stream(Some(stream.expect("opens a stream")));
+    }
+
+    /// Reads the whole backlog, as the coordinator does when it retries denied messages. Returns
+    /// the sequence numbers.
+    async fn read_all(&self) -> Vec<u64> {
+        let queues = self.logs.queues();
+        let mut seqs: Vec<u64> = Vec::new();
+        loop {
+            let after = seqs.last().copied().unwrap_or(0);
+            let page = queues.read(&self.log.queue, 1, after, 256, 1 << 20).await.expect("reads");
+            if page.messages.is_empty() {
+                return seqs;
+            }
+            seqs.extend(page.messages.iter().map(|message| message.seq));
+        }
+    }
 }
 
 /// The broker's metadata lacks the topic. The mock cluster has no controller that could confirm
@@ -85,4 +106,38 @@ async fn a_message_above_the_packet_limit_of_this_node_is_stored() {
     let fixture = Fixture::new(|settings| settings.max_record_bytes = 1 << 16);
     let appended = fixture.append(1, 500_000).await.expect("appends");
     assert_eq!(appended, [Appended::Added { first_seq: 2, skipped: 1 }]);
+}
+
+/// APP-3: message 1 stays in the backlog until retention removes it. Message 2 was delivered.
+#[tokio::test]
+async fn a_denied_message_that_retention_has_removed_is_counted_once() {
+    let fixture = Fixture::new(|_| {});
+    fixture.append(2, 1).await.expect("appends");
+    fixture.open_stream();
+    assert_eq!(fixture.read_all().await, [1, 2]);
+    fixture.log.state.lock().remove_entries(&[2]);
+    // The mock cluster keeps 5 MiB of each partition.
+    fixture.append(8, 900_000).await.expect("appends");
+    for _ in 0..2 {
+        let remaining = fixture.read_all().await.len() as u64;
+        assert!(remaining < 8, "retention has removed messages");
+        assert_eq!(fixture.log.removed.load(Ordering::Relaxed), 9 - remaining);
+        assert_eq!(fixture.log.depth(), remaining);
+    }
+    fixture.log.set_stream(None);
+}
+
+#[tokio::test]
+async fn retrying_a_denied_message_skips_the_delivered_messages_behind_it() {
+    const LAST: u64 = 12_000;
+    let fixture = Fixture::new(|_| {});
+    fixture.append(LAST, 1).await.expect("appends");
+    fixture.open_stream();
+    let seqs = fixture.read_all().await;
+    fixture.log.state.lock().remove_entries(&seqs[1..seqs.len() - 1]);
+    fixture.log.read_messages.store(0, Ordering::Relaxed);
+    assert_eq!(fixture.read_all().await, [1, LAST]);
+    let read = fixture.log.read_messages.load(Ordering::Relaxed);
+    assert!(read < 10, "read {read} records");
+    fixture.log.set_stream(None);
 }
