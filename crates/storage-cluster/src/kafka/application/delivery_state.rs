@@ -9,6 +9,7 @@
 //! This module performs no I/O and reads no clock.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::PacketId;
@@ -120,14 +121,37 @@ impl DeliveryState {
             discarded += u64::from(!self.acked.contains(record.seq));
             self.last_source = Some(record.source);
         }
-        if seq > self.read_below {
-            let acked = self.acked.count_in(self.read_below..seq);
-            discarded += seq - self.read_below - acked;
-            self.read_below = seq;
-        }
+        discarded += self.skip_unread(seq);
         self.acked_below = self.acked_below.max(seq);
         self.remove_old_marks();
         discarded
+    }
+
+    /// Skips the unread records below `seq`. Returns how many of them were not acknowledged.
+    fn skip_unread(&mut self, seq: u64) -> u64 {
+        let from = self.read_below;
+        self.read_below = from.max(seq);
+        self.read_below - from - self.acked.count_in(from..seq)
+    }
+
+    /// Records that retention has removed the records in `seqs`, so that they are counted only
+    /// once. Returns the number of those that were not acknowledged, except for known duplicates.
+    /// Earlier records stay, because the client may still acknowledge them.
+    pub(super) fn mark_removed(&mut self, seqs: Range<u64>) -> u64 {
+        let mut removed = self.skip_unread(seqs.end);
+        let first = self.window.partition_point(|record| record.seq < seqs.start);
+        for record in self.window.range(first..).take_while(|record| record.seq < seqs.end) {
+            removed += u64::from(!self.acked.contains(record.seq));
+            self.acked.insert(record.seq);
+        }
+        self.advance();
+        removed
+    }
+
+    /// The first record from `seq` on that is not acknowledged, or was never read. A reader must
+    /// not skip unread records, because it needs their sources to recognize duplicates.
+    pub(super) fn next_to_read(&self, seq: u64) -> u64 {
+        self.acked.next_missing(seq).min(self.read_below).max(seq)
     }
 
     /// Sets the position of an integration: everything below `seq` was sent. The position may move

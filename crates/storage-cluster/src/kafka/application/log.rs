@@ -32,6 +32,9 @@ const GROUP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to poll a stream, in case a notification was missed.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A reader seeks past this many consecutive acknowledged records. It reads through fewer, because
+/// a new stream may have to wait for its consumer's current fetch request.
+const MIN_SEEK_RECORDS: u64 = 10_000;
 
 /// The callback and append ID of a caller that waits until a change is saved.
 type Waiter = (Arc<dyn AppendCallback>, u64);
@@ -103,6 +106,8 @@ enum ReadResult {
     Ok,
     /// Retention has removed the next records.
     Removed,
+    /// Many acknowledged records follow. The stream should continue at [`ReadAhead::next`].
+    Seek,
     Closed,
 }
 
@@ -198,6 +203,10 @@ impl ApplicationLog {
                     stream = self.skip_removed(consumers, &stream, &mut read_ahead).await?;
                     continue;
                 }
+                ReadResult::Seek => {
+                    stream = self.reopen_stream(consumers, &stream, read_ahead.next).await?;
+                    continue;
+                }
             }
             let end = self.end().max(read_ahead.next);
             if !read_ahead.messages.is_empty() || read_ahead.next >= end {
@@ -236,10 +245,16 @@ impl ApplicationLog {
                     read_ahead.next = seq + 1;
                     self.read_messages.fetch_add(1, Ordering::Relaxed);
                     self.read_bytes.fetch_add(size(&message) as u64, Ordering::Relaxed);
-                    if let Some(has_pubrec) = self.state.lock().register_record(seq, source) {
+                    let mut state = self.state.lock();
+                    if let Some(has_pubrec) = state.register_record(seq, source) {
                         message.received = has_pubrec;
                         bytes += size(&message);
                         read_ahead.messages.push_back(message);
+                    }
+                    let next = state.next_to_read(read_ahead.next);
+                    if next - read_ahead.next >= MIN_SEEK_RECORDS {
+                        read_ahead.next = next;
+                        return Ok(ReadResult::Seek);
                     }
                 }
             }
@@ -290,7 +305,8 @@ impl ApplicationLog {
         })
         .await?;
         let low = bounds.low.max(read_ahead.next);
-        self.count_removed(low.saturating_sub(read_ahead.next));
+        let removed = self.state.lock().mark_removed(read_ahead.next..low);
+        self.count_removed(removed);
         read_ahead.next = low;
         self.reopen_stream(consumers, stream, low).await
     }
