@@ -28,10 +28,15 @@ fn message(topic: &str, payload: String) -> Message {
 }
 
 async fn create_topic(servers: &str, name: &str) {
+    create_topic_with(servers, name, &[]).await;
+}
+
+async fn create_topic_with(servers: &str, name: &str, settings: &[(&str, &str)]) {
     let mut config = ClientConfig::new();
     let admin: AdminClient<DefaultClientContext> =
         config.set("bootstrap.servers", servers).create().unwrap();
-    let topic = NewTopic::new(name, 3, TopicReplication::Fixed(1));
+    let mut topic = NewTopic::new(name, 3, TopicReplication::Fixed(1));
+    topic.config.extend_from_slice(settings);
     let created = admin.create_topics(&[topic], &AdminOptions::new()).await.unwrap();
     assert_eq!(created, [Ok(name.to_owned())]);
 }
@@ -132,4 +137,23 @@ async fn the_default_key_is_the_client_id() {
     let key = |client| target(client).preview(&message)["key"].clone();
     assert_eq!(key(json!({"bootstrapServers": "kafka"})), "sensor");
     assert_eq!(key(json!({"bootstrapServers": "kafka", "key": "${null}"})), Value::Null);
+}
+
+/// INT-3: Kafka applies `max.message.bytes` to a whole batch of records.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_size_limit_rejects_only_the_messages_that_exceed_it() {
+    const TOO_LARGE: usize = 50;
+    let Some(services) = services() else { return };
+    create_topic_with(services.kafka(), "target-small", &[("max.message.bytes", "20000")]).await;
+    let target = target(json!({"bootstrapServers": services.kafka(), "key": "k", "linger": 100}));
+    let mut messages = vec![message("small", "x".repeat(1000)); 100];
+    messages[TOO_LARGE] = message("small", "x".repeat(30_000));
+    let is_rejected = |outcome: &Outcome| matches!(outcome, Outcome::Rejected(_));
+    for _ in 0..10 {
+        let Ok(outcomes) = target.deliver(&messages).await else { continue };
+        let rejected = (0..messages.len()).filter(|index| is_rejected(&outcomes[*index]));
+        assert_eq!(rejected.collect::<Vec<_>>(), [TOO_LARGE]);
+        return;
+    }
+    panic!("the messages were not delivered");
 }
