@@ -1,6 +1,7 @@
 //! Sends messages to a topic of a Kafka cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,12 +33,19 @@ const OTHER_PROPERTIES: &str = "clientConfiguration.otherProperties";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long Kafka may take to store a message.
 const DELIVERY_TIMEOUT_MS: &str = "30000";
+/// librdkafka's default for `batch.size`.
+const DEFAULT_BATCH_BYTES: usize = 1_000_000;
+/// The size of an empty record in a Kafka batch.
+const MIN_RECORD_BYTES: usize = 7;
 
 pub(crate) struct KafkaTarget {
     config: ClientConfig,
     /// Created only when the first batch is sent, because a producer starts threads. Replaced after
-    /// a fatal error.
+    /// a fatal error, and when `batch_bytes` changes.
     producer: Mutex<Option<Arc<DeliveryProducer>>>,
+    /// The producer's `batch.size`. It is lowered when Kafka refuses a batch as too large, because
+    /// librdkafka neither knows the topic's `max.message.bytes` nor splits such a batch.
+    batch_bytes: AtomicUsize,
     topic: Template,
     key: Template,
     headers: Vec<(String, Template)>,
@@ -57,6 +65,8 @@ struct KafkaRecord {
 struct Reports {
     /// Whether the topic depends on the message.
     has_topic_template: bool,
+    /// For each message, whether it is too large to share a Kafka batch with another one.
+    is_alone: Vec<bool>,
     results: Mutex<Results>,
 }
 
@@ -64,27 +74,35 @@ struct Results {
     outcomes: Vec<Option<Outcome>>,
     /// The first temporary error.
     error: Option<KafkaError>,
+    /// Whether Kafka has refused a batch as too large that may have had several messages.
+    needs_smaller_batches: bool,
     missing_reports: usize,
     /// Notified when the last report arrives.
     finished: Option<oneshot::Sender<()>>,
 }
 
 impl Reports {
-    fn new(messages: usize, has_topic_template: bool) -> (Arc<Self>, oneshot::Receiver<()>) {
+    fn new(is_alone: Vec<bool>, has_topic_template: bool) -> (Arc<Self>, oneshot::Receiver<()>) {
+        let messages = is_alone.len();
         let (sender, receiver) = oneshot::channel();
         let results = Results {
             outcomes: vec![None; messages],
             error: None,
+            needs_smaller_batches: false,
             missing_reports: messages,
             finished: Some(sender),
         };
-        (Arc::new(Self { has_topic_template, results: Mutex::new(results) }), receiver)
+        (Arc::new(Self { has_topic_template, is_alone, results: Mutex::new(results) }), receiver)
     }
 
     fn add(&self, index: usize, result: Result<(), KafkaError>) {
         let mut results = self.results.lock();
         match result {
             Ok(()) => results.outcomes[index] = Some(Outcome::Delivered),
+            Err(error) if is_too_large(&error) && !self.is_alone[index] => {
+                results.needs_smaller_batches = true;
+                results.error.get_or_insert(error);
+            }
             Err(error) if self.is_rejection(&error) => {
                 results.outcomes[index] = Some(Outcome::Rejected(error.to_string()));
             }
@@ -118,8 +136,14 @@ impl Reports {
     }
 }
 
+fn is_too_large(error: &KafkaError) -> bool {
+    error.rdkafka_error_code() == Some(RDKafkaErrorCode::MessageSizeTooLarge)
+}
+
 #[derive(Default)]
 struct DeliveryContext {
+    /// The `batch.size` of this producer.
+    batch_bytes: usize,
     /// The cause of a connection failure. It is saved here because the error of a failed request
     /// only says that there is no connection.
     connect_error: Mutex<Option<FieldError>>,
@@ -205,7 +229,9 @@ impl KafkaTarget {
             }
             Err(error) => settings.error(OTHER_PROPERTIES, error.to_string()),
         }
-        Some(Self { config, producer: Mutex::default(), topic, key, headers, format })
+        let batch_bytes = config.get("batch.size").and_then(|text| text.parse().ok());
+        let batch_bytes = AtomicUsize::new(batch_bytes.unwrap_or(DEFAULT_BATCH_BYTES));
+        Some(Self { config, producer: Mutex::default(), batch_bytes, topic, key, headers, format })
     }
 
     fn prepare(&self, view: &View<'_>) -> Result<Option<KafkaRecord>, String> {
@@ -227,14 +253,17 @@ impl KafkaTarget {
 
     fn producer(&self) -> Result<Arc<DeliveryProducer>, KafkaError> {
         let mut producer = self.producer.lock();
+        let batch_bytes = self.batch_bytes.load(Ordering::Relaxed);
         if let Some(current) = &*producer
+            && current.context().batch_bytes == batch_bytes
             && current.client().fatal_error().is_none()
         {
             return Ok(Arc::clone(current));
         }
-        let new =
-            DeliveryProducer::from_config_and_context(&self.config, DeliveryContext::default())?;
-        let new = Arc::new(new);
+        let mut config = self.config.clone();
+        config.set("batch.size", batch_bytes.to_string());
+        let context = DeliveryContext { batch_bytes, ..DeliveryContext::default() };
+        let new = Arc::new(DeliveryProducer::from_config_and_context(&config, context)?);
         drop_in_background(producer.replace(Arc::clone(&new)));
         Ok(new)
     }
@@ -248,7 +277,9 @@ impl KafkaTarget {
             Ok(producer) => producer,
             Err(error) => return (vec![None; items.len()], Some(error)),
         };
-        let (reports, finished) = Reports::new(items.len(), self.topic.has_expressions());
+        let batch_bytes = producer.context().batch_bytes;
+        let is_alone = items.iter().map(|item| item.content.min_bytes() >= batch_bytes).collect();
+        let (reports, finished) = Reports::new(is_alone, self.topic.has_expressions());
         for (index, PreparedMessage { content, .. }) in items.iter().enumerate() {
             let opaque = Box::new((Arc::clone(&reports), index));
             let mut record =
@@ -266,6 +297,10 @@ impl KafkaTarget {
         // This cannot fail, because the reports own the sender.
         finished.await.ok();
         let mut results = reports.results.lock();
+        if results.needs_smaller_batches {
+            // Take large steps, because each one costs a retry.
+            self.batch_bytes.fetch_min(batch_bytes / 4, Ordering::Relaxed);
+        }
         (std::mem::take(&mut results.outcomes), results.error.take())
     }
 
@@ -292,6 +327,13 @@ impl KafkaTarget {
 }
 
 impl KafkaRecord {
+    /// A lower bound for the size of the record in a Kafka batch, before compression.
+    fn min_bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len());
+        let key = self.key.as_ref().map_or(0, String::len);
+        MIN_RECORD_BYTES + key + headers.sum::<usize>() + self.payload.len()
+    }
+
     fn headers_without_secrets(&self) -> Value {
         let headers = self.headers.iter().map(|(name, value)| {
             (name.as_str(), if is_secret(name) { "…" } else { value.as_str() })
