@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::authentication::refused;
+use crate::backup::{back_up, restore, succeeds};
 use crate::certificate_authority::Authority;
 use crate::http_service::{HttpRequest, HttpService};
 use crate::operator::{self, Operator};
@@ -170,6 +171,29 @@ fn integrations_can_be_paused_and_rewound() {
     let twice = [&all[..], &all].concat();
     broker.eventually("all messages have arrived again", |_| received.payloads() == twice);
     assert_eq!(received.ids(), [&ids[..], &ids].concat());
+}
+
+/// INT-1: a restored broker reuses sequence numbers. A target that ignores duplicates would discard
+/// its new messages if they also had the same IDs.
+#[test]
+fn message_ids_are_not_reused_after_a_restore() {
+    let received = Received::default();
+    let service = accepting(&received);
+    let mut original = operator::start().start();
+    create(&Operator::login(&original), &integration(&service, "#"));
+    let folder = TempDir::new().unwrap();
+    let (file, data) = (folder.path().join("backup"), folder.path().join("data"));
+    succeeds(&back_up(&original, &file));
+    Client::connect(&original, &Connect::v5("publisher")).publish("t", "old", 1);
+    original.eventually("it has arrived", |_| received.payloads() == ["old"]);
+    original.stop();
+
+    succeeds(&restore(&file, &data, &[]));
+    let restored = operator::start().env("STORAGE_EMBEDDED_PATH", data.display()).start();
+    Client::connect(&restored, &Connect::v5("publisher")).publish("t", "new", 1);
+    restored.eventually("it has arrived", |_| received.payloads() == ["old", "new"]);
+    let ids = received.ids();
+    assert_ne!(ids[0], ids[1]);
 }
 
 /// INT-2
