@@ -380,8 +380,8 @@ fn integrations_are_managed_on_the_command_line() {
     let show = || ctl.json(&["integrations", "show", "shop"]);
     let url = format!("http://127.0.0.1:{}/", service.port());
     run(&["create", "shop", "--topic", "#", "--target-url", &url]);
-    assert!(run(&["test", "shop", "--send"]).contains("0-0"));
-    assert_eq!(count("\"0-0\""), 1);
+    assert!(run(&["test", "shop", "--send"]).contains("0-0-0"));
+    assert_eq!(count("\"0-0-0\""), 1);
 
     run(&["pause", "shop"]);
     broker.eventually("it is paused", |_| show()["status"]["state"] == "PAUSED");

@@ -539,7 +539,7 @@ fn an_integration_can_be_tested_with_one_message() {
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "a/#"));
     operator.post(&format!("{path}/test"), &json!({})).ok();
-    assert_eq!(received.ids(), ["0-0"]);
+    assert_eq!(received.ids(), ["0-0-0"]);
     let second = operator.post(&format!("{path}/test"), &json!({}));
     assert!(second.text.contains("known ID"), "{}", second.text);
     second.refused(400);

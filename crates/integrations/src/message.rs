@@ -9,17 +9,20 @@ use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};
 
 /// Identifies a message by its sequence number in the queue of an integration. It stays the same
 /// when the message is sent again, so that a target can recognize duplicates. It is displayed as
-/// `INCARNATION-SEQ`, for example `7-123456`.
+/// `INCARNATION-SEQ-TIME`, for example `7-123456-1766264158123`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageId {
     /// The incarnation of the integration's session.
     pub incarnation: u64,
     pub seq: u64,
+    /// The receive time that is stored with the message. A restore or a power failure can remove
+    /// the end of the queue, so two messages can have the same sequence number.
+    pub received_ms: u64,
 }
 
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.incarnation, self.seq)
+        write!(f, "{}-{}-{}", self.incarnation, self.seq, self.received_ms)
     }
 }
 

@@ -99,7 +99,7 @@ fn status(status: u16) -> Option<Response<Full<Bytes>>> {
 
 fn message(topic: &str, payload: &'static str) -> Message {
     Message {
-        id: MessageId { incarnation: 7, seq: 123 },
+        id: MessageId { incarnation: 7, seq: 123, received_ms: 1_766_264_158_123 },
         topic: topic.into(),
         payload: payload.into(),
         qos: 1,
@@ -127,7 +127,7 @@ async fn a_message_is_sent_as_in_tbmq() {
     assert_eq!(received.headers["content-type"], "application/json");
     assert_eq!(received.headers["x-site"], "a");
     let expected = json!({
-        "id": "7-123", "payload": {"t": 21.5}, "topicName": "plant/1/temperature",
+        "id": "7-123-1766264158123", "payload": {"t": 21.5}, "topicName": "plant/1/temperature",
         "clientId": "sensor-1", "eventType": "PUBLISH_MSG", "qos": 1, "retain": false,
         "ts": 1_766_264_158_123_u64, "props": {"unit": "C"}, "metadata": {"plant": "north"},
     });
@@ -151,7 +151,7 @@ async fn templates_fill_the_url_the_headers_and_the_body() {
     assert_eq!(outcomes, [Outcome::Delivered, missing]);
     let received = &server.take_received()[0];
     assert_eq!(received.path, "/devices/b%20c?client=sensor-1");
-    assert_eq!(received.headers["x-id"], "7-123");
+    assert_eq!(received.headers["x-id"], "7-123-1766264158123");
     assert_eq!(received.json(), json!({"value": 1, "name": "say \"hi\""}));
 }
 

@@ -98,7 +98,7 @@ fn target(server: &Server, password: &str, table: &str, fields: Value) -> Arc<dy
 
 fn message(seq: u64, payload: &str) -> Message {
     Message {
-        id: MessageId { incarnation: 0, seq },
+        id: MessageId { incarnation: 0, seq, received_ms: 0 },
         topic: "plant/1".into(),
         payload: payload.to_owned().into(),
         received_ms: 1_766_264_158_123,
@@ -136,8 +136,8 @@ async fn values_are_converted_to_column_types_and_rows_are_not_duplicated() {
     let rows = client.query(query, &[]).await.expect("the rows are read");
     let rows: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     let expected = [
-        "0-1 2025-12-20 20:55:58.123 1 21.5 {\"t\": 21.5}",
-        "0-4 2025-12-20 20:55:58.123 1 null {}",
+        "0-1-0 2025-12-20 20:55:58.123 1 21.5 {\"t\": 21.5}",
+        "0-4-0 2025-12-20 20:55:58.123 1 null {}",
     ];
     assert_eq!(rows, expected);
 }

@@ -676,7 +676,7 @@ fn example(settings: &IntegrationSettings) -> Message {
     Message {
         // No real message has this ID, so the target cannot mistake a real message for a duplicate
         // of the example.
-        id: MessageId { incarnation: 0, seq: 0 },
+        id: MessageId { incarnation: 0, seq: 0, received_ms: 0 },
         topic: filter.replace(['+', '#'], "example"),
         payload: json!({ "temperature": 21.5 }).to_string().into(),
         qos: 1,

@@ -404,7 +404,7 @@ pub(super) fn to_target_message(incarnation: u64, seq: u64, stored: &MessageRef)
     let batch = stored.batch();
     let view = stored.view();
     let mut message = Message {
-        id: MessageId { incarnation, seq },
+        id: MessageId { incarnation, seq, received_ms: batch.received_at_ms() },
         topic: view.topic.to_owned(),
         payload: batch.payload(stored.index()),
         qos: view.qos.bits(),
