@@ -282,3 +282,34 @@ fn the_limit_for_retained_messages_does_not_block_a_bridge() {
     assert_eq!(local.take().topic(), "third");
     broker.await_dropped("Quota exceeded", 1);
 }
+
+/// INT-6: the quota would refuse this message each time that the other broker repeats it.
+#[test]
+fn a_message_that_costs_more_than_the_quota_does_not_block_a_bridge() {
+    let other = Broker::start();
+    let mut remote = Client::connect(&other, &Connect::v5("remote"));
+    remote.retain("expensive", "1");
+    let broker = operator::start()
+        .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
+        .env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "5:86400")
+        .start();
+    for number in 0..5 {
+        let connect = Connect::v5(format!("queue-{number}")).persistent();
+        let mut client = Client::connect(&broker, &connect);
+        client.subscribe("expensive", 1);
+        client.disconnect();
+    }
+    let mut local = Client::connect(&broker, &Connect::v5("local"));
+    local.subscribe("cheap", 1);
+    let client = json!({
+        "host": "127.0.0.1", "port": other.address().port(), "clientId": "bridge",
+        "receiveTopicFilters": ["#"],
+    });
+    let configuration = json!({ "topicFilters": [], "clientConfiguration": client });
+    let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    Operator::login(&broker).post("/api/integration", &integration).ok();
+    broker.await_dropped("Rate limits", 1);
+    remote.publish("cheap", "2", 1);
+    assert_eq!(local.take().topic(), "cheap");
+    assert_eq!(broker.dropped("Rate limits"), 1);
+}

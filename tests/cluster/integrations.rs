@@ -106,3 +106,25 @@ fn an_integration_survives_the_failure_of_its_node() {
     operator.post(&format!("{path}/rewind"), &json!({ "since": since })).ok();
     nodes[1].eventually("they have arrived again", |_| *received.lock() == [new, new].concat());
 }
+
+/// INT-6: the log would refuse this message each time that the other broker repeats it.
+#[test]
+fn a_message_that_is_too_large_for_the_log_does_not_block_a_bridge() {
+    let Some(other) = nodes_with(1, &[], &[]) else { return };
+    let mut remote = Client::connect(&other[0], &Connect::v5("remote"));
+    remote.retain("large", "x".repeat(500_000));
+    let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD), ("TCP_NETTY_MAX_PAYLOAD_SIZE", "65536")];
+    let Some(nodes) = nodes_with(1, &settings, &[]) else { return };
+    let mut local = Client::connect(&nodes[0], &Connect::v5("local"));
+    local.subscribe("#", 1);
+    let client = json!({
+        "host": "127.0.0.1", "port": other[0].address().port(), "clientId": "bridge",
+        "receiveTopicFilters": ["#"],
+    });
+    let configuration = json!({ "topicFilters": [], "clientConfiguration": client });
+    let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    Operator::login(&nodes[0]).post("/api/integration", &integration).ok();
+    nodes[0].await_dropped("Packet too large", 1);
+    remote.publish("small", "1", 1);
+    assert_eq!(local.take().topic(), "small");
+}
