@@ -35,9 +35,10 @@ impl ClusterStorage {
         let node = config.service.id.to_string();
         let mut kafka_settings = KafkaSettings::new(config.storage.kafka.clone());
         kafka_settings.node.clone_from(&node);
+        kafka_settings.max_packet_bytes = max_packet_bytes(&config.listener);
         // One more packet can be added to a batch that is almost full.
         kafka_settings.max_record_bytes =
-            max_packet_bytes(&config.listener) + BATCH_BYTES + RECORD_OVERHEAD;
+            kafka_settings.max_packet_bytes + BATCH_BYTES + RECORD_OVERHEAD;
         let mut redis_settings = config.storage.redis.clone();
         redis_settings.queue_limit = config.storage.device_queue_messages as u64;
         redis_settings.queue_ttl = config.storage.device_message_ttl;

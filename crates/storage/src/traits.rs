@@ -184,6 +184,12 @@ pub trait PublishLog: Send + Sync {
         append_id: u64,
     );
 
+    /// The maximum size of a message's topic, properties and payload. Only messages that do not
+    /// come from a listener can exceed it.
+    fn max_message_bytes(&self) -> usize {
+        usize::MAX
+    }
+
     /// Whether [`Self::append_retaining`] is supported. If it is not, a retained message and its
     /// table row are two records, and the caller must ensure that no other record for that topic
     /// comes between them.

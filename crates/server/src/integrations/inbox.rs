@@ -49,6 +49,12 @@ impl Inbox for SessionInbox {
     fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>> {
         let ReceivedMessage { topic, payload, qos, retain, expiry_s, properties } = message;
         let mut message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
+        let client_id = &self.publisher.client_id;
+        if let Some(reason) = self.sessions.permanent_refusal(client_id, &message) {
+            // Acknowledge the message, or the other broker would repeat it forever.
+            record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
+            return Box::pin(std::future::ready(Ok(())));
+        }
         let mut appended = self.sessions.append(Arc::clone(&self.publisher), &message);
         if matches!(appended, Err(PublishError::RetainedLimit)) {
             // Like a Will, the message is sent but not retained. If it were refused, the remote
@@ -56,8 +62,7 @@ impl Inbox for SessionInbox {
             message.retain = false;
             appended = self.sessions.append(Arc::clone(&self.publisher), &message);
             let reason = DropReason::QuotaExceeded;
-            let client_id = self.publisher.client_id.as_str();
-            record_dropped(reason, Direction::Inbound, client_id, &message.topic, 1);
+            record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
         }
         let sessions = self.sessions.clone();
         let publisher = Arc::clone(&self.publisher);

@@ -9,7 +9,7 @@ use sluice_storage::{
     AppendCallback, AppendOutcome, BatchBuilder, Kind, MessageRef, MessageView, Publisher,
     retained_row,
 };
-use sluice_telemetry::clock;
+use sluice_telemetry::{DropReason, clock};
 
 use super::overview::SubscriptionView;
 use super::sessions::Sessions;
@@ -75,6 +75,22 @@ impl Sessions {
         self.append(Arc::new(publisher), &message)?.await?;
         let (_, subscriptions) = self.context.subscriptions.matching(&topic, 0);
         Ok(subscriptions > 0)
+    }
+
+    /// Returns the reason if the message cannot be stored, no matter how often it is repeated.
+    pub(crate) fn permanent_refusal(
+        &self,
+        publisher: &ClientId,
+        message: &ServerMessage,
+    ) -> Option<DropReason> {
+        let context = &self.context;
+        let ServerMessage { topic, payload, qos, properties, .. } = message;
+        if topic.len() + properties.len() + payload.len() > context.log.max_message_bytes() {
+            return Some(DropReason::PacketTooLarge);
+        }
+        let windows = context.config.total_rate.windows.as_ref()?.windows();
+        let cost = 1 + context.subscriptions.fan_out(topic, *qos, publisher);
+        windows.iter().any(|window| cost > window.limit).then_some(DropReason::RateLimits)
     }
 
     /// Appends a message to the log at once, as if a client had published it. The returned future

@@ -19,6 +19,7 @@ use super::writer::{LogWriter, RecordContent};
 
 pub(super) struct KafkaLog {
     pub(super) incarnation: u64,
+    pub(super) max_packet_bytes: usize,
     pub(super) writer: Arc<LogWriter>,
     pub(super) queue: Arc<ConsumerQueue>,
     pub(super) checkpointer: Arc<KafkaCheckpointer>,
@@ -46,6 +47,10 @@ impl PublishLog for KafkaLog {
         append_id: u64,
     ) {
         self.writer.append(RecordKind::Publishes, RecordContent::Batch(batch), callback, append_id);
+    }
+
+    fn max_message_bytes(&self) -> usize {
+        self.max_packet_bytes
     }
 
     fn supports_append_retaining(&self) -> bool {

@@ -256,6 +256,7 @@ impl KafkaStartup {
             wakeup: Condvar::new(),
         });
         let log = Arc::new(KafkaLog {
+            max_packet_bytes: self.settings.max_packet_bytes,
             incarnation: pinned.incarnation,
             writer,
             queue,

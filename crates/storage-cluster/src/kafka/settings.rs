@@ -64,6 +64,8 @@ pub struct KafkaSettings {
     pub consumer_name: String,
     /// The maximum size of a log record: the messages from one socket read, and their metadata.
     pub max_record_bytes: usize,
+    /// The size of the largest MQTT packet for which `max_record_bytes` was calculated.
+    pub max_packet_bytes: usize,
     /// The minimum time between two commits.
     pub commit_interval: Duration,
     /// How long log records are kept after the last node has processed them.
@@ -80,6 +82,7 @@ impl KafkaSettings {
             node: "node".into(),
             consumer_name: "dispatcher".into(),
             max_record_bytes: 1 << 20,
+            max_packet_bytes: 1 << 19,
             commit_interval: Duration::from_millis(50),
             log_retention: Duration::from_secs(60),
             heartbeat_interval: Duration::from_secs(1),

@@ -263,7 +263,9 @@ fn meaning(reason: DropReason) -> &'static str {
     match reason {
         DropReason::NoSubscribers => "No subscription matched the topic.",
         DropReason::RateLimits => "A rate limit or the throughput quota was exceeded.",
-        DropReason::PacketTooLarge => "The subscriber does not accept packets of this size.",
+        DropReason::PacketTooLarge => {
+            "The message is too large for the subscriber, or a bridge cannot store it."
+        }
         DropReason::QuotaExceeded => {
             "The retained message limit was reached, or a client sent too much before CONNACK."
         }
