@@ -241,4 +241,18 @@ mod tests {
         let filters = context.subscriptions.filters(handle.id());
         assert_eq!(filters.iter().map(TopicFilter::as_str).collect::<Vec<_>>(), ["new"]);
     }
+
+    /// INT-2: nothing runs the integration here, so each rewind stays pending.
+    #[tokio::test(start_paused = true)]
+    async fn a_shorter_rewind_does_not_replace_a_pending_one() {
+        let node = Node::new(1 << 20);
+        let (sessions, tables) = (node.sessions.clone(), Arc::clone(&node.sessions.context.tables));
+        let integrations = Integrations::load(sessions, Default::default(), tables);
+        let integrations = integrations.expect("the table is empty");
+        let id = integrations.save(draft(None, "#"), false).await.expect("it is stored").id;
+        for (since_ms, expected) in [(2000, 2000), (3000, 2000), (1000, 1000)] {
+            let saved = integrations.rewind(&id, since_ms).await.expect("it is stored");
+            assert_eq!(json!(saved)["rewindToMs"], expected);
+        }
+    }
 }
