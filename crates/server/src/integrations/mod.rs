@@ -588,7 +588,12 @@ impl Integrations {
 
     /// Resends the messages that were received since `since_ms` and are still stored.
     pub async fn rewind(&self, id: &str, since_ms: u64) -> Result<Integration, IntegrationError> {
-        self.change(id, |integration| integration.rewind_to_ms = Some(since_ms)).await
+        self.change(id, |integration| {
+            // An earlier request may still be pending, and may go back further.
+            let pending_ms = integration.rewind_to_ms.unwrap_or(since_ms);
+            integration.rewind_to_ms = Some(pending_ms.min(since_ms));
+        })
+        .await
     }
 
     /// Deletes the integration with its queue and its dead letters.
