@@ -123,12 +123,35 @@ struct Running {
 }
 
 impl Running {
+    /// Starts `run` when `previous` has ended. Two workers must never overlap, because the old one
+    /// would undo a rewind. The timeout therefore excludes the wait for `previous`.
+    fn start(
+        revision: Position,
+        stop: CancellationToken,
+        previous: Option<Self>,
+        run: impl Future<Output = ()> + Send + 'static,
+    ) -> Self {
+        let stopping = stop.clone();
+        let timeout = async move {
+            stopping.cancelled().await;
+            tokio::time::sleep(STOP_TIMEOUT).await;
+        };
+        let task = task::spawn("integration", async move {
+            if let Some(previous) = previous {
+                previous.stop().await;
+            }
+            tokio::select! {
+                () = run => {}
+                () = timeout => {}
+            }
+        });
+        Self { revision, stop, task }
+    }
+
     /// Stops the integration. Requests in progress get [`STOP_TIMEOUT`] to finish.
-    async fn stop(mut self) {
+    async fn stop(self) {
         self.stop.cancel();
-        if tokio::time::timeout(STOP_TIMEOUT, &mut self.task).await.is_err() {
-            self.task.abort();
-        }
+        drop(self.task.await);
     }
 }
 
@@ -219,8 +242,8 @@ impl Integrations {
             let revision = stored.revision;
             let stop = CancellationToken::new();
             let status = Arc::clone(self.statuses.lock().entry(id.clone()).or_default());
-            let run = Arc::clone(self).run_one(stored, status, stop.clone(), previous);
-            running.insert(id, Running { revision, stop, task: task::spawn("integration", run) });
+            let run = Arc::clone(self).run_one(stored, status, stop.clone());
+            running.insert(id, Running::start(revision, stop, previous, run));
         }
     }
 
@@ -230,11 +253,7 @@ impl Integrations {
         stored: Arc<StoredIntegration>,
         status: Arc<SharedStatus>,
         stop: CancellationToken,
-        previous: Option<Running>,
     ) {
-        if let Some(previous) = previous {
-            previous.stop().await;
-        }
         while !stop.is_cancelled() {
             let Err(error) = self.try_run(&stored, &status, &stop).await else { return };
             let name = &stored.integration.name;
@@ -713,4 +732,28 @@ fn without_secrets(integration: &Integration) -> Integration {
     let mut shown = integration.clone();
     hide_secrets(&mut shown.configuration);
     shown
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    /// INT-2: the first worker hangs in a request while the integration is changed twice.
+    #[tokio::test(start_paused = true)]
+    async fn a_worker_starts_only_after_all_previous_ones_have_ended() {
+        let revision = Position::default();
+        let (alive, mut first_worker) = oneshot::channel::<()>();
+        let first = Running::start(revision, CancellationToken::new(), None, async move {
+            std::future::pending::<()>().await;
+            drop(alive);
+        });
+        let second = Running::start(revision, CancellationToken::new(), Some(first), async {});
+        let third = Running::start(revision, CancellationToken::new(), Some(second), async move {
+            assert_eq!(first_worker.try_recv(), Err(TryRecvError::Closed));
+        });
+        third.task.await.expect("the first worker had ended");
+    }
 }
