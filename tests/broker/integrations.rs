@@ -311,6 +311,19 @@ fn rejected_messages_are_written_to_the_same_folder() {
     assert_eq!(sent["count"], 1);
 }
 
+#[test]
+fn a_file_left_by_a_crash_is_completed_without_a_new_message() {
+    let files = TempDir::new().unwrap();
+    let folder = files.path().join("archive");
+    std::fs::create_dir(&folder).unwrap();
+    std::fs::write(folder.join("2020.jsonl.part"), "1\n{\"unfin").unwrap();
+    let broker = operator::start().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
+    create(&Operator::login(&broker), &file_integration());
+    let complete = folder.join("2020.jsonl");
+    broker.eventually("the file is complete", |_| complete.exists());
+    assert_eq!(std::fs::read_to_string(complete).unwrap(), "1\n");
+}
+
 /// INT-4: messages beyond the retention limit are dropped and counted, oldest first. All others
 /// arrive.
 #[test]

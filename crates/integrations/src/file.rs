@@ -396,6 +396,29 @@ mod tests {
         assert!(error.message.contains("maxTotalSizeMb"), "{error:?}");
     }
 
+    #[tokio::test]
+    async fn a_batch_that_exceeds_the_total_size_is_split() {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let settings = json!({"folder": "a", "maxFileSizeMb": 1, "maxTotalSizeMb": 1});
+        let target = target(dir.path(), settings).expect("valid settings");
+        let messages = [message("1"), message(&"x".repeat(2_000_000)), message("2")];
+        let outcomes = target.deliver(&messages).await.expect("no temporary error");
+        let is_delivered = outcomes.iter().map(|outcome| *outcome == Outcome::Delivered);
+        assert_eq!(is_delivered.collect::<Vec<_>>(), [true, false, true]);
+    }
+
+    #[tokio::test]
+    async fn a_removed_folder_is_created_again() {
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let folder = dir.path().join("a");
+        let target = target(dir.path(), json!({"folder": "a", "sendOnlyMsgPayload": true}));
+        let target = target.expect("valid settings");
+        assert!(target.deliver(&[message("1")]).await.is_ok());
+        fs::remove_dir_all(&folder).expect("the folder exists");
+        assert!(target.deliver(&[message("2")]).await.is_ok());
+        assert_eq!(files(&folder), [(true, "2\n".into())]);
+    }
+
     #[test]
     fn the_total_size_must_allow_one_file() {
         let errors = target(Path::new("files"), json!({"folder": "a", "maxTotalSizeMb": 99})).err();
