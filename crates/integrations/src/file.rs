@@ -31,6 +31,7 @@ const PART_EXTENSION: &str = "part";
 pub(crate) struct FileTarget {
     format: Format,
     max_file_age: Duration,
+    max_total_bytes: u64,
     writer: Arc<Mutex<FileWriter>>,
 }
 
@@ -76,7 +77,7 @@ impl FileTarget {
         let writer =
             FileWriter { folder, max_file_bytes, max_total_bytes, lock: None, current: None };
         let max_file_age = Duration::from_secs(60 * max_file_minutes);
-        Some(Self { format, max_file_age, writer: Arc::new(Mutex::new(writer)) })
+        Some(Self { format, max_file_age, max_total_bytes, writer: Arc::new(Mutex::new(writer)) })
     }
 
     fn prepare(&self, view: &View<'_>) -> Result<Option<Vec<u8>>, String> {
@@ -84,6 +85,10 @@ impl FileTarget {
     }
 
     async fn write(&self, lines: Vec<u8>) -> Result<(), Failure> {
+        if lines.len() as u64 > self.max_total_bytes {
+            // The lines would not even fit into an empty folder, so the batch must be split.
+            return Err(Failure::Rejected(format!("the message exceeds {MAX_TOTAL_SIZE}")));
+        }
         let writer = Arc::clone(&self.writer);
         let written = blocking(move || writer.lock().append(&lines)).await;
         if let Some(new_file) = written.map_err(Failure::temporary)? {
@@ -121,6 +126,8 @@ impl FileWriter {
     /// Stores the lines durably. Returns the path of the file if it is a new one.
     fn append(&mut self, lines: &[u8]) -> io::Result<Option<PathBuf>> {
         let new_bytes = lines.len() as u64;
+        // Writing to a deleted file would succeed, and the messages would be lost.
+        self.current.take_if(|current| !current.path.exists());
         let is_full = |current: &mut CurrentFile| current.bytes + new_bytes > self.max_file_bytes;
         if let Some(current) = self.current.take_if(is_full) {
             complete(&current.path)?;
@@ -139,9 +146,8 @@ impl FileWriter {
         Ok(path)
     }
 
-    /// Completes any files left by a crash or a failed write, and creates a new one. `new_bytes` is
-    /// the size of its first write.
-    fn create_file(&mut self, new_bytes: u64) -> io::Result<CurrentFile> {
+    /// Completes any files left by a crash or a failed write. There must be no current file.
+    fn complete_leftovers(&mut self) -> io::Result<()> {
         self.lock_folder()?;
         for entry in fs::read_dir(&self.folder)? {
             let entry = entry?;
@@ -150,6 +156,12 @@ impl FileWriter {
                 complete(&entry.path())?;
             }
         }
+        Ok(())
+    }
+
+    /// `new_bytes` is the size of the file's first write.
+    fn create_file(&mut self, new_bytes: u64) -> io::Result<CurrentFile> {
+        self.complete_leftovers()?;
         // Assume that the new file will grow to its maximum size.
         let mut total_bytes = new_bytes.max(self.max_file_bytes);
         for entry in fs::read_dir(&self.folder)? {
@@ -167,11 +179,13 @@ impl FileWriter {
     }
 
     fn lock_folder(&mut self) -> io::Result<()> {
-        if self.lock.is_some() {
+        let path = self.folder.join("LOCK");
+        if self.lock.is_some() && path.exists() {
             return Ok(());
         }
+        self.lock = None;
         fs::create_dir_all(&self.folder)?;
-        let file = File::create(self.folder.join("LOCK"))?;
+        let file = File::create(path)?;
         file.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => {
                 io::Error::other("another integration writes to the same folder")
@@ -252,6 +266,18 @@ impl Target for FileTarget {
                 batch.report(result)?;
             }
             Ok(batch.into_outcomes())
+        })
+    }
+
+    fn recover(&self) -> BoxFuture<'_, ()> {
+        let writer = Arc::clone(&self.writer);
+        Box::pin(async move {
+            let completed = blocking(move || {
+                let mut writer = writer.lock();
+                if writer.current.is_some() { Ok(()) } else { writer.complete_leftovers() }
+            });
+            // The first write tries again, and reports the error.
+            completed.await.ok();
         })
     }
 

@@ -92,6 +92,11 @@ pub trait Target: Send + Sync {
         is_stopped: IsStopped<'a>,
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>>;
 
+    /// Cleans up after a crash. Called when the integration starts to send messages.
+    fn recover(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// Connects and authenticates, without sending a message.
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>>;
 

@@ -302,6 +302,7 @@ impl Integrations {
             }
         }
         let target = self.open_target(integration)?;
+        target.recover().await;
         let inbox = SessionInbox::new(&self.sessions, &queue, status);
         let sender = IntegrationSender {
             id: Arc::from(id),
