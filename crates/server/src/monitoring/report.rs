@@ -8,7 +8,10 @@ use serde_json::Value;
 use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far, metrics};
 use tokio::time::Instant;
 
-/// A component of a node that is unhealthy.
+/// The shortest period over which a rate is computed. It prevents a division by zero.
+const MIN_RATE_PERIOD_SECONDS: f64 = 0.1;
+
+/// An unhealthy component of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     pub component: String,
@@ -17,6 +20,7 @@ pub struct Problem {
     pub message: String,
 }
 
+/// The health and the load of one node. Times are in milliseconds since the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeReport {
@@ -30,6 +34,7 @@ pub struct NodeReport {
     pub draining: bool,
     pub started_at: u64,
     pub updated_at: u64,
+    /// 100 means that one processor is fully used.
     pub cpu_percent: f64,
     pub memory_bytes: u64,
     pub subscriptions: u64,
@@ -55,6 +60,7 @@ pub struct Load {
     pub dropped_per_second: f64,
     pub bytes_in_per_second: f64,
     pub bytes_out_per_second: f64,
+    /// How far routing is behind the log.
     pub log_lag_ms: f64,
     /// The average time to store a batch durably; 0 if there was none. Absent in reports of older
     /// versions.
@@ -63,7 +69,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// The combined load of two nodes.
+    /// The combined load of two nodes: the sum of their counts and rates, and the worse of their
+    /// delays.
     pub fn plus(self, other: &Load) -> Load {
         Load {
             connections: self.connections + other.connections,
@@ -149,17 +156,19 @@ impl Reporter {
     /// The rates are averages since the last report.
     pub(super) fn report(&mut self, problems: Vec<Problem>, draining: bool) -> NodeReport {
         let (now, now_at) = (NodeTotals::now(), Instant::now());
-        let seconds = now_at.duration_since(self.last_at).as_secs_f64().max(0.1);
+        let seconds =
+            now_at.duration_since(self.last_at).as_secs_f64().max(MIN_RATE_PERIOD_SECONDS);
         let last = std::mem::replace(&mut self.last, now);
         self.last_at = now_at;
         let rate = |now: u64, last: u64| now.saturating_sub(last) as f64 / seconds;
         let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
         let syncs = now.log_syncs.saturating_sub(last.log_syncs).max(1) as f64;
-        let has = |status: &str| problems.iter().any(|problem| problem.status == status);
-        let status = match (has("DOWN"), problems.is_empty()) {
-            (true, _) => "DOWN",
-            (false, true) => "UP",
-            (false, false) => "DEGRADED",
+        let status = if problems.is_empty() {
+            "UP"
+        } else if problems.iter().any(|problem| problem.status == "DOWN") {
+            "DOWN"
+        } else {
+            "DEGRADED"
         };
         NodeReport {
             node_id: self.node.to_string(),

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use super::report::Load;
 
-const FINE: Resolution = Resolution { step_ms: 5_000, steps_kept: 181 };
+const FINE: Resolution = Resolution { step_ms: 5_000, steps_kept: 15 * 60 / 5 + 1 };
 const COARSE: Resolution = Resolution { step_ms: 60_000, steps_kept: 7 * 24 * 60 + 1 };
 /// Consecutive steps are averaged so that a series has at most this many values. It can have one
 /// more, because its start is rounded down to a multiple of the resulting step length.
-const VALUES_MAX: u64 = 500;
+const MAX_VALUES: u64 = 500;
 
 /// The resolution and the length of a recorded series.
 #[derive(Clone, Copy, Debug)]
 struct Resolution {
     /// The duration of one step.
     step_ms: u64,
-    /// How many steps are kept.
+    /// How many steps are kept, including the current, incomplete one.
     steps_kept: usize,
 }
 
@@ -63,6 +63,7 @@ impl Measure {
     }
 }
 
+/// One value for each measure, in the order of [`Measure::ALL`].
 type Values = [f32; Measure::ALL.len()];
 
 fn values(load: &Load) -> Values {
@@ -91,13 +92,21 @@ pub struct TimeSeries {
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    fine: Samples,
-    coarse: Samples,
+    fine: Steps,
+    coarse: Steps,
 }
 
-/// One entry per step: its index since the Unix epoch, the sample count, and the average.
+/// The steps that have samples, the oldest first.
 #[derive(Debug, Default)]
-struct Samples(VecDeque<(u64, u32, Values)>);
+struct Steps(VecDeque<Step>);
+
+#[derive(Debug)]
+struct Step {
+    /// The number of steps since the Unix epoch.
+    index: u64,
+    sample_count: u32,
+    average: Values,
+}
 
 impl Recorder {
     pub(super) fn add(&mut self, now_ms: u64, load: &Load) {
@@ -109,23 +118,23 @@ impl Recorder {
     pub(super) fn series(&self, period: Duration, now_ms: u64) -> TimeSeries {
         let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
         let is_short = period_ms <= FINE.step_ms * (FINE.steps_kept as u64 - 1);
-        let (samples, resolution) =
+        let (recorded, resolution) =
             if is_short { (&self.fine, FINE) } else { (&self.coarse, COARSE) };
         let steps = (period_ms / resolution.step_ms).clamp(1, resolution.steps_kept as u64 - 1);
-        let steps_per_value = steps.div_ceil(VALUES_MAX);
+        let steps_per_value = steps.div_ceil(MAX_VALUES);
         // The current step is incomplete, so it is left out.
         let end = now_ms / resolution.step_ms;
         let start = (end - steps) / steps_per_value * steps_per_value;
         let count = (end - start).div_ceil(steps_per_value) as usize;
         let mut sums = vec![(0_u32, Values::default()); count];
-        for (at, _, values) in samples.0.iter().filter(|(at, ..)| (start..end).contains(at)) {
-            let (samples, sum) = &mut sums[((at - start) / steps_per_value) as usize];
-            *samples += 1;
-            sum.iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
+        for step in recorded.0.iter().filter(|step| (start..end).contains(&step.index)) {
+            let (step_count, sum) = &mut sums[((step.index - start) / steps_per_value) as usize];
+            *step_count += 1;
+            sum.iter_mut().zip(&step.average).for_each(|(sum, value)| *sum += value);
         }
         let series_of = |(index, measure): (usize, Measure)| {
-            let average = |(samples, sum): &(u32, Values)| {
-                (*samples > 0).then(|| sum[index] / *samples as f32)
+            let average = |(step_count, sum): &(u32, Values)| {
+                (*step_count > 0).then(|| sum[index] / *step_count as f32)
             };
             (measure, sums.iter().map(average).collect())
         };
@@ -138,17 +147,17 @@ impl Recorder {
     }
 }
 
-impl Samples {
+impl Steps {
     /// Adds a sample to the average of its step.
     fn add(&mut self, now_ms: u64, resolution: Resolution, values: Values) {
-        let at = now_ms / resolution.step_ms;
-        match self.0.back_mut().filter(|last| last.0 == at) {
-            Some((_, count, average)) => {
-                *count += 1;
-                let weight = 1.0 / *count as f32;
+        let index = now_ms / resolution.step_ms;
+        match self.0.back_mut().filter(|last| last.index == index) {
+            Some(Step { sample_count, average, .. }) => {
+                *sample_count += 1;
+                let weight = 1.0 / *sample_count as f32;
                 average.iter_mut().zip(values).for_each(|(old, new)| *old += (new - *old) * weight);
             }
-            None => self.0.push_back((at, 1, values)),
+            None => self.0.push_back(Step { index, sample_count: 1, average: values }),
         }
         if self.0.len() > resolution.steps_kept {
             self.0.pop_front();
@@ -183,7 +192,7 @@ mod tests {
         assert_eq!(long.step_ms, 180_000);
         assert_eq!((connections(&long).len(), connections(&long)[1]), (480, Some(4.0)));
         let week = recorder.series(Duration::from_secs(7 * 24 * 3600), now_ms);
-        assert!(connections(&week).len() <= VALUES_MAX as usize + 1);
+        assert!(connections(&week).len() <= MAX_VALUES as usize + 1);
         assert_eq!(connections(&week)[0], None, "the broker was not running");
         assert!(recorder.fine.0.len() <= FINE.steps_kept);
     }

@@ -16,7 +16,7 @@ use super::sessions::Sessions;
 use super::wills;
 
 /// The client id of messages that administrators publish.
-const PUBLISHER: &str = "sluice-administration";
+const ADMINISTRATION_CLIENT_ID: &str = "sluice-administration";
 
 /// A message from an administrator or an integration rather than from an MQTT client.
 #[derive(Clone, Debug)]
@@ -70,11 +70,11 @@ impl Sessions {
     pub async fn publish(&self, message: ServerMessage) -> Result<bool, PublishError> {
         let topic = message.topic.clone();
         let epoch = self.context.next_epoch();
-        let client_id = ClientId::new(PUBLISHER);
+        let client_id = ClientId::new(ADMINISTRATION_CLIENT_ID);
         let publisher = Publisher { client_id, incarnation: epoch, epoch };
         self.append(Arc::new(publisher), &message)?.await?;
-        let (_, subscriptions) = self.context.subscriptions.matching(&topic, 0);
-        Ok(subscriptions > 0)
+        let (_, subscription_count) = self.context.subscriptions.matching(&topic, 0);
+        Ok(subscription_count > 0)
     }
 
     /// Returns the reason if the message cannot be stored, no matter how often it is repeated.
@@ -122,20 +122,21 @@ impl Sessions {
         });
         let batch = batch.finish();
         let bytes = payload.len() + properties.len();
-        let is_retained = *retain && !payload.is_empty();
-        if is_retained && !context.retained.admit(&client_id, topic, bytes) {
+        // A retained message without a payload is a deletion.
+        let needs_retained_space = *retain && !payload.is_empty();
+        if needs_retained_space && !context.retained.admit(&client_id, topic, bytes) {
             return Err(PublishError::RetainedLimit);
         }
         // The message is charged to the quota and appended in the same way as a Will.
         if !wills::try_charge_quota(context, &batch) {
-            if is_retained {
+            if needs_retained_space {
                 context.retained.abandon(topic);
             }
             return Err(PublishError::QuotaExceeded);
         }
         let row = retain.then(|| retained_row(&MessageRef::new(Arc::clone(&batch), 0)));
         let mut appends = wills::append(context, &batch, row.as_ref(), |callback| {
-            if !is_retained {
+            if !needs_retained_space {
                 return callback;
             }
             let table = Arc::clone(&context.retained);
@@ -167,7 +168,7 @@ impl Sessions {
         for handle_id in handle_ids {
             let Some(handle) = self.context.session_handles.by_id(handle_id) else { continue };
             let all = self.subscriptions(handle.client_id().as_str()).into_iter();
-            views.extend(all.filter(|one| sluice_mqtt::matches(one.filter.plain(), topic)));
+            views.extend(all.filter(|view| sluice_mqtt::matches(view.filter.plain(), topic)));
         }
         views.truncate(limit);
         (total, views)

@@ -51,8 +51,9 @@ pub(super) struct Authenticated {
     /// The client's permissions. `None` for an anonymous client, which can use all topics except
     /// the client events under `$SYS`.
     pub(super) grant: Option<Arc<Grant>>,
-    /// The authentication method and final data for CONNACK.
+    /// The Authentication Method for CONNACK.
     pub(super) method: Option<String>,
+    /// The Authentication Data for CONNACK: the last message of the SCRAM exchange.
     pub(super) data: Option<Vec<u8>>,
 }
 
@@ -86,7 +87,7 @@ where
     // SCRAM has exactly one challenge and one response.
     let data = connect.properties.authentication_data.as_deref();
     let exchange = security.begin_scram(method, data, attempt)?;
-    let challenge = auth(ReasonCode::ContinueAuthentication, method, exchange.challenge());
+    let challenge = auth_packet(ReasonCode::ContinueAuthentication, method, exchange.challenge());
     let response =
         timeout(Duration::from_millis(AUTHENTICATION_MS), send_challenge(stream, &challenge)).await;
     let response = response.map_err(|_| ReasonCode::NotAuthorized)??;
@@ -111,9 +112,9 @@ where
     let v5 = ProtocolVersion::V5;
     let mut bytes = Vec::new();
     codec::encode(challenge, v5, &mut bytes).map_err(|_| ReasonCode::UnspecifiedError)?;
-    let closed = |_| ReasonCode::UnspecifiedError;
-    stream.write.write_all(&bytes).await.map_err(closed)?;
-    stream.write.flush().await.map_err(closed)?;
+    let write_failed = |_| ReasonCode::UnspecifiedError;
+    stream.write.write_all(&bytes).await.map_err(write_failed)?;
+    stream.write.flush().await.map_err(write_failed)?;
     let length = stream.next_packet(Some(v5)).await.map_err(|error| match error {
         NoPacket::Closed => ReasonCode::UnspecifiedError,
         NoPacket::Malformed(error) => error.reason,
@@ -158,21 +159,21 @@ pub(super) fn reauthenticate(
         (ReasonCode::ReAuthenticate, None) => {
             let exchange = security.begin_scram(method, data, &attempt).map_err(end_reason)?;
             let reason = ReasonCode::ContinueAuthentication;
-            conn.outbox.control(&auth(reason, method, exchange.challenge()));
+            conn.outbox.control(&auth_packet(reason, method, exchange.challenge()));
             *pending = Some(Box::new(exchange));
             Ok(())
         }
         (ReasonCode::ContinueAuthentication, Some(exchange)) => {
             let finished = security.finish_scram(&exchange, data, &attempt, Some(grant));
             let (_, data) = finished.map_err(end_reason)?;
-            conn.outbox.control(&auth(ReasonCode::Success, method, &data));
+            conn.outbox.control(&auth_packet(ReasonCode::Success, method, &data));
             Ok(())
         }
         _ => Err(EndReason::ProtocolError(UNEXPECTED_AUTH)),
     }
 }
 
-fn auth(reason: ReasonCode, method: &str, data: &[u8]) -> Packet<'static> {
+fn auth_packet(reason: ReasonCode, method: &str, data: &[u8]) -> Packet<'static> {
     Packet::Auth(Auth {
         reason,
         authentication_method: Some(method.to_owned()),

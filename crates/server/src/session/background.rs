@@ -16,18 +16,18 @@ use super::{cluster, groups, lifecycle};
 
 /// How often connections are checked. The interval is short enough to enforce a keep alive of one
 /// second.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay between retries of failed session writes.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(5);
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Offline sessions are stored again only if the wall clock has jumped by at least this much.
-const MIN_CLOCK_CHANGE_MS: u64 = 60_000;
+const MIN_CLOCK_JUMP_MS: u64 = 60_000;
 /// After such a jump, sessions are stored in pages of this size, with a pause after each page.
 /// Otherwise, publishers would have to wait until the log has stored all sessions, possibly
 /// millions.
-const CLOCK_CHECK_PAGE: usize = 1000;
-const CLOCK_CHECK_PAUSE: Duration = Duration::from_millis(100);
+const CLOCK_JUMP_PAGE_SIZE: usize = 1000;
+const CLOCK_JUMP_PAGE_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn start(context: &Arc<Context>) -> Vec<JoinHandle<()>> {
     let mut tasks = vec![
@@ -73,7 +73,7 @@ async fn check_clock(context: Arc<Context>) {
     loop {
         tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
         let offset_ms = clock::wall_offset_ms();
-        if offset_ms.abs_diff(stored_offset_ms) < MIN_CLOCK_CHANGE_MS {
+        if offset_ms.abs_diff(stored_offset_ms) < MIN_CLOCK_JUMP_MS {
             if last_jump.elapsed() > context.max_message_ttl {
                 // Messages from before the last jump have expired, unless they have a longer
                 // Message Expiry Interval, so message expiry can follow the wall clock again.
@@ -82,7 +82,7 @@ async fn check_clock(context: Arc<Context>) {
             continue;
         }
         last_jump = Instant::now();
-        let mut clients = context.registry.clients_after("", CLOCK_CHECK_PAGE);
+        let mut clients = context.registry.clients_after("", CLOCK_JUMP_PAGE_SIZE);
         while let Some(last) = clients.last().cloned() {
             for client_id in &clients {
                 let mut locked = context.registry.lock(client_id).await;
@@ -92,8 +92,8 @@ async fn check_clock(context: Arc<Context>) {
                     lifecycle::store(&context, client_id, session);
                 }
             }
-            tokio::time::sleep(CLOCK_CHECK_PAUSE).await;
-            clients = context.registry.clients_after(last.as_str(), CLOCK_CHECK_PAGE);
+            tokio::time::sleep(CLOCK_JUMP_PAGE_PAUSE).await;
+            clients = context.registry.clients_after(last.as_str(), CLOCK_JUMP_PAGE_SIZE);
         }
         let forward_s = (offset_ms - stored_offset_ms) / 1000;
         tracing::warn!(
@@ -106,13 +106,13 @@ async fn check_clock(context: Arc<Context>) {
 
 /// Ends connections whose keep alive has expired (MQTT-3.1.2-22), whose messages have waited too
 /// long for the log (IN-7), or whose credentials have expired. Marks silent connections as idle, so
-/// that they can wait without a session task.
+/// that they can wait without a session task. Also updates gauges, and cleans up the rate limiters.
 async fn check_connections(context: Arc<Context>) {
     let append_timeout = context.config.append_timeout;
     loop {
         let started = Instant::now();
-        tokio::time::sleep(KEEP_ALIVE_INTERVAL).await;
-        if started.elapsed() > 2 * KEEP_ALIVE_INTERVAL {
+        tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
+        if started.elapsed() > 2 * CONNECTION_CHECK_INTERVAL {
             // The process was suspended. Skip this check, so that sessions can first read what
             // their clients have sent meanwhile.
             continue;
@@ -181,11 +181,12 @@ async fn monitor_log(context: Arc<Context>) {
         let age_ms = age_ms.max(context.queue_writer.lag().as_millis() as u64);
         metrics::LOG_LAG_BYTES.set(bytes as i64);
         metrics::LOG_LAG_MS.set(age_ms as i64);
-        let age_max_ms = context.config.dispatch_lag_max_age.as_millis();
-        let lags = bytes > context.config.dispatch_lag_max_bytes || u128::from(age_ms) > age_max_ms;
-        if lags != context.is_lagging() {
+        let max_age_ms = context.config.dispatch_lag_max_age.as_millis();
+        let is_lagging =
+            bytes > context.config.dispatch_lag_max_bytes || u128::from(age_ms) > max_age_ms;
+        if is_lagging != context.is_lagging() {
             // Near the limit, the state can change often, so the log lines are throttled.
-            if lags {
+            if is_lagging {
                 if let Some(suppressed) = PAUSED_THROTTLE.ready() {
                     tracing::warn!(
                         bytes,
@@ -197,7 +198,7 @@ async fn monitor_log(context: Arc<Context>) {
             } else if let Some(suppressed) = RESUMED_THROTTLE.ready() {
                 tracing::info!(suppressed, "resuming publishers: message routing has caught up");
             }
-            context.set_lagging(lags);
+            context.set_lagging(is_lagging);
         }
         let problem = context.log.problem();
         let mut last_problem = context.log_problem.lock();
@@ -216,8 +217,9 @@ async fn expire_retained(context: Arc<Context>) {
     let period = context.retained_expiry_period;
     loop {
         tokio::time::sleep(period).await;
+        // Each call of `expire` removes only one page, so that it holds the locks briefly.
         loop {
-            let expired = context.retained.with_exclusive_order_lock(|| {
+            let has_expired = context.retained.with_exclusive_order_lock(|| {
                 let rows = context.retained.expire();
                 let has_expired = !rows.is_empty();
                 if has_expired {
@@ -225,7 +227,7 @@ async fn expire_retained(context: Arc<Context>) {
                 }
                 has_expired
             });
-            if !expired {
+            if !has_expired {
                 break;
             }
             tokio::task::yield_now().await;

@@ -19,6 +19,12 @@ use super::tests::{Node, config};
 const MAX_DELAY: Duration = Duration::from_millis(20);
 const MESSAGES: usize = 5 * BATCH_MESSAGES;
 
+const PUBLISH_QOS0: u8 = 0x30;
+const PUBLISH_QOS1: u8 = 0x32;
+const PUBACK: u8 = 0x40;
+const PINGREQ: u8 = 0xc0;
+const PINGRESP: u8 = 0xd0;
+
 /// Forwards to `log`, and records the number of messages and bytes of each batch.
 struct RecordingLog {
     log: Arc<dyn PublishLog>,
@@ -74,8 +80,8 @@ async fn a_single_message_is_appended_at_once() {
     let mut client = node.connect(5, b'p').await;
     for id in 1..=3 {
         let before = Instant::now();
-        client.send(0x32, &[0, 1, b't', 0, id, 0, b'm']).await;
-        assert_eq!(client.expect(0x40).await[..2], [0, id]);
+        client.send(PUBLISH_QOS1, &[0, 1, b't', 0, id, 0, b'm']).await;
+        assert_eq!(client.expect(PUBACK).await[..2], [0, id]);
         assert_eq!(before.elapsed(), Duration::ZERO);
     }
 }
@@ -84,31 +90,32 @@ async fn a_single_message_is_appended_at_once() {
 /// reaches its size limit. The last, partial batch is not delayed either.
 #[tokio::test(start_paused = true)]
 async fn a_full_batch_is_appended() {
-    for payload in [1, 2000] {
+    for payload_len in [1, 2000] {
         let sizes = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&sizes);
         let mut config = config(64 << 20);
-        (config.read_ahead_messages, config.read_ahead_bytes) = (10 * BATCH_MESSAGES, 64 << 20);
+        config.read_ahead_messages = 10 * BATCH_MESSAGES;
+        config.read_ahead_bytes = 64 << 20;
         let node =
             Node::with_log(Memory::new(MemoryConfig::default()), config, Duration::ZERO, |log| {
                 Arc::new(RecordingLog { log, sizes: seen })
             });
         let mut client = node.connect(4, b'p').await;
-        let body = [&[0, 1, b't'][..], &vec![b'm'; payload]].concat();
-        let length = match u8::try_from(body.len()) {
+        let body = [&[0, 1, b't'][..], &vec![b'm'; payload_len]].concat();
+        let remaining_length = match u8::try_from(body.len()) {
             Ok(short @ ..=127) => vec![short],
             Ok(_) | Err(_) => vec![body.len() as u8 | 128, (body.len() >> 7) as u8],
         };
-        let frame = [&[0x30][..], &length, &body].concat();
+        let frame = [&[PUBLISH_QOS0][..], &remaining_length, &body].concat();
         let before = Instant::now();
         client.stream.write_all(&frame.repeat(MESSAGES)).await.expect("write failed");
-        client.send(0xc0, &[]).await;
-        client.expect(0xd0).await;
+        client.send(PINGREQ, &[]).await;
+        client.expect(PINGRESP).await;
         let sizes = std::mem::take(&mut *sizes.lock());
         assert_eq!(sizes.iter().map(|(messages, _)| messages).sum::<usize>(), MESSAGES);
         for (messages, bytes) in &sizes {
             assert!(*messages <= BATCH_MESSAGES, "{messages} messages");
-            // The message that reaches the limit is still included.
+            // The message that reaches the limit is still included. 100 bytes allow for its header.
             assert!(*bytes < BATCH_BYTES + body.len() + 100, "{bytes} bytes");
         }
         assert!(before.elapsed() < MAX_DELAY, "{:?}", before.elapsed());

@@ -32,7 +32,7 @@ impl Budget {
         }
     }
 
-    /// Waits for `bytes`. Cancel safe: yes.
+    /// Takes `bytes`, and waits for them if necessary. Cancel safe: yes.
     pub(super) async fn take(&self, bytes: usize) {
         // The semaphore is never closed.
         if let Ok(permit) = self.semaphore.acquire_many(self.capped_permits(bytes)).await {
@@ -40,8 +40,8 @@ impl Budget {
         }
     }
 
-    /// The number of permits for `bytes`. It is capped at the whole budget, so that a larger batch
-    /// does not wait forever.
+    /// The number of permits for `bytes`. It is capped, so that a batch larger than the whole
+    /// budget does not wait forever.
     fn capped_permits(&self, bytes: usize) -> u32 {
         permits_for(bytes).min(self.total_permits) as u32
     }

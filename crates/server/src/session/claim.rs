@@ -49,7 +49,8 @@ pub(super) async fn claim(
     claimed
 }
 
-/// The steps have the same numbers as in ARCHITECTURE.md, "All steps of a CONNECT".
+/// Claims the session while no other claim of the client runs on this node. The steps have the same
+/// numbers as in ARCHITECTURE.md, "All steps of a CONNECT".
 async fn claim_exclusively(
     context: &Arc<Context>,
     request: ConnectRequest,
@@ -179,7 +180,7 @@ async fn start_delivery(
     }
     context.registry.add_connection(&conn);
     context.update_group_gauge(&conn);
-    // MQTT-3.2.2-2: in MQTT 3.1, CONNACK has no Session Present flag.
+    // Set Session Present (MQTT-3.2.2-2), except in MQTT 3.1, which has no such flag.
     connack.session_present = session_present && request.settings.version != ProtocolVersion::V31;
     // CONNACK must be in the outbox before routing adds messages to it.
     conn.outbox.control(&Packet::Connack(Box::new(connack)));
@@ -221,8 +222,8 @@ fn session_permit(
     let client_id = &request.client_id;
     let bytes = memory_of(client_id, request.will.as_deref());
     let store = ClaimStore::new(context, client_id);
-    let before = store.session_bytes(existing);
-    if bytes.saturating_sub(before) > context.free_bytes() {
+    let existing_bytes = store.session_bytes(existing);
+    if bytes.saturating_sub(existing_bytes) > context.free_bytes() {
         if let Some(suppressed) = MEMORY_LOG.ready() {
             let text = "rejecting new sessions: mqtt.sessions-max-bytes is reached";
             tracing::warn!(suppressed, "{text}");
@@ -268,8 +269,9 @@ fn application_permit(
     store.acquire_permit(ExceededLimit::Applications).map(Some)
 }
 
-/// In a cluster, opens the session's queue before CONNACK: the queue is on another server, so
-/// opening it can fail. The previous connection has finished its changes to the queue by now.
+/// In a cluster, opens the session's queue before CONNACK. The queue is on another server, so
+/// opening it can fail, and CONNACK must then refuse the client. The previous connection has
+/// finished its changes to the queue by now.
 ///
 /// The queue is opened only once: opening it again would treat all messages with reserved packet
 /// ids as already sent. Returns `None` if `queue` is `None`.
@@ -298,10 +300,12 @@ fn abandon_claim(context: &Arc<Context>, client_id: &ClientId, locked: &mut Lock
         session.will = None;
         session.offline_since_ms = Some(clock::steady_ms());
     }
-    lifecycle::handle_offline_session(context, client_id, locked, true);
+    let changed = true;
+    lifecycle::handle_offline_session(context, client_id, locked, changed);
 }
 
-/// Attaches the queue to the outbox, which delivers its messages from now on.
+/// Attaches the queue to the outbox, which delivers its messages from now on. `opened` is the state
+/// of the queue if [`open_before_connack`] has already opened it.
 async fn attach_queue(
     context: &Context,
     conn: &Conn,

@@ -25,8 +25,8 @@ pub(super) struct ClaimGuard<'a> {
 impl ClaimOrder {
     /// Waits for the claims before this one. Cancel safe: yes.
     pub(super) async fn lock<'a>(&'a self, client_id: &'a ClientId) -> ClaimGuard<'a> {
-        // Create the guard first. If the wait is cancelled, the guard is then dropped after the
-        // reference to the mutex, and can remove the entry.
+        // Create the guard first, so that it is dropped last if the wait is cancelled. It can only
+        // remove the map entry after this function's reference to the mutex is gone.
         let mut guard = ClaimGuard { claim_order: self, client_id, held: None };
         let mutex = Arc::clone(self.0.lock().entry(client_id.clone()).or_default());
         guard.held = Some(mutex.lock_owned().await);
@@ -55,8 +55,7 @@ mod tests {
 
     use super::*;
 
-    /// Claims run one at a time, in the order of arrival. A claim that has given up leaves no entry
-    /// behind.
+    /// Claims run one at a time, in the order of arrival. A cancelled claim leaves no entry behind.
     #[tokio::test(start_paused = true)]
     async fn claims_run_in_order_of_arrival() {
         let (claim_order, client_id) = (ClaimOrder::default(), ClientId::new("c"));

@@ -20,7 +20,7 @@ use super::session_index::ExceededLimit;
 use super::{groups, lifecycle, rows};
 
 /// How often to check whether the client has disconnected from another node.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Why a claim has failed.
 #[derive(Clone, Copy, Debug)]
@@ -116,7 +116,7 @@ impl<'a> ClaimStore<'a> {
                 if !directory.is_connected_elsewhere(&row) || Instant::now() >= deadline {
                     return Some(row);
                 }
-                sleep(POLL_INTERVAL).await;
+                sleep(DISCONNECT_POLL_INTERVAL).await;
             },
         }
     }
@@ -279,7 +279,8 @@ impl ClaimStore<'_> {
         }
     }
 
-    /// Whether a session of the client on another node already counts towards `limit`.
+    /// In a cluster, whether the client already has a session that counts towards `limit`. Callers
+    /// need this for sessions on other nodes, for which this node has no permit.
     pub(super) fn is_counted_elsewhere(self, limit: ExceededLimit) -> bool {
         let Mode::Cluster(directory) = self.mode else { return false };
         match limit {
@@ -360,15 +361,17 @@ fn evaluate_on_single_node(
 ) -> Result<ClaimResult, ClaimError> {
     let after = claim.evaluate(before.as_ref(), context.next_epoch());
     let after = after.ok_or(ClaimError::AnotherUser)?;
-    // A new session that ends with its connection and has no Wills needs no durable row.
+    // The incarnation of a session is the epoch of its first connection.
     let is_resumed = after.incarnation != after.epoch;
+    // A new session that ends with its connection and has no Wills needs no durable row.
     let stored =
         after.expiry_s > 0 || is_resumed || after.will.is_some() || !after.pending_wills.is_empty();
     Ok(ClaimResult { before, after, stored, was_member: false, exceeded_limit: None })
 }
 
 /// Returns the row that stores the result of a claim on a single node. If the new session needs no
-/// durable row, this deletes the row of the `old` session.
+/// durable row, this deletes the durable row of the `old` session. If there is none, the claim is
+/// still appended, without a sync: [`Context::next_epoch`] relies on it.
 fn single_node_row(
     client_id: &ClientId,
     old: Option<&Session>,

@@ -10,6 +10,10 @@ use super::tests::{Client, Node, config};
 /// Long enough for retries to finish, and for acknowledgements to be stored.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
+const PUBLISH_QOS1: u8 = 0x32;
+const PUBLISH_QOS1_DUP: u8 = 0x3a;
+const PUBACK: u8 = 0x40;
+
 /// The body of an MQTT 5 CONNECT with Clean Start for the client `s`.
 const CLEAN_START: [u8; 14] = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x02, 0, 0, 0, 0, 1, b's'];
 
@@ -29,8 +33,8 @@ async fn expect_refused_clean_start(node: &Node) {
 
 async fn publish(node: &Node, payload: u8) {
     let mut publisher = node.connect(5, b'p').await;
-    publisher.send(0x32, &[0, 1, b't', 0, 1, 0, payload]).await;
-    publisher.expect(0x40).await;
+    publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, payload]).await;
+    publisher.expect(PUBACK).await;
 }
 
 /// Checks that the session of `s` receives messages, both before and after a restart.
@@ -41,8 +45,7 @@ async fn expect_subscribed(node: Node, mut subscriber: Client) {
     let node = node.restart();
     publish(&node, b'2').await;
     // After a crash, every message with a reserved packet ID has the DUP flag.
-    let publish_with_dup = 0x3a;
-    let body = node.connect(5, b's').await.expect(publish_with_dup).await;
+    let body = node.connect(5, b's').await.expect(PUBLISH_QOS1_DUP).await;
     assert_eq!(body.last(), Some(&b'2'));
 }
 

@@ -14,22 +14,21 @@ use super::registry::Locked;
 use super::rows::{SessionCommand, SessionRow};
 use super::{groups, lifecycle, ownership};
 
-/// The maximum number of rows per write.
-const ROWS_PER_WRITE: usize = 1000;
+const MAX_ROWS_PER_WRITE: usize = 1000;
 
 /// Applies session and membership changes until the task is aborted.
 pub(super) async fn run(context: Arc<Context>) {
     let Some(directory) = &context.directory else { return };
-    let mut members = directory.peers.watch();
-    let mut known = Arc::clone(&members.borrow_and_update());
+    let mut member_updates = directory.peers.watch();
+    let mut members = Arc::clone(&member_updates.borrow_and_update());
     loop {
         tokio::select! {
             biased;
             () = directory.work_added.notified() => {}
-            changed = members.changed() => if changed.is_err() { return },
+            changed = member_updates.changed() => if changed.is_err() { return },
         }
         let work = directory.take_work();
-        for rows in work.subscription_deletions.chunks(ROWS_PER_WRITE) {
+        for rows in work.subscription_deletions.chunks(MAX_ROWS_PER_WRITE) {
             context.put(rows.to_vec(), "subscriptions of a session that has ended");
         }
         for client_id in &work.clients {
@@ -39,20 +38,20 @@ pub(super) async fn run(context: Arc<Context>) {
             ownership::finish_abandoned(&context, directory, client_id).await;
         }
         for (client_id, (epoch, command)) in &work.commands {
-            execute(&context, client_id, *epoch, *command).await;
+            execute_command(&context, client_id, *epoch, *command).await;
         }
-        let latest = Arc::clone(&members.borrow_and_update());
-        let previous = std::mem::replace(&mut known, latest);
-        // If a claim has displaced a connection on another node, and that node failed before it
-        // read the claim, it never recorded the disconnect. Record it in the history here. This
-        // check runs after every heartbeat, because each one replaces the member list.
-        if !Arc::ptr_eq(&previous, &known) {
-            for lost in directory.displaced.take_lost(&known) {
+        let latest = Arc::clone(&member_updates.borrow_and_update());
+        let previous = std::mem::replace(&mut members, latest);
+        // A node that fails before it reads one of this node's claims never records that its
+        // connection was taken over, so add that event to the history here. This check runs after
+        // every heartbeat, because each one replaces the member list.
+        if !Arc::ptr_eq(&previous, &members) {
+            for lost in directory.displaced.take_lost(&members) {
                 context.record_lost_connection(&lost.client_id, &lost.row, lost.displaced_ms);
             }
         }
         // A node has joined, left or failed, so any session may have a new owner.
-        if previous.last_change() != known.last_change() {
+        if previous.last_change() != members.last_change() {
             for client_id in directory.clients() {
                 reconcile(&context, directory, &client_id).await;
             }
@@ -121,7 +120,7 @@ fn take_over(
 }
 
 /// Executes a command from another node, unless the session has been claimed since.
-async fn execute(
+async fn execute_command(
     context: &Arc<Context>,
     client_id: &ClientId,
     epoch: u64,

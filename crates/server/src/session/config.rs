@@ -1,4 +1,7 @@
 //! Settings of sessions.
+//!
+//! Hexadecimal numbers are MQTT 5 reason codes. "v3: 3" gives the code that an MQTT 3.x client gets
+//! instead. Labels such as IN-4 refer to docs/requirements.md.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +23,7 @@ pub struct Config {
     /// Messages of one connection that may await storage (IN-4). While the limit is reached, the
     /// socket is not read.
     pub read_ahead_messages: usize,
-    /// The same limit in bytes; one larger packet is allowed (IN-4).
+    /// The same limit in bytes. The last packet that is read may exceed it (IN-4).
     pub read_ahead_bytes: usize,
     /// Bytes of all connections that may await storage (IN-4). While the limit is reached,
     /// connections are read in turn.
@@ -124,7 +127,7 @@ pub enum TopicRestriction {
 pub struct TotalRate {
     /// The allowed rates, or `None` for no limit.
     pub windows: Option<RateWindows>,
-    /// Number of tokens that a node reserves at once. The default is a tenth of the sustained rate,
+    /// Number of tokens that a node leases at once. The default is a tenth of the sustained rate,
     /// but at least 1 (QUO-6).
     pub block_size: Option<u64>,
     /// How often unused tokens are returned (QUO-7). With `None`, they are never returned.

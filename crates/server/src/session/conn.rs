@@ -32,10 +32,11 @@ const IDLE_AFTER_MS: u64 = 10_000;
 pub(crate) enum EndReason {
     /// The socket was closed or failed.
     Closed,
-    /// The client sent DISCONNECT 0x00, which deletes the Will (MQTT-3.1.2-10). The value is its
-    /// new Session Expiry Interval.
+    /// The client sent DISCONNECT 0x00, which deletes the Will (MQTT-3.1.2-10). The value is the
+    /// packet's Session Expiry Interval, if it has one.
     Disconnect(Option<u32>),
-    /// The client sent DISCONNECT with another reason code, which keeps the Will.
+    /// The client sent DISCONNECT with another reason code, which keeps the Will. The value is as
+    /// in `Disconnect`.
     DisconnectWithWill(Option<u32>),
     /// The client violated the protocol.
     ProtocolError(DecodeError),
@@ -106,6 +107,7 @@ pub(super) struct Conn {
     pub(super) outbox: Arc<Outbox>,
     /// QoS 2 exchanges of the session.
     pub(super) inbound_state: Arc<InboundState>,
+    /// The replays of retained messages for new subscriptions.
     pub(super) replays: Replays,
     pub(super) peer: PeerInfo,
     /// The client's permissions. `None` for an anonymous client, which can use all topics except
@@ -113,6 +115,7 @@ pub(super) struct Conn {
     pub(super) grant: Option<Arc<Grant>>,
     /// The authentication method in CONNECT.
     pub(super) method: Option<Box<str>>,
+    /// The wall-clock time at which the client connected.
     pub(super) connected_ms: u64,
     /// Present if the session belongs to an APPLICATION client.
     pub(super) application: Option<Box<ApplicationGauges>>,
@@ -158,14 +161,15 @@ impl ApplicationGauges {
 
     /// Sets the number of shared groups that the client has joined.
     pub(super) fn set_groups(&self, groups: usize) {
-        let one = || CountGuard::new(&metrics::ACTIVE_SHARED_APP_PROCESSORS);
-        self.groups.lock().resize_with(groups, one);
+        let count_group = || CountGuard::new(&metrics::ACTIVE_SHARED_APP_PROCESSORS);
+        self.groups.lock().resize_with(groups, count_group);
     }
 }
 
 impl Owner for Conn {
-    /// The peer may keep its side open, so the session task is told to end. (That task detects a
-    /// failed socket itself, after it has read the remaining packets, such as a DISCONNECT.)
+    /// Ends the session task, which could otherwise wait for a client that keeps its side open. If
+    /// the socket fails instead, the task notices that itself, after it has read the remaining
+    /// packets, such as a DISCONNECT.
     fn write_side_ended(&self) {
         self.end(EndReason::Closed);
     }
@@ -286,8 +290,8 @@ impl Conn {
         }
     }
 
-    /// Reads once, unless the connection has to end. `packet_len` is the length of the current
-    /// packet, or 0 if it is not known yet.
+    /// Reads once, unless the connection has to end, and returns the number of bytes. `packet_len`
+    /// is the length of the current packet, or 0 if it is not known yet.
     pub(super) fn poll_read(
         &self,
         cx: &mut Context<'_>,
@@ -300,7 +304,7 @@ impl Conn {
         if let Some(end) = self.end_reason() {
             return Poll::Ready(Err(end));
         }
-        // Load this before reading: this read cannot complete read requests made after it.
+        // Load the counter first, because a read can only complete requests that precede it.
         let read_requests = self.read_requests.load(Ordering::SeqCst);
         let filled = buffer.poll_fill(cx, read, packet_len);
         // `Pending` means that all received data has been read, unless the task has exhausted its
@@ -344,6 +348,7 @@ impl Conn {
                 >= self.read_requests.load(Ordering::SeqCst)
     }
 
+    /// Resuming restarts the keep-alive timer, because no packet could arrive during the pause.
     pub(super) fn set_read_paused(&self, paused: bool) {
         self.read_paused.store(paused, Ordering::Relaxed);
         if !paused {
@@ -375,7 +380,7 @@ impl Conn {
         since_ms > 0 && u128::from(now_ms.saturating_sub(since_ms)) >= timeout.as_millis()
     }
 
-    /// Whether the client has exceeded its keep alive.
+    /// Whether the client has been silent for more than 1.5 times its keep alive (MQTT-3.1.2-22).
     pub(super) fn is_keep_alive_expired(&self) -> bool {
         self.keep_alive_s > 0
             && !self.is_read_paused()

@@ -76,8 +76,9 @@ pub(super) struct GroupMembers {
     /// Offline members, each with the time of the next attempt to reassign its messages. After a
     /// failed attempt, the next one is delayed.
     pub(super) offline: Mutex<BTreeMap<ClientId, Instant>>,
-    /// Former members whose queues this node still has to check when they are offline. The end of
-    /// a session relies on `Session::has_left_group` instead, which is stored.
+    /// Clients that have left a group. When they are next offline, this node returns the group's
+    /// messages from their queues. This set is not stored, so a session that ends checks
+    /// `Session::has_left_group` as well.
     pub(super) left: Mutex<BTreeSet<ClientId>>,
 }
 
@@ -90,6 +91,7 @@ pub(super) struct Context {
     pub(super) session_counter: SessionCounter,
     /// Counts persistent APPLICATION clients.
     pub(super) application_counter: SessionCounter,
+    /// The memory for messages that are not in the log yet.
     pub(super) budget: Arc<Budget>,
     pub(super) large_packets: Arc<LargePackets>,
     pub(super) timers: Timers,
@@ -266,6 +268,7 @@ impl Context {
         let end = self.log.end(0).offset;
         let next = |last: u64| Some(end.max(last + 1));
         let last = self.last_epoch.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        // `fetch_update` returns the previous value, so compute the new one again.
         end.max(last.unwrap_or_else(|last| last) + 1)
     }
 
@@ -298,7 +301,7 @@ impl Context {
         }
     }
 
-    /// The node is shutting down and rejects new clients.
+    /// Whether the node is shutting down, and rejects new clients.
     pub(super) fn is_stopping(&self) -> bool {
         self.connections.is_closed()
     }

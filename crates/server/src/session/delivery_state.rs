@@ -60,12 +60,12 @@ impl Sessions {
     /// Returns the state of a session that another node owns.
     async fn delivery_state_elsewhere(&self, client_id: &ClientId) -> Option<DeliverySnapshot> {
         let row = self.context.directory.as_ref()?.get(client_id)?;
-        let backlog = match row.is_application() {
-            true => None,
-            false => {
-                let queue = QueueKey::of(client_id, false);
-                self.context.queues.summary(&queue, row.incarnation).await.ok()
-            }
+        let is_application = row.is_application();
+        let backlog = if is_application {
+            None
+        } else {
+            let queue = QueueKey::of(client_id, is_application);
+            self.context.queues.summary(&queue, row.incarnation).await.ok()
         };
         Some(DeliverySnapshot { backlog, connection: None })
     }

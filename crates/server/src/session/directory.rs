@@ -54,6 +54,7 @@ pub(super) struct Directory {
     pub(super) work_added: Notify,
 }
 
+/// The guard that [`Directory::begin_claim`] returns.
 pub(super) struct ClaimInProgress<'a> {
     directory: &'a Directory,
     client_id: &'a ClientId,
@@ -133,7 +134,7 @@ impl Directory {
         self.index.lock().bytes_of(client_id)
     }
 
-    /// Iterates over all clients. The index is locked only briefly.
+    /// Iterates over all clients. The index is locked for one page of clients at a time.
     pub(super) fn clients(&self) -> impl Iterator<Item = ClientId> {
         all_clients(|after, max| self.clients_after(after, max))
     }
@@ -171,7 +172,8 @@ impl Directory {
         (self.epoch(client_id) == Some(result.after.epoch)).then_some(result)
     }
 
-    /// Takes the result of the claim at `position`. Returns `None` if the claim had no effect.
+    /// Takes the result of the claim at `position`. Returns `None` if the claim had no effect. If
+    /// the client was connected to another node, adds that connection to `displaced`.
     pub(super) fn take_claim_result(
         &self,
         client_id: &ClientId,

@@ -35,7 +35,8 @@ impl DisplacedConnections {
         self.0.lock().push(DisplacedConnection { client_id, row, displaced_ms, claim_offset });
     }
 
-    /// Removes and returns the connections whose nodes have failed.
+    /// Removes and returns the connections whose nodes have failed or restarted. Also removes those
+    /// whose nodes record the disconnect themselves.
     pub(super) fn take_lost(&self, members: &Members) -> Vec<DisplacedConnection> {
         let mut lost = Vec::new();
         self.0.lock().retain(|connection| {
@@ -43,7 +44,7 @@ impl DisplacedConnections {
             let has_read_claim = node.is_some_and(|node| node.commit > connection.claim_offset);
             let is_lost = node.is_none_or(|node| {
                 let was_restarted = node.joined > connection.row.epoch;
-                was_restarted || node.failed && !has_read_claim
+                was_restarted || (node.failed && !has_read_claim)
             });
             if is_lost {
                 lost.push(connection.clone());
@@ -73,7 +74,8 @@ mod tests {
         };
         let failed = MembershipRecord::Failed { node: "old".into(), run: 2 };
         let left = MembershipRecord::Left { node: "old".into() };
-        // The claim is at position 20.
+        // Node "new" joins at position 1, node "old" at 2, and the client connects to "old" at 10.
+        // The claim is at position 20. `run` is the run that writes `record`.
         for (run, record, is_lost) in [
             (1, failed.clone(), true),
             (2, left, false),

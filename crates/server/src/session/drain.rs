@@ -11,11 +11,12 @@ use super::conn::EndReason;
 use super::sessions::Sessions;
 
 /// How often a draining node checks for remaining clients.
-const INTERVAL: Duration = Duration::from_millis(100);
+const REMAINING_CLIENTS_INTERVAL: Duration = Duration::from_millis(100);
 /// At shutdown, the rate is raised if disconnecting all clients would take longer than this.
-const SHUTDOWN_SECONDS: usize = 10;
+const MAX_SHUTDOWN_SECONDS: usize = 10;
 /// Load balancers need some time to notice that the node accepts no clients.
 const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(5);
+const MAX_STEPS_PER_SECOND: usize = 10;
 
 impl Sessions {
     /// Disconnects the connected clients in steps with 0x8B (v3.x: closes the connection), so that
@@ -23,7 +24,7 @@ impl Sessions {
     /// and [`Self::stop`] disconnects all of them at once.
     pub async fn move_clients(&self, per_second: usize) {
         if per_second > 0 {
-            let per_second = per_second.max(self.connected().div_ceil(SHUTDOWN_SECONDS));
+            let per_second = per_second.max(self.connected().div_ceil(MAX_SHUTDOWN_SECONDS));
             self.disconnect_in_steps(per_second, ReasonCode::ServerShuttingDown).await;
         }
     }
@@ -58,7 +59,7 @@ impl Sessions {
         tokio::time::sleep(LOAD_BALANCER_DELAY).await;
         loop {
             self.disconnect_in_steps(per_second, ReasonCode::UseAnotherServer).await;
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(REMAINING_CLIENTS_INTERVAL).await;
         }
     }
 
@@ -66,8 +67,8 @@ impl Sessions {
         let (step_size, pause) = step_size_and_pause(per_second);
         let mut clients = Vec::with_capacity(self.connected());
         self.context.registry.each_connection(|conn| clients.push(Arc::downgrade(conn)));
-        for clients in clients.chunks(step_size) {
-            for conn in clients.iter().filter_map(Weak::upgrade) {
+        for step in clients.chunks(step_size) {
+            for conn in step.iter().filter_map(Weak::upgrade) {
                 conn.end(EndReason::Server(reason));
             }
             tokio::time::sleep(pause).await;
@@ -75,13 +76,13 @@ impl Sessions {
     }
 }
 
-/// Returns how many clients to disconnect in one step, and the pause after each step. There are at
-/// most ten steps per second. If `per_second` is 0, one step disconnects all clients.
+/// Returns how many clients to disconnect in one step, and the pause after each step. If
+/// `per_second` is 0, one step disconnects all clients.
 fn step_size_and_pause(per_second: usize) -> (usize, Duration) {
     if per_second == 0 {
         return (usize::MAX, Duration::ZERO);
     }
-    let step_size = per_second.div_ceil(10);
+    let step_size = per_second.div_ceil(MAX_STEPS_PER_SECOND);
     (step_size, Duration::from_millis(step_size as u64 * 1000 / per_second as u64))
 }
 

@@ -14,6 +14,19 @@ use tokio::time::Instant;
 
 use super::tests::{Client, Node, config};
 
+const PUBLISH_QOS1: u8 = 0x32;
+const PUBACK: u8 = 0x40;
+const SUBSCRIBE: u8 = 0x82;
+const SUBACK: u8 = 0x90;
+const UNSUBSCRIBE: u8 = 0xa2;
+const UNSUBACK: u8 = 0xb0;
+const DISCONNECT: u8 = 0xe0;
+
+/// The body of an MQTT 5 CONNECT with Clean Start for the client `a`.
+const CLEAN_START: [u8; 14] = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x02, 0, 0, 0, 0, 1, b'a'];
+/// The body of a DISCONNECT with a Session Expiry Interval of 0.
+const EXPIRE_NOW: [u8; 7] = [0, 5, 0x11, 0, 0, 0, 0];
+
 /// Forwards to `log`, but delays some of the records that are addressed to a queue.
 struct SlowCopies {
     log: Arc<dyn PublishLog>,
@@ -29,7 +42,7 @@ fn slow_node(delay: Duration, is_slow: fn(&AddressedCopy) -> bool) -> Node {
     })
 }
 
-/// Whether the copy moves a message between queues.
+/// Whether the copy moves a message between queues, rather than assigning a new one to a member.
 fn is_move(copy: &AddressedCopy) -> bool {
     copy.decision().is_none()
 }
@@ -82,8 +95,8 @@ impl PublishLog for SlowCopies {
 /// Connects a client with a persistent session, and subscribes it to a shared group at QoS 1.
 async fn join_group(node: &Node, id: u8) -> Client {
     let mut member = node.connect(5, id).await;
-    member.send(0x82, &[&[0, 1, 0, 0, 10][..], b"$share/g/t", &[1]].concat()).await;
-    member.expect(0x90).await;
+    member.send(SUBSCRIBE, &[&[0, 1, 0, 0, 10][..], b"$share/g/t", &[1]].concat()).await;
+    member.expect(SUBACK).await;
     member
 }
 
@@ -95,12 +108,11 @@ async fn a_message_returned_by_a_refused_clean_start_is_delivered_once() {
     let node = slow_node(delay, is_move);
     let mut first = join_group(&node, b'a').await;
     let mut publisher = node.connect(5, b'p').await;
-    publisher.send(0x32, &[0, 1, b't', 0, 1, 0, b'm']).await;
-    first.expect(0x32).await;
+    publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
+    first.expect(PUBLISH_QOS1).await;
     let mut other = join_group(&node, b'b').await;
 
-    let clean_start = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x02, 0, 0, 0, 0, 1, b'a'];
-    let (_, reason_code) = node.try_connect(5, &clean_start).await;
+    let (_, reason_code) = node.try_connect(5, &CLEAN_START).await;
     assert_eq!(reason_code, ReasonCode::ServerUnavailable as u8);
     let mut resumed = node.connect(5, b'a').await;
     assert_eq!(other.receive().await, b'm');
@@ -117,18 +129,17 @@ async fn a_clean_start_waits_for_a_message_that_moves_to_its_session() {
     let _tasks = node.sessions.start();
     for id in [b'a', b'b'] {
         let mut member = join_group(&node, id).await;
-        member.send(0xe0, &[]).await;
+        member.send(DISCONNECT, &[]).await;
         member.expect_end().await;
     }
     let mut publisher = node.connect(5, b'p').await;
-    publisher.send(0x32, &[0, 1, b't', 0, 1, 0, b'm']).await;
+    publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
     tokio::time::sleep(delay).await;
     let _first = node.connect(5, b'a').await;
     tokio::time::sleep(delay / 2).await;
 
     let started = Instant::now();
-    let clean_start = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x02, 0, 0, 0, 0, 1, b'a'];
-    let (_new, reason_code) = node.try_connect(5, &clean_start).await;
+    let (_new, reason_code) = node.try_connect(5, &CLEAN_START).await;
     assert_eq!(reason_code, ReasonCode::Success as u8);
     assert!(started.elapsed() >= delay, "the message was not returned before the claim");
     assert_eq!(node.connect(5, b'b').await.receive().await, b'm');
@@ -142,12 +153,12 @@ async fn a_former_member_that_has_reconnected_returns_its_messages() {
     let node = Node::new(1 << 20);
     let mut first = join_group(&node, b'a').await;
     let mut publisher = node.connect(5, b'p').await;
-    publisher.send(0x32, &[0, 1, b't', 0, 1, 0, b'm']).await;
-    first.expect(0x32).await;
+    publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
+    first.expect(PUBLISH_QOS1).await;
     let mut other = join_group(&node, b'b').await;
-    first.send(0xa2, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
-    first.expect(0xb0).await;
-    first.send(0xe0, &[]).await;
+    first.send(UNSUBSCRIBE, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
+    first.expect(UNSUBACK).await;
+    first.send(DISCONNECT, &[]).await;
     first.expect_end().await;
     tokio::time::sleep(pause).await;
     let _resumed = node.connect(5, b'a').await;
@@ -155,8 +166,7 @@ async fn a_former_member_that_has_reconnected_returns_its_messages() {
     let _tasks = node.sessions.start();
     tokio::time::sleep(pause).await;
 
-    let clean_start = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x02, 0, 0, 0, 0, 1, b'a'];
-    let _new = node.connect_with(5, &clean_start).await;
+    let _new = node.connect_with(5, &CLEAN_START).await;
     assert_eq!(other.receive().await, b'm');
 }
 
@@ -168,7 +178,7 @@ async fn a_crash_loses_no_message_of_a_session_that_is_about_to_end() {
     for is_resumed in [false, true] {
         let node = slow_node(delay, |copy| !is_move(copy));
         let mut other = join_group(&node, b'b').await;
-        other.send(0xe0, &[]).await;
+        other.send(DISCONNECT, &[]).await;
         other.expect_end().await;
         let mut ending = join_group(&node, b'a').await;
         if is_resumed {
@@ -176,14 +186,13 @@ async fn a_crash_loses_no_message_of_a_session_that_is_about_to_end() {
             ending = node.connect_with(5, &without_expiry).await;
         }
         let mut publisher = node.connect(5, b'p').await;
-        publisher.send(0x32, &[0, 1, b't', 0, 1, 0, b'm']).await;
-        publisher.expect(0x40).await;
+        publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
+        publisher.expect(PUBACK).await;
         tokio::time::sleep(delay / 2).await;
         // The assignment reaches the log, but the message does not reach the queue.
         node.dispatcher.abort();
         if !is_resumed {
-            // DISCONNECT with a Session Expiry Interval of 0.
-            ending.send(0xe0, &[0, 5, 0x11, 0, 0, 0, 0]).await;
+            ending.send(DISCONNECT, &EXPIRE_NOW).await;
         }
         tokio::time::sleep(delay).await;
 
@@ -203,12 +212,12 @@ async fn a_crash_loses_no_message_of_a_former_member_that_is_being_removed() {
     let delay = Duration::from_secs(1);
     let node = slow_node(delay, |copy| !is_move(copy));
     let mut other = join_group(&node, b'b').await;
-    other.send(0xe0, &[]).await;
+    other.send(DISCONNECT, &[]).await;
     other.expect_end().await;
     let mut leaving = join_group(&node, b'a').await;
     let mut publisher = node.connect(5, b'p').await;
-    publisher.send(0x32, &[0, 1, b't', 0, 1, 0, b'm']).await;
-    publisher.expect(0x40).await;
+    publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
+    publisher.expect(PUBACK).await;
     tokio::time::sleep(delay / 2).await;
     // The assignment reaches the log, but the message does not reach the queue.
     node.dispatcher.abort();
@@ -217,8 +226,8 @@ async fn a_crash_loses_no_message_of_a_former_member_that_is_being_removed() {
     let mut locked = node.sessions.context.registry.lock(&ClientId::new("a")).await;
     locked.session().as_mut().expect("the session exists").expiry_s = 0;
     drop(locked);
-    leaving.send(0xa2, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
-    leaving.expect(0xb0).await;
+    leaving.send(UNSUBSCRIBE, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
+    leaving.expect(UNSUBACK).await;
 
     let node = node.crash(Duration::ZERO);
     // A node replays its log before it starts the background tasks.
@@ -235,19 +244,18 @@ async fn a_former_member_returns_a_message_that_was_moving_to_it() {
     let node = slow_node(delay, is_move);
     let mut ending = join_group(&node, b'a').await;
     let mut publisher = node.connect(5, b'p').await;
-    publisher.send(0x32, &[0, 1, b't', 0, 1, 0, b'm']).await;
-    ending.expect(0x32).await;
+    publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
+    ending.expect(PUBLISH_QOS1).await;
     let mut remaining = join_group(&node, b'b').await;
-    remaining.send(0xe0, &[]).await;
+    remaining.send(DISCONNECT, &[]).await;
     remaining.expect_end().await;
     let mut leaving = join_group(&node, b'c').await;
-    // DISCONNECT with a Session Expiry Interval of 0.
-    ending.send(0xe0, &[0, 5, 0x11, 0, 0, 0, 0]).await;
+    ending.send(DISCONNECT, &EXPIRE_NOW).await;
     tokio::time::sleep(delay / 2).await;
 
-    leaving.send(0xa2, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
-    leaving.expect(0xb0).await;
-    leaving.send(0xe0, &[]).await;
+    leaving.send(UNSUBSCRIBE, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
+    leaving.expect(UNSUBACK).await;
+    leaving.send(DISCONNECT, &[]).await;
     leaving.expect_end().await;
     // If the task started earlier, it would wait for the lock of the session that ends.
     let _tasks = node.sessions.start();

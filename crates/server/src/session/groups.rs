@@ -18,8 +18,7 @@ use super::registry::Session;
 use super::rows::SessionRow;
 
 /// While messages are waiting and no member can take them, the task must poll, because
-/// acknowledgements do not wake it. The interval starts at this value, and doubles up to the
-/// maximum.
+/// acknowledgements do not wake it. The pause starts at this value, and doubles up to the maximum.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(80);
 /// A short pause after a wake-up, so that one pass handles wake-ups that arrive close together.
@@ -30,7 +29,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 const DENIED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after a storage error, or after some of an offline member's messages could not be
 /// returned.
-const STORAGE_RETRY: Duration = Duration::from_millis(500);
+const STORAGE_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of one pass over all waiting messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +62,7 @@ pub(super) async fn run(context: Arc<Context>) {
             Ok(Pass::NothingWaiting) => CLEANUP_INTERVAL,
             Err(error) => {
                 tracing::debug!(%error, "cannot deliver messages of shared groups; will retry");
-                STORAGE_RETRY
+                STORAGE_RETRY_PAUSE
             }
         };
         if last_cleanup.elapsed() >= CLEANUP_INTERVAL {
@@ -92,7 +91,9 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
     let mut members_busy = false;
     let mut has_waited_for_assigned = false;
     let now = Instant::now();
-    let due = |(client_id, at): (&ClientId, &Instant)| (*at <= now).then(|| client_id.clone());
+    let due = |(client_id, next_attempt): (&ClientId, &Instant)| {
+        (*next_attempt <= now).then(|| client_id.clone())
+    };
     let offline: Vec<ClientId> =
         context.group_members.offline.lock().iter().filter_map(due).collect();
     for client_id in offline {
@@ -103,6 +104,7 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
             // A session that is ending may still be moving messages to this client.
             context.groups.wait_for_planned_moves().await;
         }
+        // `None`: no member is connected. `Some(false)`: the connected members are busy.
         let can_redeliver = context.groups.can_redeliver(&client_id, &mut group_states);
         members_busy |= can_redeliver == Some(false);
         if !has_left && can_redeliver != Some(true) {
@@ -114,7 +116,7 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
         }
         if !return_messages_of_offline_member(context, &client_id, has_left).await? {
             members_busy = true;
-            let later = Instant::now() + STORAGE_RETRY;
+            let later = Instant::now() + STORAGE_RETRY_PAUSE;
             context.group_members.offline.lock().entry(client_id).and_modify(|at| *at = later);
         }
     }
@@ -145,8 +147,9 @@ async fn return_messages_of_offline_member(
             return Ok(true);
         }
         finish_return(session).await;
-        let queue = member_queue(client_id, session, false);
+        let queue = member_queue(client_id, session);
         is_done = match context.groups.return_messages(&queue).await {
+            // A newer owner of the session has taken over the queue.
             Err(StorageError::Fenced) => true,
             result => result?,
         };
@@ -161,10 +164,11 @@ async fn return_messages_of_offline_member(
     Ok(is_done)
 }
 
-fn member_queue(client_id: &ClientId, session: &Session, session_ended: bool) -> MemberQueue {
+/// Describes the queue of a session that continues.
+fn member_queue(client_id: &ClientId, session: &Session) -> MemberQueue {
     let incarnation = session.incarnation;
     let epoch = session.epoch;
-    MemberQueue { queue: session.queue(client_id), incarnation, epoch, session_ended }
+    MemberQueue { queue: session.queue(client_id), incarnation, epoch, session_ended: false }
 }
 
 /// Whether the client is in a shared group, or has left one and may still hold its messages.
@@ -237,8 +241,8 @@ pub(super) fn has_returned_messages(session: Option<&Session>, row: &SessionRow)
     session.is_some_and(|session| session.epoch == row.epoch && session.group_messages_returned)
 }
 
-/// Moves a session's messages back to its groups after a new connection has replaced the session
-/// with a new one. The old session may have been on another node.
+/// Moves the messages of the `ended` session back to its groups, after the claim with this `epoch`
+/// has replaced it. The ended session may have been on another node.
 pub(super) async fn return_messages_of_ended_session(
     context: &Context,
     client_id: &ClientId,
@@ -259,7 +263,7 @@ pub(super) async fn return_messages(
     client_id: &ClientId,
     session: &mut Session,
 ) {
-    let member = member_queue(client_id, session, true);
+    let member = MemberQueue { session_ended: true, ..member_queue(client_id, session) };
     if context.directory.is_some() {
         return_all(context, member).await;
     } else {
@@ -295,6 +299,7 @@ async fn wait_for_assigned_messages(context: &Context) {
     }
 }
 
+/// Returns all messages of a session that ends, and retries while storage fails.
 async fn return_all(context: &Context, member: MemberQueue) {
     context.groups.wait_for_planned_moves().await;
     wait_for_assigned_messages(context).await;
@@ -307,7 +312,7 @@ async fn return_all(context: &Context, member: MemberQueue) {
                     %error,
                     "cannot return unacknowledged messages to the shared group; will retry"
                 );
-                tokio::time::sleep(STORAGE_RETRY).await;
+                tokio::time::sleep(STORAGE_RETRY_PAUSE).await;
             }
         }
     }

@@ -30,7 +30,8 @@ use crate::history::{ClientEvent, ClientEventKind};
 static REFUSED_WILL_LOG: Throttle = Throttle::per_minute();
 
 /// Accepts a client. When this returns a connection, CONNACK is in its outbox. Returns `None` if
-/// the client was rejected and its connection closed.
+/// the client was rejected and its connection closed. A shutdown waits until the returned token is
+/// dropped.
 pub(super) async fn accept<R, W>(
     context: &Arc<Context>,
     stream: &mut HandshakeStream<R, W>,
@@ -149,8 +150,8 @@ fn check_will_permission(
     Ok(())
 }
 
-/// Logs a warning, because an MQTT 3.x CONNACK cannot carry the reason, and a Mosquitto bridge
-/// sets a Will by default, so its operator may not know about it.
+/// Logs a warning, because this refusal is hard to diagnose. An MQTT 3.x CONNACK cannot carry the
+/// reason, and a Mosquitto bridge sets a Will by default, so its operator may not know of the Will.
 fn log_refused_will(client_id: &str, topic: &str, reason: &str) {
     if let Some(suppressed) = REFUSED_WILL_LOG.ready() {
         tracing::warn!(
@@ -180,7 +181,7 @@ fn connect_request(
         expiry_s,
         keep_alive_s: effective_keep_alive(context, connect),
         application: expiry_s > 0 && client_type == Some(ClientType::Application),
-        settings: settings(context, client_id.clone(), connect, grant.as_ref()),
+        settings: outbox_settings(context, client_id.clone(), connect, grant.as_ref()),
         will: will.map(|will| Box::new(WillRow::new(will))),
         peer,
         grant: grant.clone(),
@@ -263,6 +264,7 @@ where
 fn connack_for_malformed(unread: &[u8], error: DecodeError) -> Option<ErrorConnack> {
     tracing::debug!(%error, "malformed CONNECT");
     let level = codec::peek_protocol_level(unread)?;
+    // 1 and 2 are the return codes of MQTT 3.x for these two reasons.
     let reason = match error.connack_v3 {
         None if level < 5 => return None,
         Some(1) => ReasonCode::UnsupportedProtocolVersion,
@@ -279,13 +281,14 @@ fn check_early_packets(
     context: &Context,
     buffer: &ReadBuffer,
     connect: &Connect,
-    max_bytes: u32,
+    max_packet_bytes: u32,
 ) -> Result<(), ReasonCode> {
     let mut rest = buffer.unread();
     let mut packets = 0;
-    let length = |rest| codec::frame_length(rest, Some(connect.version), Side::Client, max_bytes);
+    let next_frame =
+        |rest| codec::frame_length(rest, Some(connect.version), Side::Client, max_packet_bytes);
     // A malformed packet ends the connection later, when it is decoded.
-    while let Ok(Some(frame)) = length(rest)
+    while let Ok(Some(frame)) = next_frame(rest)
         && let Some(following) = rest.get(frame.total..)
     {
         packets += 1;
@@ -335,7 +338,7 @@ fn check_limits(context: &Context, connect: &Connect) -> Result<(), ReasonCode> 
     Ok(())
 }
 
-/// Returns the client id in CONNECT, or 128 random bits if it is empty.
+/// Returns the client id in CONNECT. If that is empty, generates one from 128 random bits.
 fn requested_or_generated_id(connect: &Connect) -> ClientId {
     if !connect.client_id.is_empty() {
         return ClientId::new(&connect.client_id);
@@ -371,20 +374,19 @@ fn response_information(context: &Context, connect: &Connect) -> Option<String> 
     context.config.response_info.as_ref().filter(|_| is_requested).map(|info| info.to_string())
 }
 
-/// Returns the settings of the client's outbox.
-fn settings(
+fn outbox_settings(
     context: &Context,
     client_id: ClientId,
     connect: &Connect,
     grant: Option<&Arc<Grant>>,
 ) -> OutboxSettings {
     let requested = &connect.properties;
-    let default =
+    let default_receive_maximum =
         if connect.version.is_v5() { u16::MAX } else { context.delivery.v3_receive_maximum };
     OutboxSettings {
         client_id,
         version: connect.version,
-        receive_maximum: requested.receive_maximum.unwrap_or(default),
+        receive_maximum: requested.receive_maximum.unwrap_or(default_receive_maximum),
         maximum_packet_size: requested.maximum_packet_size,
         topic_alias_maximum: requested.topic_alias_maximum.unwrap_or(0),
         problem_information: requested.request_problem_information.unwrap_or(true),
@@ -404,8 +406,8 @@ struct ErrorConnack {
 }
 
 impl ErrorConnack {
-    /// Encodes the packet for the client's protocol version. Empty if the client does not accept
-    /// packets of this size.
+    /// Encodes the packet for the client's protocol version. Returns no bytes if the packet exceeds
+    /// the client's Maximum Packet Size.
     fn encode(self) -> Vec<u8> {
         let Self { version, reason, maximum_packet_size } = self;
         let code = if version.is_v5() { reason.byte() } else { connack_v3_code(reason) };

@@ -40,17 +40,17 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
         version: Option<ProtocolVersion>,
     ) -> Result<usize, NoPacket> {
         let max_bytes = self.max_packet_bytes.min(CONNECT_BYTES);
-        let mut needed = 0;
+        let mut packet_len = 0;
         loop {
             let unread = self.buffer.unread();
             let frame = codec::frame_length(unread, version, Peer::Client, max_bytes);
             if let Some(frame) = frame.map_err(NoPacket::Malformed)? {
-                needed = frame.total;
-                if unread.len() >= needed {
-                    return Ok(needed);
+                packet_len = frame.total;
+                if unread.len() >= packet_len {
+                    return Ok(packet_len);
                 }
             }
-            match self.buffer.fill(&mut self.read, needed).await {
+            match self.buffer.fill(&mut self.read, packet_len).await {
                 Ok(bytes) if bytes > 0 => {}
                 Ok(_) | Err(_) => return Err(NoPacket::Closed),
             }
@@ -71,17 +71,17 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
     }
 }
 
-/// Reads and discards what the peer still sends, up to a time and size limit. If a socket is closed
-/// with unread data, the peer may lose our last packet.
+/// Reads and discards what the peer still sends, up to a time and size limit. Closing a socket
+/// with unread data resets the connection, and the peer may then lose the broker's last packet.
 pub(super) async fn linger(read: &mut (impl AsyncRead + Unpin)) {
     let mut buffer = ReadBuffer::default();
     let mut left = LINGER_BYTES;
     let drain = async {
         while left > 0 {
             match buffer.fill(read, 0).await {
-                Ok(read) if read > 0 => {
-                    buffer.consume(read);
-                    left = left.saturating_sub(read);
+                Ok(bytes) if bytes > 0 => {
+                    buffer.consume(bytes);
+                    left = left.saturating_sub(bytes);
                 }
                 Ok(_) | Err(_) => return,
             }

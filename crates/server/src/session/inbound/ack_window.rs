@@ -52,6 +52,7 @@ struct Inner {
 struct UnackedAppend {
     append: Append,
     append_id: u64,
+    /// `NotStored` or `InDoubt`, if the batch or its retained rows have failed.
     failed: Option<AppendOutcome>,
     /// Whether the batch, its retained rows, or both have been stored.
     stored: bool,
@@ -79,9 +80,9 @@ pub(super) struct Append {
     pub(super) bytes: usize,
     /// Number of QoS 1 and 2 messages, which count towards the broker's Receive Maximum (RM-3).
     pub(super) exchanges: usize,
-    /// Number of outcomes still expected: one for the batch, and one for its retained rows. If it
-    /// starts at 0, there is nothing to store, but the acknowledgements have to wait for earlier
-    /// ones.
+    /// Number of outcomes still expected: one for the batch, and one for its retained rows if they
+    /// are stored separately. If it starts at 0, there is nothing to store, but the
+    /// acknowledgements have to wait for earlier ones.
     pub(super) pending_outcomes: u8,
     /// Retained messages of the batch, for which the retained table has reserved space.
     pub(super) retained: Vec<MessageRef>,
@@ -146,20 +147,21 @@ impl AckWindow {
     /// Sends the acknowledgements of all completed appends at the front, in order and under one
     /// lock of the outbox.
     fn send_completed(&self, inner: &mut Inner) {
-        let mut out: Vec<OutgoingAck> = Vec::new();
+        let mut ready: Vec<OutgoingAck> = Vec::new();
         while inner.pending.front().is_some_and(|pending| pending.append.pending_outcomes == 0) {
             let Some(UnackedAppend { append, failed, .. }) = inner.pending.pop_front() else {
                 break;
             };
             inner.messages -= append.messages;
             inner.bytes -= append.bytes;
-            if out.is_empty() && failed.is_none() {
-                out = append.acks;
-                out.iter().for_each(|ack| self.update_exchange(inner, *ack));
+            if ready.is_empty() && failed.is_none() {
+                // The common case: reuse the list instead of allocating another one.
+                ready = append.acks;
+                ready.iter().for_each(|ack| self.update_exchange(inner, *ack));
             } else {
-                // The first copy of a duplicate is in the log, so it can no longer be rejected. The
-                // client would reuse the packet id without a PUBREL, and the dispatcher would drop
-                // the new message as a duplicate.
+                // A duplicate must not be rejected, because its first copy is in the log.
+                // Otherwise, the client would reuse the packet id without a PUBREL, and the
+                // dispatcher would drop the new message as a duplicate.
                 let failed = match failed {
                     Some(_) if append.has_duplicates => Some(AppendOutcome::InDoubt),
                     other => other,
@@ -167,15 +169,15 @@ impl AckWindow {
                 for ack in append.acks {
                     let Some(ack) = self.ack_for_outcome(ack, failed) else { continue };
                     self.update_exchange(inner, ack);
-                    out.push(ack);
+                    ready.push(ack);
                 }
             }
         }
         if inner.pending.is_empty() && inner.pending.capacity() <= SMALLEST_CAPACITY {
             inner.pending = VecDeque::new();
         }
-        if !out.is_empty() && !self.conn.is_ended() {
-            self.conn.outbox.send_acks(&out);
+        if !ready.is_empty() && !self.conn.is_ended() {
+            self.conn.outbox.send_acks(&ready);
         }
         self.conn.set_oldest_append(inner.pending.front().map(|pending| pending.since));
         self.progress.notify_one();
@@ -193,7 +195,7 @@ impl AckWindow {
         // If a QoS 2 PUBLISH is in doubt, its retransmission must not be acknowledged as a mere
         // duplicate. It is appended again, and the dispatcher drops it if the first copy is in the
         // log.
-        let not_stored = match ack.kind {
+        let can_reject = match ack.kind {
             AckKind::Pubrec => self.conn.inbound_state.exchanges().failed(ack.id, in_doubt),
             AckKind::Pubcomp => {
                 self.conn.inbound_state.exchanges().reopen(ack.id);
@@ -203,7 +205,7 @@ impl AckWindow {
         };
         // IN-2: the message was definitely not stored. A v5 client is told so; PUBCOMP and MQTT 3.x
         // have no reason code for it.
-        if not_stored && self.conn.version.is_v5() {
+        if can_reject && self.conn.version.is_v5() {
             ack.reason = ReasonCode::UnspecifiedError;
             return Some(ack);
         }
@@ -279,10 +281,10 @@ impl AppendCallback for AckWindow {
         }
         if pending.failed.is_some() && append.qos0_messages > 0 {
             // QoS 0 messages have no acknowledgement, so their loss is only counted.
-            let why = DropReason::InternalError;
+            let reason = DropReason::InternalError;
             let lost = append.qos0_messages;
             let client = self.conn.client_id.as_str();
-            sluice_telemetry::record_dropped(why, Direction::Inbound, client, "", lost);
+            sluice_telemetry::record_dropped(reason, Direction::Inbound, client, "", lost);
         }
         if append_id == first {
             self.send_completed(&mut inner);

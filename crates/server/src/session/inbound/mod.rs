@@ -86,7 +86,8 @@ struct CurrentRead {
     acks: Vec<OutgoingAck>,
     /// `acks` contains a PUBREC for a repeated message whose first copy is already in the log.
     has_duplicates: bool,
-    durable: bool,
+    /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
+    needs_sync: bool,
     /// The indexes of the retained messages in the batch.
     retained: Vec<usize>,
     /// States of QoS 2 exchanges after this batch, the newest last. They take effect when the batch
@@ -173,6 +174,7 @@ impl Inbound {
             LimitDecision::Allowed(charge) => charge,
             LimitDecision::Rejected => return self.reject_over_limit(topic, publish),
             LimitDecision::Wait => {
+                // The packet is counted again when it is passed in after the wait.
                 let counted = publish.packet_id.is_some() && exchange.is_none();
                 self.current().exchanges -= usize::from(counted);
                 return Ok(PublishResult::WaitForQuota);
@@ -256,6 +258,8 @@ impl Inbound {
         }
     }
 
+    /// Whether the message does not fit into the table of retained messages. If it fits, this
+    /// reserves space for it.
     fn exceeds_retained_limit(&self, topic: &str, publish: &Publish<'_>) -> bool {
         let retains = publish.retain && !publish.payload.is_empty();
         let bytes = publish.payload.len() + publish.properties.len();
@@ -263,7 +267,7 @@ impl Inbound {
     }
 
     /// LIM-2, QUO-5: rejects a message that exceeds a rate limit. QoS 1 and 2 messages of v5
-    /// clients get a reason code. MQTT 3.x has none, so the connection ends.
+    /// clients get a reason code. MQTT 3.x has none, so the connection ends, even at QoS 0.
     fn reject_over_limit(
         &mut self,
         topic: &str,
@@ -281,18 +285,20 @@ impl Inbound {
         Ok(PublishResult::Done)
     }
 
+    /// Rejects a message because of its topic, or because of the limit on retained messages. An
+    /// MQTT 3.x client is disconnected, unless the message has QoS 0.
     fn reject(
         &mut self,
         topic: &str,
         publish: &Publish<'_>,
         reason: ReasonCode,
     ) -> Result<PublishResult, DecodeError> {
-        let (why, v3_error) = match reason {
+        let (drop_reason, v3_error) = match reason {
             ReasonCode::QuotaExceeded => (DropReason::QuotaExceeded, RETAINED_LIMIT_V3),
             ReasonCode::NotAuthorized => (DropReason::NotAuthorized, DENIED_V3),
             _ => (DropReason::DeliveryFailed, INVALID_TOPIC_V3),
         };
-        self.count_dropped(why, topic, 1);
+        self.count_dropped(drop_reason, topic, 1);
         let Some(id) = publish.packet_id else { return Ok(PublishResult::Done) };
         if !self.conn.version.is_v5() {
             return Err(v3_error);
@@ -337,7 +343,7 @@ impl Inbound {
             current.qos0_messages += 1;
             return;
         };
-        current.durable = true;
+        current.needs_sync = true;
         if publish.qos == QoS::ExactlyOnce {
             let state = if repeated { ExchangeState::Repeated } else { ExchangeState::Received };
             current.staged.push((id, state));
@@ -364,7 +370,7 @@ impl Inbound {
                 BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
             });
             batch.push_release(id);
-            current.durable = true;
+            current.needs_sync = true;
         }
         current.acks.push(OutgoingAck { kind: AckKind::Pubcomp, id, reason });
     }
@@ -419,8 +425,8 @@ impl Inbound {
         let batch = batch.finish();
         metrics::PUBLISHED_TOTAL.add(batch.len() as u64);
         self.update_qos2_exchanges(&current.staged);
-        // A batch that contains only QoS 0 messages needs no sync.
-        let durability = if current.durable { Durability::Durable } else { Durability::Unsynced };
+        let durability =
+            if current.needs_sync { Durability::Durable } else { Durability::Unsynced };
         let retained = std::mem::take(&mut current.retained);
         // The window holds back the acknowledgements, and sends them when this append completes.
         let append_id = self.hold_acks(&batch, current, &retained, bytes);
