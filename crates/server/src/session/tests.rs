@@ -351,6 +351,46 @@ async fn a_stored_message_is_not_rejected_when_it_is_repeated_in_a_failed_batch(
     subscriber.expect_silence().await;
 }
 
+/// QOS-1, INV-2: a repeated retained message is already in the log, so it is not rejected when the
+/// table of retained messages has become full. After a rejection, the client would reuse the packet
+/// id without a PUBREL, and its next message would be dropped as a duplicate.
+#[tokio::test(start_paused = true)]
+async fn a_stored_retained_message_is_not_rejected_when_it_is_repeated_at_the_limit() {
+    const RETAIN: u8 = 0x01;
+    const DUP: u8 = 0x08;
+    let node = Node::new(1 << 20);
+    let retain = |topic: String, payload: &[u8]| {
+        node.sessions.publish(ServerMessage {
+            topic,
+            payload: payload.to_vec(),
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            expiry_s: None,
+            properties: Vec::new(),
+        })
+    };
+    let body = [0, 1, b'r', 0, 7, 0, b'1'];
+    let mut client = node.connect(5, b'p').await;
+    client.send(PUBLISH_QOS2 | RETAIN, &body).await;
+    assert_eq!(client.expect(PUBREC).await, [0, 7]);
+    retain("r".into(), b"").await.expect("the retained message is deleted");
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    for number in 0..MAX_RETAINED {
+        retain(number.to_string(), b"m").await.expect("the table has room");
+    }
+
+    let mut subscriber = node.connect(5, b's').await;
+    subscriber.subscribe().await;
+    let mut client = node.connect(5, b'p').await;
+    client.send(PUBLISH_QOS2 | RETAIN | DUP, &body).await;
+    assert_eq!(client.expect(PUBREC).await, [0, 7], "PUBREC has no error code");
+    client.send(PUBREL, &[0, 7]).await;
+    client.expect(PUBCOMP).await;
+    client.publish(false, 7, b"2").await;
+    client.complete_exchange(7).await;
+    assert_eq!(subscriber.receive().await, b'2');
+}
+
 /// QOS-1: if a PUBREL was not stored, it is stored when the client resends it, so that the packet
 /// id can be used for the next message.
 #[tokio::test(start_paused = true)]
